@@ -35,15 +35,14 @@ from fedsim.runs import Run, preset_values
 from fedsim.runs.checkpoint import CheckpointSchedule
 from fedsim.runs.directory import check_free
 from fedsim.runs.simulate import (
-    CHANNEL_PARTS,
     MAXIMUM_CLIENTS,
     Observer,
     check_client_evaluation,
-    check_target,
-    check_unused,
     simulate,
 )
+from fedsim.runs.target import check_target
 from fedsim.runs.tracking import Tracker
+from fedsim.runs.unused import CHANNEL_PARTS, check_unused
 from fedsim.simulation import Stop
 from fedsim.simulation.engine import ServerProgram
 from fedsim.simulation.selection import Selection

@@ -43,12 +43,12 @@ from fedsim.flower.node_pool import GridChanges, InvalidResult, NodePool, TaskEn
 from fedsim.runs import Run
 from fedsim.runs.checkpoint import CheckpointError
 from fedsim.runs.directory import Recorder
+from fedsim.runs.privacy import prepare_privacy
 from fedsim.runs.simulate import (
     Observer,
     identity_of,
     one_thread,
     open_directory,
-    prepare_privacy,
     run_recorded,
     starting_model,
 )

@@ -24,7 +24,6 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
-import numpy as np
 from torch import Tensor
 
 from fedsim.core import __version__
@@ -48,6 +47,7 @@ from fedsim.core.process import peak_memory
 from fedsim.runs import IDENTITY_FILE, MARKER, Run
 from fedsim.runs.checkpoint import CheckpointError, CheckpointFolder, CheckpointSchedule
 from fedsim.runs.identity import vector_sha256
+from fedsim.runs.summary import client_table, summarise
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.evaluation import personal_models
 
@@ -712,52 +712,6 @@ def _resume_command(directory: RunDirectory) -> str:
 
 def _state_dict(sim: Simulation, model: Tensor) -> dict[str, Tensor]:
     return {name: each.contiguous() for name, each in sim.problem.state_dict(model).items()}
-
-
-def summarise(sim: Simulation) -> dict[str, Any]:
-    """Return the content of ``summary.json``: time, rounds, updates, bytes, outcomes of tasks, and newest metrics."""
-    down, up = sim.bytes_moved()
-    applied = sim.tasks.outcomes["applied"]
-    sharing = sim.problem.sharing
-    private_names = [] if sharing is None else list(sharing.private_names)
-    return {
-        "stopped": sim.stopped,
-        "time": sim.now,
-        "version": sim.version,  # how many models the server has published
-        "round": sim.round,
-        "updates": sim.updates,  # how many updates have arrived from clients
-        "samples": sim.samples_done,
-        "down_bytes": down,
-        "up_bytes": up,
-        "mean_staleness": sim.staleness_sum / applied if applied else None,
-        "outcomes": dict(sorted(sim.tasks.outcomes.items())),
-        # Clients do not send these parameters, so the saved model has their initial values.
-        **({"initial_in_model": private_names} if private_names else {}),
-        "metrics": {name: value if np.isfinite(value) else None for name, value in sim.evaluation.latest.items()},
-    }
-
-
-def client_table(sim: Simulation) -> pa.Table:
-    """Return the table ``clients``, one row per client: data, device, tasks, and metrics on its held-out examples.
-
-    Bandwidths are in bytes per second, inf for unlimited.
-    """
-    import pyarrow as pa
-    import pyarrow.compute as pc
-
-    log = sim.tasks.log.table()
-    clients, applied = log.column("client").to_numpy(), pc.equal(log.column("outcome"), "applied").to_numpy()
-    columns = {
-        "client": np.arange(sim.clients),
-        **sim.client_data(),
-        "seconds_per_step": sim.system.compute.seconds_per_step,
-        "down_bytes_per_second": sim.system.network.down_bytes_per_second,
-        "up_bytes_per_second": sim.system.network.up_bytes_per_second,
-        "tasks": np.bincount(clients, minlength=sim.clients),
-        "applied": np.bincount(clients[applied], minlength=sim.clients),
-        **sim.evaluation.per_client(),
-    }
-    return pa.table({name: np.asarray(values) for name, values in columns.items()})
 
 
 # ---- trust ---------------------------------------------------------------------------------------

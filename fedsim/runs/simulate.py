@@ -8,7 +8,6 @@ the simulation while a :class:`~fedsim.runs.directory.Recorder` writes the resul
 from __future__ import annotations
 
 import contextlib
-import inspect
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -17,53 +16,45 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedsim.aggregation import Mean
 from fedsim.communication import Channel
 from fedsim.communication.attacks import Attack
 from fedsim.communication.compression import Compression
-from fedsim.communication.privacy import Accountant, GaussianNoise, Privacy, PrivateMean
+from fedsim.communication.privacy import Privacy
 from fedsim.core.checks import (
     ConfigError,
     Interrupted,
     PoolLostError,
     SimulationError,
-    check_accuracy,
-    check_choice,
     check_int,
     check_path,
 )
 from fedsim.core.process import SignalHandler
 from fedsim.core.randomness import Randomness, seeded
 from fedsim.devices import System
-from fedsim.devices.availability import Always
 from fedsim.local_rules import PersonalModel
 from fedsim.pool import InlinePool, Pool
 from fedsim.problems import Problem
-from fedsim.problems.losses import is_unclear
 from fedsim.runs import Run, load_unfinished
 from fedsim.runs.checkpoint import CheckpointSchedule
 from fedsim.runs.directory import Recorder, RunDirectory, check_free
 from fedsim.runs.identity import config_of, differences, identify, parts_of, same_data, vector_sha256
+from fedsim.runs.privacy import prepare_privacy
+from fedsim.runs.target import check_target
 from fedsim.runs.tracking import Tracker, TrackerObserver
+from fedsim.runs.unused import CHANNEL_PARTS as CHANNEL_PARTS
+from fedsim.runs.unused import DEFAULT_COHORT, check_unused
+from fedsim.runs.unused import DEFAULT_PARTS as DEFAULT_PARTS
+from fedsim.runs.unused import SET_BY_STRATEGIES as SET_BY_STRATEGIES
 from fedsim.simulation import Stop
 from fedsim.simulation.engine import ServerProgram, Simulation
 from fedsim.simulation.selection import Selection
-from fedsim.strategy import Peers, Strategy, Synchronous
+from fedsim.strategy import Peers, Strategy
 
 Observer = Callable[[Simulation], None]
 
 __all__ = ["Run", "simulate"]
 
 MAXIMUM_CLIENTS = 10**8
-
-SET_BY_STRATEGIES = ("steps", "prox")
-"""Attributes of a local rule that strategies change. Their values may therefore differ from the user's settings."""
-
-DEFAULT_PARTS = {"selection": Selection, "compression": Compression, "attack": Attack, "privacy": Privacy}
-"""The classes of parts that do nothing special, by the name of the part."""
-
-CHANNEL_PARTS = ("compression", "attack", "privacy")
-"""The parts of a run that change messages on their way, see :class:`~fedsim.communication.Channel`."""
 
 
 def simulate(
@@ -75,7 +66,7 @@ def simulate(
     seed: int = 0,
     *,
     clients: int = 100,
-    cohort: int = 10,
+    cohort: int = DEFAULT_COHORT,
     eval_every: int = 1,
     client_eval_every: int = 0,
     selection: Selection | None = None,
@@ -371,115 +362,6 @@ def identity_of(
         return identity
     sharing = sim.problem.sharing  # with private parameters, `sim.current` is only a part of the model
     return {**identity, "initial_sha256": vector_sha256(sim.current if sharing is None else sharing.initial)}
-
-
-def prepare_privacy(sim: Simulation) -> None:
-    """Check the privacy budget, and with ``privacy.noise_by=server`` make the strategy add noise to its mean.
-
-    Raises:
-        ConfigError: if the strategy does not use a plain mean of updates with equal weights, or if the privacy budget
-            is too small for a single update.
-    """
-    privacy, accountant = sim.channel.privacy, sim.channel.accountant
-    if not isinstance(privacy, GaussianNoise) or accountant is None:
-        return
-    if sim.strategy.adds_noise:
-        raise ConfigError(f"privacy: must be none, {type(sim.strategy).__name__} adds noise itself")
-    if getattr(sim.strategy, "weighting", "uniform") != "uniform":
-        raise ConfigError(
-            "strategy.weighting=samples: must be uniform with privacy, which does not hide numbers of examples"
-        )
-    if privacy.noise_by == "server":
-        _add_noise_to_mean(sim, privacy, accountant)
-    if accountant.is_spent():
-        raise ConfigError(f"privacy.budget={privacy.budget}: the first update would exceed it, use more noise")
-
-
-def _add_noise_to_mean(sim: Simulation, privacy: GaussianNoise, accountant: Accountant) -> None:
-    """Replace the strategy's mean of updates by a mean with clipping and noise."""
-    strategy = sim.strategy
-    name = type(strategy).__name__
-    if not strategy.uses_aggregator():
-        raise ConfigError(f"privacy.noise_by=server: {name} {strategy.no_aggregator_reason}; use client")
-    if type(strategy.aggregator) is not Mean:
-        rule = type(strategy.aggregator).__name__
-        raise ConfigError(
-            f"aggregator={rule}: must be the mean with privacy.noise_by=server, which adds noise to the sum of updates"
-        )
-    if getattr(strategy, "unbiased", False):
-        raise ConfigError(
-            "strategy.unbiased=true: must be false with privacy.noise_by=server, which needs equal weights"
-        )
-    # Random sampling strengthens the guarantee, but only if nothing else decides which clients take part.
-    is_random = isinstance(strategy, Synchronous) and strategy.draws_independently
-    if is_random and type(sim.system.availability) is Always and not sim.system.faults.dropout:
-        clients_with_data = int(np.count_nonzero(sim.samples))
-        accountant.sampling_rate = min(1.0, sim.cohort / clients_with_data)
-    strategy.aggregator = PrivateMean(privacy, strategy.updates_at_once(sim), sim.channel.noise_source)
-
-
-def check_unused(
-    parts: Mapping[str, Any],
-    cohort: int,
-    clients: int,
-    value_and_default: Callable[[str], tuple[Any, Any]] | None = None,
-) -> None:
-    """Reject settings that have no effect in this run, unless they have their default values.
-
-    Args:
-        parts: the strategy, the problem, the system and other parts by name. The method ``unused_settings`` of a part
-            returns the settings without effect, each with the reason.
-        cohort: the run's ``cohort``. If it has no effect, it may be the default or the number of clients.
-        clients: number of clients.
-        value_and_default: a function that returns the value and the default of a setting such as ``local.epochs``. By
-            default they are read from the local rule, ``compression``, ``attack`` and ``privacy``, and settings of
-            other parts are not checked.
-
-    Raises:
-        ConfigError: if a setting is rejected; the message names the setting and the reason.
-    """
-    objects = {"local": parts["strategy"].jobs.get("train"), **{name: parts[name] for name in CHANNEL_PARTS}}
-
-    def attribute_and_default(key: str) -> tuple[Any, Any]:
-        group, _, name = key.partition(".")
-        if key in DEFAULT_PARTS:
-            return type(parts[key]).__name__, DEFAULT_PARTS[key].__name__
-        part = objects.get(group)
-        if name in SET_BY_STRATEGIES or not hasattr(type(part), name):
-            return None, None  # equal, so the setting is not rejected
-        return getattr(part, name), getattr(type(part), name)  # the class attribute is the default
-
-    value_and_default = value_and_default or attribute_and_default
-    default_cohort = inspect.signature(simulate).parameters["cohort"].default
-    for part in parts.values():
-        unused = part.unused_settings() if hasattr(part, "unused_settings") else {}
-        for key, reason in unused.items():
-            value, default = (cohort, default_cohort) if key == "cohort" else value_and_default(key)
-            includes_all_clients = key == "cohort" and cohort == clients
-            if value != default and not includes_all_clients:
-                raise ConfigError(f"{key}={'null' if value is None else value}: has no effect {reason}; leave it out")
-
-
-def check_target(problem: Problem, target: float, eval_every: int) -> None:
-    """Reject a target if no evaluation can show that it is reached.
-
-    Raises:
-        ConfigError: if the target is rejected; the message names ``target``.
-    """
-    if problem.target_metric is None:
-        raise ConfigError(f"target={target}: this problem has no validation metric")
-    if not eval_every:
-        raise ConfigError(f"target={target}: needs evaluations, but eval_every=0 turns them off")
-    metric, better_side = problem.target_metric
-    # If the class does not set the metric, the metric may be a function of the user, of which only the name is known.
-    if type(problem).target_metric is None and is_unclear(metric):
-        name = metric.removeprefix("val_")
-        raise ConfigError(
-            f"target={target}: is a larger or a smaller '{name}' better? Call the metric {name}_score or {name}_error"
-        )
-    check_choice(f"{type(problem).__name__}.target_metric[1]", better_side, ("above", "below"))
-    if better_side == "above" and metric.endswith("accuracy"):
-        check_accuracy("target", target)
 
 
 def check_devices(sim: Simulation) -> None:

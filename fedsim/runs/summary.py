@@ -1,0 +1,58 @@
+"""Totals of a run and of its clients: the content of ``summary.json`` and of the table ``clients``."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from fedsim.simulation.engine import Simulation
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+
+def summarise(sim: Simulation) -> dict[str, Any]:
+    """Return the content of ``summary.json``: time, rounds, updates, bytes, outcomes of tasks, and newest metrics."""
+    down, up = sim.bytes_moved()
+    applied = sim.tasks.outcomes["applied"]
+    sharing = sim.problem.sharing
+    private_names = [] if sharing is None else list(sharing.private_names)
+    return {
+        "stopped": sim.stopped,
+        "time": sim.now,
+        "version": sim.version,  # how many models the server has published
+        "round": sim.round,
+        "updates": sim.updates,  # how many updates have arrived from clients
+        "samples": sim.samples_done,
+        "down_bytes": down,
+        "up_bytes": up,
+        "mean_staleness": sim.staleness_sum / applied if applied else None,
+        "outcomes": dict(sorted(sim.tasks.outcomes.items())),
+        # Clients do not send these parameters, so the saved model has their initial values.
+        **({"initial_in_model": private_names} if private_names else {}),
+        "metrics": {name: value if np.isfinite(value) else None for name, value in sim.evaluation.latest.items()},
+    }
+
+
+def client_table(sim: Simulation) -> pa.Table:
+    """Return the table ``clients``, one row per client: data, device, tasks, and metrics on its held-out examples.
+
+    Bandwidths are in bytes per second, inf for unlimited.
+    """
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    log = sim.tasks.log.table()
+    clients, applied = log.column("client").to_numpy(), pc.equal(log.column("outcome"), "applied").to_numpy()
+    columns = {
+        "client": np.arange(sim.clients),
+        **sim.client_data(),
+        "seconds_per_step": sim.system.compute.seconds_per_step,
+        "down_bytes_per_second": sim.system.network.down_bytes_per_second,
+        "up_bytes_per_second": sim.system.network.up_bytes_per_second,
+        "tasks": np.bincount(clients, minlength=sim.clients),
+        "applied": np.bincount(clients[applied], minlength=sim.clients),
+        **sim.evaluation.per_client(),
+    }
+    return pa.table({name: np.asarray(values) for name, values in columns.items()})
