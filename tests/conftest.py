@@ -50,7 +50,7 @@ def signals() -> Iterator[None]:
 @pytest.fixture(scope="session", autouse=True)
 def choices_are_composed_once() -> Iterator[None]:
     """Hydra takes a quarter of a second to put choices together, which is longer than many a run."""
-    from shared_choices import sharing
+    from support.shared_choices import sharing
 
     from fedsim.configuration import compose as config
 

@@ -1,0 +1,173 @@
+"""What must hold for every strategy there is, the next one included: it learns, it resumes, Ray changes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support import Scripted, StopAfter, StoppedError, hashes
+from support.every_strategy import (
+    LIVELY,
+    NAMES,
+    ONLINE,
+    PEERS,
+    PRESETS,
+    QUADRATIC,
+    QUICK,
+    SMALL,
+    SMALL_OTHERWISE,
+    VARIANTS,
+    WALKING,
+    assembled,
+    run,
+)
+
+import fedsim
+from fedsim.devices import Faults
+from fedsim.devices.compute import ConstantCompute
+
+# `flower` needs the user's app; test_flower_*.py test it.
+
+CORRECTED = {"scaffold", "fedavg_m", "scaffold_m", "fedavg_m_vr", "scaffold_m_vr", "feddyn", "fedspeed", "fedamd"}
+ADMM = {"fedadmm", "fedadmm_released", "rerce", "rerce_clu"}
+RATED = {"fedexp", "fedhyper", "fedhyper_cl", "fednova"}
+WAITING = {"fedavg", "fedvarp", "single_merge", *PRESETS, *PEERS, *WALKING, *ONLINE, *CORRECTED, *ADMM, *RATED}
+"""Those that use no stale update."""
+
+OWN_RULES = {"dfedsam_mgs", "fedadmm", "fedavg_m", "fedavg_m_vr", "rerce", "rerce_clu", "scaffold"}
+OWN_RULES |= {"fedamd", "feddyn", "scaffold_m", "scaffold_m_vr"}
+"""Strategies with local rules of their own. All others run the same code on their clients as FedAvg."""
+
+OTHERWISE = {
+    # All work all the time, so every update is as stale as there are clients, and slow ones weigh much: small steps.
+    "async_fedavg": ["clients=20", "compute=uniform", "strategy.server_lr=0.05"],
+    "dfedavgm": ["local.lr=0.02"],  # momentum of 0.9 makes steps ten times as long
+    "diloco": ["local.steps=20", "local.lr=0.003"],
+    "dylu": ["clients=20", "compute=uniform", "local.steps=50"],  # slow clients make few steps
+    "async_diloco": ["clients=20", "compute=uniform", "local.steps=50", "local.lr=0.003"],
+    "dpsgd": ["local.batch_size=20", "rounds=700", "eval_every=50"],  # one gradient per round
+    **{name: ["round.sampling=binomial"] for name in ONLINE},  # all are there, and so would all be in every round
+    "average_all": ["round.sampling=binomial", "strategy.server_lr=5"],  # a tenth of all makes a tenth of a step
+    "fedamd": ["clients=20", "local.steps=10", "local.lr=0.05", "strategy.period=2"],
+    "fedat": ["compute=uniform", "strategy.tiers=3", "rounds=100"],  # each tier has the weight of its opposite's rounds
+    "fedcompass": ["clients=20"],  # a client's first update counts 1 / clients at once, so it is slow off the mark
+    # Their server's model is the mean of those it asks.
+    "rerce": ["clients=20", "cohort=20"],
+    "rerce_clu": ["clients=20", "strategy.selected=20"],
+    "sa_srrw": ["topology=exponential", "clients=20", "local.steps=5", "strategy.step_decay=0.6"],
+    "single_merge": ["clients=20"],
+}
+
+
+@pytest.mark.parametrize("name", QUICK)
+def test_a_few_steps_on_the_images_teach_much(name: str, tmp_path: Path) -> None:
+    """Quick and rough; the full guard against errors of sign or unit is the slow one below."""
+    runs: list[Any] = []  # the simulation, once for each instant
+    settings = SMALL_OTHERWISE.get(name, ["local.steps=5"])
+    done = run(name, *SMALL, *settings, out=tmp_path / "run", observer=runs.append)
+    assert done.metrics.accuracy.iloc[0] < 0.3
+    assert done.metrics.accuracy.iloc[-1] >= 0.6
+    # Without a call of fed.pick, the setting `selection` has no effect and must be rejected.
+    assert ("selection" in runs[0].strategy.unused_settings()) == (not runs[0].picks)
+    assert (done.summary["mean_staleness"] == 0) == (name in WAITING)
+    is_plain = all(type(rule) is fedsim.LocalSGD for rule in runs[0].strategy.jobs.values())
+    assert name in VARIANTS or is_plain == (name not in OWN_RULES)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name in NAMES if name != "async_diloco"])  # DyLU and DiLoCo take a minute
+def test_seventy_percent_of_the_test_images_are_right(name: str, tmp_path: Path) -> None:
+    """On the embedded images, an MLP, Dirichlet(0.3) labels, unequal speeds: no error of sign or unit survives this."""
+    population = ["clients=20", "topology=exponential"] if name in PEERS else ["clients=100"]
+    # The run ends early, by validation data alone.
+    usual = ["network=none", "target=0.75", "rounds=60", "eval_every=5"]
+    done = run(name, *population, *usual, *OTHERWISE.get(name, []), out=tmp_path / "run")
+    assert done.metrics.accuracy.iloc[0] < 0.3
+    assert done.metrics.accuracy.iloc[-1] >= 0.7
+    assert (done.summary["mean_staleness"] == 0) == (name in WAITING)
+
+
+# ---- what travels, as each strategy's file says it ------------------------------------------------------
+
+TRAFFIC = {
+    **dict.fromkeys(("scaffold", "fedgamma"), (2, 2, 0)),
+    "scaffold_m": (2, 2, 0),
+    **dict.fromkeys(("fedavg_m", "mofedsam"), (2, 1, 0)),
+    "fedhyper_cl": (2, 1, 1),  # and the growth of the rate
+    "fedavg_m_vr": (2, 1, 1),  # and gamma
+    "scaffold_m_vr": (3, 2, 1),
+    **dict.fromkeys({*PEERS, *WALKING, "single_merge"}, (0, 0, 0)),  # in links
+}
+"""Vectors down and up for each result that was used, and numbers down; of the others one vector each way."""
+ASKED = {"fedamd", "rerce", "rerce_clu"}
+"""In which tasks of several kinds differ: of each kind in ``test_momentum`` and ``test_rerce``."""
+
+
+@pytest.mark.parametrize("name", [name for name in NAMES if name not in ASKED])
+def test_results_that_were_used_cost_the_vectors_that_the_file_says(name: str, tmp_path: Path) -> None:
+    short = ["problem=quadratic", "problem.dimension=7", "clients=6", "cohort=3", "rounds=3", "topology=ring"]
+    more = ["strategy.min_steps=2", "strategy.max_steps=9"] if name == "fedcompass" else ["local.steps=2"]
+    done = run(name, *short, *([] if name == "dpsgd" else more), out=tmp_path / "run")
+    down, up, numbers = TRAFFIC.get(name, (1, 1, 0))
+    vector, number = 7 * 8, 8
+    applied = done.events[done.events.outcome == "applied"]
+    assert len(applied) >= 3
+    assert set(applied.down_bytes) == {down * vector + numbers * number}
+    assert set(applied.up_bytes) == {up * vector}
+    if name in PEERS:
+        degree, steps = 2, 4 if name == "dfedsam_mgs" else 1
+        assert done.summary["up_bytes"] == done.summary["version"] * 6 * degree * steps * vector
+
+
+# ---- the same bits, however it was run -----------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", QUICK)
+def test_a_run_that_is_stopped_three_times_ends_with_the_same_bits(name: str, tmp_path: Path) -> None:
+    whole, parts = tmp_path / "whole", tmp_path / "parts"
+    done = run(name, *QUADRATIC, "checkpoint.events=null", out=whole)
+    began: list[float] = []
+    for _ in range(3):
+        stop = StopAfter(5 + len(set(done.events.dispatched)) // 6)
+        with pytest.raises(StoppedError):
+            run(name, *QUADRATIC, out=parts, observer=stop, resume=parts.exists())
+        began.append(stop.instants[0])
+    assert hashes(run(name, *QUADRATIC, out=parts, resume=True)) == hashes(done)
+    assert (parts / "summary.json").read_text() == (whole / "summary.json").read_text()
+    assert 0 == began[0] < began[1] < began[2] < done.summary["time"]  # each time it went on, none began anew
+
+
+# ---- nobody there --------------------------------------------------------------------------------------
+
+SCRIPTED_OTHERWISE = {"known_probability": ["strategy.probability=0.5"]}  # no script says how often anybody comes
+
+
+@pytest.mark.parametrize("name", QUICK)
+def test_a_run_to_which_nobody_comes_says_so(name: str, tmp_path: Path) -> None:
+    leaving = [(2.5, client, False) for client in range(12)]
+    for number, presence in enumerate((Scripted(absent=tuple(range(12))), Scripted(*leaving))):
+        assembly = assembled(name, *QUADRATIC, *SCRIPTED_OTHERWISE.get(name, []), out=tmp_path / str(number))
+        assembly.system = fedsim.System(ConstantCompute(mean=1.0), assembly.system.network, presence, Faults())
+        with pytest.raises(fedsim.SimulationError, match="nothing is left to happen at"):
+            assembly.run()
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[None]:
+    import ray
+
+    ray.init(address="local", num_cpus=2, include_dashboard=False, log_to_driver=False)
+    yield
+    ray.shutdown()
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("strategies on ray")
+@pytest.mark.parametrize("name", sorted({"fedavg", "fedbuff"} | OWN_RULES))
+def test_ray_gives_the_same_bits(name: str, cluster: None, tmp_path: Path) -> None:
+    """With one worker, whose start takes longer than the run; ``test_ray_cluster`` varies their number."""
+    inline = run(name, *LIVELY, "model=logistic", out=tmp_path / "inline")
+    remote = run(name, *LIVELY, "model=logistic", "pool=ray", "pool.workers=1", "pool.group=3", out=tmp_path / "ray")
+    assert hashes(inline) == hashes(remote)

@@ -1,0 +1,113 @@
+"""The code base keeps its own rules: style, types, layering, sizes."""
+
+from __future__ import annotations
+
+import ast
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from support import ROOT
+
+import fedsim
+
+PYTHON = sorted([*ROOT.glob("fedsim/**/*.py"), *ROOT.glob("strategies/*.py")])
+
+
+def tool(name: str) -> str:
+    beside = Path(sys.executable).parent / name
+    found = str(beside) if beside.exists() else shutil.which(name)
+    assert found, f"{name} is not installed"
+    return found
+
+
+@pytest.mark.parametrize(
+    "command",
+    [("ruff", "check", "."), ("ruff", "format", "--check", "."), ("mypy",), ("lint-imports", "--no-cache")],
+    ids=["ruff", "format", "mypy", "layers"],
+)
+def test_tool_finds_nothing(command: tuple[str, ...]) -> None:
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    done = subprocess.run(
+        [tool(command[0]), *command[1:]], cwd=ROOT, capture_output=True, text=True, env=environment, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_no_file_imports_itself_through_others() -> None:
+    """Also not through the ``__init__`` of its own package, which import-linter allows."""
+    import grimp
+
+    graph = grimp.build_graph("fedsim")
+    for module in sorted(graph.modules - {"fedsim"}):  # which names all public modules for type checkers
+        for imported in graph.find_modules_directly_imported_by(module) - {"fedsim"}:
+            assert not graph.chain_exists(importer=imported, imported=module), f"{module} and {imported}"
+
+
+def imports(path: Path) -> list[str]:
+    found = []
+    for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.Import):
+            found += [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            found.append(node.module or "")
+    return found
+
+
+def test_fedsim_never_imports_strategies() -> None:
+    guilty = [path for path in ROOT.glob("fedsim/**/*.py") if any("strategies" in name for name in imports(path))]
+    assert guilty == []
+
+
+def test_strategies_import_only_public_names() -> None:
+    for path in ROOT.glob("strategies/*.py"):
+        ours = [name for name in imports(path) if name.split(".")[0] == "fedsim"]
+        assert set(ours) <= {"fedsim"}, path
+
+
+def test_public_names_are_what_they_say() -> None:
+    for name in fedsim.__all__:
+        assert getattr(fedsim, name) is not None
+    assert set(fedsim.__all__) == {*fedsim._MODULE_OF, "__version__"}
+
+
+def test_no_function_is_too_long() -> None:
+    long = {}
+    for path in PYTHON:
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+                body = node.body[1:] if ast.get_docstring(node) else node.body
+                lines = body[-1].end_lineno - body[0].lineno + 1 if body else 0
+                if lines > 60:
+                    long[f"{path.name}:{node.name}"] = lines
+    assert long == {}
+
+
+def test_every_setting_says_what_it_means() -> None:
+    from fedsim.configuration.choices import settings, summary
+
+    for path in sorted(ROOT.glob("conf/**/*.yaml")):
+        assert summary(path), path
+        if path.parent.name != "experiment":
+            silent = [each.key for each in settings(path.parent.name, path) if not each.meaning]
+            assert silent == [], path
+
+
+def test_every_default_is_stated_once() -> None:
+    """In the constructor: a yaml file has only settings that differ, of parameters that there are."""
+    import yaml
+
+    from fedsim.configuration.choices import EXECUTION, PARTS, PROVIDED, preset
+    from fedsim.configuration.constructors import defaults
+
+    for group in (*PARTS, *EXECUTION):
+        for path in sorted(ROOT.glob(f"conf/{group}/*.yaml")):
+            if preset(path) is not None:
+                continue
+            written = yaml.safe_load(path.read_text())
+            known = defaults(written.pop("_target_"), group, PROVIDED.get(group, ()))
+            assert written.keys() <= known.keys(), path
+            assert [name for name, value in written.items() if value == known[name] != "???"] == [], path

@@ -1,0 +1,120 @@
+"""Names of all strategies, and small runs of each."""
+
+from __future__ import annotations
+
+import copy
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import fedsim
+from fedsim.configuration.assemble import Assembly
+from fedsim.configuration.choices import choices
+from fedsim.configuration.compose import compose_run
+from support import TESTS
+
+SPECIAL = {
+    "accsvrs",
+    "dadao",
+    "fedex_lora",
+    "fedit",
+    "fedpe",
+    "fedpg",
+    "fedzo",
+    "ffa_lora",
+    "flora",
+    "fzoos",
+    "gc",
+    "hidenseek",
+    "hyperfl",
+    "m_sgc",
+    "masha1",
+    "masha2",
+    "one_byte",
+    "onebit_adam",
+    "sapo",
+    "slim_kl",
+    "spiderboost",
+    "sr_sgc",
+    "svrs",
+}
+"""Methods with local rules or models of their own, most of which need all clients all the time; see
+``test_wire_methods``, ``test_pca``, ``test_lora`` and ``test_slim_kl``."""
+NAMES = sorted(choices("strategy", TESTS).keys() - SPECIAL - {"flower"})
+PEERS = {"dpsgd", "dfedavg", "dfedavgm", "dfedsam", "dfedsam_mgs"}
+WALKING = {"sa_srrw"}
+"""Those whose model moves from client to client."""
+ONLINE = {"fedau", "average_participating", "average_all", "known_probability", "mifa"}
+"""Those that ask whoever is there."""
+PRESETS = {"fedprox", "fedavgm", "fedadam", "fedyogi", "fedadagrad", "fedsam", "mofedsam", "fedgamma", "diloco"}
+VARIANTS = {
+    *PRESETS,
+    "average_participating",
+    "dfedavgm",
+    "dfedsam",
+    "fedadmm_released",
+    "fedhyper_cl",
+    "fedspeed",
+    "async_diloco",
+    "single_merge",
+}
+"""Other settings of strategies that are tested, too."""
+QUICK = [pytest.param(name, marks=pytest.mark.slow) if name in VARIANTS else name for name in NAMES]
+
+
+@cache
+def composed(name: str, *overrides: str) -> tuple[dict[str, Any], dict[str, str]]:
+    """Compose a configuration without settings that have no effect. It takes as long as some of the runs."""
+    unused = [] if name in {*PEERS, *WALKING, "dadao"} else ["topology="]
+    if name in {*PEERS, "rerce_clu", "single_merge"} or (name in ONLINE and "round.sampling=binomial" not in overrides):
+        unused.append("cohort=")
+    used = [one for one in overrides if not one.startswith(tuple(unused))]
+    return compose_run([f"strategy={name}", *used], TESTS)
+
+
+def assembled(name: str, *overrides: str, out: Path) -> Assembly:
+    config, chosen = composed(name, *overrides)
+    return Assembly({**copy.deepcopy(config), "out": str(out)}, chosen)
+
+
+def run(name: str, *overrides: str, out: Path, **more: Any) -> fedsim.Run:
+    return assembled(name, *overrides, out=out).run(**more)
+
+
+SMALL = [
+    "model=logistic",
+    "topology=exponential",
+    "compute=uniform",
+    "clients=10",
+    "cohort=5",
+    "rounds=15",
+    "eval_every=15",
+    "local.batch_size=50",
+]
+SMALL_OTHERWISE = {
+    "async_fedavg": ["local.steps=5", "strategy.server_lr=0.1"],
+    "dylu": ["local.steps=20", "strategy.server_lr=0.2"],
+    **{name: ["local.steps=20", "local.lr=0.01"] for name in ("diloco", "async_diloco")},
+    "dpsgd": ["rounds=60", "eval_every=60"],  # one gradient per round, and no local.steps
+    **{name: ["local.steps=5", "round.sampling=binomial"] for name in ONLINE},
+    "fedamd": ["local.steps=5", "local.lr=0.1", "strategy.period=2"],
+    "fedcompass": ["strategy.min_steps=5", "strategy.max_steps=25"],
+    "rerce_clu": ["local.steps=5", "strategy.selected=10"],
+    "sa_srrw": ["local.steps=10", "local.lr=0.5"],  # one client at a time, with shorter and shorter steps
+}
+LIVELY = [
+    "clients=12",
+    "cohort=4",
+    "rounds=9",
+    "eval_every=3",
+    "compute.jitter=0.3",
+    "availability=markov",
+    "availability.online_time=20",
+    "availability.offline_time=5",
+    "faults=dropout",
+    "topology=random",
+]
+"""Clients that come and go, drop out, and need another time for every task."""
+QUADRATIC = [*LIVELY, "problem=quadratic", "checkpoint.events=3"]
