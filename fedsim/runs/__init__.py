@@ -31,6 +31,7 @@ from numpy.typing import NDArray
 from fedsim.core.checks import ConfigError, FedsimError, error_text, one_line
 from fedsim.core.files import read_json, read_text, read_yaml, shown
 from fedsim.core.log import LINK_COLUMNS, METRIC_COLUMNS, read_table
+from fedsim.runs.migrations import FormatError, format_of, upgrade
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -286,13 +287,29 @@ def load(path: str | os.PathLike[str]) -> Run:
         FedsimError: if there is no run in ``path``, or its configuration or manifest cannot be read.
     """
     path = Path(path)
+    check_format(path)
     config = _read_mapping(path / "config.yaml", read_yaml)
     if (path / "manifest.json").exists():
-        return Run(path, config, _read_mapping(path / "manifest.json"))
-    identity = _read_mapping(path / IDENTITY_FILE)
+        return Run(path, *upgrade(config, _read_mapping(path / "manifest.json"), path))
+    config, identity = upgrade(config, _read_mapping(path / IDENTITY_FILE), path)
     if isinstance(identity.get("choices"), Mapping):
         identity = {**identity, "strategy": identity["choices"].get("strategy")}  # a manifest has this key, too
     return Run(path, config, identity, finished=False)
+
+
+def check_format(path: Path) -> None:
+    """Reject a run of a newer release, whose other files may have any names and contents.
+
+    Raises:
+        FormatError: naming the release that has written the run.
+    """
+    for name in ("manifest.json", IDENTITY_FILE):
+        try:
+            content = _read_mapping(path / name)
+        except FedsimError:  # reported by the code that needs the file
+            continue
+        format_of(content, path)
+        return
 
 
 def is_complete(path: Path) -> bool:
@@ -311,6 +328,7 @@ def load_unfinished(path: Path) -> Run:
     """
     if not path.exists():
         raise ConfigError(f"{path}: does not exist")
+    check_format(path)
     if (path / "multirun.yaml").exists() and not (path / MARKER).exists():
         raise ConfigError(f"{path}: is a sweep; to continue it, run the same `fedsim run -m ... out={path}` again")
     if not (path / MARKER).is_file():
@@ -332,7 +350,7 @@ def load_unfinished(path: Path) -> Run:
     if identity.get("clock") == "wall":
         model = shlex.quote(str(path / "model.safetensors"))
         raise ConfigError(f"{path}: a deployment cannot be resumed; start another one from its model: initial={model}")
-    return Run(path, contents["config.yaml"], identity, finished=False)
+    return Run(path, *upgrade(contents["config.yaml"], identity, path), finished=False)
 
 
 def load_all(
@@ -349,7 +367,7 @@ def load_all(
         unfinished: include unfinished runs.
 
     Raises:
-        ConfigError: if a directory does not exist.
+        ConfigError: if a directory does not exist, or all runs have a newer format.
     """
     paths: dict[Path, Path] = {}  # by resolved path, because directories may overlap
     for directory in directories:
@@ -368,12 +386,16 @@ def load_all(
         count = f"{len(without_manifest)} unfinished run{'s' if len(without_manifest) > 1 else ''}"
         warn(f"{count} left out (no manifest.json): {', '.join(map(str, without_manifest))}")
         without_manifest = []
-    runs = []
+    runs, errors = [], []
     for path in [*with_manifest, *without_manifest]:
         try:
             runs.append(load(path))
         except FedsimError as error:
-            warn(f"run left out: {error}")
+            errors.append(error)
+    if not runs and errors and all(isinstance(each, FormatError) for each in errors):
+        raise errors[0]
+    for each in errors:
+        warn(f"run left out: {each}")
     return runs
 
 

@@ -30,6 +30,7 @@ from fedsim.core.process import arithmetic
 from fedsim.data.dataset import Dataset
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.runs import EXECUTION_KEYS
+from fedsim.runs.migrations import FORMAT
 from fedsim.simulation.engine import Simulation
 
 VERSIONS = ("torch", "numpy", "pandas", "pyarrow", "hydra-core", "omegaconf", "safetensors", "scipy", "matplotlib")
@@ -72,6 +73,7 @@ def identify(
     packages = {str(each.package) for each in parts if isinstance(getattr(each, "package", None), str)}
     traces = {type(each).__name__: each.sha256 for each in parts if isinstance(getattr(each, "sha256", None), str)}
     return {
+        "format": FORMAT,
         "fedsim": __version__,
         "python": platform.python_version(),
         "versions": {name: _installed(name) for name in (*VERSIONS, *sorted(packages))},

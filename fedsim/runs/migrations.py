@@ -1,0 +1,59 @@
+"""Makes the files of earlier releases readable: the format of a run directory, and the changes between formats.
+
+Manifests, identities and checkpoints have the number of their format. Format 1 (fedsim 0.1.0) has no number.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from fedsim.core import __version__
+from fedsim.core.checks import ConfigError
+
+FORMAT = 2
+"""The format that this release writes. Increase it if an earlier release would misread the new files."""
+
+Stored = tuple[Mapping[str, Any], Mapping[str, Any]]
+"""The configuration of a stored run, and its manifest or identity."""
+
+STEPS: dict[int, Callable[[Mapping[str, Any], Mapping[str, Any]], Stored]] = {}
+"""Functions that convert configuration and manifest of a format to the next one, by the older format.
+
+A step must accept its own results, because a resumed run keeps its ``config.yaml``. New settings need no step.
+"""
+
+
+class FormatError(ConfigError):
+    """A file has a format that this release cannot read."""
+
+
+def format_of(content: Mapping[str, Any], path: Path) -> int:
+    """Return the format of a manifest, an identity or a checkpoint; ``path`` is for messages.
+
+    Raises:
+        FormatError: if the format is newer than ``FORMAT``, or is no number of a format.
+    """
+    number = content.get("format", 1)
+    if type(number) is not int or number < 0:
+        raise FormatError(f"{path}: is damaged, its format must be a whole number, not {number!r}")
+    if number > FORMAT:
+        writer = f"fedsim {content['fedsim']}" if "fedsim" in content else "a newer fedsim"
+        raise FormatError(
+            f"{path}: was written by {writer} in format {number}, and fedsim {__version__} reads formats up to "
+            f"{FORMAT}; upgrade fedsim"
+        )
+    return number
+
+
+def upgrade(config: Mapping[str, Any], manifest: Mapping[str, Any], path: Path) -> Stored:
+    """Return configuration and manifest of the run in ``path`` with today's keys. No file is changed.
+
+    Raises:
+        FormatError: as :func:`format_of`.
+    """
+    for number in range(format_of(manifest, path), FORMAT):
+        if number in STEPS:
+            config, manifest = STEPS[number](config, manifest)
+    return config, manifest
