@@ -125,6 +125,11 @@ class Strategy(Overridable):
         decisive = next(each for each in type(self).__mro__ if names & vars(each).keys())
         return bool(vars(decisive).get("calls_aggregator", False))
 
+    @property
+    def publishes_noise_alone(self) -> bool:
+        """Whether a round without updates ends with a model, too, so that ``fed.publish`` needs no updates."""
+        return False
+
     # ---- before the run ----------------------------------------------------------------------------
 
     def check(self, clients: int) -> None:

@@ -1,0 +1,82 @@
+"""The privacy guarantee of a run, as ``summary.json`` has it and as last lines and reports show it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from typing import Any
+
+NEIGHBOURS = {
+    "add_remove": "a client is added or removed",
+    "replace": "a client is replaced by another",
+    "zero_out": "a client's updates are replaced by zeros",
+}
+"""The pairs of runs that an epsilon can refer to, see :mod:`fedsim.communication.privacy`."""
+
+TOO_SMALL = (
+    "recorded by fedsim 0.1, which did not account for a client that takes the place of an absent one, or for rounds "
+    "without noise; the true epsilon is larger, run it again"
+)
+"""Why the epsilon of a stored run does not hold."""
+
+
+@dataclass(frozen=True)
+class Guarantee:
+    """The ``(epsilon, delta)`` of a run, and the pairs of runs for which they hold."""
+
+    epsilon: float
+    """The largest epsilon of all clients; inf without noise."""
+    delta: float
+    neighbours: str | None
+    """A key of ``NEIGHBOURS``; None if a stored epsilon does not hold, see ``TOO_SMALL``."""
+    noise_multiplier: float
+    """The noise multiplier that was used. With ``privacy.epsilon`` it differs from the one in the configuration."""
+    not_covered: tuple[str, ...] = ()
+    """Results of the run that depend on the clients' data and have no noise, such as ``pooled scaling``."""
+
+    @property
+    def caveat(self) -> str | None:
+        """Why ``epsilon`` is no guarantee for the whole run; None if it is one."""
+        if self.neighbours is None:
+            return TOO_SMALL
+        return f"does not cover {', '.join(self.not_covered)}" if self.not_covered else None
+
+    def describe(self) -> str:
+        """Return a text such as ``epsilon 8 (delta 1e-05, noise multiplier 1.2, a client is added or removed)``."""
+        terms = [f"delta {self.delta:g}", f"noise multiplier {self.noise_multiplier:.4g}"]
+        terms += [NEIGHBOURS[self.neighbours]] if self.neighbours else []
+        return f"epsilon {self.epsilon:.4g} ({', '.join(terms)}{f'; {self.caveat}' if self.caveat else ''})"
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the entry ``privacy`` of ``summary.json``, in which None stands for an infinite epsilon."""
+        finite = self.epsilon if math.isfinite(self.epsilon) else None
+        return {**asdict(self), "epsilon": finite, "not_covered": list(self.not_covered)}
+
+
+def guarantee_of(config: Mapping[str, Any], summary: Mapping[str, Any]) -> Guarantee | None:
+    """Return the guarantee of a run with this configuration and summary; None if it has none."""
+    try:
+        entry = summary["privacy"] if "privacy" in summary else _entry_of_first_format(config, summary)
+        epsilon = math.inf if entry["epsilon"] is None else float(entry["epsilon"])
+        neighbours = entry["neighbours"] if entry["neighbours"] in NEIGHBOURS else None
+        not_covered = tuple(map(str, entry.get("not_covered", ())))
+        return Guarantee(epsilon, float(entry["delta"]), neighbours, float(entry["noise_multiplier"]), not_covered)
+    except (LookupError, TypeError, ValueError, AttributeError):  # also for files of other persons, with any content
+        return None
+
+
+def _entry_of_first_format(config: Mapping[str, Any], summary: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the entry ``privacy`` for a summary of fedsim 0.1, which has epsilon among its metrics only."""
+    strategy, settings = config["strategy"], config.get("privacy", {})
+    own_noise = "delta" not in settings
+    if own_noise:  # SpiderBoost, started from Python or from the command line
+        settings = strategy.get("privacy") or {"delta": strategy["delta"], "noise_multiplier": strategy["noise"]}
+    sampling = strategy.get("sampling") or config.get("round", {}).get("sampling")
+    # SpiderBoost used the updates of a repeated binomial draw, whose clients take the place of an absent one.
+    leaves_gap = settings.get("noise_by") != "client" and (
+        sampling == "online" or (sampling == "binomial" and not own_noise)
+    )
+    epsilon = summary["metrics"]["epsilon"]
+    holds = epsilon is None or (leaves_gap and summary["version"] == summary["round"])
+    return {**settings, "epsilon": epsilon, "neighbours": "add_remove" if holds else None}
