@@ -53,6 +53,9 @@ class LabelTable:
         ConfigError: for labels outside the classes, and for a different number of ids than of labels.
     """
 
+    feature: Callable[[int], Floats] | None = None
+    """Returns the number at one position of each flattened example, ``[n]``; None if the examples are not known."""
+
     def __init__(self, labels: NDArray[Any], classes: int | None, ids: Indices | None = None) -> None:
         self._labels = labels if classes is None else np.asarray(labels, dtype=np.int64)
         self._classes = classes
