@@ -1,0 +1,59 @@
+"""The script that writes the public names of a release with their arguments, ``tests/releases/VERSION/names.txt``.
+
+Run the script once per release, with the Python of an environment in which this release is installed. It reads dotted
+names, one per line, and adds the arguments and the public members of classes::
+
+    python -P tests/support/released_names.py < names > tests/releases/VERSION/names.txt
+
+A line is a name, followed by its arguments if it can be called: ``fedsim.load(path)``. An argument with a default ends
+with ``=``. Members that a class inherits from another listed class are listed there only.
+"""
+
+from __future__ import annotations
+
+import inspect
+import pkgutil
+import sys
+from collections.abc import Iterator
+from inspect import Parameter, Signature
+from typing import Any
+
+
+def is_ours(value: Any) -> bool:
+    return str(getattr(value, "__module__", "")).startswith("fedsim")
+
+
+def signature_of(value: Any) -> Signature | None:
+    """Return the signature of a class or function of fedsim; None for other values."""
+    try:
+        return inspect.signature(value) if is_ours(value) and callable(value) else None
+    except ValueError:  # a subclass of a built-in class, without a constructor of its own
+        return None
+
+
+def line_of(name: str, value: Any) -> str:
+    signature = signature_of(value)
+    if signature is None:
+        return name
+    bare = [
+        Parameter(each.name, each.kind, default=each.empty if each.default is each.empty else ...)
+        for each in signature.parameters.values()
+    ]
+    return name + str(Signature(bare)).replace("Ellipsis", "")
+
+
+def lines(names: list[str]) -> Iterator[str]:
+    values = {name: pkgutil.resolve_name(name) for name in names}
+    classes = {value for value in values.values() if inspect.isclass(value)}
+    for name, value in values.items():
+        yield line_of(name, value)
+        if inspect.isclass(value) and name == f"{value.__module__}.{value.__name__}":
+            owners = [each for each in value.__mro__ if each is value or (is_ours(each) and each not in classes)]
+            for member in sorted({member for each in owners for member in vars(each)}):
+                is_public = not member.startswith("_") or member == "__call__"
+                if is_public and hasattr(value, member):
+                    yield line_of(f"{name}.{member}", getattr(value, member))
+
+
+if __name__ == "__main__":
+    print("\n".join(lines(sys.stdin.read().split())))

@@ -1,0 +1,145 @@
+"""Small runs that a release has stored in ``tests/releases/VERSION``, and the script that made them.
+
+Run the script once per release, with the Python of an environment in which this release is installed::
+
+    python -P tests/support/stored_runs.py tests/releases/VERSION
+
+Never make the files of a release again with a later one. The script writes:
+
+- ``complete/NAME`` and ``stopped/NAME``: the ``COMMANDS`` and ``PROGRAMS``. Stopped runs have received SIGTERM.
+- ``sweep``: the ``SWEEP`` with seed 0 complete, seed 1 stopped, and seed 2 not started.
+- ``settings.json``: the default settings of every choice, as the command line and Python store them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import fedsim
+from fedsim.aggregation.robust import CentredClipping
+from fedsim.cli.main import main
+from fedsim.communication.attacks import SignFlip
+from fedsim.configuration.choices import CONFIG_FOLDER, PARTS, load_choice, preset
+from fedsim.configuration.constructors import build
+from fedsim.data.files import TableFile
+from fedsim.data.partitions import Iid
+from fedsim.devices import Faults
+from fedsim.devices.availability import Markov
+from fedsim.optimizers import AdamW
+from fedsim.problems.models import Mlp
+from fedsim.runs.identity import _as_yaml
+from fedsim.runs.tracking import LiveProgress
+from fedsim.simulation.selection import Oort
+from fedsim.strategies.dfedavg import DFedAvg
+from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.fedbuff import FedBuff
+from fedsim.strategies.scaffold import Scaffold
+
+SIZE = "clients=6 rounds=6"
+QUADRATIC = f"{SIZE} problem=quadratic problem.dimension=4"
+TABLE = f"{SIZE} data=table data.path=table.csv data.label=label data.scaling=none partition=iid model.hidden=3"
+
+COMMANDS = {
+    "fedadam": f"{QUADRATIC} cohort=3 strategy=fedadam",
+    "scaffold": f"{QUADRATIC} cohort=3 strategy=scaffold compression=topk compression.share=0.5",
+    "peers": f"{QUADRATIC} strategy=dfedavg",
+    "private": f"{QUADRATIC} cohort=3 privacy=gaussian privacy.quantile=0.5 strategy.weighting=uniform",
+    "table": f"{TABLE} cohort=3 strategy=fedbuff strategy.buffer_size=2 optimizer=adamw local.lr=0.01",
+}
+"""Runs from the command line: the words after ``fedsim run``."""
+
+SWEEP = f"{QUADRATIC} cohort=3 strategy=fedbuff strategy.buffer_size=2"
+
+PROGRAMS: dict[str, Callable[[], dict[str, Any]]] = {
+    "python_fedbuff": lambda: {
+        "strategy": FedBuff(buffer_size=2),
+        "system": fedsim.System(availability=Markov(), faults=Faults(dropout=0.1)),
+        "compression": fedsim.RandomK(0.5),
+    },
+    "python_robust": lambda: {
+        "strategy": FedAvg(server=fedsim.Momentum(), aggregator=CentredClipping(), weighting="uniform"),
+        "attack": SignFlip(),
+    },
+    "python_scaffold": lambda: {"strategy": Scaffold(fedsim.SAM())},
+    "python_peers": lambda: {"strategy": DFedAvg(), "compression": fedsim.TopK(0.5), "cohort": 6},
+    "python_private": lambda: {
+        "strategy": FedAvg(weighting="uniform", round=fedsim.Round(sampling="binomial")),
+        "privacy": fedsim.GaussianNoise(),
+    },
+    "python_table": lambda: {
+        "strategy": FedAvg(fedsim.LocalSGD(lr=0.01, optimizer=AdamW())),
+        "problem": fedsim.Classification(
+            TableFile("table.csv", label="label", scaling="none"), Mlp(3), Iid(), private="head", client_test=0.25
+        ),
+        "selection": Oort(),
+    },
+}
+"""Runs from Python: the arguments of ``simulate``."""
+
+
+def simulate(name: str, **more: Any) -> fedsim.Run:
+    """Run one of the ``PROGRAMS``."""
+    common = {"problem": fedsim.Quadratic(dimension=4), "clients": 6, "cohort": 3, "stop": fedsim.Stop(rounds=6)}
+    return fedsim.simulate(**common | PROGRAMS[name]() | more)
+
+
+def default_settings() -> dict[str, dict[str, Any]]:
+    """Return the settings of every class that is a choice, as the command line and as Python store them."""
+    found: dict[str, dict[str, Any]] = {"command": {}, "python": {}}
+    for group in PARTS:
+        for path in sorted((CONFIG_FOLDER / group).glob("*.yaml")):
+            if preset(path) is not None:
+                continue
+            section = dict(load_choice(group, path).items_ex(resolve=False))
+            section = json.loads(json.dumps(section, default=list).replace('"${rounds}"', "6"))
+            found["command"][f"{group}={path.stem}"] = section
+            with contextlib.suppress(fedsim.ConfigError):  # it needs a file, or another setting without a default
+                found["python"][f"{group}={path.stem}"] = _as_yaml(build(section, group))
+    return found
+
+
+def stop(sim: Any) -> None:
+    if sim.round >= 3:
+        os.kill(os.getpid(), signal.SIGTERM)
+
+
+def stopped_command(words: str) -> None:
+    with mock.patch.object(LiveProgress, "__call__", lambda _, sim: stop(sim)):
+        assert main(["run", *words.split()]) == 128 + signal.SIGTERM
+
+
+def make() -> None:
+    rows = [(row % 5 / 4, row % 7 / 8, row % 3 / 2, int(row % 5 + row % 3 > 3)) for row in range(96)]
+    Path("table.csv").write_text("a,b,c,label\n" + "".join(",".join(map(str, row)) + "\n" for row in rows))
+    for name, words in COMMANDS.items():
+        assert main(["run", *words.split(), f"out=complete/{name}"]) == 0
+        stopped_command(f"{words} out=stopped/{name}")
+    for name in PROGRAMS:
+        simulate(name, out=f"complete/{name}")
+        with contextlib.suppress(KeyboardInterrupt):
+            simulate(name, out=f"stopped/{name}", observer=stop)
+    assert main(["run", "-m", *SWEEP.split(), "seed=0", "out=sweep"]) == 0
+    stopped_command(f"{SWEEP} seed=1 out=sweep/seed1")
+    multirun = Path("sweep/multirun.yaml")  # Hydra stores the current folder
+    multirun.write_text(multirun.read_text().replace(os.getcwd(), "."))
+    for reserve in Path().glob("**/checkpoint/reserve"):  # 256 kB of random bytes
+        reserve.unlink()
+    sections = [
+        f'"{kind}": {{\n' + ",\n".join(f'"{name}": {json.dumps(each)}' for name, each in by_name.items()) + "\n}"
+        for kind, by_name in default_settings().items()
+    ]
+    Path("settings.json").write_text("{" + ",\n".join(sections) + "}\n")
+
+
+if __name__ == "__main__":
+    Path(sys.argv[1]).mkdir(parents=True, exist_ok=True)
+    with contextlib.chdir(sys.argv[1]):
+        make()
