@@ -515,6 +515,11 @@ def frame_features(where: str, frame: pd.DataFrame, names: Iterable[Any]) -> NDA
     return rows
 
 
+def has_categories(column: pd.Series[Any]) -> bool:
+    """Return whether :func:`frame_features` makes a feature of each value that occurs in a column."""
+    return column.infer_objects().dtype.kind not in "fiub" and not any(map(np.ndim, column.dropna().iloc[:1]))
+
+
 def _column_features(where: str, column: pd.Series[Any]) -> list[NDArray[Any]]:
     """Convert one column of a data frame to features, ``[rows]`` each."""
     kind, missing = column.dtype.kind, int(column.isna().sum())

@@ -26,6 +26,7 @@ from fedsim.data.arrays import (
     fixed_split,
     frame_column,
     frame_features,
+    has_categories,
     number_classes,
     number_clients,
     standardised,
@@ -46,6 +47,9 @@ SCALINGS = ("images", "features", "all", "none")
 MAXIMUM_RATIO = 100
 """If the largest values of two features differ by more than this factor, a warning is logged, because no learning rate
 suits both features."""
+
+SCALED = ("scaling",)
+"""``Dataset.pooled_statistics`` of inputs that are standardised by the mean and deviation of all training examples."""
 
 LABEL_COLUMNS = ("label", "labels", "target", "y")
 """Default names of the column with the labels in a table, and of the label in an example that is a mapping."""
@@ -76,6 +80,8 @@ class Dataset:
             ``manifest.json``.
         client_names: the original id of each number in ``train_ids``; None if the ids were such numbers. Runs record
             them in ``clients.parquet``.
+        pooled_statistics: what was computed from the examples of all clients to make the inputs: ``scaling``,
+            ``categories``. A private run warns that its epsilon does not cover them.
 
     Raises:
         ConfigError: for empty, mismatched or non-finite arrays, and for labels outside the classes.
@@ -92,6 +98,7 @@ class Dataset:
     # content_sha256() leaves out fields with compare=False: names do not change what a model learns.
     label_names: tuple[Any, ...] | None = field(default=None, compare=False)
     client_names: tuple[Any, ...] | None = field(default=None, compare=False)
+    pooled_statistics: tuple[str, ...] = field(default=(), compare=False)
 
     def __post_init__(self) -> None:
         if check_choice("targets", self.targets, TARGETS) in ("classes", "sequence"):
@@ -213,7 +220,10 @@ class Dataset:
             labels = [labels[0][train], labels[0][test]]
             ids = None if ids is None else ids[train]
         scaled_train, scaled_test = _scaled(name, inputs[0], inputs[1], scaling)
-        return cls(scaled_train, labels[0], scaled_test, labels[1], classes, name, ids, targets, names, client_names)
+        pooled = SCALED if scaling != "none" and scaled_train is not inputs[0] else ()
+        return cls(
+            scaled_train, labels[0], scaled_test, labels[1], classes, name, ids, targets, names, client_names, pooled
+        )
 
     @classmethod
     def from_torch(cls, train: Any, test: Any = None, **options: Any) -> Dataset:
@@ -275,7 +285,10 @@ class Dataset:
         if len(label_columns) > 1:
             options = {"label_names": label_columns, **options}
         ids = None if client is None else frame_column(name, train, client)
-        return cls.from_arrays(*arrays, clients=ids, **options)
+        data = cls.from_arrays(*arrays, clients=ids, **options)
+        if any(has_categories(frame[each]) for frame in frames for each in features):
+            object.__setattr__(data, "pooled_statistics", (*data.pooled_statistics, "categories"))
+        return data
 
     @classmethod
     def from_huggingface(

@@ -30,7 +30,7 @@ from fedsim.core.checks import (
     error_text,
 )
 from fedsim.data.arrays import Bytes
-from fedsim.data.dataset import ARRAYS, SCALINGS, Dataset
+from fedsim.data.dataset import ARRAYS, SCALED, SCALINGS, Dataset
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -550,7 +550,7 @@ class Femnist:
         train_x, test_x = (
             torch.from_numpy((x - mean) / std).reshape(-1, 1, 28, 28) for x in (pixels, self._pixels(test))
         )
-        return Dataset(train_x, train_y, test_x, test_y, 62, name, writers)  # type: ignore[arg-type]
+        return Dataset(train_x, train_y, test_x, test_y, 62, name, writers, pooled_statistics=SCALED)  # type: ignore[arg-type]
 
     def _pixels(self, examples: list[Any]) -> NDArray[np.float32]:
         """Convert images, lists of 784 numbers, to grey values ``[n, 784]`` in [0, 1]."""

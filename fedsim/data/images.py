@@ -24,7 +24,7 @@ from typing_extensions import override
 from fedsim.core.checks import ConfigError, check_choice, check_path, error_text
 from fedsim.core.files import unpickled
 from fedsim.data.arrays import Bytes, standardise_pixels, standardised
-from fedsim.data.dataset import Dataset
+from fedsim.data.dataset import SCALED, Dataset
 from fedsim.data.files import unreadable
 
 EMBEDDED_MEAN = 0.2869149360
@@ -109,7 +109,7 @@ class IdxImages:
     def _dataset(self, train_x: Tensor, train_y: Bytes, test_x: Tensor, test_y: Bytes) -> Dataset:
         """Create the data set from standardised images and the labels in the files."""
         labels, test_labels = torch.from_numpy(train_y), torch.from_numpy(test_y)
-        return Dataset(train_x, labels, test_x, test_labels, 10, f"data.path={self.path}")
+        return Dataset(train_x, labels, test_x, test_labels, 10, f"data.path={self.path}", pooled_statistics=SCALED)
 
 
 class FashionMnist(IdxImages):
@@ -186,7 +186,16 @@ class Emnist(IdxImages):
         first_class = int(self.division == "letters")  # in the files of this division, classes are numbered from 1
         labels = [torch.from_numpy(each.astype(np.int64) - first_class) for each in (train_y, test_y)]
         name = f"data.path={self.path}"
-        return Dataset(train_x, labels[0], test_x, labels[1], len(classes), name, label_names=tuple(classes))
+        return Dataset(
+            train_x,
+            labels[0],
+            test_x,
+            labels[1],
+            len(classes),
+            name,
+            label_names=tuple(classes),
+            pooled_statistics=SCALED,
+        )
 
 
 class FashionMnistRgb(FashionMnist):
@@ -327,7 +336,7 @@ class Cifar10:
         train_x, test_x = standardised(np.concatenate([images for images, _ in training]), test)
         train_y = torch.from_numpy(np.concatenate([labels for _, labels in training]))
         name = f"data.path={self.path}"
-        return Dataset(train_x, train_y, test_x, torch.from_numpy(test_y), self.classes, name)
+        return Dataset(train_x, train_y, test_x, torch.from_numpy(test_y), self.classes, name, pooled_statistics=SCALED)
 
 
 class Cifar100(Cifar10):

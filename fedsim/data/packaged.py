@@ -24,7 +24,7 @@ from fedsim.core.checks import ConfigError, check_choice, check_int, check_numbe
 from fedsim.core.files import unpickled
 from fedsim.core.randomness import Randomness
 from fedsim.data.arrays import Bytes, fixed_split, standardised
-from fedsim.data.dataset import Dataset
+from fedsim.data.dataset import SCALED, Dataset
 from fedsim.data.public import PUBLIC, how_to_get
 
 if TYPE_CHECKING:
@@ -133,7 +133,7 @@ class Digits:
         images, labels = cells[:, :-1].reshape(-1, 1, 8, 8), torch.from_numpy(cells[:, -1])
         train, test = fixed_split(cells[:, -1])
         train_x, test_x = standardised(images[train], images[test])
-        return Dataset(train_x, labels[train], test_x, labels[test], 10, "data=digits")
+        return Dataset(train_x, labels[train], test_x, labels[test], 10, "data=digits", pooled_statistics=SCALED)
 
 
 def read_mnist5k(data: str) -> tuple[Bytes, Bytes, Bytes, Bytes]:
@@ -167,7 +167,15 @@ class Mnist5k:
         """Read the images and their labels."""
         train, train_y, test, test_y = read_mnist5k("mnist5k")
         train_x, test_x = standardised(train[:, None], test[:, None])
-        return Dataset(train_x, torch.from_numpy(train_y), test_x, torch.from_numpy(test_y), 10, "data=mnist5k")
+        return Dataset(
+            train_x,
+            torch.from_numpy(train_y),
+            test_x,
+            torch.from_numpy(test_y),
+            10,
+            "data=mnist5k",
+            pooled_statistics=SCALED,
+        )
 
 
 class Writers:
@@ -204,7 +212,9 @@ class Writers:
         test = _redraw(test, self._writer_of_image(test_y, randomness, part=1), styles)
         train_x, test_x = standardised(train[:, None], test[:, None])
         labels, test_labels = torch.from_numpy(train_y), torch.from_numpy(test_y)
-        return Dataset(train_x, labels, test_x, test_labels, 10, "data=writers", torch.from_numpy(ids))
+        return Dataset(
+            train_x, labels, test_x, test_labels, 10, "data=writers", torch.from_numpy(ids), pooled_statistics=SCALED
+        )
 
     def _writer_of_image(self, labels: Bytes, randomness: Randomness, part: int) -> NDArray[np.int64]:
         """Assign each image to a random writer, and return the writers ``[n]``.
@@ -414,7 +424,9 @@ def _two_class_dataset(
     numbers = (numbers - numbers[train].mean(axis=0)) / numbers[train].std(axis=0)
     inputs = torch.from_numpy(np.column_stack([numbers, zeros_and_ones]).astype(np.float32))
     labels, train_ids = torch.from_numpy(y), None if ids is None else torch.from_numpy(ids[train])
-    return Dataset(inputs[train], labels[train], inputs[test], labels[test], 2, name, train_ids)
+    return Dataset(
+        inputs[train], labels[train], inputs[test], labels[test], 2, name, train_ids, pooled_statistics=SCALED
+    )
 
 
 class Schools:
@@ -631,7 +643,16 @@ class Watch:
         is_train, is_test = (torch.from_numpy(np.concatenate(each)) for each in (for_training, for_testing))
         deviation, mean = torch.std_mean(x[is_train].double(), dim=(0, 2), correction=0, keepdim=True)
         x = ((x.double() - mean) / deviation).float()
-        return Dataset(x[is_train], y[is_train], x[is_test], y[is_test], EXERCISES, "watch", train_ids=ids[is_train])
+        return Dataset(
+            x[is_train],
+            y[is_train],
+            x[is_test],
+            y[is_test],
+            EXERCISES,
+            "watch",
+            train_ids=ids[is_train],
+            pooled_statistics=SCALED,
+        )
 
     def _split(self, windows: int, recording: int, person: int) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:
         """Select the windows of a recording for training and for testing, bool ``[windows]`` each.

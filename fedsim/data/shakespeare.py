@@ -131,6 +131,7 @@ class ShakespeareRoles:
             "shakespeare_roles",
             torch.from_numpy(role_of_window.astype(np.int64)),
             "sequence" if targets == "sequence" else "classes",
+            pooled_statistics=("categories",),  # the characters that occur
         )
 
     def _windows(self, codes: NDArray[np.int64]) -> NDArray[np.int64]:
