@@ -24,7 +24,7 @@ from fedsim.communication.privacy import Privacy
 from fedsim.configuration.choices import GROUPS, PROVIDED, default_name, default_settings
 from fedsim.configuration.compose import unknown_key
 from fedsim.configuration.constructors import build, check_settings, defaults, not_accepted
-from fedsim.core.checks import ConfigError, check_bool, check_int, parse_scalar
+from fedsim.core.checks import ConfigError, check_bool, check_int, parse_scalar, warn_once
 from fedsim.core.randomness import Randomness, seeded
 from fedsim.core.vectors import Layout
 from fedsim.devices import Availability, Compute, Faults, Network, System
@@ -92,13 +92,14 @@ class Assembly:
     Args:
         config: the configuration as plain values, from :func:`fedsim.configuration.compose.compose_run`.
         choices: the name of the choice in each group, from the same function.
+        strict: False to warn of settings that have no effect, instead of rejecting them.
 
     Raises:
         ConfigError: naming the key, the value and what is allowed.
     """
 
-    def __init__(self, config: Mapping[str, Any], choices: Mapping[str, str]) -> None:
-        self.choices = dict(choices)
+    def __init__(self, config: Mapping[str, Any], choices: Mapping[str, str], strict: bool = True) -> None:
+        self.choices, self._strict = dict(choices), strict
         for key, value in config.items():
             if key not in RUN_KEYS and key not in GROUPS:
                 raise ConfigError(unknown_key(f"{key}={value}", (*RUN_KEYS, *GROUPS), choices))
@@ -149,7 +150,7 @@ class Assembly:
         own_parts = {
             name: getattr(self, name) for name in ("strategy", "problem", "system", "selection", *CHANNEL_PARTS)
         }
-        check_unused(own_parts, self.cohort, self.clients, self._setting)
+        check_unused(own_parts, self.cohort, self.clients, self._setting, self._strict)
         self.strategy.check(self.clients)
         if self.stop.target is not None:
             check_target(self.problem, self.stop.target, self.eval_every)
@@ -211,7 +212,10 @@ class Assembly:
             if settings != default:
                 key = next((key for key in settings if settings[key] != default.get(key)), "_target_")
                 given = f"{group}={self.choices.get(group)}" if key == "_target_" else f"{group}.{key}={settings[key]}"
-                raise ConfigError(f"{given}: {user}={self.choices.get(user)} has no use for it; leave out {group}")
+                line = f"{given}: {user}={self.choices.get(user)} has no use for it; leave out {group}"
+                if self._strict:
+                    raise ConfigError(line)
+                warn_once(line)
 
     def prepare(self) -> None:
         """Load the data and distribute them among the clients. This finds errors before :meth:`run` starts the run.

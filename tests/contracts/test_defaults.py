@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import re
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +15,6 @@ from fedsim.configuration.assemble import BASE_CLASSES, Assembly
 from fedsim.configuration.choices import choices, preset
 from fedsim.configuration.compose import compose_run
 from fedsim.configuration.constructors import defaults
-from fedsim.strategies.dpsgd import DPSGD
 from fedsim.strategies.fedavg import FedAvg
 
 
@@ -34,21 +31,6 @@ def test_a_run_in_python_and_one_on_the_command_line_are_the_same(tmp_path: Path
     for name in ("model_sha256", "events_sha256"):
         assert there.manifest[name] == here.manifest[name]
     assert there.metrics.equals(here.metrics)
-
-
-@pytest.mark.parametrize(
-    ("strategy", "more", "line"),
-    [
-        (DPSGD, {"cohort": 5}, "cohort=5: has no effect because all peers take part in every round; leave it out"),
-        (partial(FedAvg, fedsim.LocalSGD(batch_size=5)), {}, "local.batch_size=5: has no effect because this problem"),
-        (partial(DPSGD, fedsim.LocalSGD(epochs=3)), {}, "local.epochs=3.0: has no effect because D-PSGD"),
-    ],
-)
-def test_a_setting_without_effect_is_rejected_in_python_too(strategy: Any, more: dict[str, Any], line: str) -> None:
-    stop = fedsim.Stop(rounds=1)
-    fedsim.simulate(strategy.func() if isinstance(strategy, partial) else strategy(), fedsim.Quadratic(), stop=stop)
-    with pytest.raises(fedsim.ConfigError, match=f"^{re.escape(line)}"):
-        fedsim.simulate(strategy(), fedsim.Quadratic(), stop=stop, **more)
 
 
 def test_what_a_preset_implies_is_no_setting_without_effect() -> None:

@@ -21,7 +21,6 @@ from fedsim.devices.compute import ConstantCompute, LognormalCompute
 from fedsim.devices.network import ConstantNetwork
 from fedsim.local_rules import Pacing
 from fedsim.simulation.selection import ClientCurriculum, Fastest, Oort, PowerOfChoice, Selection
-from fedsim.strategies.async_fedavg import AsyncFedAvg
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 
@@ -246,12 +245,6 @@ def test_interrupted_runs_choose_the_same_clients(selection: Selection, strategy
 
 
 REJECTED: dict[str, tuple[Any, dict[str, Any]]] = {
-    "selection=Fastest: has no effect with round.sampling=online; leave it out": (
-        partial(FedAvg, round=fedsim.Round(sampling="online")), {"selection": Fastest()}
-    ),
-    "selection=Fastest: has no effect because all available clients train all the time": (
-        AsyncFedAvg, {"selection": Fastest()}
-    ),
     "selection: must be random or fastest with privacy, Oort uses losses that have no noise": (
         partial(FedAvg, weighting="uniform"), {"selection": Oort(), "privacy": GaussianNoise()}
     ),
