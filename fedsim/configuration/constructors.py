@@ -282,24 +282,47 @@ def convert(key: str, value: Any, hint: Any) -> Any:
     Raises:
         ConfigError: if the value has another type.
     """
-    options = typing.get_args(hint) if typing.get_origin(hint) in (typing.Union, types.UnionType) else (hint,)
-    if not all(option in TYPE_NAMES or typing.get_origin(option) is list for option in options):
-        return value
-    for option in sorted(options, key=lambda each: each is str):  # "3" is a number where numbers are allowed
-        found = _convert_to(value, option)
-        if found is not MISFIT:
-            return found
-    names = [TYPE_NAMES.get(each) or f"a list of {ITEM_NAMES[typing.get_args(each)[0]]}" for each in options]
+    found = _convert_to(value, hint)
+    if found is not MISFIT:
+        return found
+    options = _options(hint)
     quotes = f"""; a text that looks like another type needs quotes: '{key}="..."'""" if str in options else ""
-    raise ConfigError(f"{key}={value}: must be {' or '.join(names)}{quotes}")
+    raise ConfigError(f"{key}={value}: must be {' or '.join(map(_type_name, options))}{quotes}")
 
 
-def _convert_to(value: Any, option: Any) -> Any:
-    """Return a value converted to a type, or ``MISFIT``."""
+def _options(hint: Any) -> tuple[Any, ...]:
+    """Return the types of a union, or else the one type."""
+    return typing.get_args(hint) if typing.get_origin(hint) in (typing.Union, types.UnionType) else (hint,)
+
+
+def _item_type(option: Any) -> Any:
+    """Return the type of the items of a list type."""
+    return (*typing.get_args(option), Any)[0]
+
+
+def _type_name(option: Any) -> str:
+    if option in TYPE_NAMES:
+        return TYPE_NAMES[option]
+    item = _item_type(option)
+    items = "lists" if typing.get_origin(item) is list else ITEM_NAMES.get(item)
+    return "a list" if items is None else f"a list of {items}"
+
+
+def _convert_to(value: Any, hint: Any) -> Any:
+    """Return a value converted to a type, or ``MISFIT``. For types that are not checked, it is the value itself."""
+    options = _options(hint)
+    if not all(typing.get_origin(each) is list or (isinstance(each, type) and each in TYPE_NAMES) for each in options):
+        return value
+    ordered = sorted(options, key=lambda each: each is str)  # "3" is a number where numbers are allowed
+    return next((found for each in ordered if (found := _convert_option(value, each)) is not MISFIT), MISFIT)
+
+
+def _convert_option(value: Any, option: Any) -> Any:
+    """Return a value converted to a list type or a type of ``TYPE_NAMES``, or ``MISFIT``."""
     if typing.get_origin(option) is list:
         if not isinstance(value, list):
             return MISFIT
-        items = [_convert_to(each, typing.get_args(option)[0]) for each in value]
+        items = [_convert_to(each, _item_type(option)) for each in value]
         return MISFIT if MISFIT in items else items
     if option in (int, float, bool):
         value = parse_scalar(value)

@@ -1,0 +1,44 @@
+"""Values of settings are converted to the annotations of a user's constructor, or rejected in one line."""
+
+from collections.abc import Sequence
+from typing import Any, List, Literal  # noqa: UP035
+
+import pytest
+
+from fedsim.configuration.constructors import convert
+from fedsim.core.checks import ConfigError
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "expected"),
+    [
+        (list[tuple[int, int]] | None, [[4, 3]], [[4, 3]]),
+        (list[Any], [4, "M"], [4, "M"]),
+        (list[int | str], ["4", "M"], [4, "M"]),
+        (list[int | None], [4.0, None], [4, None]),
+        (list[dict[str, int]], [{"width": 4}], [{"width": 4}]),
+        (list[list[int]], [["4"]], [[4]]),
+        (list[Literal["a"]], ["a"], ["a"]),
+        (List, [1], [1]),  # noqa: UP006
+        (Sequence[int], [1], [1]),
+        (tuple[int, ...], 3, 3),
+    ],
+)
+def test_a_value_that_fits_is_converted(hint, value, expected):
+    assert repr(convert("model.sizes", value, hint)) == repr(expected)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "allowed"),
+    [
+        (list[list[int]] | None, 4, "a list of lists or null"),
+        (list[list[int]], [["x"]], "a list of lists"),
+        (list[tuple[int, int]], 4, "a list"),
+        (list[int], [True], "a list of whole numbers"),
+        (List, "x", "a list"),  # noqa: UP006
+    ],
+)
+def test_other_values_are_rejected(hint, value, allowed):
+    with pytest.raises(ConfigError) as error:
+        convert("model.sizes", value, hint)
+    assert str(error.value) == f"model.sizes={value}: must be {allowed}"
