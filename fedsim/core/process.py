@@ -195,6 +195,18 @@ def _reset_thresholds(during: tuple[int, int, int], before: tuple[int, int, int]
 SIGNALS = tuple(getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGHUP") if hasattr(signal, name))
 """Signals that end a program, sent by Ctrl-C, by a scheduler or ``kill``, and by a closed terminal."""
 
+WARNING_SIGNALS = tuple(getattr(signal, name) for name in ("SIGUSR1", "SIGUSR2", "SIGXCPU") if hasattr(signal, name))
+"""Signals by which batch systems announce the end of a job. They end a program that has no handler for them."""
+
+
+def ending_signals() -> list[signal.Signals]:
+    """Return the signals after which a run is saved.
+
+    Ignored signals are left out, as are warning signals for which the user's program has a handler.
+    """
+    ending = [each for each in SIGNALS if signal.getsignal(each) is not signal.SIG_IGN]
+    return ending + [each for each in WARNING_SIGNALS if signal.getsignal(each) is signal.SIG_DFL]
+
 
 class SignalHandler:
     """Context in which a signal does not end the program immediately, so that a run can be saved.
@@ -218,8 +230,7 @@ class SignalHandler:
 
     def __enter__(self) -> SignalHandler:
         if threading.current_thread() is threading.main_thread():
-            handled = [each for each in SIGNALS if signal.getsignal(each) is not signal.SIG_IGN]
-            self._before = {each: signal.signal(each, self._receive) for each in handled}
+            self._before = {each: signal.signal(each, self._receive) for each in ending_signals()}
         return self
 
     def __exit__(
