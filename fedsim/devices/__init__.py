@@ -18,7 +18,15 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.core.checks import Overridable, SimulationError, check_choice, check_number, check_seconds
+from fedsim.core.checks import (
+    ConfigError,
+    Overridable,
+    SimulationError,
+    check_choice,
+    check_number,
+    check_seconds,
+    warn_once,
+)
 from fedsim.core.event_queue import to_ns
 from fedsim.core.randomness import Ids, Randomness
 from fedsim.devices.availability import Always, Availability, ClassCounts
@@ -98,6 +106,11 @@ Asynchronous strategies dispatch one task at a time, for which plain numbers are
 of 0, the schedule of FedBuff in ``experiments/benchmarks`` runs at half of its speed.
 """
 
+MANY_CHANGES_PER_STEP = 1e4
+"""With more changes of availability during one local step, most of the real time of a run is spent on them."""
+
+MAXIMUM_CHANGES_PER_STEP = 1e7
+"""With more changes of availability during one local step, a run would not end for days."""
 
 Durations = tuple[Any, Any, Any, Any]
 """Results of :meth:`System.durations`."""
@@ -124,6 +137,13 @@ class System:
         self.network = ConstantNetwork() if network is None else network
         self.availability = Always() if availability is None else availability
         self.faults = Faults() if faults is None else faults
+        examples = {"compute": LognormalCompute, "network": ConstantNetwork, "availability": Always, "faults": Faults}
+        for name, example in examples.items():
+            model = getattr(self, name)
+            if isinstance(model, type) or not hasattr(model, "prepare"):
+                raise ConfigError(
+                    f"{name}={model!r}: must be an object such as {example.__module__}.{example.__name__}()"
+                )
 
     def unused_settings(self) -> dict[str, str]:
         """Return the settings that have no effect in this run, as :meth:`fedsim.Strategy.unused_settings` does."""
@@ -149,12 +169,35 @@ class System:
         self.availability.use_class_counts(class_counts)
         for model in (self.compute, self.network, self.availability, self.faults):
             model.prepare(clients, randomness)
+        self._check_pace()
         overridden = (
             self.network.redefines(Network, "down", "up")
             or self.compute.redefines(Compute, "durations", "_jitter_factors")
             or self.faults.redefines(Faults, "dropouts")
         )
         self.maximum_one_by_one = 0 if overridden else MAXIMUM_ONE_BY_ONE  # methods of users may accept arrays only
+
+    def _check_pace(self) -> None:
+        """Warn of an availability that changes very often during one local step, or reject it: each change is an event.
+
+        Raises:
+            ConfigError: if there are more than ``MAXIMUM_CHANGES_PER_STEP``.
+        """
+        given = {name: getattr(self.availability, name, None) for name in ("slot", "online_time", "offline_time")}
+        seconds = {name: value for name, value in given.items() if isinstance(value, (int, float)) and value > 0}
+        if not seconds:
+            return
+        name = "slot" if "slot" in seconds else max(seconds, key=seconds.__getitem__)
+        step = float(np.median(self.compute.seconds_per_step))
+        changes = step / seconds[name]
+        line = (
+            f"availability.{name}={seconds[name]:g}: a local step of {step:.3g} s takes {changes:.0e} changes of "
+            f"availability, each of which is simulated; set it to {step / 100:.1g} or more"
+        )
+        if changes > MAXIMUM_CHANGES_PER_STEP:
+            raise ConfigError(line)
+        if changes > MANY_CHANGES_PER_STEP:
+            warn_once(line)
 
     def durations_of_many(self, tasks: Sequence[tuple[int, int, int, int, int]]) -> Iterable[Durations]:
         """Return :meth:`durations` of each task, computed with arrays.

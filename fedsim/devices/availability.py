@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.checks import ConfigError, check_bool, check_choice, check_int, check_number, check_seconds
+from fedsim.core.checks import ConfigError, check_bool, check_choice, check_int, check_number, check_seconds, warn_once
 from fedsim.core.event_queue import NS, SHORTEST, Nanoseconds, nanoseconds, to_ns
 from fedsim.core.randomness import Ids, Randomness
 
@@ -384,6 +384,11 @@ class Diurnal(Slotted):
         self.amplitude = check_number("amplitude", amplitude, minimum=0, maximum=min(1.0, 1 / self.mean - 1))
         self.period = check_seconds("period", period, minimum=SHORTEST)
         self.phase_spread = check_number("phase_spread", phase_spread, minimum=0, maximum=1)
+        if self.amplitude and self.period <= self.slot:
+            warn_once(
+                f"availability.period={self.period:g}: is not longer than a slot of {self.slot:g} s, which averages "
+                f"the rhythm away; set availability.slot={self.period / 24:g}"
+            )
 
     def probability(self, slot_number: int) -> NDArray[np.float64]:
         """Return each client's probability of being online in slot ``slot_number``, ``[clients]``."""
