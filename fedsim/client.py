@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import copy
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from functools import cache, cached_property
 from typing import Any, ClassVar, NamedTuple, TypeGuard, TypeVar
@@ -574,6 +574,16 @@ class LocalSGD(Overridable):
         # Clients without examples make no steps, and a schedule may end at the rate 0. Their gradient is 0 then.
         total_rate = (ctx.lr * steps).clamp_min(torch.finfo(x.dtype).tiny)
         return {"gradient": ctx.change(x) / -total_rate}
+
+    def untrained_payload(
+        self, start: Tensor, message: Mapping[str, Tensor], state: Mapping[str, Tensor], rng: Callable[[str], Draw]
+    ) -> dict[str, Tensor]:
+        """Return the values of uploaded tensors before training, for those that are a state and not a change.
+
+        Privacy clips the difference from these values, so the server must be able to compute them. The tensor ``model``
+        needs no entry. The arguments are those of :class:`Context` for one client.
+        """
+        return {}
 
     # ---- for strategies and trainers ---------------------------------------------------------------
 
