@@ -23,7 +23,7 @@ from typing_extensions import override
 
 from fedsim.core.checks import ConfigError, check_choice, check_int, check_number, check_optional_number
 from fedsim.core.randomness import Draw
-from fedsim.core.vectors import Layout
+from fedsim.core.vectors import Layout, widened
 from fedsim.optimizers import CosineDecay, LinearDecay
 
 if TYPE_CHECKING:
@@ -87,11 +87,10 @@ def _sparse_metropolis(adjacency: coo_array) -> Tensor:
 
 
 def mix(mixing_matrix: Tensor, models: Tensor) -> Tensor:
-    """Return ``mixing_matrix @ models``, also for a sparse matrix."""
-    if not mixing_matrix.is_sparse:
-        return mixing_matrix @ models
-    wide = torch.promote_types(models.dtype, torch.float32)  # torch has no sparse product in half precision
-    mixed: Tensor = torch.sparse.mm(mixing_matrix.to(wide), models.to(wide))
+    """Return ``mixing_matrix @ models``, also for a sparse matrix; computed in float32 or better."""
+    wide = widened(models)
+    weights = mixing_matrix.to(wide.dtype)
+    mixed: Tensor = torch.sparse.mm(weights, wide) if weights.is_sparse else weights @ wide
     return mixed.to(models.dtype)
 
 
@@ -102,6 +101,7 @@ def mix_with_variance(mixing_matrix: Tensor, models: Tensor, layout: Layout) -> 
     with two or more dimensions are stretched around their mean, until their variance is the weighted mean of the
     variances in ``models [n, d]``. Source: arXiv 2404.04616.
     """
+    dtype, models = models.dtype, widened(models)
     mixed, end = mix(mixing_matrix, models), 0
     for shape in layout.shapes:
         start, end = end, end + math.prod(shape)
@@ -110,7 +110,7 @@ def mix_with_variance(mixing_matrix: Tensor, models: Tensor, layout: Layout) -> 
             wanted = mix(mixing_matrix, models[:, start:end].var(dim=1, correction=0, keepdim=True))
             variance, mean = torch.var_mean(a, dim=1, correction=0, keepdim=True)
             a.sub_(mean).mul_(torch.where(variance > 0, wanted / variance, 1.0).sqrt()).add_(mean)
-    return mixed
+    return mixed.to(dtype)
 
 
 def second_eigenvalue(mixing_matrix: Tensor) -> float:

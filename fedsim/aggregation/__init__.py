@@ -23,7 +23,7 @@ from typing_extensions import override
 
 from fedsim.client import LocalSGD
 from fedsim.core.checks import ConfigError, Overridable, check_choice, check_int, check_number
-from fedsim.core.vectors import weighted_sum
+from fedsim.core.vectors import weighted_sum, widened
 from fedsim.federation import Federation, Reply
 from fedsim.problems import WEIGHTINGS
 
@@ -192,7 +192,8 @@ class StalenessWeight:
 class PlainStep:
     """The server optimiser that does not change the strategy's step. Base class of the other server optimisers.
 
-    An optimiser may have state, such as a velocity, so each run needs another object.
+    An optimiser may have state, such as a velocity, so each run needs another object. The state is in float32
+    or better, also if the model is not.
     """
 
     def __call__(self, step: Tensor) -> Tensor:
@@ -225,8 +226,8 @@ class Momentum(PlainStep):
 
     @override
     def __call__(self, step: Tensor) -> Tensor:
-        self.velocity = self.momentum * self.velocity + step
-        return self.velocity.clone()
+        self.velocity = self.momentum * self.velocity + widened(step)
+        return self.velocity.to(step.dtype, copy=True)
 
 
 class NesterovMomentum(PlainStep):
@@ -261,13 +262,14 @@ class NesterovMomentum(PlainStep):
 
     @override
     def __call__(self, step: Tensor) -> Tensor:
+        dtype, step = step.dtype, widened(step)
         self.sum = self.sum + step
         self.steps += 1
         share = self.spread
         if self.steps % self.window == 0:
             self.velocity, self.sum = self.momentum * self.velocity + self.sum / self.window, 0.0
             share = 1 - (self.window - 1) * self.spread
-        return step / self.window + share * self.momentum * self.velocity
+        return (step / self.window + share * self.momentum * self.velocity).to(dtype)
 
 
 class Adagrad(PlainStep):
@@ -298,10 +300,11 @@ class Adagrad(PlainStep):
 
     @override
     def __call__(self, step: Tensor) -> Tensor:
+        dtype, step = step.dtype, widened(step)
         v = torch.full_like(step, self.tau**2) if self.v is None else self.v
         self.m = self.beta1 * self.m + (1 - self.beta1) * step
         self.v = self.second_moment(v, step**2)
-        return self.lr * self.m / (self.v.sqrt() + self.tau)
+        return (self.lr * self.m / (self.v.sqrt() + self.tau)).to(dtype)
 
     @override
     def unused_settings(self) -> dict[str, str]:

@@ -104,8 +104,19 @@ def is_aligned(stack: Tensor) -> bool:
 # ---- arithmetic ----------------------------------------------------------------------------------------
 
 
+def widened(tensor: Tensor) -> Tensor:
+    """Return a float32 copy of a bfloat16 or float16 tensor, and any other tensor itself.
+
+    Sums over clients or rounds need this: in bfloat16, adding less than 1/512 of a sum does not change it, and in
+    float16 the square of 0.0001 is 0.
+    """
+    return tensor.float() if tensor.dtype in (torch.bfloat16, torch.float16) else tensor
+
+
 def weighted_sum(vectors: Sequence[Tensor], weights: Iterable[float]) -> Tensor:
     """Return ``sum_i weights[i] * vectors[i]``, added from first to last, so that rounding is always the same.
+
+    The sum is computed in float32 or better, and returned in the dtype of the first vector.
 
     Raises:
         ValueError: if there are no vectors, or the number of weights differs from the number of vectors.
@@ -116,14 +127,22 @@ def weighted_sum(vectors: Sequence[Tensor], weights: Iterable[float]) -> Tensor:
     total = torch.zeros_like(vectors[0])
     if not total.numel():  # in runs without training
         return total
+    total = widened(total)
     for vector, factor in zip(vectors, factors, strict=True):
         total.add_(vector, alpha=factor)
-    return total
+    return total.to(vectors[0].dtype)
 
 
 def mean(vectors: Sequence[Tensor]) -> Tensor:
     """Return the unweighted mean of ``vectors``, added from first to last."""
     return weighted_sum(vectors, [1.0 / len(vectors)] * len(vectors))
+
+
+def same_values(one: Tensor, other: Tensor) -> bool:
+    """Return whether two tensors have the same shape and items. Unlike in ``torch.equal``, NaN equals NaN."""
+    if torch.equal(one, other):
+        return True
+    return one.shape == other.shape and bool(((one == other) | (one.isnan() & other.isnan())).all())
 
 
 def all_finite(tensor: Tensor) -> bool:
@@ -148,7 +167,8 @@ def read_tensors(setting: str, value: str | Path, expected: Mapping[str, Tensor]
         expected: tensors by name.
 
     Raises:
-        ConfigError: if the file cannot be read, has other tensors, or has non-finite values.
+        ConfigError: if the file cannot be read, has other tensors, or has non-finite values that ``expected``
+            does not have.
     """
     from safetensors import SafetensorError, safe_open
 
@@ -177,6 +197,6 @@ def read_tensors(setting: str, value: str | Path, expected: Mapping[str, Tensor]
             raise ConfigError(
                 f"{setting}={value}: '{name}' has the dtype {tensor.dtype}, must be {expected[name].dtype}"
             )
-        if not all_finite(tensor):
+        if not all_finite(tensor) and not same_values(tensor, expected[name]):  # a mask may be -inf or NaN
             raise ConfigError(f"{setting}={value}: '{name}' has non-finite values")
     return tensors

@@ -109,7 +109,9 @@ class Links:
                 f"exchange needs vectors [{count}, {size}] and a mixing matrix [{count}, {count}], "
                 f"got {tuple(vectors.shape)} and {tuple(mixing_matrix.shape)}"
             )
-        weights = _without_offline(mixing_matrix.detach().to(sim.layout.dtype), sim.system.availability.online)
+        # In bfloat16, three weights of 1/3 have the sum 1.002, and the models would grow in every step.
+        weight_dtype = torch.promote_types(sim.layout.dtype, torch.float32)
+        weights = _without_offline(mixing_matrix.detach().to(weight_dtype), sim.system.availability.online)
         # Each non-zero weight outside the diagonal is a message from the client of its column to the client of its row.
         sparse = weights.to_sparse().coalesce()
         dst, src = sparse.indices()[:, sparse.values() != 0].numpy()
