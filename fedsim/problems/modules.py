@@ -18,7 +18,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from itertools import count
+from itertools import accumulate, count
+from math import prod
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -28,10 +29,11 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from fedsim.client import LocalSGD, TensorSpec
-from fedsim.core.checks import ConfigError, error_text
+from fedsim.core.checks import ConfigError, error_text, warn_once
 from fedsim.core.randomness import has_drawn, seeded, torch_seeded
-from fedsim.core.vectors import ALIGNED, Layout
+from fedsim.core.vectors import ALIGNED, Layout, same_values
 from fedsim.local_rules import FedRep, PersonalModel
+from fedsim.problems.head import head_names
 from fedsim.problems.losses import CROSS_ENTROPY, Measure
 
 PRECISIONS = ("float32", "bfloat16")
@@ -99,7 +101,7 @@ def check_module(module: nn.Module, x: Tensor, shape: tuple[int, ...] | None) ->
         buffers_after = dict(module.named_buffers())
         if buffers_after.keys() != buffers.keys():
             raise ConfigError(f"model: {name} makes new buffers in a forward pass; make them in its constructor")
-        changed_buffers = tuple(key for key, each in buffers_after.items() if not torch.equal(buffers[key], each))
+        changed_buffers = tuple(key for key, each in buffers_after.items() if not same_values(buffers[key], each))
         for key in changed_buffers:
             buffers_after[key].copy_(buffers[key])  # so that the check leaves no trace
     if not torch.equal(original_x.nan_to_num(), x.nan_to_num()):
@@ -189,13 +191,14 @@ def check_compiler() -> None:
 # ---- The part of a model that clients send -------------------------------------------------------------
 
 
-def private_parameters(module: nn.Module, private: str) -> set[str]:
+def private_parameters(module: nn.Module, private: str, examples: Tensor | None = None) -> set[str]:
     """Return the names of the trained parameters that clients do not send.
 
     Args:
         module: the model.
-        private: ``none``; ``head`` for the last layer with parameters; ``norms`` for all normalisation layers; or a
+        private: ``none``; ``head`` for the layer that makes the output; ``norms`` for all normalisation layers; or a
             pattern for the names of parameters or of modules, such as ``body.*``.
+        examples: some examples ``[n, ...]``, to find the head. Without them, it is the layer that is declared last.
 
     Raises:
         ConfigError: if the pattern matches no parameter, or there are no such layers.
@@ -204,8 +207,7 @@ def private_parameters(module: nn.Module, private: str) -> set[str]:
     if private == "none":
         return set()
     if private == "head":
-        last_layer = [name for name, _ in module.named_parameters()][-1].rpartition(".")[0]
-        names = {name for name, layer in layer_of.items() if layer == last_layer}
+        names = _head(module, examples) & layer_of.keys()
     elif private == "norms":
         names = {
             name for name, layer in layer_of.items() if "norm" in type(module.get_submodule(layer)).__name__.lower()
@@ -215,6 +217,22 @@ def private_parameters(module: nn.Module, private: str) -> set[str]:
     if not names:
         raise ConfigError(f"problem.private={private}: matches no parameter, the model trains {', '.join(layer_of)}")
     return names
+
+
+def _head(module: nn.Module, examples: Tensor | None) -> set[str]:
+    """Return the names of the parameters of the head, including frozen ones."""
+    if examples is not None:
+        with evaluation_mode(module):
+            if names := head_names(module, examples):
+                return names
+    layer_of = {name: name.rpartition(".")[0] for name, _ in module.named_parameters()}
+    last_layer = list(layer_of.values())[-1]
+    if examples is not None:
+        warn_once(
+            f"problem.private=head: cannot follow the forward pass of {type(module).__name__}, and takes the layer "
+            f"that is declared last, '{last_layer}'; for another layer, set problem.private to its name"
+        )
+    return {name for name, layer in layer_of.items() if layer == last_layer}
 
 
 PRIVATE = "private_part"
@@ -246,6 +264,10 @@ class Sharing:
         """The places of the shared and of the private items in the whole vector, ``[d]`` and ``[q]``."""
         self.is_private = is_private[: self.parameter_count]
         """``[p]``: whether each trained parameter is private. Private running statistics are not included."""
+        starts = accumulate((prod(shape) for shape in whole_layout.shapes), initial=0)
+        trained = [name for name, at in zip(whole_layout.names, starts, strict=False) if at < self.parameter_count]
+        self.private_parameters = tuple(name for name in trained if name in private_names)
+        """Names of the private tensors, without running statistics."""
         # Positions of the shared items among the parameters [p], and among the running statistics [b].
         is_parameter = self.shared_positions < self.parameter_count
         self._shared_parameters = self.shared_positions[is_parameter]
