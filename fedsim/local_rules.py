@@ -27,9 +27,17 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.client import Context, LocalSGD
-from fedsim.core.checks import ConfigError, check_bool, check_choice, check_int, check_number, check_optional_number
+from fedsim.core.checks import (
+    ConfigError,
+    check_bool,
+    check_choice,
+    check_int,
+    check_number,
+    check_optional_number,
+    warn_once,
+)
 from fedsim.core.vectors import Layout
-from fedsim.optimizers import Memory
+from fedsim.optimizers import Memory, Optimizer
 
 InputGradient = Callable[[Tensor, Tensor], Tensor]
 """A function that returns the gradient of the loss with respect to examples ``[n, ...]``, given these examples and
@@ -275,8 +283,12 @@ class FedRep(LocalSGD):
     The problem must have private parameters, for example by ``problem.private=head``. In the paper, clients make ten
     passes over their data for the head and one for the rest of the model. This corresponds to ``local.epochs=11``.
 
+    Each of the two phases has at least one step, and begins with an empty optimizer state. If a task has a single step,
+    this step trains all parameters.
+
     Args:
-        private_share: share of a task's steps that train the private parameters, in [0, 1].
+        private_share: share of a task's steps that train the private parameters, in [0, 1]. With 0 they are never
+            trained, and with 1 only they are.
     """
 
     private_share: float = 10 / 11
@@ -286,12 +298,52 @@ class FedRep(LocalSGD):
         self.private_share = check_number("private_share", self.private_share, minimum=0, maximum=1)
 
     @override
-    def apply_gradient(self, ctx: Context, x: Tensor, g: Tensor, memory: Memory) -> Tensor:
+    def check(self, clients: int) -> None:
+        super().check(clients)
+        if self.private_share == 1:
+            warn_once("local.private_share=1: the shared layers are never trained; take a smaller share")
+
+    @property
+    @override
+    def trains_alone(self) -> bool:
+        # A user's optimizer may create its state in the first step. Such state cannot be emptied for some rows only.
+        return super().trains_alone or type(self.optimizer).__module__ != Optimizer.__module__
+
+    def _phases(self, steps: NDArray[np.int64]) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+        """Return the step before which the private phase ends, and with which the shared one begins, ``[n]`` each."""
+        private = np.round(self.private_share * steps).astype(np.int64)
+        if self.private_share in (0, 1):
+            return private, private
+        shared_from = np.minimum(np.maximum(private, 1), steps - 1)
+        return np.maximum(shared_from, 1), shared_from
+
+    def _trained(self, ctx: Context) -> Tensor:
+        """Return ``[n, d]``: True for the parameters that this step trains."""
         assert ctx.private is not None  # a run without private parameters was rejected
-        trains_private = torch.from_numpy(ctx.step < np.round(self.private_share * ctx.steps)).unsqueeze(1)
-        # [n, d]: True for private parameters in the first phase, and for all others in the second.
-        trained = trains_private.to(x.device) == ctx.private
+        private_until, shared_from = (_column(each, ctx) for each in self._phases(ctx.steps))
+        return torch.where(ctx.private, ctx.step < private_until, ctx.step >= shared_from)
+
+    @override
+    def apply_gradient(self, ctx: Context, x: Tensor, g: Tensor, memory: Memory) -> Tensor:
+        begins_shared = self._phases(ctx.steps)[1] == ctx.step
+        if begins_shared.all():
+            memory.clear()
+            memory.update(self.optimizer.start(x))
+        elif begins_shared.any():
+            empty, rows = self.optimizer.start(x), _column(begins_shared, ctx)
+            memory.update({name: torch.where(rows, empty.get(name, 0.0), each) for name, each in memory.items()})
+        trained = self._trained(ctx)
         return torch.where(trained, super().apply_gradient(ctx, x, torch.where(trained, g, 0.0), memory), x)
+
+    @override
+    def _optimizer_direction(self, ctx: Context, x: Tensor, g: Tensor, memory: Memory) -> Tensor:
+        # Weight decay and the proximal term have been added for frozen parameters, too, and some optimizers use norms.
+        return super()._optimizer_direction(ctx, x, torch.where(self._trained(ctx), g, 0.0), memory)
+
+
+def _column(values: NDArray[Any], ctx: Context) -> Tensor:
+    """Return one value for each client as a tensor ``[n, 1]`` on the device of the training."""
+    return torch.from_numpy(values).to(ctx.lr.device).unsqueeze(1)
 
 
 # ---- curricula -----------------------------------------------------------------------------------------
