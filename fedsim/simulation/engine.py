@@ -30,23 +30,25 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.aggregation import reply_weights
+from fedsim.aggregation.robust import RobustRule
 from fedsim.client import TensorSpec
 from fedsim.communication import Channel
-from fedsim.core.checks import ConfigError, SimulationError, attributes_of
+from fedsim.core.checks import ConfigError, FedsimError, SimulationError, attributes_of
 from fedsim.core.event_queue import NS, EventQueue, Phase, to_ns
 from fedsim.core.process import rare_garbage_collection
 from fedsim.core.randomness import Draw, Randomness, needs_seeding, seeded
-from fedsim.core.vectors import all_finite, weighted_sum
+from fedsim.core.vectors import all_finite
 from fedsim.devices import System
 from fedsim.federation import Clients, Reply, Timer
 from fedsim.pool import Pool
 from fedsim.problems import Problem
-from fedsim.problems.modules import PRIVATE, check_rules
+from fedsim.problems.modules import PRIVATE, check_rules, private_parameters
 from fedsim.simulation import RunState, Stop, logger
 from fedsim.simulation.evaluation import Evaluation
 from fedsim.simulation.lifecycle import Lifecycle
 from fedsim.simulation.links import Links
 from fedsim.simulation.selection import Selection
+from fedsim.simulation.statistics import RunningStatistics
 from fedsim.simulation.tasks import whole_numbers
 from fedsim.strategy import Peers, Strategy, Synchronous
 
@@ -145,6 +147,7 @@ class Simulation(RunState):
         self.evaluation = Evaluation(self, eval_every, client_eval_every)
         self.tasks = Lifecycle(self, self.evaluation.finish_deferred)
         self.links = Links(self)
+        self._statistics = RunningStatistics(self.layout, strategy.aggregator)
         self._started = False
         self._scheduled = True
         """Whether ``schedule`` was called since the last event."""
@@ -369,12 +372,12 @@ class Simulation(RunState):
     @override
     def publish(self, vector: Tensor, used: Iterable[Reply]) -> None:
         replies = list(used)
-        if not replies:
+        if not replies and not self.strategy.publishes_noise_alone:
             return
         self._check_model(vector)
         model = vector.clone()
         if self.layout.statistics and not isinstance(self.strategy, Peers):
-            model[-self.layout.statistics :] = self._mean_statistics(replies)
+            model[-self.layout.statistics :] = self._next_statistics(replies)
         if not all_finite(model):
             raise SimulationError(
                 f"{type(self.strategy).__name__} published a model with non-finite values "
@@ -388,19 +391,16 @@ class Simulation(RunState):
         if self._selects:
             self.selection.on_used(self, replies)
 
-    def _mean_statistics(self, replies: Sequence[Reply]) -> Tensor:
-        """Return the model's next running statistics: the mean of the statistics that the clients have sent.
+    def _next_statistics(self, replies: Sequence[Reply]) -> Tensor:
+        """Return the model's next running statistics.
 
-        The strategy's formula for parameters is not used. It may extrapolate, for example with momentum or server steps
-        longer than 1, so that variances could become negative. In an asynchronous method, each update has the weight
-        ``1 / cohort``, and the old statistics have the rest.
+        In an asynchronous method, each update has the weight ``1 / cohort``, and the old statistics have the rest.
         """
         largest_cohort = min(self.cohort, int(np.count_nonzero(self.samples)))
         share = 1.0 if isinstance(self.strategy, Synchronous) else min(1.0, len(replies) / largest_cohort)
-        weighting = getattr(self.strategy, "weighting", "samples")
-        weights = [share * weight for weight in reply_weights(replies, weighting)]
-        old = self.current[-self.layout.statistics :]
-        return weighted_sum([old, *map(self.tasks.statistics_of, replies)], [1 - sum(weights), *weights])
+        weights = reply_weights(replies, getattr(self.strategy, "weighting", "samples"))
+        sent = [self.tasks.statistics_of(reply) for reply in replies]
+        return self._statistics.update(self.current[-self.layout.statistics :], sent, weights, share)
 
     def _check_model(self, vector: Any) -> None:
         """Check a model that the strategy publishes.
@@ -519,6 +519,14 @@ class Simulation(RunState):
         if self.pool.how_trained:
             logger.info("clients are trained %s", self.pool.how_trained)
         self.strategy.start(self)
+        aggregator = self.strategy.aggregator
+        self._statistics = RunningStatistics(self.layout, aggregator)  # `start` may have set another rule
+        if isinstance(aggregator, RobustRule) and getattr(self.strategy, "weighting", None) == "samples":
+            logger.warning(
+                "aggregator=%s: robust rules are made for equal weights; with weighting=samples one client that has or "
+                "claims many examples can outweigh all others; set strategy.weighting=uniform",
+                type(aggregator).__name__,
+            )
         self._end_instant()  # evaluates the initial model
         self._schedule_availability()
         self._report_online(np.flatnonzero(self.system.availability.online))
@@ -656,6 +664,8 @@ class Simulation(RunState):
             "links": self.links.snapshot(),
             "channel": self.channel.snapshot(),
             "evaluation": self.evaluation.snapshot(),
+            "statistics": self._statistics.snapshot(),
+            "private_names": self._private_names(),
             "strategy": attributes_of(self.strategy),
             "selection": attributes_of(self.selection),
             "availability": attributes_of(self.system.availability),
@@ -668,7 +678,11 @@ class Simulation(RunState):
             snapshot: the state of a run with the same strategy, problem and devices.
             events: the first rows of ``events``, read from disk.
             links: the rows of ``links``, read from disk.
+
+        Raises:
+            FedsimError: if the clients of that run have kept other layers.
         """
+        self._check_head(snapshot.get("private_names"))
         for name in SAVED:
             setattr(self, name, snapshot[name])
         self.queue.restore(snapshot["queue"])
@@ -676,6 +690,8 @@ class Simulation(RunState):
         self.links.restore(snapshot["links"], links)
         self.channel.restore(snapshot["channel"])
         self.evaluation.restore(snapshot["evaluation"])
+        if "statistics" in snapshot:  # checkpoints of version 0.1 lack them
+            self._statistics.restore(snapshot["statistics"])
         availability = self.system.availability
         for part, saved in (
             (self.strategy, "strategy"), (self.selection, "selection"), (availability, "availability")
@@ -684,6 +700,23 @@ class Simulation(RunState):
             for name, value in snapshot[saved].items():
                 object.__setattr__(part, name, value)
         self._started = True
+
+    def _private_names(self) -> list[str]:
+        """Return the names of the parameters that clients keep, sorted."""
+        sharing = self.problem.sharing
+        return [] if sharing is None else sorted(sharing.private_parameters)
+
+    def _check_head(self, stored: list[str] | None) -> None:
+        """Reject a checkpoint with another head. It may have the same size, and would be put into the wrong layer."""
+        if getattr(self.problem, "private", None) != "head":
+            return
+        if stored is None:  # in version 0.1, the head was the layer that is declared last
+            stored = sorted(private_parameters(self.problem.network(self.current)[0], "head"))
+        if stored != self._private_names():
+            raise FedsimError(
+                f"problem.private=head: the clients of this run have kept {', '.join(stored)}, but the model's output "
+                f"is made by {', '.join(self._private_names())}; it cannot be resumed, start again with overwrite=true"
+            )
 
 
 def _read_only(array: NDArray[np.bool_]) -> NDArray[np.bool_]:
