@@ -17,6 +17,7 @@ update after the attack.
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from statistics import NormalDist
@@ -32,6 +33,7 @@ from fedsim.aggregation.robust import distances
 from fedsim.core.checks import ConfigError, Overridable, check_choice, check_int, check_number, warn_once
 from fedsim.core.randomness import Draw, Randomness
 from fedsim.problems import InputGradient, Predict, Problem
+from fedsim.problems.classification import Supervised
 
 
 class Seen(NamedTuple):
@@ -117,6 +119,9 @@ class Attack(Overridable):
             ConfigError: if the attack cannot change examples of this problem.
         """
 
+    def add_metrics(self, problem: Problem) -> None:
+        """Add the metrics of :meth:`poison` to a run without attackers, which is the baseline of the attack."""
+
     def change(self, seen: Seen) -> Tensor:
         """Return the vector ``[d]`` that an attacker sends instead of the vector that it has trained."""
         return seen.trained
@@ -127,11 +132,14 @@ class Attack(Overridable):
 
 @dataclass(frozen=True, kw_only=True)
 class LabelFlip(Attack):
-    """Trains with the class ``C - 1 - y`` instead of ``y``, where ``C`` is the number of classes."""
+    """Trains with the class ``C - 1 - y`` instead of ``y``, where ``C`` is the number of classes.
+
+    With several labels for each example, every label is reversed.
+    """
 
     @override
     def poison(self, problem: Problem, attackers: NDArray[np.int64]) -> None:
-        problem.change_examples(attackers, lambda x, y, classes: (x, classes - 1 - y))
+        problem.change_examples(attackers, lambda x, y, classes: (x, ~y if y.dtype is torch.bool else classes - 1 - y))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -139,11 +147,12 @@ class Backdoor(Attack):
     """Trains the model to predict the class ``target`` for all pictures with a bright square at the lower right.
 
     Evaluations get the column ``backdoor``. It is the share of test examples of other classes for which the model
-    predicts ``target`` after the square was added.
+    predicts ``target`` after the square was added. A run without attackers has this column, too. With several labels
+    for each example, ``target`` is a label, and the other labels do not change.
 
     Args:
         target: the class that the model shall predict.
-        poisoned: share of an attacker's examples that get the square and the class.
+        poisoned: share of an attacker's examples that get the square and the class. They are drawn at random.
         size: side of the square in pixels.
         boost: factor of the attacker's update. If it is the number of updates in a round, the update of one attacker
             replaces the whole model of FedAvg.
@@ -171,19 +180,50 @@ class Backdoor(Attack):
 
     @override
     def poison(self, problem: Problem, attackers: NDArray[np.int64]) -> None:
+        clients = iter(attackers.tolist())
+
         def change(x: Tensor, y: Tensor, classes: int) -> tuple[Tensor, Tensor]:
-            if self.target >= classes:
-                raise ConfigError(f"attack.target={self.target}: must be < {classes}, the number of classes")
-            count = round(self.poisoned * len(x))
+            self._check_targets(y, classes)
+            # Not the first examples, because the data may be sorted by class.
+            draw = problem.run_randomness("poisoned examples", next(clients))
+            rows = torch.from_numpy(draw.choice(len(x), round(self.poisoned * len(x))))
             x, y = x.clone(), y.clone()
-            x[:count], y[:count] = self.mark(x[:count]), self.target
+            x[rows] = self.mark(x[rows])
+            if y.dtype is torch.bool:
+                y[rows, self.target] = True
+            else:
+                y[rows] = self.target
             return x, y
 
         problem.change_examples(attackers, change)
+        self._add_metric(problem)
+
+    @override
+    def add_metrics(self, problem: Problem) -> None:
+        try:
+            if isinstance(problem, Supervised):  # otherwise these checks would fail in the first evaluation
+                self.mark(problem.test_x[:1])
+                self._check_targets(problem.test_y, problem.outputs)
+            self._add_metric(problem)
+        except ConfigError as error:  # without attackers, the other results are right
+            warn_once(f"the column backdoor is left out: {error}")
+
+    def _check_targets(self, y: Tensor, classes: int) -> None:
+        if y.ndim > 1 and y.dtype is not torch.bool:
+            raise ConfigError("attack=backdoor: needs a class or labels for each example, not a sequence or numbers")
+        if self.target >= classes:
+            raise ConfigError(f"attack.target={self.target}: must be < {classes}, the number of classes")
+
+    def _add_metric(self, problem: Problem) -> None:
+        def has_target(y: Tensor) -> Tensor:
+            return y == self.target if y.ndim == 1 else y[:, self.target]
 
         def backdoor(predict: Predict, input_gradient: InputGradient, x: Tensor, y: Tensor) -> float:
-            marked = self.mark(x[y != self.target])
-            return float((predict(marked).argmax(dim=1) == self.target).double().mean())
+            others = ~has_target(y)
+            if not others.any():
+                return math.nan
+            predicted = problem.to_predictions(predict(self.mark(x[others])), y[others])
+            return float(has_target(predicted).double().mean())
 
         problem.add_metric("backdoor", backdoor)
 

@@ -11,7 +11,7 @@ base of problems that load a data set. The modules of this package add classific
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -30,18 +30,20 @@ from fedsim.data.dataset import Dataset, as_source, load_and_hash
 from fedsim.data.files import ImageFolder, TableFile
 from fedsim.data.images import Embedded
 from fedsim.data.partitions import Dirichlet, DisjointSpread, FlwrDatasets, Iid, LabelTable, Natural, Partition, Spread
+from fedsim.problems.directions import check_better, direction_of_target
 from fedsim.problems.layers import Chain, ManualLayer
 from fedsim.problems.modules import Sharing, StackableModule
+from fedsim.problems.predictions import Predictions
 
 WEIGHTINGS = ("samples", "uniform")
 """Weights of clients in an objective: proportional to their numbers of examples, or equal."""
 
 Poison = Callable[[Tensor, Tensor, int], tuple[Tensor, Tensor]]
-"""An attack on data. Its arguments are one client's examples ``[n, ...]``, their classes ``[n]`` and the number of
-classes. It returns changed examples and classes."""
+"""An attack on data. Its arguments are one client's examples ``[n, ...]``, their targets ``[n, ...]`` and the number of
+classes or labels. It returns changed examples and targets."""
 
 Predict = Callable[[Tensor], Tensor]
-"""A function that returns a model's outputs for examples."""
+"""A function that returns a model's outputs for examples. :attr:`Problem.to_predictions` turns them into classes."""
 
 InputGradient = Callable[[Tensor, Tensor], Tensor]
 """A function that returns the gradient of the loss with respect to examples, given the examples and their targets."""
@@ -87,6 +89,15 @@ class Problem(Overridable, ABC):
     target_metric: tuple[str, str] | None = None
     """The metric that ``target`` refers to, and ``"above"`` or ``"below"``, the side of the target that it must reach;
     None if there is no such metric."""
+    better: Mapping[str, str] | str | None = None
+    """``"larger"`` or ``"smaller"`` by metric: which values are better, for metrics whose names do not tell."""
+    to_predictions: Predictions = Predictions()
+    """Returns the predicted classes or labels, given outputs of the model and the targets of the same examples."""
+    run_randomness: Randomness = Randomness(0)
+    """Source of the random numbers of attacks on data. :meth:`prepare` may set it to its argument."""
+    pooled_statistics: tuple[str, ...] = ()
+    """What :meth:`prepare` has computed from the examples of all clients for training, such as ``"scaling"``. Privacy
+    does not cover it."""
     client_parts: tuple[str, ...] = ()
     """The parts of each client's held-out examples: ``"test"``, ``"validation"``, both or none."""
     data_depends_on_seed: bool = True
@@ -110,6 +121,11 @@ class Problem(Overridable, ABC):
             randomness: source of the run's random numbers. Use no other random numbers, so that they depend only on the
                 seed.
         """
+
+    @property
+    def metric_directions(self) -> dict[str, str]:
+        """The directions that ``better`` and ``target_metric`` state, by metric. They are stored with a run."""
+        return direction_of_target(self.target_metric) | check_better(self.better)
 
     def initial(self) -> Tensor:
         """A new copy of the initial model ``[d]``; zeros unless overridden."""
@@ -143,7 +159,7 @@ class Problem(Overridable, ABC):
 
         Args:
             clients: ids of the clients, ``[k]``.
-            change: the attack, which is called once for each of these clients.
+            change: the attack, which is called once for each of these clients, in their order.
 
         Raises:
             ConfigError: if the problem has no examples with classes, or if clients share examples.
@@ -354,8 +370,9 @@ class LabelledProblem(Problem):
     @override
     def prepare(self, clients: int, randomness: Randomness) -> None:
         data, self._data_sha256 = load_and_hash(self.data, self._targets)
-        self._label_names = data.label_names
+        self._label_names, self.run_randomness = data.label_names, randomness
         self.clients, self.labels, self.outputs = clients, data.train_y.numpy(), data.outputs
+        self.pooled_statistics = data.pooled_statistics
         self.prepare_data(data, randomness)
 
     @abstractmethod
@@ -373,7 +390,9 @@ class LabelledProblem(Problem):
         """
         natural_ids = None if data.train_ids is None else data.train_ids.numpy()[rows]
         classes = self.outputs if data.targets == "classes" else None
-        spread = self.partition.split(LabelTable(self.labels[rows], classes, natural_ids), self.clients, randomness)
+        table = LabelTable(self.labels[rows], classes, natural_ids)
+        table.feature = lambda position: data.train_x.flatten(1)[:, position].double().numpy()[rows]
+        spread = self.partition.split(table, self.clients, randomness)
         if natural_ids is not None and isinstance(self.partition, Natural):
             # All examples of a client have the same natural client, so look at the first one.
             ids = natural_ids[[examples[0] for examples in spread.each(np.arange(self.clients))]]

@@ -31,11 +31,21 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from fedsim.client import ExampleChange
-from fedsim.core.checks import ConfigError, SimulationError, check_bool, check_choice, check_number, error_text
+from fedsim.core.checks import (
+    ConfigError,
+    SimulationError,
+    check_bool,
+    check_choice,
+    check_number,
+    error_text,
+    warn_once,
+)
 from fedsim.core.randomness import Randomness, torch_seeded
 from fedsim.data.dataset import Dataset
 from fedsim.data.partitions import Partition
 from fedsim.problems import CLIENTS_AT_ONCE, LabelledProblem, ModelMetric, Poison
+from fedsim.problems.class_weights import cancelling_weights
+from fedsim.problems.directions import assume_direction, check_better, direction_of_target
 from fedsim.problems.layers import (
     Chain,
     LinearLayer,
@@ -47,11 +57,11 @@ from fedsim.problems.layers import (
 )
 from fedsim.problems.losses import (
     DEFAULTS,
+    HALF_PRECISION,
     METRICS,
     Measure,
     MeasureFunction,
     check_user_loss,
-    is_rising,
     loss_of,
     measure_groups,
     metrics_of,
@@ -70,6 +80,7 @@ from fedsim.problems.modules import (
     has_gradient_hooks,
     private_parameters,
 )
+from fedsim.problems.predictions import predictions_for
 
 EVALUATED_AT_ONCE = 500
 """Number of examples that are evaluated together: enough to keep a core busy, few enough for the memory that
@@ -176,13 +187,16 @@ class Supervised(LabelledProblem):
         targets: kind of the labels: ``classes``, a ``sequence`` of classes, ``multilabel`` (yes or no for each of
             several labels) or ``numbers``. Default: ``classes`` in classification, ``numbers`` in regression.
         loss: ``cross_entropy``, ``binary`` (one output for two classes, or one for each label), ``squared`` or
-            ``huber`` (of numbers), or a function of outputs and targets that returns one number, or one number for each
-            example. Default: the first of these names that suits the targets.
+            ``huber`` (of numbers), ``weighted_cross_entropy`` (see ``class_weights``), or a function of outputs and
+            targets that returns one number, or one number for each example. Default: the first of these names that
+            suits the targets.
         metrics: metrics in addition to the loss: ``accuracy``, ``macro_f1``, ``auc``, ``perplexity``,
             ``mean_absolute_error``, ``r2``, functions of all outputs and targets, a list of names and functions, or a
             mapping from columns to names and functions. The run key ``target`` refers to the first metric. Default:
             ``accuracy`` of classes, ``macro_f1`` of labels, ``mean_absolute_error`` of numbers.
-        class_weights: weights of the classes in cross-entropy; None for equal weights.
+        class_weights: weights of the classes; None for equal weights. ``cross_entropy`` takes the weighted mean of each
+            batch, as torch does, so the weights cancel in batches of one class. With ``weighted_cross_entropy`` they do
+            not.
         label_smoothing: share of probability that cross-entropy spreads over all classes.
         validation: share of the training examples for validation of the server's model, 0 to 0.5. If clients have
             personal models (``private`` or ``buffers=local``), each client holds out this share of its examples.
@@ -198,6 +212,8 @@ class Supervised(LabelledProblem):
             ``bfloat16`` uses torch's autocast. Parameters, gradients and evaluation do not change.
         compile: whether forward passes and gradients in training are compiled by ``torch.compile``; needs a C++
             compiler.
+        better: which values of a metric are better, if its name does not tell: ``larger`` or ``smaller`` for the first
+            metric, or a mapping from metrics to these words.
 
     Raises:
         ConfigError: from the constructor for wrong arguments, from :meth:`prepare` if the model cannot take the data.
@@ -215,6 +231,11 @@ class Supervised(LabelledProblem):
     # Caches of the data of one client, with its id. One client suffices, because a task belongs to one client.
     _last_rows: tuple[int, Tensor] | None = None
     _last_examples: tuple[int, tuple[Tensor, Tensor]] | None = None
+
+    _exact_y: Tensor | None = None
+    """``train_y`` for evaluations, if its numbers are rounded for a model in half precision."""
+    _derived_target: tuple[str, str] | None = None
+    """The ``target_metric`` that the constructor has chosen."""
 
     computed_by = "torch"
     allowed_targets: ClassVar[tuple[str, ...]]
@@ -239,6 +260,7 @@ class Supervised(LabelledProblem):
         buffers: str = "average",
         precision: str = "float32",
         compile: bool = False,
+        better: Mapping[str, str] | str | None = None,
     ) -> None:
         self.targets = check_choice("targets", targets or self.allowed_targets[0], self.allowed_targets)
         super().__init__(data, partition, self.targets)
@@ -266,10 +288,25 @@ class Supervised(LabelledProblem):
             check_compiler()
         if not (isinstance(self.model, (nn.Module, Model)) or callable(self.model)):
             raise ConfigError(f"model={model!r}: must be a torch module, a function that makes one, or have build()")
+        self.better = type(self).better if better is None else better
+        stated = self._stated_directions()
         if type(self).target_metric is None and self.validation:  # otherwise a subclass has chosen the metric
             first = next(iter(self._metrics), "loss")
-            self.target_metric = (f"val_{first}", "above" if is_rising(first) else "below")
+            # Targets and searches warn if the direction is only assumed.
+            side = "above" if assume_direction(first, stated, warn=None) == "larger" else "below"
+            self.target_metric = self._derived_target = (f"val_{first}", side)
         self.client_parts = tuple(part for part, share in self._client_shares().items() if share)
+
+    def _stated_directions(self) -> dict[str, str]:
+        """The setting ``better`` by metric. A subclass that evaluates models itself may have any metrics."""
+        has_other_metrics = self.redefines(Supervised, "evaluate") and not isinstance(self.better, str)
+        return check_better(self.better, None if has_other_metrics else [*self._metrics, "loss"])
+
+    @property
+    @override
+    def metric_directions(self) -> dict[str, str]:
+        chosen_target = None if self.target_metric == self._derived_target else self.target_metric
+        return direction_of_target(chosen_target) | self._stated_directions()
 
     def _check_client_shares(self, setting: str) -> None:
         """Reject shares of held-out examples that do not fit personal models, which ``setting`` has turned on."""
@@ -301,6 +338,9 @@ class Supervised(LabelledProblem):
         self._prepare_examples(data, randomness)
         self._backend = self._choose_backend()
         self._try_user_metrics()
+        if warning := cancelling_weights(self, self._loss.function):
+            warn_once(warning)
+            self.remarks = (*self.remarks, warning)
 
     def _prepare_model(self, data: Dataset, randomness: Randomness) -> None:
         """Build and check the module, convert the inputs to its dtype, and determine which parameters clients send."""
@@ -308,6 +348,8 @@ class Supervised(LabelledProblem):
             module = self._build(data)
             dtype = _floating_dtype(module)
             self.train_x, self.test_x = _inputs_for(module, data)
+            if data.train_x.dtype is torch.uint8 and self.train_x.is_floating_point():  # bytes were standardised
+                self.pooled_statistics += ("scaling",)
             examples = _some_examples(self.train_x, self.test_x)
             # A user's loss function may take outputs of any shape.
             effects = check_module(module, examples, None if callable(self.loss) else self._output_shape(data))
@@ -315,7 +357,9 @@ class Supervised(LabelledProblem):
             if callable(self.loss):
                 targets = data.train_y[torch.arange(len(examples)) % len(data.train_y)]
                 with evaluation_mode(module):
-                    check_user_loss(self._loss, module(examples), targets)
+                    outputs = module(examples)
+                    check_user_loss(self._loss, outputs, targets.to(dtype) if targets.is_floating_point() else targets)
+                    self.to_predictions = predictions_for(self._loss, outputs, targets, data.outputs)
         if self.precision == "bfloat16" and dtype is not torch.float32:
             name = str(dtype).removeprefix("torch.")
             raise ConfigError(f"problem.precision=bfloat16: needs a model of float32 parameters, this one's are {name}")
@@ -340,7 +384,10 @@ class Supervised(LabelledProblem):
         self.train_y, self.test_y = (
             y.to(self.layout.dtype) if y.is_floating_point() else y for y in (data.train_y, data.test_y)
         )
-        self.val_x, self.val_y = self._gather(torch.from_numpy(self.val_rows))
+        self._exact_y = None
+        if self.train_y.dtype in HALF_PRECISION:
+            self._exact_y, self.test_y = data.train_y.float(), data.test_y.float()
+        self.val_x, self.val_y = self._held_out(torch.from_numpy(self.val_rows))
 
     def _try_user_metrics(self) -> None:
         """Compute the user's metrics for test examples from all parts of the set, and reject a metric that fails."""
@@ -537,9 +584,14 @@ class Supervised(LabelledProblem):
         # index_select takes half the time of train_x[rows].
         return self.train_x.index_select(0, rows), self.train_y.index_select(0, rows)
 
+    def _held_out(self, rows: Tensor) -> tuple[Tensor, Tensor]:
+        """As :meth:`_gather` for evaluations, with targets that are not rounded."""
+        inputs, targets = self._gather(rows)
+        return inputs, targets if self._exact_y is None else self._exact_y[rows]
+
     @override
     def change_examples(self, clients: NDArray[np.int64], change: Poison) -> None:
-        if self.targets != "classes":
+        if self.targets == "numbers":
             super().change_examples(clients, change)  # raises ConfigError
         rows = [self.training_rows(np.array([client])) for client in clients]
         all_rows = self.training_rows(np.arange(self.clients)).numpy()
@@ -619,12 +671,12 @@ class Supervised(LabelledProblem):
             raise ConfigError(f"problem.loss={self._loss.name}: gives no loss of single examples, but one of a batch")
         batches = zip(*(torch.split(each, EVALUATED_AT_ONCE) for each in self._batch(client, batch)), strict=True)
         with self._evaluating(x) as module:
-            losses: list[Tensor] = [self._loss(module(inputs), targets) for inputs, targets in batches]
+            losses: list[Tensor] = [self._loss.precisely(module(inputs), targets) for inputs, targets in batches]
         return torch.cat(losses)
 
     @override
     def add_metric(self, name: str, metric: ModelMetric) -> None:
-        if self.targets != "classes":
+        if self.targets == "numbers":
             super().add_metric(name, metric)  # raises ConfigError
         self._model_metrics[name] = metric
 
@@ -639,10 +691,17 @@ class Supervised(LabelledProblem):
         """The loss and the metrics, by the names of their columns."""
         return {"loss": self._loss, **self._metrics}
 
+    def _evaluated_measures(self) -> dict[str, Measure]:
+        """The :meth:`measures` for the module's outputs, which may be no logits if the loss is the user's."""
+        return {
+            name: each.of_logits(self.to_predictions) if callable(self.loss) and each in METRICS.values() else each
+            for name, each in self.measures().items()
+        }
+
     def _evaluate_examples(self, module: nn.Module, inputs: Tensor, targets: Tensor) -> dict[str, float]:
         """The loss and the metrics of all these examples together."""
         batches = zip(torch.split(inputs, EVALUATED_AT_ONCE), torch.split(targets, EVALUATED_AT_ONCE), strict=True)
-        values = measure_groups(module, self.measures(), batches, [len(targets)])
+        values = measure_groups(module, self._evaluated_measures(), batches, [len(targets)])
         return {name: float(value) for name, (value,) in values.items()}
 
     @override
@@ -653,8 +712,8 @@ class Supervised(LabelledProblem):
             for start in range(0, len(with_examples), CLIENTS_AT_ONCE):
                 positions = with_examples[start : start + CLIENTS_AT_ONCE]
                 sizes = self._split.held_out[part][clients[positions]].tolist()
-                batches = map(self._gather, torch.split(self.part_rows(clients[positions], part), EVALUATED_AT_ONCE))
-                for name, values in measure_groups(module, self.measures(), batches, sizes).items():
+                batches = map(self._held_out, self.part_rows(clients[positions], part).split(EVALUATED_AT_ONCE))
+                for name, values in measure_groups(module, self._evaluated_measures(), batches, sizes).items():
                     columns[name][positions] = values
             if self._has_personal_models and part == "test":  # otherwise evaluate() computes the added metrics
                 for name, metric in self._model_metrics.items():

@@ -15,6 +15,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -25,30 +26,17 @@ from torch.nn import functional
 
 from fedsim.core.checks import ConfigError, SimulationError, check_choice, check_number, error_text
 from fedsim.core.log import METRIC_COLUMNS
+from fedsim.problems.directions import FALLING as FALLING
+from fedsim.problems.directions import RISING as RISING
+from fedsim.problems.directions import is_rising as is_rising
+from fedsim.problems.directions import is_unclear as is_unclear
+from fedsim.problems.predictions import Predictions
 
 MeasureFunction: TypeAlias = Callable[[Tensor, Tensor], Any]
 """A function that computes a loss or metric. It takes outputs and targets of ``n`` examples, and returns one number, or
 one number for each example, ``[n]``, of which the mean is used."""
 
-RISING = {"accuracy", "acc", "auc", "auroc", "dice", "f1", "iou", "precision", "r2", "recall", "score", "top1", "top5"}
-"""A metric with one of these words in its name is better if it is larger."""
-
-FALLING = {"distance", "err", "error", "errors", "loss", "mae", "mse", "nll", "perplexity", "rmse"}
-"""A metric with one of these words in its name is better if it is smaller."""
-
-
-def is_rising(metric: str) -> bool:
-    """Whether larger values of a metric are better, according to the words in its name."""
-    return not RISING.isdisjoint(_words(metric))
-
-
-def is_unclear(metric: str) -> bool:
-    """Whether the name of a metric does not tell if larger or smaller values are better."""
-    return (RISING | FALLING).isdisjoint(_words(metric))
-
-
-def _words(metric: str) -> list[str]:
-    return re.split("[^a-z0-9]+", metric.lower())
+HALF_PRECISION = (torch.bfloat16, torch.float16)
 
 
 class Measure:
@@ -73,6 +61,20 @@ class Measure:
         has_one_output = targets.ndim == 1 and outputs.ndim == 2 and outputs.shape[1] == 1
         return self.function(outputs.squeeze(1) if has_one_output else outputs, targets)
 
+    def precisely(self, outputs: Tensor, targets: Tensor) -> Any:
+        """Call the function in single precision at least, for evaluations. Half precision rounds and overflows."""
+        if outputs.dtype not in HALF_PRECISION:
+            return self(outputs, targets)
+        has_numbers = targets.is_floating_point()
+        try:
+            return self(outputs.float(), targets.float() if has_numbers else targets)
+        except RuntimeError:  # a user's function may have tensors in the model's dtype, such as weights of classes
+            return self(outputs, targets.to(outputs.dtype) if has_numbers else targets)
+
+    def of_logits(self, predictions: Predictions) -> Measure:
+        """Return this metric of logits as a metric of the outputs that ``predictions`` describes."""
+        return Measure(self.name, partial(_of_logits, self.function, predictions), self.target_kinds, self.by_example)
+
     def check(self, key: str, target_kind: str) -> None:
         """Check that the loss or metric can be computed for a kind of targets.
 
@@ -88,6 +90,10 @@ class Measure:
             raise ConfigError(f"{key}={self.name}: is for targets={allowed}, not for {target_kind}")
 
 
+def _of_logits(metric: MeasureFunction, predictions: Predictions, outputs: Tensor, targets: Tensor) -> Any:
+    return metric(predictions.logits(outputs, targets), targets)
+
+
 # ---- Losses -------------------------------------------------------------------------------------------
 
 
@@ -98,19 +104,24 @@ class CrossEntropy:
     Args:
         weights: weight of each class, for a weighted mean over the examples; None for equal weights.
         smoothing: share of the target's probability that is divided equally among all classes.
+        by_example: whether the loss of each example is multiplied by its weight divided by the mean of ``weights``.
+            Otherwise the sum over a batch is divided by the sum of its weights, which cancel if they are equal.
     """
 
     weights: tuple[float, ...] | None = None
     smoothing: float = 0.0
+    by_example: bool = False
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        """Return one number for each example, ``[n]``; with ``weights``, one number for all examples."""
+        """Return one number for each example, ``[n]``; for a weighted mean, one number for all examples."""
         if outputs.ndim > 2:
             outputs = outputs.movedim(-1, 1)  # torch expects the classes before the positions
-        if self.weights is not None:
-            weights = outputs.new_tensor(self.weights)
-            return functional.cross_entropy(outputs, targets, weights, label_smoothing=self.smoothing)
-        losses = functional.cross_entropy(outputs, targets, reduction="none", label_smoothing=self.smoothing)
+        weights = None if self.weights is None else outputs.new_tensor(self.weights)
+        if weights is not None:
+            if not self.by_example:
+                return functional.cross_entropy(outputs, targets, weights, label_smoothing=self.smoothing)
+            weights = weights / weights.mean()
+        losses = functional.cross_entropy(outputs, targets, weights, reduction="none", label_smoothing=self.smoothing)
         return _example_means(losses)
 
 
@@ -139,6 +150,7 @@ CROSS_ENTROPY = Measure("cross_entropy", CrossEntropy(), ("classes", "sequence")
 
 LOSSES = {
     "cross_entropy": CROSS_ENTROPY,
+    "weighted_cross_entropy": Measure("weighted_cross_entropy", CrossEntropy(), ("classes", "sequence")),
     "binary": Measure("binary", binary, ("classes", "multilabel")),
     "squared": Measure("squared", squared, ("numbers",)),
     "huber": Measure("huber", huber, ("numbers",)),
@@ -175,6 +187,10 @@ def loss_of(loss: str | MeasureFunction, class_weights: Sequence[float] | None, 
     if isinstance(loss, nn.Module) and list(loss.parameters()):
         raise ConfigError(f"loss={_name_of(loss)}: has parameters, which clients do not train; move them to the model")
     measure = Measure(_name_of(loss), loss) if callable(loss) else _by_name("loss", loss, LOSSES)
+    if measure is LOSSES["weighted_cross_entropy"]:
+        if class_weights is None:
+            raise ConfigError(f"loss={loss}: needs class_weights, a list with a number for each class")
+        return Measure(measure.name, CrossEntropy(class_weights, smoothing, by_example=True), measure.target_kinds)
     if class_weights is None and not smoothing:
         return measure
     if measure is not CROSS_ENTROPY:
@@ -219,13 +235,12 @@ def _has_single_outputs(outputs: Tensor, targets: Tensor) -> bool:
 
 def predictions(outputs: Tensor, targets: Tensor) -> Tensor:
     """The most likely classes or labels, in the shape of ``targets``."""
-    return outputs > 0 if _has_single_outputs(outputs, targets) else outputs.argmax(-1)
+    return Predictions()(outputs, targets)
 
 
 def accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
     """For each example 1 if its class or all its labels are right, else 0; for a sequence the share of right ones."""
-    is_right = predictions(outputs, targets) == targets
-    return is_right.all(1) if targets.dtype is torch.bool else _example_means(is_right.double())
+    return Predictions().are_right(outputs, targets)
 
 
 def macro_f1(outputs: Tensor, targets: Tensor) -> float:
@@ -253,7 +268,7 @@ def auc(outputs: Tensor, targets: Tensor) -> float:
     every example belongs to it. The result is NaN if all classes are left out.
     """
     if _has_single_outputs(outputs, targets):
-        scores, positive = outputs.reshape(len(targets), -1), targets.reshape(len(targets), -1) > 0
+        scores, positive = outputs.double().reshape(len(targets), -1), targets.reshape(len(targets), -1) > 0
     else:
         scores = outputs.double().softmax(-1).flatten(0, -2)
         positive = targets.reshape(-1, 1) == torch.arange(scores.shape[1])
@@ -283,7 +298,7 @@ def _roc_area(scores: NDArray[Any], positive: NDArray[np.bool_]) -> float:
 
 def mean_absolute_error(outputs: Tensor, targets: Tensor) -> Tensor:
     """The absolute error of each example ``[n]``, the mean over its numbers."""
-    return _example_means((outputs.double() - targets.double()).abs())
+    return _example_means((predictions(outputs, targets.double()).double() - targets.double()).abs())
 
 
 def r2(outputs: Tensor, targets: Tensor) -> float:
@@ -383,7 +398,7 @@ def measure_groups(
         outputs = module(examples)
         for name, values_of_batches in values.items():
             with _naming_errors(name, measures[name], len(targets)):
-                values_of_batches.append(measures[name](outputs, targets).double())
+                values_of_batches.append(measures[name].precisely(outputs, targets).double())
         if len(values) < len(measures):
             outputs_and_targets.append((outputs, targets))
     groups: list[tuple[Tensor, Tensor]] = []  # outputs and targets of each group
@@ -404,9 +419,11 @@ def measure_groups(
 def _measure_group(column: str, measure: Measure, outputs: Tensor, targets: Tensor) -> float:
     """Compute a loss or metric for all examples of a group."""
     with _naming_errors(column, measure, len(targets)):
-        value = measure(outputs, targets)
+        value = measure.precisely(outputs, targets)
         if value is None:  # numpy would convert it to NaN
             raise TypeError("it returns None, must return a number")
+        if isinstance(value, Tensor):
+            value = value.double()  # NumPy has no bfloat16
         return float(np.mean(np.asarray(value, dtype=np.float64)))
 
 

@@ -6,9 +6,10 @@ from fedsim.core.checks import (
     ConfigError,
     check_accuracy,
     check_choice,
+    warn_once,
 )
 from fedsim.problems import Problem
-from fedsim.problems.losses import is_unclear
+from fedsim.problems.directions import assume_direction, direction, has_known_word, how_to_state
 
 
 def check_target(problem: Problem, target: float, eval_every: int) -> None:
@@ -22,12 +23,10 @@ def check_target(problem: Problem, target: float, eval_every: int) -> None:
     if not eval_every:
         raise ConfigError(f"target={target}: needs evaluations, but eval_every=0 turns them off")
     metric, better_side = problem.target_metric
-    # If the class does not set the metric, the metric may be a function of the user, of which only the name is known.
-    if type(problem).target_metric is None and is_unclear(metric):
+    if direction(metric, problem.metric_directions) is None and not has_known_word(metric):
         name = metric.removeprefix("val_")
-        raise ConfigError(
-            f"target={target}: is a larger or a smaller '{name}' better? Call the metric {name}_score or {name}_error"
-        )
+        raise ConfigError(f"target={target}: is a larger or a smaller '{name}' better? To say so, {how_to_state(name)}")
+    assume_direction(metric, problem.metric_directions, warn_once)
     check_choice(f"{type(problem).__name__}.target_metric[1]", better_side, ("above", "below"))
     if better_side == "above" and metric.endswith("accuracy"):
         check_accuracy("target", target)

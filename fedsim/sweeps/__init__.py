@@ -42,7 +42,8 @@ from fedsim.configuration.compose import (
     resolved,
     swept_values,
 )
-from fedsim.core.checks import ConfigError, check_int, suggest
+from fedsim.core.checks import ConfigError, check_int, suggest, warn_once
+from fedsim.problems.directions import assume_direction
 from fedsim.runs import print_warning
 from fedsim.sweeps.launcher import ProcessLauncher
 from fedsim.sweeps.members import GRID_SWEEPERS, MemberRunner, Objective, Outcome, check_folder, check_member
@@ -266,6 +267,7 @@ def _check_members(
         assembly = check_member(each, data_cache)
         if is_search:
             earlier, objective = objective, Objective.of(assembly)
+            assume_direction(objective.column, assembly.problem.metric_directions, warn_once)
             if earlier not in (None, objective):
                 raise ConfigError(
                     f"hydra/sweeper: cannot compare the {earlier} of some runs with the {objective} of others; choose "
