@@ -237,7 +237,7 @@ def _set_y_limits(ax: Axes, metric: str, means: Floats, logarithmic: bool) -> No
         finite = finite[finite > 0]
         if finite.size:
             ax.set_ylim(float(finite.min()) / 2, float(finite.max()) * 2)
-    elif "accuracy" in metric and finite.size:
+    elif "accuracy" in metric and finite.size and 0 <= finite.min() <= finite.max() <= 1:
         margin = 0.06 * max(float(np.ptp(finite)), 0.05)
         ax.set_ylim(max(0.0, float(finite.min()) - margin), min(1.02, float(finite.max()) + 2 * margin))
     elif finite.size and np.ptp(finite) > 0:

@@ -68,6 +68,7 @@ def main(
     baseline: str | None = None,
     html: bool = False,
     overwrite: bool = False,
+    better: str | None = None,
 ) -> int:
     """Print tables of the runs in ``directories``, and write them to files together with a figure.
 
@@ -81,6 +82,7 @@ def main(
         baseline: label of a group, or name of a strategy, from which differences are computed; default: none.
         html: whether to write ``report.html``, too, a page with all tables and figures.
         overwrite: also replace files that the user has written or changed. Reports of fedsim are always replaced.
+        better: ``larger`` or ``smaller``, the better values of the metric; default: see :func:`choose_target`.
 
     Returns:
         The exit status 0.
@@ -105,11 +107,14 @@ def main(
     groups = as_groups(directories, warn)
     complete = prefer_finished(groups)
     levels = target if isinstance(target, Sequence) else [] if target is None else [target]
-    targets = _targets(complete, metric, levels)
+    targets = _targets(complete, metric, levels, better, warn)
     for line in unequal_conditions(complete):
         warn(line)
     baselines = {} if baseline is None else find_baselines(complete, baseline, warn)
     comparison = compare(groups, targets, baselines)
+    for label, by_seed in comparison.diverged.items():
+        seeds = "; ".join(f"seed {seed}: {how}" for seed, how in by_seed.items())
+        warn(f"group {label}: diverged ({seeds}); lower its learning rate, such as local.lr")
     tables = text_tables(comparison)
     texts = {"csv": as_csv(comparison), "md": as_markdown(tables)}
     if format == "rich":
@@ -134,9 +139,11 @@ def main(
     return 0
 
 
-def _targets(groups: Groups, metric: str | None, levels: Sequence[float]) -> list[Target]:
+def _targets(
+    groups: Groups, metric: str | None, levels: Sequence[float], better: str | None, warn: Warn
+) -> list[Target]:
     """Return a target for each level. Without levels, return the target that :func:`choose_target` chooses."""
-    first = choose_target(groups, metric=metric, level=levels[0] if levels else None)
+    first = choose_target(groups, metric=metric, level=levels[0] if levels else None, better=better, warn=warn)
     return [first, *(replace(first, level=check_level(groups, first.metric, level)) for level in levels[1:])]
 
 
@@ -145,6 +152,7 @@ def _overview(comparison: Comparison, warn: Warn) -> Figure:
     target = comparison.target
     levels = [each.level for each in comparison.targets if each.level is not None]
     groups = prefer_evaluated(comparison.groups, warn, target.metric)
+    groups = {f"{label} (diverged)" if label in comparison.diverged else label: runs for label, runs in groups.items()}
     return plots.overview(groups, target.metric, targets=levels, target_metric=target.selection_column)
 
 
@@ -176,12 +184,27 @@ class TextTable:
     heading: str
     columns: list[str]
     rows: list[list[str]]
+    notes: Sequence[str] = ()
+    """Lines below the table."""
 
 
 def text_tables(comparison: Comparison) -> list[TextTable]:
     """Return the tables of a report: results, totals of whole runs, and, with a baseline, differences from it."""
     differences = [_difference_table(comparison)] if comparison.baselines else []
-    return [*_result_tables(comparison), _totals_table(comparison), *differences]
+    first, *others = [*_result_tables(comparison), _totals_table(comparison), *differences]
+    return [_with_caveats(first, comparison), *others]
+
+
+def _with_caveats(table: TextTable, comparison: Comparison) -> TextTable:
+    """Return a table of groups with the columns ``epsilon`` and ``diverged``, if any group has such a value."""
+    epsilons = {
+        label: f"{each.epsilon:.4g}{'*' if each.caveat else ''}" for label, each in comparison.guarantees.items()
+    }
+    diverged = {label: f"{len(seeds)}/{len(comparison.groups[label])}" for label, seeds in comparison.diverged.items()}
+    added = {name: texts for name, texts in (("epsilon", epsilons), ("diverged", diverged)) if texts}
+    rows = [[*row, *(texts.get(row[0], NONE) for texts in added.values())] for row in table.rows]
+    notes = [f"{label}: {each.describe()}" for label, each in comparison.guarantees.items()]
+    return TextTable(table.heading, [*table.columns, *added], rows, notes)
 
 
 def _result_tables(comparison: Comparison) -> list[TextTable]:
@@ -368,6 +391,7 @@ def as_markdown(tables: Sequence[TextTable]) -> str:
         # The line below the names of the columns. Its colons tell Markdown how the columns are aligned.
         aligned.insert(1, [":" + "-" * (first_width - 1), *("-" * (width - 1) + ":" for width in widths)])
         lines = [f"| {' | '.join(row)} |" for row in aligned]
+        lines += ["\n" + note.replace("<", "&lt;") for note in table.notes]
         texts.append("\n".join([table.heading, "", *lines]) + "\n")
     return "\n".join(texts)
 
@@ -385,6 +409,10 @@ def as_csv(comparison: Comparison) -> str:
     if comparison.baselines:
         parts = ("difference", "difference_half_width", "pairs")
         columns += ["baseline", *(f"{name}_{part}" for name in Summary._fields for part in parts)]
+    if comparison.guarantees:
+        columns += ["epsilon", "delta", "neighbours", "epsilon_caveat"]
+    if comparison.diverged:
+        columns.append("diverged")
     stream = io.StringIO()
     writer = csv.DictWriter(stream, columns, lineterminator="\n")
     writer.writeheader()
@@ -427,6 +455,11 @@ def _csv_row(comparison: Comparison, label: str, target: Target, summary: Summar
         }
     if label in comparison.worst:
         row["final_worst_tenth"] = _raw(comparison.worst[label].mean)
+    if guarantee := comparison.guarantees.get(label):
+        row |= {"epsilon": _raw(guarantee.epsilon), "delta": _raw(guarantee.delta)}
+        row |= {"neighbours": guarantee.neighbours, "epsilon_caveat": guarantee.caveat}
+    if comparison.diverged:
+        row["diverged"] = len(comparison.diverged.get(label, ()))
     return row
 
 
@@ -450,6 +483,8 @@ def print_rich(tables: Sequence[TextTable]) -> None:
             table.add_row(*(Text(printable(text)) for text in row))  # in a str, rich would read [brackets] as markup
         console.print(Text(printable(each.heading)), soft_wrap=True)
         console.print(table)
+        for note in each.notes:
+            console.print(Text(printable(note)), soft_wrap=True)
 
 
 def printable(text: str) -> str:
@@ -505,7 +540,10 @@ def as_page(comparison: Comparison, tables: Sequence[TextTable], warnings: Seque
     if warnings:
         items = "".join(f"<li>{escape(line)}</li>" for line in warnings)
         body += ["<h2>Warnings</h2>", f'<ul class="warnings">{items}</ul>']
-    body += ["<h2>Results</h2>", *(_html_table(table.columns, table.rows, table.heading) for table in tables)]
+    body.append("<h2>Results</h2>")
+    for table in tables:
+        body.append(_html_table(table.columns, table.rows, table.heading))
+        body += [f'<p class="quiet">{escape(note)}</p>' for note in table.notes]
     body += ["<h2>Figures</h2>", _html_figure(overview, f"{comparison.target.metric}, mean and 95 % band over seeds")]
     body += _other_figures(comparison)
     body += ["<h2>Settings that differ between groups</h2>", _settings_table(groups)]

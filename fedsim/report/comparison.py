@@ -12,16 +12,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import numpy as np
 
-from fedsim.core.checks import ConfigError, check_accuracy, check_int, check_number, suggest
+from fedsim.core.checks import ConfigError, check_accuracy, check_choice, check_int, check_number, suggest
 from fedsim.core.log import METRIC_COLUMNS
-from fedsim.problems.losses import is_rising
+from fedsim.problems.directions import DIRECTIONS, assume_direction, direction
 from fedsim.runs import Floats, Run, Warn, main_metric, print_warning
 from fedsim.runs.groups import Groups, Interval, distinctions, over_seeds
+from fedsim.runs.guarantee import Guarantee, guarantee_of
+from fedsim.simulation.divergence import explosion
 
 # ---- targets -------------------------------------------------------------------------------------------
 
@@ -38,11 +40,13 @@ class Target:
     """The level; None if the report has only a metric."""
     is_automatic: bool
     """Whether the level was computed from the results, and not set by the user."""
+    better: str | None = None
+    """Which values of the metric are better, ``"larger"`` or ``"smaller"``; None to decide by its name."""
 
     @property
     def larger_is_better(self) -> bool:
-        """Whether larger values are better, according to the name of the metric."""
-        return self.metric == "round" or is_rising(self.metric)
+        """Whether larger values are better."""
+        return (self.better or assume_direction(self.metric, None, print_warning)) == "larger"
 
     @property
     def best_name(self) -> str:
@@ -52,7 +56,14 @@ class Target:
         return f"{self.metric} at best {self.selection_column}"
 
 
-def choose_target(groups: Groups, *, metric: str | None = None, level: float | None = None) -> Target:
+def choose_target(
+    groups: Groups,
+    *,
+    metric: str | None = None,
+    level: float | None = None,
+    better: str | None = None,
+    warn: Warn = print_warning,
+) -> Target:
     """Return the metric to compare and the level to reach.
 
     Args:
@@ -62,31 +73,59 @@ def choose_target(groups: Groups, *, metric: str | None = None, level: float | N
         level: default: the setting ``target`` if it is the same in all runs. Otherwise, if larger values of the metric
             are better, the largest multiple of 0.05 that every group reaches; for ``round``, the number of rounds that
             all runs have finished.
+        better: ``larger`` or ``smaller``, the better values of the metric; default: as the runs state, or else as the
+            name of the metric tells.
+        warn: receives a line if it is unknown which values are better.
 
     Raises:
         ConfigError: if the runs do not share the metric, or the level is impossible.
     """
+    if better is not None:
+        check_choice("better", better, DIRECTIONS)
     all_runs = [run for runs in groups.values() for run in runs]
     runs = [run for run in all_runs if run.evaluated] or all_runs
     common = [str(name) for name in runs[0].history.columns if all(run.has_metric(str(name)) for run in runs)]
     if metric is not None and metric not in common:
-        raise ConfigError(f"metric={metric}: not in the metrics of every run, {suggest(metric, common)}")
+        # The baseline of an attack may have no attack at all, and then no target class with which to measure it.
+        if metric != "backdoor" or not any(run.has_metric(metric) for run in runs):
+            raise ConfigError(f"metric={metric}: not in the metrics of every run, {suggest(metric, common)}")
+        warn("some runs have no column backdoor; the baseline attack=backdoor attack.share=0 has it")
     main = main_metric(common)
     metric = metric or main
     if metric is None and runs[0].evaluated:
         known = ", ".join(name for name in common if name not in METRIC_COLUMNS) or "there is none"
         raise ConfigError(f"report: the runs have no metric in common; name one with --metric ({known})")
     if metric is None or metric == "round":
+        if better == "smaller":
+            raise ConfigError("better=smaller: the report compares rounds, not a metric; leave it out")
         return _choose_rounds(groups, runs, level)
     column = f"val_{metric}" if f"val_{metric}" in common else metric
+    better = better or _direction_in(runs, metric, warn)
     if level is not None:
-        return Target(metric, column, check_level(groups, metric, level), is_automatic=False)
+        return Target(metric, column, check_level(groups, metric, level), is_automatic=False, better=better)
     setting, *other_settings = {run.config.get("target") for run in runs}
     setting_refers_to = "distance" if "distance" in common else main
     if setting is not None and not other_settings and metric.removeprefix("val_") == setting_refers_to:
-        return Target(metric, column, check_number("target", setting), is_automatic=False)
-    level = _highest_common_level(groups, column) if is_rising(metric) else None
-    return Target(metric, column, level, is_automatic=level is not None)
+        return Target(metric, column, check_number("target", setting), is_automatic=False, better=better)
+    level = _highest_common_level(groups, column) if better == "larger" else None
+    return Target(metric, column, level, is_automatic=level is not None, better=better)
+
+
+def _stated_directions(run: Run) -> dict[str, str]:
+    """Return the directions that the problem of a run has stated, by metric."""
+    stated = run.summary.get("better")  # the file of another person may contain anything
+    return {name: each for name, each in stated.items() if each in DIRECTIONS} if isinstance(stated, dict) else {}
+
+
+def _direction_in(runs: Sequence[Run], metric: str, warn: Warn) -> str:
+    """Return which values of a metric are better. What some runs state holds for the others, which may be older."""
+    remedy = "add --better larger or --better smaller"
+    stated = {direction(metric, _stated_directions(run)) for run in runs} - {direction(metric)}
+    if len(stated) > 1:
+        warn(f"metric {metric}: the runs disagree on whether larger or smaller values are better")
+    elif stated:
+        return str(stated.pop())
+    return assume_direction(metric, None, warn, remedy)
 
 
 def _choose_rounds(groups: Groups, runs: Sequence[Run], level: float | None) -> Target:
@@ -139,10 +178,22 @@ def _initial_value(run: Run, column: str) -> float:
 
 
 def _has_diverged(run: Run, column: str) -> bool:
-    """Return whether a run has ended with non-finite values, or with a lower metric than that of its initial model."""
+    """Return whether a run has ended with non-finite values, a lower metric than at first, or an exploded loss."""
     # A model with NaN parameters may have a finite accuracy, so the losses must be finite, too.
     ends = [float(run.column(name)[-1]) for name in (column, "loss", "val_loss") if run.has_metric(name)]
-    return not np.isfinite(ends).all() or ends[0] < _initial_value(run, column)
+    return not np.isfinite(ends).all() or ends[0] < _initial_value(run, column) or how_diverged(run) is not None
+
+
+def how_diverged(run: Run) -> str | None:
+    """Return a text that says how the loss of a run has exploded; None if it has not."""
+    last = run.summary.get("metrics")
+    metrics = {}
+    for name in map(str, run.history.columns):
+        if name not in METRIC_COLUMNS and run.has_metric(name):
+            # In the table, NaN also stands for an evaluation without this metric. The summary tells the two apart.
+            ends_non_finite = isinstance(last, dict) and last.get(name, 0) is None
+            metrics[name] = [*run.history[name].dropna(), *([math.nan] if ends_non_finite else [])]
+    return explosion(metrics, run.outcomes, _stated_directions(run))
 
 
 def first_reaching(run: Run, target: Target) -> int | None:
@@ -346,6 +397,10 @@ class Comparison:
     totals: Mapping[str, Totals]
     worst: Mapping[str, Interval]
     """The final metric, averaged over the worst tenth of the clients, for groups with this metric."""
+    diverged: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    """For groups with runs whose loss has exploded: the result of :func:`how_diverged` by seed."""
+    guarantees: Mapping[str, Guarantee] = field(default_factory=dict)
+    """For groups with privacy: the guarantee of the run with the largest epsilon."""
 
     @property
     def target(self) -> Target:
@@ -367,7 +422,10 @@ def compare(groups: Groups, targets: Sequence[Target], baselines: Mapping[str, s
         targets: one or several levels of the same metric.
         baselines: the result of :func:`find_baselines`.
     """
-    worst = {label: _worst_tenth(runs, targets[0].metric) for label, runs in groups.items()}
+    worst = {label: _worst_tenth(runs, targets[0]) for label, runs in groups.items()}
+    diverged = {
+        label: {str(run.seed): how for run in runs if (how := how_diverged(run))} for label, runs in groups.items()
+    }
     return Comparison(
         groups,
         targets,
@@ -379,10 +437,22 @@ def compare(groups: Groups, targets: Sequence[Target], baselines: Mapping[str, s
         ],
         totals={label: totals(runs) for label, runs in groups.items()},
         worst={label: interval for label, interval in worst.items() if interval.n},
+        diverged={label: by_seed for label, by_seed in diverged.items() if by_seed},
+        guarantees={label: weakest for label, runs in groups.items() if (weakest := _weakest_guarantee(runs))},
     )
 
 
-def _worst_tenth(runs: Sequence[Run], metric: str) -> Interval:
+def _weakest_guarantee(runs: Sequence[Run]) -> Guarantee | None:
+    """Return the guarantee with the largest epsilon, or one whose epsilon does not hold; None without privacy."""
+    guarantees = [each for run in runs if (each := guarantee_of(run.config, run.summary))]
+    return max(guarantees, key=lambda each: (each.neighbours is None, each.epsilon), default=None)
+
+
+def _worst_tenth(runs: Sequence[Run], target: Target) -> Interval:
     """Return the final metric, averaged over the worst tenth of the clients; over 0 seeds if no run has this metric."""
-    name = f"{metric}_worst"
-    return over_seeds([float(run.column(name)[-1]) for run in runs if run.has_metric(name)])
+    name, sign = f"{target.metric}_worst", 1 if target.larger_is_better else -1
+    ends = [(run.column(name)[-1], run.column(target.metric)[-1]) for run in runs if run.has_metric(name)]
+    # A run that has assumed the other direction has stored the best tenth.
+    if any(sign * (worst - mean) > 0 and not math.isclose(worst, mean, rel_tol=1e-6) for worst, mean in ends):
+        return over_seeds([])
+    return over_seeds([float(worst) for worst, _ in ends])

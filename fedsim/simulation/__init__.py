@@ -17,6 +17,7 @@ update is the number of versions that were published between the start of its ta
 from __future__ import annotations
 
 import logging
+import sys
 from abc import abstractmethod
 from collections import Counter
 from collections.abc import Mapping
@@ -171,6 +172,17 @@ class RunState(Federation):
             logger.warning("%s", text)
         if self.warnings[kind] == LOGGED_WARNINGS:
             logger.warning("further warnings about %s are only counted", kind)
+
+    def announce(self, text: str, kind: str) -> None:
+        """Log a warning and show it on the terminal, unless the run has had a warning of the same kind."""
+        if self.warnings[kind]:
+            return
+        self.warn(text, kind)
+        # Without handlers, logging prints warnings. With the handler of run.log, it does not.
+        handlers = [*logger.handlers, *(logging.root.handlers if logger.propagate else ())]
+        is_shown = not handlers or any(getattr(each, "stream", None) in (sys.stderr, sys.stdout) for each in handlers)
+        if not is_shown and logger.isEnabledFor(logging.WARNING):
+            print(f"fedsim: {text}", file=sys.stderr)
 
 
 State = dict[str, Tensor]

@@ -24,13 +24,13 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.core.checks import SimulationError
+from fedsim.core.checks import SimulationError, warn_once
 from fedsim.core.log import METRIC_COLUMNS, Log
 from fedsim.core.randomness import needs_seeding, seeded
 from fedsim.problems import Problem
-from fedsim.problems.losses import is_rising, is_unclear
+from fedsim.problems.directions import assume_direction, direction, has_known_word, is_error
 from fedsim.problems.modules import PRIVATE
-from fedsim.simulation import RunState
+from fedsim.simulation import RunState, divergence
 
 Columns = dict[str, NDArray[np.float64]]
 """Metrics by name, with one value per client or per model, ``[n]``."""
@@ -73,6 +73,8 @@ class Evaluation:
         """A function that makes the deferred evaluation; None if there is none. See :meth:`_evaluate`."""
         self._needs_seeds = needs_seeding(*sim.problem.computing_objects())
         """Whether code of the problem may draw from the global random generators."""
+        self._first: dict[str, float] = {}
+        """The first value of each metric that can show an explosion."""
 
     def disable(self) -> int:
         """Stop all scheduled evaluations, for a strategy that calls :meth:`add_row` itself, and return ``every``."""
@@ -88,16 +90,27 @@ class Evaluation:
         self._evaluate(include_clients)
 
     def evaluate_end(self) -> None:
-        """Evaluate at the end of the run, unless the newest evaluation was made at this moment and is complete."""
+        """Evaluate at the end of the run, unless the newest evaluation was made at this moment and is complete.
+
+        If the run has diverged, this is announced.
+        """
         self.finish_deferred()
-        if not self.every:
-            return
+        if self.every:
+            self._evaluate_last()
+        sim = self.sim
+        rejected = sim.warnings["rejected results"]
+        outcomes = {"rejected": rejected, "applied": sim.updates - rejected}
+        if how := divergence.explosion(self._history(), outcomes, sim.problem.metric_directions):
+            self._announce_divergence(how)
+
+    def _evaluate_last(self) -> None:
         include_clients, moment = bool(self.client_every), self._moment()
         if self._evaluated_at == moment:
             if not include_clients or self._clients_evaluated_at == moment:
                 return
             self.log.pop()  # the last row lacks the held-out examples of clients, so the new row replaces it
         self._evaluate(include_clients)
+        self.finish_deferred()
 
     def per_client(self) -> Columns:
         """Return the metrics of each client on its held-out examples, ``[clients]`` each.
@@ -143,6 +156,23 @@ class Evaluation:
             self.log.columns.setdefault(name, "float64")
         values = [self.latest.get(name) for name in list(self.log.columns)[len(METRIC_COLUMNS) :]]
         self.log.append((*progress, *values))
+        for name in divergence.watched(self.latest):
+            first, value = self._first.setdefault(name, self.latest[name]), self.latest[name]
+            if divergence.growth(first, value) >= divergence.CERTAIN_GROWTH:
+                self._announce_divergence(f"{divergence.describe_growth(name, first, value)} in round {progress[1]}")
+
+    def _announce_divergence(self, how: str) -> None:
+        sim = self.sim
+        sim.announce(f"the run diverges: {how}; {divergence.remedy(sim.strategy, sim.channel)}", "divergence")
+
+    def _history(self) -> dict[str, list[float]]:
+        """Return the values of each metric so far, without the evaluations that lack it."""
+        rows = [row for row in self.log.rows() if row is not None]
+        return {
+            name: [row[index] for row in rows if index < len(row) and row[index] is not None]
+            for index, name in enumerate(self.log.columns)
+            if name not in METRIC_COLUMNS
+        }
 
     def finish_deferred(self) -> None:
         """Make the deferred evaluation, if there is one."""
@@ -171,6 +201,7 @@ class Evaluation:
         self._clients_evaluated_at = snapshot["clients_evaluated_at"]
         self.log.columns = snapshot["columns"]
         self.log.load([], snapshot["rows"])
+        self._first = {name: values[0] for name, values in self._history().items() if values}
 
     def _moment(self) -> Moment:
         return self.sim.queue.now, self.sim.updates, self.sim.version
@@ -210,7 +241,7 @@ class Evaluation:
             self._deferred = partial(self._evaluate_views, progress, copies, other_metrics)
             return
         if include_clients:
-            _add_metrics(other_metrics, _client_summary(self.per_client()), "the clients")
+            _add_metrics(other_metrics, _client_summary(self.per_client(), sim.problem), "the clients")
             self._clients_evaluated_at = self._evaluated_at
         self._evaluate_views(progress, views, other_metrics)
 
@@ -257,12 +288,13 @@ def _view_metrics(sim: RunState, views: Mapping[str, Tensor]) -> dict[str, float
                     f"for each of the {sim.clients} clients"
                 )
             columns = _evaluate_clients(sim, vectors)
-            view_metrics = _summary({name: column[_evaluated(columns, name)] for name, column in columns.items()})
+            columns = {name: column[_evaluated(columns, name)] for name, column in columns.items()}
+            view_metrics = _summary(columns, problem)
         elif vectors.ndim == 1:
             view_metrics = _model_metrics(problem, vectors)
         else:
             rows = [_model_metrics(problem, each) for each in vectors]
-            view_metrics = _summary({name: np.array([row[name] for row in rows]) for name in rows[0]})
+            view_metrics = _summary({name: np.array([row[name] for row in rows]) for name in rows[0]}, problem)
         if view != "global":
             view_metrics = {f"{view}_{name}": value for name, value in view_metrics.items()}
         if vectors.ndim == 2:
@@ -353,7 +385,7 @@ def _clients_and_models(
         yield np.array([client]), model if sharing is None else sharing.whole(model, private.get(client))
 
 
-def _client_summary(columns: Columns) -> dict[str, float]:
+def _client_summary(columns: Columns, problem: Problem) -> dict[str, float]:
     """Summarise the result of :meth:`Evaluation.per_client` over all clients with held-out examples.
 
     Clients without a personal model count with the metrics of the current model.
@@ -366,7 +398,7 @@ def _client_summary(columns: Columns) -> dict[str, float]:
             values[f"own_client_{shared}"] = completed[_evaluated(columns, shared)]
         else:
             values[f"client_{name}"] = column[_evaluated(columns, name)]
-    return _summary(values)
+    return _summary(values, problem)
 
 
 def _evaluated(columns: Columns, name: str) -> NDArray[np.bool_]:
@@ -385,19 +417,23 @@ def _evaluated(columns: Columns, name: str) -> NDArray[np.bool_]:
     return evaluated
 
 
-def _summary(columns: Columns) -> dict[str, float]:
-    """Return the mean of each column.
+def _summary(columns: Columns, problem: Problem) -> dict[str, float]:
+    """Return the mean of each column, and for metrics with a direction the deviation and the mean of the worst tenth.
 
-    If larger values of a metric are better, the result also has its standard deviation and the mean of its lowest
-    tenth. Metrics such as F1 may be undefined (NaN) for some clients. These clients are left out, except for losses and
-    errors, which are only NaN if a model has diverged.
+    The loss only gets its mean. Metrics such as F1 may be undefined (NaN) for some clients. These clients are left out,
+    except for losses and errors, which are only NaN if a model has diverged.
     """
     metrics: dict[str, float] = {}
+    stated = problem.metric_directions
     for name, values in columns.items():
-        if is_rising(name) or is_unclear(name):
+        if not is_error(name):
             values = values[~np.isnan(values)]
         metrics[name] = float(values.mean()) if len(values) else math.nan
-        if is_rising(name) and len(values):
-            worst = np.sort(values)[: math.ceil(len(values) / 10)]
+        is_loss = name.removeprefix("own_").removeprefix("client_").removeprefix("val_") == "loss"
+        if is_loss or not len(values) or not (direction(name, stated) or has_known_word(name)):
+            continue
+        ascending, count = np.sort(values), math.ceil(len(values) / 10)
+        worst = ascending[:count] if assume_direction(name, stated, warn_once) == "larger" else ascending[-count:]
+        with np.errstate(all="ignore"):  # the errors of a model that has diverged may be infinite
             metrics |= {f"{name}_std": float(values.std()), f"{name}_worst": float(worst.mean())}
     return metrics

@@ -1,0 +1,107 @@
+"""Detects a loss that explodes, from the metrics of a run. Runs announce it, and reports mark such runs.
+
+The *growth* of a loss is its increase since the first evaluation, in units of its first value, or of 1 if that is
+smaller: the loss of a trained model may multiply without harm. A run has diverged if a loss ends non-finite, or if it
+has grown by ``LARGE_GROWTH`` and not recovered. Smaller explosions, from ``SMALL_GROWTH``, count only if the run has
+learnt nothing, because with clients of few classes the loss can be large while the accuracy rises.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Collection, Mapping, Sequence
+
+import numpy as np
+
+from fedsim.aggregation import PlainStep
+from fedsim.communication import Channel
+from fedsim.problems.directions import direction
+from fedsim.strategy import Strategy
+
+SMALL_GROWTH, LARGE_GROWTH = 5.0, 100.0
+
+CERTAIN_GROWTH = 1000.0
+"""A growth that is announced at once. A smaller one is announced at the end of the run, because it may recover."""
+
+RECOVERED = 0.1
+"""A loss has recovered if it ends below its first value by this share. A network whose units have all died after an
+explosion is back at about its first loss."""
+
+LEARNT = 0.1
+"""A run has learnt if a metric such as the accuracy has risen by this much."""
+
+STRATEGY_RATES = ("lr", "solver_lr", "step_size", "server_lr")
+"""Names of the settings of strategies that are step sizes."""
+
+
+def watched(columns: Collection[str]) -> list[str]:
+    """Return the columns that show an explosion: the test losses of all views, or else their distances.
+
+    Losses on the examples of single clients are left out, because they can be large for models that learn.
+    """
+    of_views = [name for name in columns if not {"client", "val"}.intersection(name.split("_"))]
+    losses = [name for name in of_views if name.rpartition("_")[2] == "loss"]
+    return losses or [name for name in of_views if name.rpartition("_")[2] == "distance"]
+
+
+def growth(first: float, value: float) -> float:
+    """Return the growth of a loss: infinite if it is no longer finite, and 0 if it never was."""
+    if not math.isfinite(first):
+        return 0.0
+    return (value - first) / max(abs(first), 1.0) if math.isfinite(value) else math.inf
+
+
+def describe_growth(column: str, first: float, value: float) -> str:
+    """Return a text such as ``loss rose from 2.3 to 4.1e+07``."""
+    return f"{column} rose from {first:.3g} to {value:.3g}" if math.isfinite(value) else f"{column} is not finite"
+
+
+def explosion(
+    metrics: Mapping[str, Sequence[float]], outcomes: Mapping[str, float], stated: Mapping[str, str]
+) -> str | None:
+    """Return a text that says how a run has diverged; None if it has not.
+
+    Args:
+        metrics: the values of each metric in the order of time, without the evaluations that lack the metric.
+        outcomes: number of tasks by outcome.
+        stated: the directions of metrics that the problem states.
+    """
+    metrics = {name: values for name, values in metrics.items() if len(values)}
+    has_learnt = any(
+        values[-1] - values[0] >= LEARNT for name, values in metrics.items() if direction(name, stated) == "larger"
+    )
+    for name in watched(metrics):
+        values = metrics[name]
+        first, last = values[0], values[-1]
+        peak = float(np.fmax.reduce(values)) if math.isfinite(last) else last
+        has_recovered = math.isfinite(last) and last < first - RECOVERED * abs(first)
+        if not has_recovered and growth(first, peak) >= (LARGE_GROWTH if has_learnt else SMALL_GROWTH):
+            return describe_growth(name, first, peak)
+    # If the clients' models overflow within one task, the server rejects them, and its own loss never changes.
+    if outcomes.get("rejected") and not outcomes.get("applied"):
+        return "all updates were rejected"
+    return None
+
+
+def remedy(strategy: Strategy, channel: Channel) -> str:
+    """Return advice for a run that diverges, with the step sizes that the run uses and their values."""
+    rates = {}
+    # A strategy with a rate of its own may not take a local rule.
+    takes_rule = not hasattr(strategy, "lr") or "local" in inspect.signature(type(strategy)).parameters
+    if takes_rule and strategy.jobs and "local.lr" not in strategy.unused_settings():
+        rates["local.lr"] = getattr(next(iter(strategy.jobs.values())), "lr", None)
+    rates |= {f"strategy.{name}": getattr(strategy, name, None) for name in STRATEGY_RATES}
+    if type(strategy.server) is not PlainStep:
+        rates["server.lr"] = getattr(strategy.server, "lr", None)
+    settings = [
+        f"{key} (now {value:g})" if isinstance(value, (int, float)) else key
+        for key, value in rates.items()
+        if value is not None
+    ]
+    advice = f"lower {' or '.join(settings) or 'the step size of the strategy'}"
+    if channel.privacy.active:
+        advice += ", or the noise by a smaller privacy.clip"
+    if channel.attackers:
+        advice += "; against attackers, use a robust rule such as aggregator=median"
+    return advice
