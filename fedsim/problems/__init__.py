@@ -24,7 +24,7 @@ from typing_extensions import override
 from fedsim.client import ConvexBound, ExampleChange
 from fedsim.core.checks import ConfigError, Overridable, check_choice, check_int
 from fedsim.core.randomness import Randomness
-from fedsim.core.vectors import Layout, read_tensors
+from fedsim.core.vectors import Layout, read_tensors, same_values
 from fedsim.data.arrays import content_sha256
 from fedsim.data.dataset import Dataset, as_source, load_and_hash
 from fedsim.data.files import ImageFolder, TableFile
@@ -285,7 +285,7 @@ class Problem(Overridable, ABC):
         tensors = read_tensors(setting, path, self.state_dict(self.initial()))
         model = (self.layout if self.sharing is None else self.sharing).join(tensors)
         for name, tensor in self.state_dict(model).items():
-            if name not in self.counters and not torch.equal(tensor, tensors[name]):
+            if name not in self.counters and not same_values(tensor, tensors[name]):
                 raise ConfigError(
                     f"{setting}={path}: '{name}' is not trained, so its values must be those of the problem's own model"
                 )

@@ -202,9 +202,9 @@ class Supervised(LabelledProblem):
             personal models (``private`` or ``buffers=local``), each client holds out this share of its examples.
         client_validation: share of its examples that each client holds out for validation, 0 to 0.5.
         client_test: share of its examples that each client holds out for test, 0 to 0.5.
-        private: parameters that clients do not send to the server: ``none``; ``head``, the last layer; ``norms``, all
-            normalisation layers; or a pattern for names of parameters, such as ``body.*``. Each client then has a
-            personal model, and metrics are means over the clients, so ``client_test`` must be set.
+        private: parameters that clients do not send to the server: ``none``; ``head``, the layer that makes the output;
+            ``norms``, all normalisation layers; or a pattern for names of parameters, such as ``body.*``. Each client
+            then has a personal model, and metrics are means over the clients, so ``client_test`` must be set.
         buffers: what happens to running statistics, such as those of BatchNorm: with ``average`` the server averages
             them, so that its model is complete; with ``local`` they stay at the clients, which then have personal
             models; ``reject`` rejects models with running statistics.
@@ -403,7 +403,8 @@ class Supervised(LabelledProblem):
 
     def _divide_model(self, module: nn.Module) -> None:
         """Determine which part of the model clients send. Sets ``sharing``, ``counters`` and ``remarks``."""
-        layout, private_names, remarks = self._flat.layout, private_parameters(module, self.private), []
+        layout, remarks = self._flat.layout, []
+        private_names = private_parameters(module, self.private, _some_examples(self.train_x, self.test_x))
         statistics = [name for name in self._flat.changed_buffers if name in layout.names]
         self.counters = tuple(name for name in self._flat.changed_buffers if name not in layout.names)
         if statistics and self.buffers == "reject":
