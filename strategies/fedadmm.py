@@ -31,7 +31,7 @@ Released    The authors' code (github.com/YonghaiGong/FedADMM) has theta in plac
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -44,6 +44,7 @@ from typing_extensions import override
 from fedsim import (
     ConfigError,
     Context,
+    Draw,
     Federation,
     Layout,
     LocalSGD,
@@ -129,6 +130,12 @@ class AugmentedSGD(LocalSGD):
         delta = x + ctx.state["dual"] / self.penalty - before
         return {"delta": delta if self.quantiser is None else self.quantiser.nearest(delta)}
 
+    def untrained_payload(
+        self, start: Tensor, message: Mapping[str, Tensor], state: Mapping[str, Tensor], rng: Callable[[str], Draw]
+    ) -> dict[str, Tensor]:
+        """Return theta for a new client, whose first Delta is a whole model."""
+        return {} if self.released or state["joined"].any() else {"delta": start}
+
 
 class FedADMM(Synchronous):
     """ADMM in rounds of sampled clients. The server's model is the mean of all clients' w_i + y_i / rho.
@@ -165,6 +172,7 @@ class FedADMM(Synchronous):
     ) -> None:
         rho, grid = check_number("rho", rho, above=0), check_optional_number("grid", grid, above=0)
         self.quantiser = None if grid is None else Quantiser(grid, bits)
+        self._bits = bits  # for the warning that it has no effect without a grid
         self.released, warm_start = check_bool("released", released), check_bool("warm_start", warm_start)
         if self.released and (warm_start or self.quantiser is not None):
             raise ConfigError("released=true: the released code has neither warm_start nor grid; leave them out")

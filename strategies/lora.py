@@ -26,7 +26,7 @@ FedIT is arXiv 2305.05644, FFA-LoRA 2403.12313, FLoRA 2409.05976 and FedEx-LoRA 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from math import prod
 from typing import Any
@@ -158,16 +158,23 @@ class LowRankSteps(LocalSGD):
 
     def apply_gradient(self, ctx: Context, x: Tensor, g: Tensor, memory: dict[str, Tensor]) -> Tensor:
         """Change the adapters, but not a frozen A."""
-        # Without its gradient, A does not count in the norm for `clip`; weight decay would still change it.
+        # Without its gradient, A does not count in the norm for `clip`; without its values, weight decay leaves it out.
         sent = self.sent_numbers
-        g = torch.cat([g[:, :sent], torch.zeros_like(g[:, sent:])], dim=-1)
-        return torch.cat([super().apply_gradient(ctx, x, g, memory)[:, :sent], x[:, sent:]], dim=-1)
+        g, trained = (torch.cat([each[:, :sent], torch.zeros_like(each[:, sent:])], dim=-1) for each in (g, x))
+        return torch.cat([super().apply_gradient(ctx, trained, g, memory)[:, :sent], x[:, sent:]], dim=-1)
 
     def finish(self, ctx: Context, x: Tensor) -> dict[str, Tensor]:
         """Return the adapters, without a frozen A."""
         if self.keep_model:  # the adapters are not a whole model
             ctx.state["own"] = self.add(self.base, self.factors(x))
         return {"adapters": x[:, : self.sent_numbers]}
+
+    def untrained_payload(
+        self, start: Tensor, message: Mapping[str, Tensor], state: Mapping[str, Tensor], rng: Callable[[str], Draw]
+    ) -> dict[str, Tensor]:
+        """Return the first adapters, so that privacy clips their change."""
+        first = self.new_adapters(rng("adapters")).to(start) if self.merge == "stacked" else message["adapters"]
+        return {"adapters": first}
 
 
 class LoRA(Synchronous):
