@@ -256,7 +256,8 @@ class Federation(ABC):
 
         Args:
             vector: the new model, ``[d]``.
-            used: the updates that were used for the model. If there are none, the call does nothing.
+            used: the updates that were used for the model. If there are none, the call does nothing, except for a
+                strategy that :attr:`~fedsim.Strategy.publishes_noise_alone`.
 
         Raises:
             ValueError: for a reply that was used or rejected before.

@@ -94,6 +94,8 @@ class Strategy(Overridable):
     """True if the clients of a deployment may choose how many local steps their next task has."""
     adds_noise: ClassVar[bool] = False
     """True if the server itself adds noise for privacy. The noise follows from the run's seed."""
+    not_private: ClassVar[tuple[str, ...]] = ()
+    """Data that reach the model without the noise of ``privacy``, for the message "epsilon does not cover ..."."""
     no_server_reason: ClassVar[str] = "adds no step to its model that an optimiser could change"
     """Why a server optimiser cannot be used: the end of a message that begins with the strategy's name."""
     no_aggregator_reason: ClassVar[str] = "needs the weighted mean of all updates"
@@ -130,6 +132,11 @@ class Strategy(Overridable):
         """Whether a round without updates ends with a model, too, so that ``fed.publish`` needs no updates."""
         return False
 
+    @property
+    def absence_leaves_gap(self) -> bool:
+        """Whether no other client takes the place of an absent one. Otherwise the same noise gives a larger epsilon."""
+        return False
+
     # ---- before the run ----------------------------------------------------------------------------
 
     def check(self, clients: int) -> None:
@@ -155,7 +162,8 @@ class Strategy(Overridable):
 
     @override
     def unused_settings(self) -> dict[str, str]:
-        # Settings that have no effect, each with the reason. A run that changes one of them is rejected.
+        # Settings that have no effect, each with the reason. The command line rejects a run that changes one
+        # of them, and Python warns.
         found = {} if self.redefines(Strategy, "on_exchange") else {"compression.consensus": "without gossip steps"}
         for rule in self.jobs.values():
             found |= rule.unused_settings()
@@ -361,6 +369,29 @@ class Synchronous(Strategy, ABC):
             replies: the updates of this round in order of arrival, at least one.
         """
 
+    def aggregate_nothing(self, fed: Federation) -> Tensor:
+        """Return the next model ``[d]`` after a round without updates, if :attr:`publishes_noise_alone` is true.
+
+        An unchanged model would reveal that no client has replied. By default, :meth:`aggregate` gets an update of
+        zeros, which the private aggregator ignores.
+        """
+        specs = self.jobs[self.job].payload_spec(fed.layout)
+        zeros = {name: torch.zeros(shape, dtype=dtype) for name, (shape, dtype) in specs.items()}
+        self.aggregator.redrawn = True
+        model = self.aggregate(fed, [Reply(Task(-1, 0, self.job, None, fed.version, 1, fed.now), fed.now, 1, zeros)])
+        self.aggregator.redrawn = False
+        return model
+
+    @property
+    @override
+    def publishes_noise_alone(self) -> bool:
+        return getattr(self.aggregator, "adds_noise", False)
+
+    @property
+    @override
+    def absence_leaves_gap(self) -> bool:
+        return self.sampling != "fixed"
+
     @property
     def draws_independently(self) -> bool:
         """Whether a round uses each client independently of all others and of earlier rounds, if all are online.
@@ -414,7 +445,7 @@ class Synchronous(Strategy, ABC):
             self._begin_round(fed)
 
     def _end_round(self, fed: Federation) -> None:
-        """End the current round, if there is one. If it has updates, publish the result of :meth:`aggregate`."""
+        """End the current round, if there is one, and publish the result of :meth:`aggregate` or noise alone."""
         if self._running:
             self._completed += 1
         if self.round.stragglers == "cancel":
@@ -423,6 +454,8 @@ class Synchronous(Strategy, ABC):
         replies, self._replies = self._replies, []
         if replies:
             fed.publish(self.aggregate(fed, replies), used=replies)
+        elif self._running and self.publishes_noise_alone:
+            fed.publish(self.aggregate_nothing(fed), used=[])
 
     def _begin_round(self, fed: Federation) -> None:
         """Draw the clients of the next round and give them their tasks. Without available clients no round begins."""
@@ -546,6 +579,8 @@ class Peers(Strategy):
     ) -> None:
         super().__init__((local if local is not None else LocalSGD()).replace(uploads="model"))
         self.weighting = only_uniform(weighting, "peers agree on the plain mean of their models")
+        if topology is not None and (isinstance(topology, type) or not hasattr(topology, "check")):
+            raise ConfigError(f"topology={topology!r}: must be a Topology object")
         self.topology = topology if topology is not None else Ring()
         self.keep_variance = check_bool("keep_variance", keep_variance)
         self.own_start = check_bool("own_start", own_start)

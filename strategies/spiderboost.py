@@ -16,9 +16,9 @@ State       none on clients, 3 d on the server (x_t, x_{t-1}, v)
 Traffic     2 d down (x_t, x_{t-1}), 1 d up per client and round; every q-th round 1 d down
 Defaults    q = 10, L0 = 1, L1 = 10, eta = 0.1 and z = 1; b is the run's ``cohort``
 Departures  The result is the last model, while the theorem is about a random one of all rounds. Epsilon is computed as
-            with ``privacy=gaussian``, as if every round published one sum with Gaussian noise. Neighbouring data sets
-            differ by one client more or less. A gradient takes as long as one epoch of training. The noise follows from
-            the run's seed, which must stay secret.
+            with ``privacy=gaussian``, as if every round published one sum with Gaussian noise. In a cohort of fixed
+            size, another client takes the place of an absent one, so the sensitivity is 2 L0 or 2 D. A gradient takes
+            as long as one epoch of training. The noise follows from the run's seed, which must stay secret.
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ from fedsim import (
     check_int,
     check_number,
 )
+from fedsim.core.vectors import widened
 
 
 @dataclass
@@ -74,6 +75,7 @@ class SpiderBoost(Synchronous):
         smoothness: differences of gradients are clipped to L1 = ``smoothness`` times the distance of the two models, or
             to twice the bound if this is less.
         delta: the delta of the privacy guarantee.
+        neighbours: the runs that epsilon compares, add_remove or zero_out, see :class:`fedsim.GaussianNoise`.
     """
 
     adds_noise = True  # a run then rejects `privacy`, which would add noise a second time
@@ -87,6 +89,7 @@ class SpiderBoost(Synchronous):
         smoothness: float = 10.0,
         delta: float = 1e-5,
         round: Round | None = None,
+        neighbours: str = "add_remove",
     ) -> None:
         super().__init__(FullGradient(), round)
         self.lr = check_number("lr", lr, above=0)
@@ -94,14 +97,19 @@ class SpiderBoost(Synchronous):
         self.noise = check_number("noise", noise, minimum=0)
         self.bound = check_number("bound", bound, above=0)
         self.smoothness = check_number("smoothness", smoothness, above=0)
-        self.privacy = GaussianNoise(noise_multiplier=self.noise, delta=delta)
+        self.privacy = GaussianNoise(noise_multiplier=self.noise, delta=delta, neighbours=neighbours)
+
+    @property
+    @override
+    def publishes_noise_alone(self) -> bool:
+        return self.noise > 0
 
     def start(self, fed: Federation) -> None:
         """Set v = 0, and let the first round estimate it from gradients alone."""
         self.v = fed.layout.zeros()
         self.previous: Tensor | None = None
         """x_{t-1}; None in rounds whose estimate uses only gradients."""
-        self.accountant = Accountant(self.privacy, fed.clients)
+        self.accountant = Accountant(self.privacy, fed.clients, self.privacy.neighbours_if(self.absence_leaves_gap))
 
     def message(self, fed: Federation, task: Task) -> Mapping[str, Tensor]:
         """Send x_{t-1}, except in rounds whose estimate uses only gradients."""
@@ -113,16 +121,22 @@ class SpiderBoost(Synchronous):
         b = self.updates_at_once(fed)  # the planned number, because the actual one would reveal who has replied
         largest_norm = self.bound
         if self.previous is not None:  # two gradients of norm L0 differ by at most 2 L0
-            largest_norm = min(self.smoothness * float((x - self.previous).norm()), 2 * self.bound)
-        sent = torch.stack([reply["gradient"] for reply in replies])
+            largest_norm = min(self.smoothness * float((widened(x) - self.previous).norm()), 2 * self.bound)
+        if self.noise and self.aggregator.redrawn:  # the first draw was empty, and no client may take its place
+            replies = []
+        sent = widened(torch.stack([reply["gradient"] for reply in replies] or [torch.zeros_like(x)]))
         norms = sent.norm(dim=1, keepdim=True).clamp_min(torch.finfo(sent.dtype).tiny)
         clipped = sent * (largest_norm / norms).clamp_max(1)
-        normal = torch.from_numpy(fed.rng("noise", self.draws).normal(len(x))).to(x.dtype)  # new in each round
+        normal = torch.from_numpy(fed.rng("noise", self.draws).normal(len(x))).to(sent.dtype)  # new in each round
         estimate = clipped.sum(dim=0) / b + self.noise * largest_norm / b * normal
         self.v = estimate if self.previous is None else self.v + estimate
         self.previous = None if fed.round % self.period == 0 else x
         self.accountant.count_release([reply.client for reply in replies])
-        return x - self.lr * self.v
+        return (x - self.lr * self.v).to(x.dtype)
+
+    def aggregate_nothing(self, fed: Federation) -> Tensor:
+        """Make the step with noise alone."""
+        return self.aggregate(fed, [])
 
     @override
     def metrics(self, fed: Federation) -> Mapping[str, float]:

@@ -174,6 +174,8 @@ class Channel:
         """
         if self.attackers:
             self.attack.poison(problem, np.array(sorted(self.attackers)))
+        else:  # a run without attackers is the baseline of the others
+            self.attack.add_metrics(problem)
 
     # ---- sizes -------------------------------------------------------------------------------------
 
@@ -228,7 +230,12 @@ class Channel:
         return statistics
 
     def encode_update(
-        self, client: int, earlier_tasks: int, update: Mapping[str, Tensor], start: Tensor
+        self,
+        client: int,
+        earlier_tasks: int,
+        update: Mapping[str, Tensor],
+        start: Tensor,
+        untrained: Mapping[str, Tensor] | None = None,
     ) -> dict[str, Tensor | Compressed]:
         """Return a client's update as it is sent: after attack, noise and compression.
 
@@ -238,6 +245,7 @@ class Channel:
             update: the trained tensors by name, without running statistics. Instead of the tensor ``model``, its
                 difference from ``start`` is sent.
             start: the start model of the client's task, ``[d]``.
+            untrained: result of :meth:`fedsim.LocalSGD.untrained_payload`. Privacy clips the difference from it.
         """
         sent = {name: x - start if name == "model" else x for name, x in update.items()}
         if "model" in sent:
@@ -246,8 +254,12 @@ class Channel:
         if client in self.attackers:
             sent |= {name: self._attacked(client, earlier_tasks, name, sent[name]) for name in vectors}
         if self.clients_add_noise:
-            assert isinstance(self.privacy, GaussianNoise)
-            sent = self.privacy.protect(sent, self.noise_source, client, earlier_tasks)
+            assert self.accountant is not None  # its settings have the noise that was chosen for `privacy.epsilon`
+            changes = {name: sent[name].double() - x for name, x in (untrained or {}).items() if name in sent}
+            protected = self.accountant.privacy.protect(sent | changes, self.noise_source, client, earlier_tasks)
+            # In this order, an update that is neither clipped nor noisy keeps its bits.
+            states = {name: (sent[name] + (protected[name] - x)).to(sent[name].dtype) for name, x in changes.items()}
+            sent = protected | states
         if not self.compresses_updates:
             return {**sent}
         return {**sent, **{name: self._with_feedback(client, earlier_tasks, name, sent[name]) for name in vectors}}
@@ -270,8 +282,7 @@ class Channel:
                 if name in received:
                     update[name] = received[name] + update[name]
                 received[name] = update[name]
-        if self.clients_add_noise and self.accountant is not None:
-            self.accountant.count_release([client])
+        self.count_upload(client)
         if self.attack.colludes and client not in self.attackers:
             self.honest_updates.append({name: x for name, x in update.items() if x.shape == start.shape})
         if self.listener is not None:
@@ -435,6 +446,11 @@ class Channel:
         return models + self.compression.consensus * (mix(self.peer_copies) - self.peer_copies)
 
     # ---- privacy -----------------------------------------------------------------------------------
+
+    def count_upload(self, client: int) -> None:
+        """Count an update that observers have seen, or a part of it, as a release if clients add the noise."""
+        if self.clients_add_noise and self.accountant is not None:
+            self.accountant.count_release([client])
 
     def metrics(self) -> dict[str, float]:
         """Return the column ``epsilon`` of an evaluation; nothing without privacy."""

@@ -1,14 +1,23 @@
 """Differential privacy for whole clients: clipped updates, Gaussian noise, and the guarantee that results.
 
-A run is ``(epsilon, delta)``-differentially private if observers can hardly tell whether any one client took part. For
-every client and every set ``A`` of possible observations::
+A run is ``(epsilon, delta)``-differentially private if observers can hardly tell it from a *neighbour*, a run that
+differs in one client. For every neighbour and every set ``A`` of possible observations::
 
-    P(observation in A | with the client) <= e^epsilon * P(observation in A | without it) + delta
+    P(observation in A | this run) <= e^epsilon * P(observation in A | the neighbour) + delta
 
 and the same with both sides exchanged.
 
-Each update is clipped to a norm ``S``, so that one client can change a sum of updates by at most ``S`` (the
-sensitivity). Noise with the standard deviation ``noise_multiplier * S`` hides this change. There are two settings:
+Each update is clipped to a norm ``S``. The *sensitivity* is how far a sum of updates can be from that of a neighbour:
+
+- ``add_remove``, sensitivity ``S``: the neighbour lacks the client. This holds if the server adds the noise, and an
+  absent client leaves a gap (``round.sampling=binomial`` or ``online``).
+- ``replace``, sensitivity ``2 S``: the neighbour has another client in its place. This is what the absence of a client
+  means in a cohort or buffer of fixed size. It also holds if clients add the noise, because observers then see who
+  takes part, and only the data can be hidden.
+- ``zero_out``, sensitivity ``S``: in the neighbour, the client adds zeros to all sums. This is a weaker guarantee,
+  which holds for every run. It is used only with ``neighbours=zero_out``.
+
+Noise with the standard deviation ``noise_multiplier * S`` hides the difference. There are two settings:
 
 - ``noise_by=server``: clients trust the server, and observers only see its models. The server adds the noise once to
   each sum of updates. It divides by the planned number of updates, because the real number is private, too.
@@ -16,7 +25,7 @@ sensitivity). Noise with the standard deviation ``noise_multiplier * S`` hides t
   of noise to its update. The noise in the mean over ``m`` clients is therefore larger by the factor ``sqrt(m)``.
 
 In a simulation the noise follows from the run's seed, so do not publish its models as private. In a deployment each
-process draws a secret seed for the noise.
+process draws a secret seed for the noise. Times, and the clients' numbers of examples, are not hidden.
 
 A *release* is a result that observers see: a new model with ``noise_by=server``, an update with ``noise_by=client``. A
 client's epsilon grows with every release that depends on its data. :class:`Accountant` reports the largest epsilon of
@@ -32,24 +41,21 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
 
 from fedsim.aggregation import Mean
-from fedsim.core.checks import Overridable, check_choice, check_number, check_optional_number, warn_once
+from fedsim.communication.renyi import ORDERS as ORDERS
+from fedsim.communication.renyi import divergences
+from fedsim.core.checks import ConfigError, Overridable, check_choice, check_number, check_optional_number, warn_once
 from fedsim.core.randomness import Randomness
-
-ORDERS = np.arange(2, 257)
-"""Orders of the Renyi divergences that are computed. Each order leads to a valid epsilon; the smallest one is used."""
 
 SHARE_NOISE = 1 / 20
 """For adaptive clipping: standard deviation of the noise on the share of updates that are shorter than ``S``. With few
-updates it is larger, see ``PrivateMean.balance_noise``."""
+updates it is larger, see ``PrivateMean._split_noise``."""
 
 CLIP_RATE = 0.2
 """How fast adaptive clipping changes ``S``, see :class:`PrivateMean`."""
@@ -57,26 +63,8 @@ CLIP_RATE = 0.2
 TINY = 1e-300
 """Replaces a norm of 0 in a division."""
 
-
-@lru_cache(maxsize=64)
-def _divergences(sampling_rate: float, noise_multiplier: float) -> NDArray[np.float64]:
-    """Return the Renyi divergence of one release for each order ``a`` in ``ORDERS``.
-
-    Without sampling it is ``a / (2 z^2)``, with ``z`` for the noise multiplier. With the sampling rate ``q`` it is::
-
-        1 / (a - 1) * log sum_{k=0..a} binomial(a, k) (1 - q)^(a - k) q^k exp((k^2 - k) / (2 z^2))
-    """
-    if sampling_rate == 1:
-        return ORDERS / (2 * noise_multiplier**2)
-    divergences = []
-    for order in ORDERS.tolist():
-        k = np.arange(order + 1)
-        log_binomials = [math.lgamma(order + 1) - math.lgamma(each + 1) - math.lgamma(order - each + 1) for each in k]
-        log_chances = (order - k) * math.log1p(-sampling_rate) + k * math.log(sampling_rate)
-        log_terms = log_binomials + log_chances + (k * k - k) / (2 * noise_multiplier**2)
-        largest = log_terms.max()  # subtracted so that exp() does not overflow
-        divergences.append((largest + math.log(np.exp(log_terms - largest).sum())) / (order - 1))
-    return np.array(divergences)
+NOISE_RANGE = 1e-9, 1e9
+"""Smaller noise multipliers count as no noise, and larger ones are not chosen for ``privacy.epsilon``."""
 
 
 def epsilon(releases: float, noise_multiplier: float, delta: float, sampling_rate: float = 1.0) -> float:
@@ -90,10 +78,10 @@ def epsilon(releases: float, noise_multiplier: float, delta: float, sampling_rat
     """
     if releases == 0:
         return 0.0
-    if noise_multiplier == 0:
+    if noise_multiplier < NOISE_RANGE[0]:
         return math.inf
     conversion = np.log1p(-1 / ORDERS) - np.log(delta * ORDERS) / (ORDERS - 1)
-    return max(0.0, float((releases * _divergences(sampling_rate, noise_multiplier) + conversion).min()))
+    return max(0.0, float((releases * divergences(sampling_rate, noise_multiplier) + conversion).min()))
 
 
 @dataclass(frozen=True)
@@ -118,6 +106,11 @@ class GaussianNoise(Privacy):
             Has no effect with ``noise_by="client"``.
         delta: the delta of the guarantee. It should be smaller than 1 / clients.
         budget: largest epsilon. The run ends before a release could exceed it; None for no limit.
+        neighbours: the runs that epsilon compares. ``"add_remove"``: with a client and without it; in a cohort or
+            buffer of fixed size, and with ``noise_by="client"``, another client takes its place. ``"zero_out"``: with a
+            client's updates and with zeros in their place, which is a weaker guarantee.
+        epsilon: choose ``noise_multiplier`` so that the run ends with at most this epsilon; needs a synchronous
+            strategy and a limit of rounds. None uses the given ``noise_multiplier``.
     """
 
     noise_by: str = "server"
@@ -126,6 +119,8 @@ class GaussianNoise(Privacy):
     quantile: float | None = None
     delta: float = 1e-5
     budget: float | None = None
+    neighbours: str = "add_remove"
+    epsilon: float | None = None
 
     def __post_init__(self) -> None:
         check_choice("noise_by", self.noise_by, ("server", "client"))
@@ -134,10 +129,24 @@ class GaussianNoise(Privacy):
         check_optional_number("quantile", self.quantile, above=0, below=1)
         check_number("delta", self.delta, above=0, below=1)
         check_optional_number("budget", self.budget, above=0)
+        check_choice("neighbours", self.neighbours, ("add_remove", "zero_out"))
+        check_optional_number("epsilon", self.epsilon, above=0)
 
     @override
     def unused_settings(self) -> dict[str, str]:
-        return {"privacy.quantile": "with privacy.noise_by=client"} if self.noise_by == "client" else {}
+        found = {"privacy.quantile": "with privacy.noise_by=client"} if self.noise_by == "client" else {}
+        if self.epsilon is not None:
+            found["privacy.noise_multiplier"] = f"with privacy.epsilon={self.epsilon:g}, which chooses the noise"
+        return found
+
+    def neighbours_if(self, absence_leaves_gap: bool) -> str:
+        """Return the neighbours for which epsilon holds: ``add_remove``, ``replace`` or ``zero_out``.
+
+        Args:
+            absence_leaves_gap: see :attr:`fedsim.Strategy.absence_leaves_gap`.
+        """
+        is_hidden = absence_leaves_gap and self.noise_by == "server"
+        return self.neighbours if is_hidden or self.neighbours == "zero_out" else "replace"
 
     def protect(
         self, update: Mapping[str, Tensor], randomness: Randomness, client: int, earlier_tasks: int
@@ -180,31 +189,50 @@ class PrivateMean(Mean):
 
     With random sampling, it can happen that no client is selected. Then the result must be noise alone, or clients
     would take part more often than the guarantee assumes. But a round only ends when updates arrive. So the strategy
-    draws again (``redrawn``), and the updates of the second draw are not used here.
+    draws again (``redrawn``), and the updates of the second draw are not used here. A round in which no update arrives
+    is noise alone, too, see :meth:`fedsim.Synchronous.aggregate_nothing`.
 
     Args:
         privacy: the settings.
         planned_updates: planned number of updates for one model.
         randomness: source of the run's random numbers.
+        chosen_noise: the noise multiplier that was chosen for ``privacy.epsilon``; None for the one of the settings.
     """
 
-    def __init__(self, privacy: GaussianNoise, planned_updates: float, randomness: Randomness) -> None:
+    # Public attributes are part of a run's configuration, which must be equal for all seeds. The chosen noise is not.
+    _chosen: tuple[float, float] | None = None
+
+    def __init__(
+        self, privacy: GaussianNoise, planned_updates: float, randomness: Randomness, chosen_noise: float | None = None
+    ) -> None:
         self.privacy, self.planned_updates, self.randomness = privacy, planned_updates, randomness
         self.clip = privacy.clip
         """S, which changes if ``quantile`` is set."""
-        self.noise_multiplier = privacy.noise_multiplier
-        """The noise multiplier of the sum of updates. It is larger than the setting if ``quantile`` is set."""
         self.calls = 0
         """Number of means so far. The random numbers depend on it."""
-        self.balance_noise = max(SHARE_NOISE * planned_updates, privacy.noise_multiplier)
-        """Standard deviation of the noise on the balance. With less than the noise multiplier of the settings, the sum
-        of updates would need much more noise, see below."""
-        if privacy.quantile is not None and privacy.noise_multiplier:
-            # The sum of updates and the balance are released together. With the noise multipliers a (of the sum) and b
-            # (of the balance), they reveal as much as one release with z = (a^-2 + b^-2)^(-1/2). The settings give z.
-            # One client changes the balance by at most 1/2, so b = 2 balance_noise. The equation then gives a.
-            z, b = privacy.noise_multiplier, 2 * self.balance_noise
-            self.noise_multiplier = (z**-2 - b**-2) ** -0.5
+        self.noise_multiplier, self.balance_noise = self._split_noise(privacy.noise_multiplier)
+        if chosen_noise is not None:
+            self._chosen = self._split_noise(chosen_noise)
+
+    def _split_noise(self, z: float) -> tuple[float, float]:
+        """Return the noise multiplier of the sum of updates, and the standard deviation of the noise on the balance."""
+        # With less noise than z on the balance, the sum of updates would need much more noise.
+        balance_noise = max(SHARE_NOISE * self.planned_updates, z)
+        if self.privacy.quantile is None or not z:
+            return z, balance_noise
+        # The sum of updates and the balance are released together. With the noise multipliers a (of the sum) and b (of
+        # the balance), they reveal as much as one release with z = (a^-2 + b^-2)^(-1/2). One client changes the balance
+        # by at most 1/2, so b = 2 balance_noise. The equation then gives a. Replacing a client doubles both changes.
+        return (z**-2 - (2 * balance_noise) ** -2) ** -0.5, balance_noise
+
+    @property
+    def _noise(self) -> tuple[float, float]:
+        return self._chosen or (self.noise_multiplier, self.balance_noise)
+
+    @property
+    def adds_noise(self) -> bool:
+        """Whether the result is random, so that a round without updates needs one, too."""
+        return self._noise[0] > 0
 
     @override
     def __call__(
@@ -218,7 +246,7 @@ class PrivateMean(Mean):
             balance += 0.5 if norm <= self.clip else -0.5
             total += update.double() * min(1.0, self.clip / max(norm, TINY)) * (discounts[i] if discounts else 1)
         drawn = self.randomness("private mean", self.calls).normal(len(total))
-        total += self.noise_multiplier * self.clip * torch.from_numpy(drawn)
+        total += self._noise[0] * self.clip * torch.from_numpy(drawn)
         if self.privacy.quantile is not None:
             self._adapt_clip(balance, self.privacy.quantile)
         self.calls += 1
@@ -226,8 +254,8 @@ class PrivateMean(Mean):
 
     def _adapt_clip(self, balance: float, quantile: float) -> None:
         """Change ``S`` by the formulas above, so that in the long run the share of short updates is ``quantile``."""
-        drawn = float(self.randomness("private share", self.calls).normal()) if self.noise_multiplier else 0.0
-        share = 0.5 + (balance + self.balance_noise * drawn) / self.planned_updates
+        drawn = float(self.randomness("private share", self.calls).normal()) if self.adds_noise else 0.0
+        share = 0.5 + (balance + self._noise[1] * drawn) / self.planned_updates
         self.clip *= math.exp(-CLIP_RATE * (share - quantile))
 
 
@@ -239,6 +267,7 @@ class Accountant:
     Args:
         privacy: the settings.
         clients: number of clients.
+        neighbours: the runs that epsilon compares, see :meth:`GaussianNoise.neighbours_if`.
 
     Attributes:
         sampling_rate: probability with which each client takes part in a release, if the guarantee may use it; else
@@ -249,8 +278,11 @@ class Accountant:
             They change the sum by up to ``c S``, which increases epsilon as much as ``c^2`` releases with one update.
     """
 
-    def __init__(self, privacy: GaussianNoise, clients: int) -> None:
+    neighbours = "zero_out"  # for checkpoints of fedsim 0.1, whose accountants computed this epsilon
+
+    def __init__(self, privacy: GaussianNoise, clients: int, neighbours: str = "zero_out") -> None:
         self.privacy = privacy
+        self.neighbours = check_choice("neighbours", neighbours, ("add_remove", "replace", "zero_out"))
         self.sampling_rate: float | None = None
         self.releases, self.costs = 0, np.zeros(clients)
         if privacy.delta * clients >= 1:
@@ -266,8 +298,25 @@ class Accountant:
         """Return the epsilon of the run so far."""
         return self._epsilon_after(float(self.costs.max()) if self.sampling_rate is None else self.releases)
 
-    def _epsilon_after(self, releases: float) -> float:
-        return epsilon(releases, self.privacy.noise_multiplier, self.privacy.delta, self.sampling_rate or 1.0)
+    def _epsilon_after(self, releases: float, noise_multiplier: float | None = None) -> float:
+        noise = self.privacy.noise_multiplier if noise_multiplier is None else noise_multiplier
+        sensitivity = 2 if self.neighbours == "replace" else 1
+        return epsilon(releases, noise / sensitivity, self.privacy.delta, self.sampling_rate or 1.0)
+
+    def noise_for(self, releases: int, target: float) -> float:
+        """Return the smallest noise multiplier, to 4 digits, with which the epsilon of ``releases`` is <= ``target``.
+
+        Raises:
+            ConfigError: if there is none.
+        """
+        low, high = NOISE_RANGE
+        smallest = self._epsilon_after(releases, high)
+        if smallest > target:
+            raise ConfigError(f"privacy.epsilon={target:g}: must be above {smallest:.2g}, or raise privacy.delta")
+        # Rounded, so that machines whose logarithms differ in the last bits choose the same noise.
+        while low < (middle := float(f"{math.sqrt(low * high):.4g}")) < high:
+            low, high = (middle, high) if self._epsilon_after(releases, middle) > target else (low, middle)
+        return high
 
     def is_spent(self, next_clients: Callable[[], Sequence[int]] = tuple) -> bool:
         """Return whether the next release could exceed the budget.

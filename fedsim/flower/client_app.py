@@ -18,6 +18,7 @@ state of a task replaces the old one only if the server uses the task's update. 
 from __future__ import annotations
 
 import copy
+import secrets
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -57,6 +58,8 @@ from fedsim.flower.messages import (
 )
 from fedsim.problems import Problem
 from fedsim.problems.classification import Supervised
+from fedsim.runs.noise_level import choose_noise
+from fedsim.simulation.tasks import untrained_payload
 from fedsim.training import TaskInput, Trainer
 from fedsim.training.trainer import trainer_for
 
@@ -136,6 +139,7 @@ def _train_task(content: RecordDict, context: Context) -> RecordDict:
         {name: tensor for name, tensor in state.items() if name not in rule.write_only_state},
         request.lr, request.steps,
     )  # fmt: skip
+    untrained = untrained_payload(rule, task, learner.randomness)
     began = time.perf_counter()
     (result,) = learner.trainer.train([task])
     seconds = time.perf_counter() - began
@@ -147,7 +151,9 @@ def _train_task(content: RecordDict, context: Context) -> RecordDict:
         # The channel is new in each process, so the store keeps the client's feedback vectors between tasks.
         channel.feedback_vectors[request.client] = store.feedback_vectors()
         statistics = channel.take_statistics(payload)
-        encoded = channel.encode_update(request.client, request.earlier_tasks, payload, start)
+        # A server that repeats a task must not get the same noise again, which it could subtract.
+        channel.noise_source = Randomness(secrets.randbits(64))
+        encoded = channel.encode_update(request.client, request.earlier_tasks, payload, start, untrained)
         payload = channel.pack(encoded, statistics)
         store.put_feedback_vectors(channel.feedback_vectors[request.client])
     pause, next_steps = _pause_and_steps(context.node_config)
@@ -321,6 +327,9 @@ def _build_learner(text: Any, loader: Any, data_owner: tuple[int, tuple[tuple[st
         rule.prepare(problem)
     channel = assembly.channel(problem.layout, randomness)
     channel.poison(problem)  # a simulated attack may change the examples of its clients
+    if channel.clients_add_noise and channel.accountant is not None:
+        channel.accountant.neighbours = channel.accountant.privacy.neighbours_if(absence_leaves_gap=False)
+        choose_noise(channel.accountant, assembly.strategy, assembly.stop)
     return Learner(problem, jobs, trainer_for(problem, jobs, randomness), randomness, channel)
 
 

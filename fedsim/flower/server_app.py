@@ -377,8 +377,16 @@ class RemoteTasks(Lifecycle):
         return self.sim.channel.decode_update(task.client, payload, start)
 
     @override
+    def _has_uploaded(self, task: LiveTask, up_bytes: int) -> bool:
+        return task.down_bytes > 0  # a node replies to every task that it gets, even if the server no longer waits
+
+    @override
     def _start(self, tasks: Sequence[LiveTask]) -> None:
-        sim = self.sim
+        sim, accountant = self.sim, self.sim.channel.accountant
+        if sim.channel.clients_add_noise and accountant is not None and accountant.privacy.noise_multiplier:
+            is_over = sim.limits.rounds is not None and sim.round >= sim.limits.rounds
+            if is_over or accountant.is_spent():  # the run ends after this instant, and the replies would cost epsilon
+                return
         for task in tasks:
             chosen_by_client = sim.pool.nodes[task.client].next_steps
             if sim.strategy.clients_choose_steps and chosen_by_client >= 0:

@@ -1,4 +1,4 @@
-"""Sets up differential privacy for a run: checks that a guarantee holds, and makes the strategy add the noise."""
+"""Sets up differential privacy for a run: checks that a guarantee holds, adds the noise, and states the guarantee."""
 
 from __future__ import annotations
 
@@ -6,20 +6,30 @@ import numpy as np
 
 from fedsim.aggregation import Mean
 from fedsim.communication.privacy import Accountant, GaussianNoise, PrivateMean
-from fedsim.core.checks import (
-    ConfigError,
-)
+from fedsim.core.checks import ConfigError
 from fedsim.devices.availability import Always
+from fedsim.runs.guarantee import NEIGHBOURS, Guarantee
+from fedsim.runs.noise_level import choose_noise, warn_of_spare_noise
+from fedsim.simulation import logger
 from fedsim.simulation.engine import Simulation
-from fedsim.strategy import Synchronous
+from fedsim.strategy import Strategy, Synchronous
+
+REMEDIES = {
+    "pooled scaling": "one client changes the inputs of all; scale by public constants, and set data.scaling=none",
+    "pooled categories": "a client's own value adds a feature; encode such columns by a public list of values",
+    "running statistics": "they are sent without noise; set problem.buffers=local",
+    "the losses that select clients": "they are sent without noise; set selection=random",
+    "colluding attackers": "they see honest updates without noise; set privacy.noise_by=client",
+}
+"""What an epsilon may not cover, with the reason and the remedy."""
 
 
 def prepare_privacy(sim: Simulation) -> None:
-    """Check the privacy budget, and with ``privacy.noise_by=server`` make the strategy add noise to its mean.
+    """Set up the accountant, choose the noise, and with ``privacy.noise_by=server`` add it to the strategy's mean.
 
     Raises:
-        ConfigError: if the strategy does not use a plain mean of updates with equal weights, or if the privacy budget
-            is too small for a single update.
+        ConfigError: if the strategy does not use a plain mean of updates with equal weights, if the privacy budget is
+            too small for a single update, or if no noise can be chosen for ``privacy.epsilon``.
     """
     privacy, accountant = sim.channel.privacy, sim.channel.accountant
     if not isinstance(privacy, GaussianNoise) or accountant is None:
@@ -30,15 +40,21 @@ def prepare_privacy(sim: Simulation) -> None:
         raise ConfigError(
             "strategy.weighting=samples: must be uniform with privacy, which does not hide numbers of examples"
         )
+    accountant.neighbours = privacy.neighbours_if(sim.strategy.absence_leaves_gap)
     if privacy.noise_by == "server":
-        _add_noise_to_mean(sim, privacy, accountant)
+        _check_mean(sim.strategy)
+        accountant.sampling_rate = _sampling_rate(sim)
+    choose_noise(accountant, sim.strategy, sim.limits, sim)
+    if privacy.noise_by == "server":
+        planned = sim.strategy.updates_at_once(sim) or sim.clients  # nodes with their own data have not connected yet
+        chosen = None if privacy.epsilon is None else accountant.privacy.noise_multiplier
+        sim.strategy.aggregator = PrivateMean(privacy, planned, sim.channel.noise_source, chosen)
     if accountant.is_spent():
         raise ConfigError(f"privacy.budget={privacy.budget}: the first update would exceed it, use more noise")
 
 
-def _add_noise_to_mean(sim: Simulation, privacy: GaussianNoise, accountant: Accountant) -> None:
-    """Replace the strategy's mean of updates by a mean with clipping and noise."""
-    strategy = sim.strategy
+def _check_mean(strategy: Strategy) -> None:
+    """Reject a strategy whose mean of updates cannot be replaced by a mean with clipping and noise."""
     name = type(strategy).__name__
     if not strategy.uses_aggregator():
         raise ConfigError(f"privacy.noise_by=server: {name} {strategy.no_aggregator_reason}; use client")
@@ -51,9 +67,77 @@ def _add_noise_to_mean(sim: Simulation, privacy: GaussianNoise, accountant: Acco
         raise ConfigError(
             "strategy.unbiased=true: must be false with privacy.noise_by=server, which needs equal weights"
         )
-    # Random sampling strengthens the guarantee, but only if nothing else decides which clients take part.
-    is_random = isinstance(strategy, Synchronous) and strategy.draws_independently
+
+
+def _sampling_rate(sim: Simulation) -> float | None:
+    """Return the probability with which a client takes part in a round; None if chance is not all that decides it."""
+    is_random = isinstance(sim.strategy, Synchronous) and sim.strategy.draws_independently
     if is_random and type(sim.system.availability) is Always and not sim.system.faults.dropout:
-        clients_with_data = int(np.count_nonzero(sim.samples))
-        accountant.sampling_rate = min(1.0, sim.cohort / clients_with_data)
-    strategy.aggregator = PrivateMean(privacy, strategy.updates_at_once(sim), sim.channel.noise_source)
+        return min(1.0, sim.cohort / int(np.count_nonzero(sim.samples)))
+    return None
+
+
+def _accountant(sim: Simulation) -> Accountant | None:
+    """Return the accountant of a run, or of a strategy that adds noise itself; None if there is none."""
+    if not sim.strategy.adds_noise:
+        return sim.channel.accountant
+    accountant, privacy = (getattr(sim.strategy, name, None) for name in ("accountant", "privacy"))
+    if accountant is None and isinstance(privacy, GaussianNoise):  # the strategy has not started yet
+        return Accountant(privacy, sim.clients, privacy.neighbours_if(sim.strategy.absence_leaves_gap))
+    return accountant if isinstance(accountant, Accountant) else None
+
+
+def guarantee_so_far(sim: Simulation) -> Guarantee | None:
+    """Return the guarantee of a run up to now; None without privacy."""
+    accountant, channel = _accountant(sim), sim.channel
+    if accountant is None:
+        return None
+    has_own_data = getattr(sim.pool, "local_data", False)  # such nodes do not train on the data of the problem
+    leaks = {
+        **{f"pooled {name}": not has_own_data for name in sim.problem.pooled_statistics},
+        **dict.fromkeys(sim.strategy.not_private, True),
+        "running statistics": sim.layout.statistics,
+        "the losses that select clients": sim.selection.reads_losses,
+        "colluding attackers": channel.attackers and channel.attack.colludes and not channel.clients_add_noise,
+        # Only before a checkpoint of fedsim 0.1.
+        "rounds without noise": sim.strategy.publishes_noise_alone and sim.version < sim.round,
+    }
+    privacy, not_covered = accountant.privacy, tuple(name for name, leaks_data in leaks.items() if leaks_data)
+    return Guarantee(accountant.epsilon(), privacy.delta, accountant.neighbours, privacy.noise_multiplier, not_covered)
+
+
+def announce_privacy(sim: Simulation) -> None:
+    """Log the definition of a run's epsilon, and warn of its limits. Call this after a checkpoint is restored."""
+    accountant = _accountant(sim)
+    if accountant is not None and "neighbours" not in vars(accountant):
+        _correct_old_accountant(sim, accountant)
+    guarantee = guarantee_so_far(sim)
+    if guarantee is None or guarantee.neighbours is None:
+        return
+    logger.info(
+        "privacy: the noise multiplier is %g; epsilon holds with delta %g if %s",
+        guarantee.noise_multiplier, guarantee.delta, NEIGHBOURS[guarantee.neighbours],
+    )  # fmt: skip
+    if not guarantee.noise_multiplier:  # epsilon is infinite, and promises nothing
+        return
+    warn_of_spare_noise(sim)
+    for name in guarantee.not_covered:
+        logger.warning("privacy: epsilon does not cover %s%s", name, f": {REMEDIES[name]}" if name in REMEDIES else "")
+    if sim.channel.noise_source is sim.randomness:
+        logger.warning(
+            "privacy: the noise of a simulation follows from its seed and can be subtracted, so do not publish its "
+            "models as private; `fedsim deploy` with privacy=gaussian draws secret noise"
+        )
+
+
+def _correct_old_accountant(sim: Simulation, accountant: Accountant) -> None:
+    """Give the run's neighbours to an accountant from a checkpoint of fedsim 0.1, and apply the budget again."""
+    recorded = accountant.epsilon()
+    accountant.neighbours = accountant.privacy.neighbours_if(sim.strategy.absence_leaves_gap)
+    if accountant.epsilon() > recorded:
+        logger.warning(
+            "privacy: epsilon is %.4g so far; the earlier rows of the metrics, up to %.4g, only hold if %s",
+            accountant.epsilon(), recorded, NEIGHBOURS["zero_out"],
+        )  # fmt: skip
+    if accountant.is_spent(sim._waiting_clients):
+        sim.stop("privacy budget")

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedsim.runs.privacy import guarantee_so_far
 from fedsim.simulation.engine import Simulation
 
 if TYPE_CHECKING:
@@ -13,11 +14,12 @@ if TYPE_CHECKING:
 
 
 def summarise(sim: Simulation) -> dict[str, Any]:
-    """Return the content of ``summary.json``: time, rounds, updates, bytes, outcomes of tasks, and newest metrics."""
+    """Return the content of ``summary.json``: time, rounds, updates, bytes, outcomes, privacy, and newest metrics."""
     down, up = sim.bytes_moved()
     applied = sim.tasks.outcomes["applied"]
     sharing = sim.problem.sharing
     private_names = [] if sharing is None else list(sharing.private_names)
+    guarantee = guarantee_so_far(sim)
     return {
         "stopped": sim.stopped,
         "time": sim.now,
@@ -31,6 +33,8 @@ def summarise(sim: Simulation) -> dict[str, Any]:
         "outcomes": dict(sorted(sim.tasks.outcomes.items())),
         # Clients do not send these parameters, so the saved model has their initial values.
         **({"initial_in_model": private_names} if private_names else {}),
+        **({"privacy": guarantee.as_json()} if guarantee else {}),
+        **({"better": directions} if (directions := sim.problem.metric_directions) else {}),
         "metrics": {name: value if np.isfinite(value) else None for name, value in sim.evaluation.latest.items()},
     }
 

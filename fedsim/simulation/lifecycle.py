@@ -322,7 +322,8 @@ class Lifecycle:
             payload: the tensors that the client sends.
             start: the model from which the client started.
         """
-        encoded = self.sim.channel.encode_update(task.client, task.earlier_tasks, payload, start)
+        untrained = self.preparation.untrained.get(task.id)
+        encoded = self.sim.channel.encode_update(task.client, task.earlier_tasks, payload, start, untrained)
         return self.sim.channel.decode_update(task.client, encoded, start)
 
     def _fail(self, task: LiveTask, error: TaskError) -> None:
@@ -493,12 +494,19 @@ class Lifecycle:
             down, up = task.down_bytes, task.up_bytes
         else:
             ((down, up),) = transferred_bytes([task], now, self.sim.system.network).tolist()
+            if self._has_uploaded(task, up):
+                self.sim.channel.count_upload(task.client)
+        self.preparation.untrained.pop(task.id, None)
         self._closed_bytes = self._closed_bytes[0] + down, self._closed_bytes[1] + up
         self.log.put(task.id, task.row(now, outcome, (down, up), applied_version))
         self.outcomes[outcome] += 1
         task.status = Status.CLOSED
         task.result = None
         del self._open[task.id]
+
+    def _has_uploaded(self, task: LiveTask, up_bytes: int) -> bool:
+        """Return whether observers may see a part of an update that has not arrived, after ``up_bytes`` of it."""
+        return up_bytes > 0
 
     def finish(self, failed: int | None) -> None:
         """Close all open tasks at the end of the run, with the outcome ``pending``.
@@ -534,6 +542,7 @@ class Lifecycle:
             "busy": list(self.of_client.values()),
             "open": list(self._open.values()),
             "started": self.preparation.started,
+            "untrained": self.preparation.untrained,
             "next_id": self._next_id,
             "client_states": self.client_states.stored,
             "lost_in_a_row": self._lost_in_a_row,
@@ -549,6 +558,7 @@ class Lifecycle:
         self._open = {task.id: task for task in snapshot["open"]}
         self._to_train = {task.id: task for task in snapshot["open"] if task.input is not None}
         self.preparation.started, self._next_id = snapshot["started"], snapshot["next_id"]
+        self.preparation.untrained = snapshot.get("untrained", {})
         self.client_states.stored = snapshot["client_states"]
         self._lost_in_a_row = snapshot["lost_in_a_row"]
         self.log.load(rows, snapshot["later_rows"])

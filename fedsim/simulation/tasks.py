@@ -25,6 +25,7 @@ from fedsim.communication import message_bytes
 from fedsim.core.checks import SimulationError, check_number
 from fedsim.core.event_queue import LONGEST, NS
 from fedsim.core.log import Row
+from fedsim.core.randomness import Randomness
 from fedsim.devices import Durations, Network, System
 from fedsim.federation import Task
 from fedsim.simulation import ClientStates, RunState
@@ -242,6 +243,13 @@ MAXIMUM_CACHED = 10_000
 """Maximum number of entries in the cache of :class:`Preparation`."""
 
 
+def untrained_payload(rule: LocalSGD, task: TaskInput, randomness: Randomness) -> dict[str, Tensor]:
+    """Return :meth:`fedsim.LocalSGD.untrained_payload` for a task, with the random numbers of its training."""
+    return rule.untrained_payload(
+        task.start, task.message, task.state, lambda purpose: randomness(purpose, task.client, task.earlier_tasks)
+    )
+
+
 class Preparation:
     """Sets the inputs, steps, examples and bytes of tasks that start.
 
@@ -265,6 +273,8 @@ class Preparation:
                     self.known_results[job] = TaskResult({rule.uploads: layout.zeros()}, {}, 0, group_size=0)
         self.started = np.zeros(sim.clients, dtype=np.int64)
         """Number of tasks that each client has started."""
+        self.untrained: dict[int, dict[str, Tensor]] = {}
+        """Results of :func:`untrained_payload` by id of the open task, if clients add noise."""
         self._up_bytes = {job: sim.channel.update_bytes(spec.values()) for job, spec in self.specs.items()}
         self._sends_messages = sim.strategy.redefines(Strategy, "message")
         self._standard_jobs = {job for job, rule in jobs.items() if not rule.redefines(LocalSGD, *PLANNING_METHODS)}
@@ -325,6 +335,8 @@ class Preparation:
                 state = self.client_states.of(client)
                 state = {name: x for name, x in state.items() if name not in rule.write_only_state}
                 task.input = TaskInput(task.id, client, earlier_tasks, job, start, message, state, rate, task.steps)
+                if channel.clients_add_noise:
+                    self.untrained[task.id] = untrained_payload(rule, task.input, sim.randomness)
             task.start_model = None
 
     def _message(self, task: LiveTask, copies: dict[int, tuple[Tensor, Tensor]]) -> dict[str, Tensor]:

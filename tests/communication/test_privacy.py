@@ -24,10 +24,14 @@ from fedsim.strategies.spiderboost import SpiderBoost
 
 @pytest.mark.parametrize(
     ("rate", "noise", "steps", "expected"),
-    [(0.01, 4, 10_000, 1.03549), (1, 5, 50, 7.08786), (0.1, 1, 100, 7.97292)],
+    [(0.01, 4, 10_000, 1.03549), (1, 5, 50, 7.07739), (0.1, 1, 100, 7.89926)],
 )
 def test_known_guarantees(rate: float, noise: float, steps: int, expected: float) -> None:
     assert epsilon(steps, noise, 1e-5, rate) == pytest.approx(expected, abs=5e-6)
+
+
+def test_a_large_epsilon_needs_a_fractional_order() -> None:
+    assert epsilon(100, 0.5, 1e-5, 0.1) == pytest.approx(35.23, abs=0.005)
 
 
 def test_no_release_reveals_nothing_and_no_noise_everything() -> None:
@@ -134,7 +138,7 @@ def test_epsilon_is_that_of_the_client_that_took_part_most(strategy: Any) -> Non
     used = run.events[run.events.outcome == "applied"]
     counts = used.groupby(["client", "applied_version"]).size() ** 2
     maximum = counts.groupby("client").sum().max()
-    assert run.metrics.epsilon.iloc[-1] == pytest.approx(epsilon(maximum, 3.0, 1e-5))
+    assert run.metrics.epsilon.iloc[-1] == pytest.approx(epsilon(maximum, 3.0 / 2, 1e-5))
     assert run.metrics.epsilon.iloc[0] == 0
 
 
@@ -154,7 +158,7 @@ def test_sampling_counts_only_if_it_is_hidden() -> None:
 
 def test_a_run_ends_before_it_exceeds_its_budget() -> None:
     run = simulate(
-        FedAvg(weighting="uniform"), GaussianNoise(noise_multiplier=3.0, budget=4.0), cohort=20, stop=Stop(rounds=500)
+        FedAvg(weighting="uniform"), GaussianNoise(noise_multiplier=6.0, budget=4.0), cohort=20, stop=Stop(rounds=500)
     )
     assert run.summary["stopped"] == "privacy budget"
     steps = run.summary["version"]
@@ -163,7 +167,7 @@ def test_a_run_ends_before_it_exceeds_its_budget() -> None:
 
 
 def test_several_updates_of_a_client_in_a_buffer_do_not_exceed_the_budget() -> None:
-    private = GaussianNoise(noise_multiplier=5.0, budget=5.0)
+    private = GaussianNoise(noise_multiplier=10.0, budget=5.0)
     run = simulate(FedBuff(buffer_size=6), private, clients=5, stop=Stop(rounds=100))
     assert run.summary["stopped"] == "privacy budget"
     assert 0 < run.metrics.epsilon.max() <= 5.0

@@ -103,7 +103,7 @@ def test_without_noise_it_is_gradient_descent() -> None:
 
 def test_its_guarantee_is_that_of_all_its_rounds() -> None:
     run = simulate(SpiderBoost(noise=5.0), Quadratic(dimension=5), 50)
-    assert run.metrics.epsilon.iloc[-1] == pytest.approx(epsilon(50, 5.0, 1e-5))
+    assert run.metrics.epsilon.iloc[-1] == pytest.approx(epsilon(50, 5.0 / 2, 1e-5))
 
 
 def test_differences_get_less_noise_as_the_points_come_closer() -> None:
