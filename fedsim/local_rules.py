@@ -162,7 +162,7 @@ class Adversarial(LocalSGD):
             predict: Callable[[Tensor], Tensor], input_gradient: InputGradient, x: Tensor, y: Tensor
         ) -> float:  # of a model, given as two functions, on the test examples x with the classes y
             changed = ascent(x, lambda examples: input_gradient(examples, y), torch.zeros_like(x))
-            return float((predict(changed).argmax(dim=1) == y).double().mean())
+            return float(problem.to_predictions.are_right(predict(changed), y).double().mean())
 
         problem.add_metric("robust_accuracy", robust_accuracy)
 
