@@ -31,8 +31,8 @@ def head_names(module: nn.Module, x: Tensor) -> set[str]:
         x: some examples ``[n, ...]``.
     """
     with _Flow(module, x) as flow:
-        output = module(x)
-    return set(flow.origin(output).names)
+        origin = flow.origin(module(x))
+    return set(origin.names) if origin.from_examples else set()
 
 
 class _Origin(NamedTuple):

@@ -33,7 +33,7 @@ from fedsim.aggregation import reply_weights
 from fedsim.aggregation.robust import RobustRule
 from fedsim.client import TensorSpec
 from fedsim.communication import Channel
-from fedsim.core.checks import ConfigError, FedsimError, SimulationError, attributes_of
+from fedsim.core.checks import ConfigError, SimulationError, attributes_of
 from fedsim.core.event_queue import NS, EventQueue, Phase, to_ns
 from fedsim.core.process import rare_garbage_collection
 from fedsim.core.randomness import Draw, Randomness, needs_seeding, seeded
@@ -680,7 +680,7 @@ class Simulation(RunState):
             links: the rows of ``links``, read from disk.
 
         Raises:
-            FedsimError: if the clients of that run have kept other layers.
+            ConfigError: if the clients of that run have kept other layers.
         """
         self._check_head(snapshot.get("private_names"))
         for name in SAVED:
@@ -713,7 +713,7 @@ class Simulation(RunState):
         if stored is None:  # in version 0.1, the head was the layer that is declared last
             stored = sorted(private_parameters(self.problem.network(self.current)[0], "head"))
         if stored != self._private_names():
-            raise FedsimError(
+            raise ConfigError(
                 f"problem.private=head: the clients of this run have kept {', '.join(stored)}, but the model's output "
                 f"is made by {', '.join(self._private_names())}; it cannot be resumed, start again with overwrite=true"
             )

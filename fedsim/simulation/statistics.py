@@ -47,7 +47,8 @@ class RunningStatistics:
         """A copy of the rule, because its state for parameters must not change; None for the mean."""
         if layout.statistics and type(aggregator).__call__ is not Mean.__call__:
             # Flag does not shorten updates, and a variance in other units is thousands of times too large.
-            self._rule = Median() if type(aggregator) is Flag else copy.deepcopy(aggregator)
+            is_flag = isinstance(aggregator, Flag) and not aggregator.redefines(Flag, "combine")
+            self._rule = Median() if is_flag else copy.deepcopy(aggregator)
         self._unrounded: Tensor | None = None
         """The last result in float32 or better. In bfloat16, a small ``share`` would never change the statistics."""
 

@@ -1,0 +1,134 @@
+"""Running statistics pass the run's aggregation rule, and robust rules warn of sample weights."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from support import hashes, interrupted
+from support.deployed import difference, simulated
+from support.grids import IMAGES, deployed, grid_of
+from torch import Tensor, nn
+
+import fedsim
+from fedsim.aggregation import Mean
+from fedsim.aggregation.robust import (
+    Bulyan,
+    CentredClipping,
+    Flag,
+    GeometricMedian,
+    Krum,
+    Median,
+    NeighbourMean,
+    NormBound,
+    TrimmedMean,
+)
+from fedsim.core.vectors import Layout
+from fedsim.data.partitions import Natural
+from fedsim.simulation.statistics import RunningStatistics
+from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.fedbuff import FedBuff
+
+SITE = torch.arange(140) % 7
+Y = torch.arange(140) % 2
+X = torch.randn(140, 3, generator=torch.Generator().manual_seed(0)) + Y[:, None]
+BROKEN = torch.where(SITE[:, None] == 0, 100 * X + 100, X)
+LAYOUT = Layout(("w", "running_mean", "running_var"), ((3,), (1,), (1,)), statistics=2)
+
+
+class OwnMedian(Mean):
+    """A user's rule that only takes vectors of the model's size."""
+
+    def __call__(self, updates: Sequence[Tensor], weights: Any, discounts: Any = None) -> Tensor:
+        return torch.stack(list(updates)).view(len(updates), 20).median(dim=0).values
+
+
+RULES = [
+    Median(), TrimmedMean(1), Krum(1), Krum(1, None), Bulyan(1), GeometricMedian(), NeighbourMean(1), CentredClipping(),
+    NormBound(), Flag(), OwnMedian(),
+]  # fmt: skip
+
+
+def simulate(kind: Any, rule: Mean, x: Tensor = BROKEN, weighting: str = "uniform", **more: Any) -> fedsim.Run:
+    """The model normalises its inputs, so that a client's statistics are those of its data."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.BatchNorm1d(3, momentum=1.0), nn.Linear(3, 2))
+    problem = fedsim.Classification(fedsim.Dataset(x, Y, X, Y, 2, train_ids=SITE), model, Natural(), validation=0)
+    strategy = kind(fedsim.LocalSGD(batch_size=None), weighting=weighting, aggregator=rule)
+    return fedsim.simulate(strategy, problem, stop=fedsim.Stop(rounds=4), clients=7, cohort=7, **more)
+
+
+def variances(x: Tensor) -> Tensor:
+    return torch.stack([x[site == SITE].var(dim=0) for site in range(7)])
+
+
+@pytest.mark.parametrize("rule", [Median(), OwnMedian()])
+def test_the_median_takes_the_median_of_statistics(rule: Mean) -> None:
+    expected = variances(BROKEN).median(dim=0).values
+    torch.testing.assert_close(simulate(FedAvg, rule).model["0.running_var"], expected)
+
+
+@pytest.mark.parametrize("kind", [FedAvg, FedBuff])
+@pytest.mark.parametrize("rule", RULES, ids=lambda rule: type(rule).__name__)
+def test_one_site_in_other_units_does_not_move_the_statistics(kind: Any, rule: Mean) -> None:
+    model = simulate(kind, rule).model
+    assert model["0.running_var"].min() > 0.5
+    assert model["0.running_var"].max() < 2.5
+    assert (model["0.running_mean"] - 0.5).abs().max() < 0.6
+
+
+@pytest.mark.parametrize("rule", [Mean(), TrimmedMean(0), NormBound(1e9), CentredClipping(1e9)])
+def test_a_rule_that_removes_nothing_gives_the_mean(rule: Mean) -> None:
+    torch.testing.assert_close(simulate(FedAvg, rule).model["0.running_var"], variances(BROKEN).mean(dim=0))
+
+
+@pytest.mark.parametrize("rule", [NormBound(), CentredClipping()])
+def test_clipping_does_not_delay_large_statistics(rule: Mean) -> None:
+    found = simulate(FedAvg, rule, 100 * X).model["0.running_var"]
+    torch.testing.assert_close(found, variances(100 * X).median(dim=0).values, rtol=1e-3, atol=0)
+
+
+@pytest.mark.parametrize("rule", [Mean(), NormBound(), CentredClipping()])
+def test_a_negative_variance_does_not_reach_the_model(rule: Mean) -> None:
+    sent = [torch.tensor([-1.0, variance]) for variance in (1e-3, 1e-3, -1e6)]
+    mean, variance = RunningStatistics(LAYOUT, rule).update(torch.ones(2), sent, [1 / 3] * 3, 1.0)
+    assert mean == pytest.approx(-1)
+    assert variance == pytest.approx(2e-3 / 3)
+
+
+def test_small_shares_add_up_in_bfloat16() -> None:
+    statistics, values = RunningStatistics(LAYOUT, Mean()), torch.ones(2).bfloat16()
+    for _ in range(500):
+        values = statistics.update(values, [torch.full((2,), 2.0).bfloat16()], [1.0], 0.001)
+    assert values.tolist() == pytest.approx([2 - 0.999**500] * 2, rel=2**-8)
+
+
+def test_a_rule_with_state_resumes_with_the_same_bits(tmp_path: Path) -> None:
+    def run(**more: Any) -> fedsim.Run:
+        return simulate(FedAvg, CentredClipping(0.1), **more)
+
+    assert hashes(interrupted(run, tmp_path, lambda sim: sim.round == 2)) == hashes(run())
+
+
+@pytest.mark.parametrize("kind", [FedAvg, FedBuff])
+@pytest.mark.parametrize(
+    ("rule", "weighting", "warnings"), [(Median(), "samples", 1), (Median(), "uniform", 0), (Mean(), "samples", 0)]
+)
+def test_robust_rules_warn_of_sample_weights(
+    kind: Any, rule: Mean, weighting: str, warnings: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    simulate(kind, rule, weighting=weighting)
+    assert caplog.text.count("set strategy.weighting=uniform") == warnings
+
+
+def test_a_deployment_warns_and_combines_statistics_as_a_simulation(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    speeds = (0.25, 0.625, 1.125)
+    grid = grid_of(tmp_path, *IMAGES, "model.batch_norm=true", "aggregator=median", "rounds=2", speeds=speeds)
+    run = deployed(grid)
+    assert "set strategy.weighting=uniform" in caplog.text
+    assert difference(run.model, simulated(grid, speeds).model) <= 1e-6
