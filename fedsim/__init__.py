@@ -20,6 +20,9 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from fedsim.core import __version__ as __version__
+from fedsim.legacy import imports as _old_names
+
+_old_names.install()
 
 if TYPE_CHECKING:
     from fedsim.aggregation import Adagrad as Adagrad
@@ -126,7 +129,7 @@ __all__ = sorted([*_MODULE_OF, "__version__"])
 def __getattr__(name: str) -> Any:
     """Import a public name from its module. Python calls this for names that are not defined above."""
     if name not in _MODULE_OF:
-        raise AttributeError(f"module 'fedsim' has no attribute '{name}'")
+        return _old_names.old_name("fedsim", name)
     return getattr(import_module(_MODULE_OF[name]), name)
 
 

@@ -19,7 +19,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import default_settings
-from fedsim.configuration.compose import compose_command
+from fedsim.configuration.compose import compose_command, warn_of_repeated_keys
 from fedsim.core.checks import ConfigError, Interrupted, check_int, check_path
 from fedsim.core.process import interruptible
 from fedsim.flower.certificates import check_host
@@ -94,7 +94,9 @@ def main(options: argparse.Namespace) -> int:
                 raise ConfigError(
                     f"--{name}={getattr(options, name)}: is for deployments on several machines, not --local"
                 )
-        overrides.insert(0, f"clients={options.local}")
+        if not any(each.startswith("clients=") for each in overrides):
+            overrides.insert(0, f"clients={options.local}")
+    warn_of_repeated_keys([each for each in options.overrides if each.startswith(SETTING_PREFIX)])
     config, choices = compose_command(overrides, "and a deployment is one run")
     if options.local not in (None, config["clients"]):
         raise ConfigError(f"clients={config['clients']}: each supernode is a client; leave clients out with --local")

@@ -9,13 +9,16 @@ import argparse
 import contextlib
 import os
 import sys
-from collections.abc import Sequence
+import warnings
+from collections.abc import Iterator, Sequence
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 from fedsim.core import __version__
 from fedsim.core.checks import ConfigError, FedsimError, Interrupted, check_path, one_line
+from fedsim.legacy.table import OldNameWarning
 
 MAIN_EPILOG = """\
 examples:
@@ -91,7 +94,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if sys.platform not in SYSTEMS:
         print(f"fedsim: made for Linux and macOS, not tested on {sys.platform}; on Windows, use WSL 2", file=sys.stderr)
     try:
-        return _run_subcommand(given)
+        with _old_names_as_lines():
+            return _run_subcommand(given)
     except ConfigError as error:
         print(f"fedsim: {error}", file=sys.stderr)
         return 2
@@ -111,6 +115,28 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except BrokenPipeError:  # `fedsim list | head`: discard the rest of the output
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
+
+
+@contextlib.contextmanager
+def _old_names_as_lines() -> Iterator[None]:
+    """Within the block, the warning about each old name is printed once, as one line. Python would hide it."""
+    printed: set[str] = set()
+    show_others = warnings.showwarning
+
+    def show(message: Warning | str, category: type[Warning], *place: Any) -> None:
+        if category is not OldNameWarning:
+            show_others(message, category, *place)
+        elif str(message) not in printed:
+            printed.add(str(message))
+            print(f"fedsim: DeprecationWarning: {one_line(str(message))}", file=sys.stderr)
+
+    if not sys.warnoptions:  # -W and PYTHONWARNINGS take precedence
+        warnings.simplefilter("always", OldNameWarning)
+    warnings.showwarning = show  # type: ignore[assignment]
+    try:
+        yield
+    finally:
+        warnings.showwarning = show_others
 
 
 def _run_subcommand(given: list[str]) -> int:

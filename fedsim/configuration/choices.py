@@ -37,6 +37,8 @@ from typing_extensions import override
 
 from fedsim.configuration.constructors import defaults, locate, meanings
 from fedsim.core.checks import ConfigError, error_text
+from fedsim.legacy.table import CHOICES as OLD_CHOICES
+from fedsim.legacy.table import warn
 
 CONFIG_MODULE = "fedsim.conf"
 CONFIG_NAME = "config"
@@ -252,7 +254,12 @@ class ChoiceSource(ConfigSource):
 
     @override
     def load_config(self, config_path: str) -> ConfigResult:
-        path = self._find(config_path)
+        path, old_choice = self._find(config_path), _old_choice(config_path)
+        if path is None and old_choice in OLD_CHOICES:
+            target = f"fedsim.{OLD_CHOICES[old_choice]}"
+            warn(old_choice, target)
+            section = OmegaConf.create({**defaults(target, old_choice), "_target_": target})
+            return ConfigResult(self.provider, self.full_path(), section, {"package": None})
         if path is None:
             raise ConfigLoadError(f"{config_path}: not found")
         config = load_choice(config_path.partition("/")[0], path)
@@ -261,7 +268,7 @@ class ChoiceSource(ConfigSource):
 
     @override
     def is_config(self, config_path: str) -> bool:
-        return self._find(config_path) is not None
+        return self._find(config_path) is not None or _old_choice(config_path) in OLD_CHOICES
 
     @override
     def is_group(self, config_path: str) -> bool:
@@ -277,6 +284,11 @@ class ChoiceSource(ConfigSource):
         if config_path == "":  # the top level has groups and no files, a group has files and no groups
             return [] if wants_files else sorted(GROUPS)
         return sorted(choices(config_path, Path(self.path))) if wants_files else []
+
+
+def _old_choice(config_path: str) -> str:
+    """Return a path such as ``partition/linear.yaml`` as the override ``partition=linear``."""
+    return config_path.removesuffix(".yaml").replace("/", "=")
 
 
 class ChoiceSearchPath(SearchPathPlugin):

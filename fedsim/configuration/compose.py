@@ -25,6 +25,7 @@ from typing import Any
 
 from hydra import initialize_config_module
 from hydra.core.global_hydra import GlobalHydra
+from hydra.core.hydra_config import HydraConfig
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.core.override_parser.types import ChoiceSweep, Glob, IntervalSweep, Override, OverrideType
 from hydra.errors import HydraException, MissingConfigException, OverrideParseException
@@ -44,6 +45,9 @@ from fedsim.configuration.choices import (
 )
 from fedsim.configuration.constructors import convert
 from fedsim.core.checks import MAXIMUM_LISTED, ConfigError, check_path, suggest
+from fedsim.legacy.settings import OLD_KEYS, is_old_key, todays_overrides, translate
+from fedsim.legacy.table import warn
+from fedsim.runs import print_warning
 
 MAX_MEMBERS = 10_000
 """The largest number of members of a sweep. A member is one of its runs."""
@@ -58,6 +62,8 @@ def read_words(words: Sequence[str]) -> list[str]:
     This function quotes values such as ``~/data``, ``Jürgen``, ``copy (2)`` or ``it's``. Otherwise users would have to
     quote them twice, for the shell and for Hydra. Commas still separate the values of a sweep.
 
+    It warns of a key that is given twice.
+
     Raises:
         ConfigError: for a word that is no override.
     """
@@ -66,8 +72,21 @@ def read_words(words: Sequence[str]) -> list[str]:
         override = word if _is_override(word) else _with_quotes(word)
         if override is None:
             raise ConfigError(f"{word}: cannot be read as key=value{_how_to_quote(words, index)}")
-        overrides.append(override)
+        # Hydra only accepts a key that the configuration lacks after "++".
+        overrides.append(f"++{override}" if override.partition("=")[0] in OLD_KEYS else override)
+    warn_of_repeated_keys(words)
     return overrides
+
+
+def warn_of_repeated_keys(words: Sequence[str]) -> None:
+    """Print a warning for each key that several words of a command line set."""
+    words_by_key: dict[str, list[str]] = {}
+    for word in words:
+        words_by_key.setdefault(word.partition("=")[0].lstrip("+"), []).append(word)
+    for key, same in words_by_key.items():
+        if len(same) > 1:
+            times = "twice" if len(same) == 2 else f"{len(same)} times"
+            print_warning(f"{' '.join(same)}: {key} is given {times}, and only the last counts; give it once")
 
 
 def _with_quotes(word: str) -> str | None:
@@ -235,7 +254,7 @@ class Composer:
         Raises:
             ConfigError: naming the wrong override, and the key that was probably meant.
         """
-        parsed = parse(overrides)
+        parsed = parse(todays_overrides(overrides))
         # Hydra composes all choices before it sets values. So the values can be set here, in a copy.
         value_overrides = [each for each in parsed if _sets_value(each)]
         other_overrides = tuple(str(each.input_line) for each in parsed if not _sets_value(each))
@@ -248,7 +267,22 @@ class Composer:
         for each in value_overrides:
             _set_value(config, each)
         _store_overrides(config, parsed)  # Hydra has only stored `other_overrides`
+        _translate_old_names(config, {each.key_or_group for each in parsed})
         return config
+
+
+def _translate_old_names(config: DictConfig, given: Collection[str]) -> None:
+    """Replace the classes and keys of the first release in a composed configuration; ``given`` as in ``translate``."""
+    values = {group: OmegaConf.to_container(config[group]) for group in GROUPS if OmegaConf.is_dict(config.get(group))}
+    names = dict(config.hydra.runtime.choices)
+    changes = translate(values, names, given)
+    for old, new in changes:
+        warn(old, new)
+    if changes:
+        with open_dict(config):
+            config.hydra.runtime.choices = names
+            for group, section in values.items():
+                config[group] = section
 
 
 def _needs_iid(parsed: Sequence[Override]) -> bool:
@@ -277,24 +311,26 @@ def _sets_value(override: Override) -> bool:
     key = override.key_or_group
     # The name of a group may contain a path, or a package after "@".
     in_hydra_or_group = re.match(r"hydra\b|.*[/@]", key)
-    return override.type is OverrideType.CHANGE and key not in GROUPS and not in_hydra_or_group
+    is_old = override.type is OverrideType.FORCE_ADD and key in OLD_KEYS
+    return (override.type is OverrideType.CHANGE or is_old) and key not in GROUPS and not in_hydra_or_group
 
 
 def _set_value(config: DictConfig, override: Override) -> None:
     """Set the value of an existing key in a composed configuration."""
-    text, key = str(override.input_line), override.key_or_group
+    text, key = str(override.input_line).removeprefix("++"), override.key_or_group
     parent, _, name = key.rpartition(".")
     section = OmegaConf.select(config, parent) if parent else config
     if section is None:  # `parent` does not exist
         known = [str(each) for each in config if each != "hydra"]
         raise ConfigError(unknown_key(text, known, choice_names(config.hydra)))
-    if isinstance(section, DictConfig) and name not in section.keys():  # noqa: SIM118  `in` is false for "???"
+    is_old = key in OLD_KEYS and is_old_key(key, section.get("_target_"), config.hydra.runtime.choices.get("strategy"))
+    if isinstance(section, DictConfig) and name not in section.keys() and not is_old:  # noqa: SIM118  `in` is false for "???"
         known = [str(each) for each in section if each not in ("_target_", "hydra")]
         raise ConfigError(unknown_key(text, known, choice_names(config.hydra)))
     if not isinstance(section, Container):
         raise ConfigError(f"{text}: {parent} is a single value and has no keys")
     try:
-        OmegaConf.update(config, key, override.value(), merge=True)
+        OmegaConf.update(config, key, override.value(), merge=True, force_add=is_old)
     except OmegaConfBaseException as error:
         raise ConfigError(f"{text}: {_first_line(error)}") from None
 
@@ -338,6 +374,8 @@ def resolved(config: DictConfig) -> dict[str, Any]:
         raise ConfigError(f"{error.full_key}: must be given") from None
     except OmegaConfBaseException as error:
         raise ConfigError(_first_line(error)) from None
+    if "hydra" not in config and HydraConfig.initialized():  # a member of a sweep, which Hydra may have composed
+        translate(values, dict(HydraConfig.get().runtime.choices))
     for group in ("schedule", "selection"):  # some choices have a setting `rounds`, by default that of the run
         if values.get("rounds") is None and (values.get(group) or {}).get("rounds", 0) is None:
             raise ConfigError(f"{group}.rounds=null: must be a whole number >= 1; with rounds=null, it must be given")

@@ -1,0 +1,10 @@
+"""Keeps the names of the first release (commit 1f05eae) working, each with a ``DeprecationWarning``.
+
+- :mod:`~fedsim.legacy.table` lists all old names with today's. The other modules apply it.
+- :mod:`~fedsim.legacy.imports`: modules, and the names in them.
+- :mod:`~fedsim.legacy.members`: arguments, methods and attributes.
+- :mod:`~fedsim.legacy.settings`: configuration keys and choices.
+- :mod:`~fedsim.legacy.stored`: run directories.
+
+Classes and functions that have no successor are in :mod:`fedsim.retired`.
+"""

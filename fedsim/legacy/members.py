@@ -1,0 +1,334 @@
+"""Gives today's classes and functions their old arguments, methods and attributes."""
+
+from __future__ import annotations
+
+import dis
+import functools
+import inspect
+import sys
+from collections.abc import Callable, Mapping
+from importlib import import_module
+from itertools import pairwise
+from numbers import Real
+from types import ModuleType
+from typing import Any
+
+from fedsim.core.checks import ConfigError
+from fedsim.legacy.table import ARGUMENTS, MEMBERS, NOT_CALLED, POSITIONS, warn
+
+Function = Callable[..., Any]
+
+
+def extend(module: ModuleType) -> None:
+    """Add the old names to the classes and functions of a module that has just been imported."""
+    for path in PATHS.get(module.__name__, ()):
+        owner: Any = module
+        *classes, name = f"fedsim.{path}".removeprefix(f"{module.__name__}.").split(".")
+        for each in classes:
+            owner = getattr(owner, each)
+        value = getattr(owner, name)
+        if path in ARGUMENTS.keys() - {"local_rules.SAM"} or path in POSITIONS:  # SAM: see _extend_rules
+            if isinstance(value, type):
+                value.__init__ = _with_old_arguments(value.__init__, path)  # type: ignore[misc]
+            else:
+                setattr(owner, name, _with_old_arguments(value, path))
+        for old, new in MEMBERS.get(path, {}).items():
+            setattr(value, old, _OldMember(old, new))
+        if path in BASES:
+            _watch_subclasses(value, path)
+        if path in SPECIAL:
+            SPECIAL[path](value)
+
+
+# ---- arguments -----------------------------------------------------------------------------------
+
+
+def _with_old_arguments(function: Function, path: str, own_fields: tuple[str, ...] = ()) -> Function:
+    """Return a function that also accepts the old arguments of ``path``, and calls ``function`` with today's.
+
+    Args:
+        function: a function, a method or a constructor.
+        path: its key in ``ARGUMENTS`` and ``POSITIONS``.
+        own_fields: the arguments that a subclass has added, which came after all others and keep their meaning.
+    """
+    renamed = {old: new for old, new in ARGUMENTS.get(path, {}).items() if old not in own_fields}
+    keywords = {old.partition("=")[0] for old in renamed}
+    position, old_order = POSITIONS.get(path, (10**9, ""))
+    position += function.__name__ == "__init__"  # self
+    title = path.rpartition(".")[2]
+
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if len(args) > position and isinstance(args[position], Real):
+            names = [*old_order.split(), *own_fields]
+            if len(args) - position <= len(names):
+                warn(f"{title}(..., {', '.join(names[: len(args) - position])}) in this order", "keyword arguments")
+                args, kwargs = args[:position], dict(**dict(zip(names, args[position:], strict=False)), **kwargs)
+        if path == "strategies.fedbuff.FedBuff" and len(args) > 3 and args[3] == "equal":
+            warn("FedBuff(weighting='equal')", "weighting='uniform'")
+            args = (*args[:3], "uniform", *args[4:])
+        if path == "aggregation.mean_direction" and len(args) < 2:
+            kwargs.setdefault("weighting", "uniform")
+        if not keywords.isdisjoint(kwargs):
+            kwargs = _todays_keywords(kwargs, renamed, title, args[0] if args else None)
+        return function(*args, **kwargs)
+
+    return call
+
+
+def _todays_keywords(given: dict[str, Any], renamed: Mapping[str, str], title: str, first: Any) -> dict[str, Any]:
+    """Return keyword arguments under today's names; ``first`` is the first positional argument, such as ``self``.
+
+    Raises:
+        ConfigError: if an argument is given under both names.
+    """
+    found, round = dict(given), {}
+    for old, value in given.items():
+        if isinstance(value, str) and f"{old}={value}" in renamed:
+            found[old] = renamed[f"{old}={value}"].partition("=")[2]
+            warn(f"{title}({old}={value!r})", f"{old}={found[old]!r}", 3)
+        # A subclass may have a setting of this name, which replace() must change.
+        if old not in renamed or (title == "replace" and old in vars(first)):
+            continue
+        del found[old]
+        new, _, inner = renamed[old].partition(".")
+        if new.startswith("not "):
+            new, value = new.removeprefix("not "), not value
+            advice = f"{new}={value}"
+        else:
+            advice = {"round": f"round=Round({inner}=)", "schedule": "schedule=ExponentialDecay()"}.get(new, f"{new}=")
+        warn(f"{title}({old}=)", advice, 3)
+        if given.get(new) is not None:
+            raise ConfigError(f"{old}={given[old]}: is the old name of {renamed[old]}; give {new} alone")
+        if new == "round":
+            round[inner] = value
+        elif new == "schedule":
+            optimizers = import_module("fedsim.optimizers")
+            found[new] = optimizers.Schedule() if value == 1 else optimizers.ExponentialDecay(value)
+        else:
+            found[new] = value
+    if round:
+        if round.get("sampling") == first.default_sampling:
+            del round["sampling"]  # so that the run has the same settings as one that leaves it out
+        found["round"] = import_module("fedsim.strategy").Round(**round)
+    return found
+
+
+# ---- methods and attributes ----------------------------------------------------------------------
+
+
+class _OldMember:
+    """A method or an attribute under its old name. An object's own attribute of this name takes precedence."""
+
+    def __init__(self, old: str, new: str) -> None:
+        self.old, self.new = old, new
+
+    def __get__(self, instance: Any, owner: type) -> Any:
+        # A class that overrides the old name has the same function under today's. It is left out here, because
+        # `super().settle(fed)` would otherwise call itself.
+        members = (vars(each) for each in owner.__mro__)
+        member = next((each[self.new] for each in members if self.new in each and not _overrides(each, self.old)), None)
+        if inspect.isfunction(member) or isinstance(member, classmethod):
+            return _deprecated(member.__get__(instance, owner), f"{owner.__name__}.{self.old}", self.new)
+        if instance is None:
+            return self
+        warn(f"{owner.__name__}.{self.old}", self.new)
+        if self.old == "lr_decay":
+            return getattr(instance.schedule, "factor", 1.0)
+        return getattr(instance, self.new)
+
+
+def _overrides(members: Mapping[str, Any], old: str) -> bool:
+    return old in members and not isinstance(members[old], _OldMember)
+
+
+def _deprecated(function: Function, old: str, new: str) -> Function:
+    """Return a function that warns and calls ``function``."""
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        warn(old, new)
+        return function(*args, **kwargs)
+
+    return call
+
+
+# ---- subclasses of users -------------------------------------------------------------------------
+
+
+def _watch_subclasses(base: Any, path: str) -> None:
+    """Call :func:`_adapt` for each subclass of ``base`` that a user defines."""
+
+    def init_subclass(cls: type, **options: Any) -> None:
+        super(base, cls).__init_subclass__(**options)
+        if cls.__module__.partition(".")[0] != "fedsim":
+            _adapt(cls, base, path)
+
+    base.__init_subclass__ = classmethod(init_subclass)
+
+
+def _adapt(cls: Any, base: type, path: str) -> None:
+    """Make the overrides of a user's class take effect under today's names."""
+    own, level, frame = dict(vars(cls)), 1, sys._getframe()
+    while frame.f_back and (frame.f_globals["__name__"].partition(".")[0] in ("fedsim", "abc")):
+        level, frame = level + 1, frame.f_back  # up to the statement that defines the class
+    for old, new in MEMBERS.get(path, {}).items():
+        # A member of another kind, or with other arguments, is the user's own and has this name by chance.
+        if old in own and new not in own and old not in ARGUMENTS.get(path, ()) and _fits(own[old], getattr(base, new)):
+            warn(f"overriding {old} in {cls.__name__}", f"the name {new}", level)
+            setattr(cls, new, own[old])
+            if old == "everybody" and own[old] and cls.rounds is base.rounds:  # type: ignore[attr-defined]
+                cls.rounds = _published_models
+    for old, new in NOT_CALLED.get(path, {}).items():
+        if old in own and not any(hasattr(each, old) for each in cls.__bases__):
+            warn(f"{cls.__name__}.{old} is not called any more: overriding it", f"fedsim.{new}", level)
+    if path == "strategy.Synchronous" and any(map(_uses_round_state, own.values())):
+        warn(f"the state of self.round in {cls.__name__}", "self.draws and self.selection_probability", level)
+        cls.round = property(_round_view, _set_round)
+    if path == "devices.network.Network" and "prepare" in own and cls.bandwidths is vars(base)["bandwidths"]:
+        warn(f"setting the bandwidths in {cls.__name__}.prepare", "the method bandwidths", level)
+        cls.bandwidths = _prepared_bandwidths
+    if path == "topology.Topology" and _count_arguments(own.get("mixing_matrix")) == 3:
+        warn(f"{cls.__name__}.mixing_matrix(nodes, draw)", "mixing_matrix(peers, draw, round)", level)
+        method = own["mixing_matrix"]
+        cls.mixing_matrix = lambda self, peers, draw, round=0: method(self, peers, draw)
+
+
+def _fits(override: Any, member: Any) -> bool:
+    """Return whether a member of a user's class can take the place of one of fedsim."""
+    if isinstance(member, property):
+        return isinstance(override, (bool, property))
+    if inspect.isfunction(member):
+        return _count_arguments(override) == _count_arguments(member)
+    return isinstance(override, str if member is None else type(member))
+
+
+def _count_arguments(function: Any) -> int | None:
+    return len(inspect.signature(function).parameters) if inspect.isfunction(function) else None
+
+
+def _published_models(self: Any, fed: Any) -> Any:
+    return fed.version
+
+
+def _prepared_bandwidths(self: Any, clients: int, randomness: Any) -> Any:
+    return self.down_bytes_per_second, self.up_bytes_per_second
+
+
+# ---- single cases --------------------------------------------------------------------------------
+
+
+def _extend_rules(base: Any) -> None:
+    """Give the old arguments to all dataclasses that derive from ``LocalSGD``, and add ``refuse_own``."""
+
+    # @dataclass writes the constructor after `__init_subclass__`, so this waits until the first object is created.
+    def new(cls: Any, *args: Any, **kwargs: Any) -> Any:
+        for each in cls.__mro__[: cls.__mro__.index(base)]:
+            constructor = vars(each).get("__init__")
+            if constructor and "__dataclass_params__" in vars(each) and not hasattr(constructor, "__wrapped__"):
+                fields = each.__dataclass_fields__.keys() - base.__dataclass_fields__.keys()
+                own = tuple(name for name in inspect.signature(constructor).parameters if name in fields)
+                each.__init__ = _with_old_arguments(constructor, "client.LocalSGD", own)
+        return object.__new__(cls)
+
+    def refuse_own(self: Any, *settings: str) -> None:
+        warn("LocalSGD.refuse_own", "require_zero")
+        self.require_zero(*settings, because="this method does not use it")
+
+    base.__new__, base.__signature__, base.refuse_own = staticmethod(new), _ConstructorSignature(), refuse_own
+
+
+class _ConstructorSignature:
+    """The signature of a class's ``__init__``. Without it, ``inspect.signature`` would return that of ``__new__``."""
+
+    def __get__(self, instance: Any, owner: Any) -> inspect.Signature:
+        signature = inspect.signature(owner.__init__)
+        return signature.replace(parameters=list(signature.parameters.values())[1:])
+
+
+ROUND_STATE = {"number", "chance", "waiting", "replies", "over", "open", "receive", "lose", "expire", "close"}
+"""The members of ``Round`` that :class:`fedsim.retired.rounds.OldRound` restores."""
+
+
+def _extend_round(cls: Any) -> None:
+    def missing(self: Any, name: str) -> Any:
+        if name not in ROUND_STATE:
+            raise AttributeError(f"'Round' object has no attribute '{name}'")
+        warn(f"Round.{name}", "fedsim.Synchronous")
+        return getattr(import_module("fedsim.retired.rounds").OldRound.of(self), name)
+
+    cls.__getattr__ = missing
+
+
+def _uses_round_state(function: Any) -> bool:
+    """Return whether the code of a function has an expression such as ``self.round.number``."""
+    if not inspect.isfunction(function) or "round" not in function.__code__.co_names:
+        return False
+    loaded = [each.argval if "LOAD" in each.opname else None for each in dis.get_instructions(function)]
+    return any(first == "round" and isinstance(name, str) and name in ROUND_STATE for first, name in pairwise(loaded))
+
+
+def _round_view(self: Any) -> Any:
+    return import_module("fedsim.retired.rounds").OldRound.of(vars(self)["round"], self)
+
+
+def _set_round(self: Any, round: Any) -> None:
+    vars(self)["round"] = round
+
+
+def _extend_sam(cls: Any) -> None:
+    def of(local: Any, rho: float) -> Any:
+        warn("SAM.of", "SAM(rho=)")
+        return import_module("fedsim.retired.rules").with_ascent(local, rho)
+
+    cls.of = staticmethod(of)
+
+
+def _extend_app(cls: Any) -> None:
+    """Let the class of a Flower app take ``run_config``, its last argument."""
+    constructor, settings, count = cls.__init__, cls.settings, _count_arguments(cls.__init__) or 0
+
+    @functools.wraps(constructor)
+    def construct(self: Any, *args: Any, run_config: Any = None, **kwargs: Any) -> None:
+        if len(args) == count:
+            args, run_config = args[:-1], args[-1]
+        constructor(self, *args, **kwargs)
+        if run_config is not None:
+            warn(f"{cls.__name__}(run_config=)", "FlowerApp(app, run_config=)")
+            self._run_config = run_config
+
+    cls.__init__ = construct
+    cls.settings = functools.wraps(settings)(
+        lambda self, run_config: settings(self, run_config or getattr(self, "_run_config", run_config))
+    )
+
+
+SPECIAL: dict[str, Callable[[Any], None]] = {
+    "client.LocalSGD": _extend_rules,
+    "flower.simulated.App": _extend_app,
+    "flower.simulated.AppFolder": _extend_app,
+    "local_rules.SAM": _extend_sam,
+    "strategy.Round": _extend_round,
+}
+"""Changes that no row of the table can describe, by class."""
+
+BASES = (
+    "client.LocalSGD", "devices.Faults", "devices.availability.Availability", "devices.compute.Compute",
+    "devices.network.Network", "problems.Problem", "strategy.Strategy", "strategy.Synchronous", "topology.Topology",
+)  # fmt: skip
+"""The classes from which users derive their own."""
+
+
+def _paths_by_module() -> dict[str, list[str]]:
+    found: dict[str, list[str]] = {}
+    for path in sorted({*ARGUMENTS, *POSITIONS, *MEMBERS, *SPECIAL, *BASES}):
+        modules = []
+        for word in path.split(".")[:-1]:
+            if word[0].isupper():  # a class
+                break
+            modules.append(word)
+        found.setdefault(".".join(["fedsim", *modules]), []).append(path)
+    return found
+
+
+PATHS = _paths_by_module()
+"""The classes and functions to extend, by module."""

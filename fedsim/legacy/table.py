@@ -1,0 +1,299 @@
+"""The names of the first release, and what they are today. All paths are below ``fedsim``."""
+
+from __future__ import annotations
+
+import warnings
+from typing import NamedTuple
+
+_CHECKS = "number optional_number optional_seconds whole optional_whole"
+_BY_SIZE, _BY_LABEL = "Linear Square Exponential", "Distribution InnerDirichlet"
+
+MOVED = (
+    # old module, today's module, names; `Old=New` if the name has changed, too
+    ("", "aggregation", "expected_seconds=expected_task_seconds"),
+    ("", "core.checks", "flag=check_bool one_of=check_choice"),
+    ("", "retired.functions", f"{_CHECKS} idle_with_data"),
+    ("", "retired.rules", "ControlVariateSGD"),
+    ("", "retired.strategies", "Anarchic"),
+    ("", "strategies.fedcompass", "Compass"),
+    ("aggregate", "aggregation", "StalenessWeight expected_seconds=expected_task_seconds"),
+    ("aggregate", "aggregation", "mean_direction mean_update reply_weights"),
+    ("app", "runs.simulate", "Run simulate"),
+    ("checkpoint", "runs.checkpoint", "CheckpointSchedule"),
+    ("checks", "core.checks", "ConfigError FedsimError Interrupted SimulationError TaskError"),
+    ("checks", "core.checks", "flag=check_bool one_of=check_choice"),
+    ("checks", "retired.functions", f"{_CHECKS} seconds"),
+    ("compass", "strategies.fedcompass", "Arrival Assignment Compass Group"),
+    ("data", "data.partitions", "Table=LabelTable"),
+    ("data.images", "data.files", "Femnist"),
+    ("data.images", "data.packaged", "Digits Mnist5k"),
+    ("data.partitions", "data.partitions", "Divided=DisjointSpread Table=LabelTable"),
+    ("data.partitions", "retired.partitions", f"Continuous {_BY_LABEL} {_BY_SIZE}"),
+    ("data.partitions.appfl", "data.partitions", "AppflClass DualDirichlet"),
+    ("data.partitions.base", "data.partitions", "Divided=DisjointSpread Partition Spread Table=LabelTable"),
+    ("data.partitions.by_example", "data.partitions", "Natural"),
+    ("data.partitions.by_example", "retired.partitions", "Continuous"),
+    ("data.partitions.by_label", "data.partitions", "Dirichlet Pathological Shard"),
+    ("data.partitions.by_label", "retired.partitions", _BY_LABEL),
+    ("data.partitions.by_size", "data.partitions", "Iid Size"),
+    ("data.partitions.by_size", "retired.partitions", _BY_SIZE),
+    ("data.partitions.drawn", "data.partitions", "Sampled"),
+    ("data.partitions.flwr", "data.partitions", "FlwrDatasets"),
+    ("data.sources", "data.dataset", "Dataset Source"),
+    ("data.sources", "data.files", "NpzFile"),
+    ("data.sources", "data.images", "Embedded"),
+    ("data.tabular", "data.packaged", "Adult BreastCancer"),
+    ("data.watch", "data.packaged", "Watch"),
+    ("data.writers", "data.packaged", "Writers"),
+    ("flower.simulated.folder", "flower.simulated", "AppFolder flower_app=FlowerApp"),
+    ("flower.simulated.strategy", "flower.simulated", "App FlowerApp"),
+    ("kernel", "core.event_queue", "to_ns whole_periods"),
+    ("local", "client", "Context Extras=StepTerms LocalSGD TensorSpec"),
+    ("local", "local_rules", "SAM"),
+    ("local", "retired.rules", "ControlVariateSGD"),
+    ("pool.base", "pool", "Pool"),
+    ("pool.inline", "pool", "InlinePool"),
+    ("problems.base", "problems", "Problem objective_weights"),
+    ("problems.least_squares", "problems.convex", "LeastSquares"),
+    ("problems.logistic", "problems.convex", "LogisticRegression"),
+    ("problems.quadratic", "problems.convex", "Quadratic"),
+    ("problems.schedule_only", "problems", "ScheduleOnly"),
+    ("recording", "runs", "Run"),
+    ("rng", "core.randomness", "Draw Randomness"),
+    ("server", "aggregation", "Momentum PlainStep"),
+    ("simulation.stop", "simulation", "Stop"),
+    ("strategies.afa_cd", "strategies.afa", "AfaCd"),
+    ("strategies.afa_cs", "strategies.afa", "AfaCs"),
+    ("strategies.average_all", "retired.strategies", "AverageAll"),
+    ("strategies.average_participating", "retired.strategies", "AverageParticipating"),
+    ("strategies.dfedavgm", "retired.strategies", "DFedAvgM"),
+    ("strategies.dfedsam", "retired.strategies", "DFedSAM"),
+    ("strategies.dfedsam_mgs", "retired.strategies", "DFedSAMMGS"),
+    ("strategies.fedadagrad", "retired.strategies", "FedAdagrad"),
+    ("strategies.fedadam", "retired.strategies", "FedAdam"),
+    ("strategies.fedadmm", "retired.strategies", "FedADMMReleased"),
+    ("strategies.fedavg_m_vr", "strategies.fedavg_m", "FedAvgMomentumVR"),
+    ("strategies.fedavgm", "retired.strategies", "FedAvgM"),
+    ("strategies.fedprox", "retired.strategies", "FedProx"),
+    ("strategies.fedyogi", "retired.strategies", "FedYogi"),
+    ("strategies.known_probability", "strategies.fedau", "KnownProbability"),
+    ("strategies.scaffold_m_vr", "strategies.scaffold_m", "ScaffoldMomentumVR"),
+    ("strategy", "retired.functions", "idle_with_data"),
+    ("strategy", "retired.strategies", "Anarchic"),
+    ("system", "devices", "Availability Compute Faults Network System"),
+    ("system.availability", "devices.availability", "Always Availability Bernoulli Cyclic Markov"),
+    ("system.charging", "devices.availability", "Charging"),
+    ("system.compute", "devices.compute", "Compute Constant=ConstantCompute Exponential=ExponentialCompute"),
+    ("system.compute", "devices.compute", "Linear=LinearCompute Lognormal=LognormalCompute"),
+    ("system.compute", "devices.compute", "Normal=NormalCompute Uniform=UniformCompute"),
+    ("system.faults", "devices", "Faults"),
+    ("system.network", "devices.network", "Constant=ConstantNetwork Lognormal=LognormalNetwork"),
+    ("system.network", "devices.network", "Mobile=MobileNetwork Network NoNetwork"),
+    ("system.participation", "devices.availability", "Diurnal LabelCorrelated"),
+    ("system.traces", "devices.traces", "TraceAvailability TraceCompute TraceNetwork load_trace write_trace"),
+    ("tracking", "runs.tracking", "Tracker"),
+    ("tracking.base", "runs.tracking", "Tracker"),
+    ("tracking.tensorboard", "runs.tracking", "TensorBoard"),
+    ("vectors", "core.vectors", "Layout mean weighted_sum"),
+    ("version", "core", "__version__"),
+    ("wire.quantisation", "communication.compression", "Quantiser"),
+)
+
+_ROUND = {
+    "over_selection": "round.over_selection",
+    "deadline": "round.deadline",
+    "selection": "round.sampling",
+    "stragglers": "round.stragglers",
+}
+_RULE = {"lr_decay": "schedule.factor", "keep": "keep_model", "sends": "uploads"}
+_TIMES = {"up": "online_time", "down": "offline_time"}
+_STEPS = {"least_steps": "min_steps", "most_steps": "max_steps"}
+
+ARGUMENTS = {
+    "client.LocalSGD": _RULE,
+    "client.LocalSGD.replace": _RULE,
+    "devices.availability.Cyclic": _TIMES,
+    "devices.availability.Diurnal": {"timezones": "phase_spread"},
+    "devices.availability.LabelCorrelated": {"come": "p_return"},
+    "devices.availability.Markov": _TIMES,
+    "local_rules.SAM": _RULE,
+    "plots.clients.client_timeline": {"most": "max_rows"},
+    "plots.curves.curve": {"most": "max_points"},
+    "plots.curves.metric_against": {"runs_by_group": "runs"},
+    "plots.curves.overview": {"runs_by_group": "runs", "judged_on": "target_metric"},
+    "runs.simulate.simulate": {"labels": "choices"},
+    "simulation.engine.Simulation.dispatch": {"local": "not transfer", "held": "not send_start"},
+    "strategies.afa.AfaCd": {"most_steps": "max_steps"},
+    "strategies.afa.AfaCs": {"most_steps": "max_steps"},
+    "strategies.fedadmm.FedADMM": _ROUND,
+    "strategies.fedau.FedAU": _ROUND,
+    "strategies.fedau.KnownProbability": _ROUND,
+    "strategies.fedavg.FedAvg": _ROUND,
+    "strategies.fedavg_m.FedAvgMomentum": _ROUND,
+    "strategies.fedavg_m.FedAvgMomentumVR": _ROUND,
+    "strategies.fedbuff.FedBuff": {"weighting=equal": "weighting=uniform"},
+    "strategies.fedcompass.Compass": _STEPS,
+    "strategies.fedcompass.FedCompass": _STEPS,
+    "strategies.scaffold.Scaffold": _ROUND,
+    "strategies.scaffold_m.ScaffoldMomentum": _ROUND,
+    "strategies.scaffold_m.ScaffoldMomentumVR": _ROUND,
+    "strategy.Round": {"selection": "sampling"},
+    "strategy.Synchronous": _ROUND,
+}
+"""Arguments of today's classes and functions, which are also their configuration keys: today's name by the old one.
+
+A name with a dot is a setting of another group, and in Python of the object that is passed under the group's name.
+"""
+
+_ALL_OF_ROUND = " ".join(_ROUND)
+
+POSITIONS = {
+    "aggregation.mean_direction": (1, "rate"),
+    "client.LocalSGD": (8, "lr_decay keep"),
+    "flower.simulated.FlowerApp": (1, "batch_size epochs local_steps evaluate_cost"),
+    "problems.classification.Classification": (3, "validation client_validation client_test precision compile"),
+    "strategies.fedadmm.FedADMM": (7, _ALL_OF_ROUND),
+    "strategies.fedau.FedAU": (2, "server_lr deadline selection stragglers server"),
+    "strategies.fedau.KnownProbability": (2, "server_lr deadline selection stragglers server"),
+    "strategies.fedavg.FedAvg": (3, f"{_ALL_OF_ROUND} server"),
+    "strategies.fedavg_m.FedAvgMomentum": (2, f"server_lr {_ALL_OF_ROUND}"),
+    "strategies.fedavg_m.FedAvgMomentumVR": (2, f"server_lr {_ALL_OF_ROUND}"),
+    "strategies.scaffold.Scaffold": (2, f"server_lr {_ALL_OF_ROUND} server"),
+    "strategies.scaffold_m.ScaffoldMomentum": (2, f"server_lr {_ALL_OF_ROUND}"),
+    "strategies.scaffold_m.ScaffoldMomentumVR": (2, f"server_lr {_ALL_OF_ROUND}"),
+    "strategy.Synchronous": (1, f"{_ALL_OF_ROUND} server"),
+}
+"""The position from which the order of arguments has changed, and their old order from there on.
+
+The old argument at this position is a number and today's is none, which tells the two orders apart.
+"""
+
+MEMBERS = {
+    "client.Context": {"point": "start_copy", "follow": "step_along", "update": "whole_update"},
+    "client.LocalSGD": {
+        **_RULE,
+        "around": "wrapping",
+        "measured": "trains_at_dispatch",
+        "unread": "write_only_state",
+    },
+    "devices.availability.Availability": {"meet": "use_class_counts", "shares": "online_share"},
+    "devices.availability.Cyclic": _TIMES,
+    "devices.availability.Markov": _TIMES,
+    "devices.compute.Compute": {"speeds": "draw_seconds_per_step"},
+    "federation.Federation": {"kept": "client_states", "presence": "online_share", "profile": "expected_seconds"},
+    "problems.Problem": {"on": "to_device"},
+    "strategies.fedcompass.Assignment": {"latest": "deadline"},
+    "strategies.fedcompass.Compass": {**_STEPS, "expire": "must_aggregate"},
+    "strategies.fedcompass.Group": {"latest": "deadline"},
+    "strategy.Round": {"selection": "sampling"},
+    "strategy.Strategy": {
+        "settle": "schedule",
+        "everybody": "all_clients_participate",
+        "steps_by": "no_server_reason",
+        "unsaved": "no_checkpoint_reason",
+    },
+}
+"""Methods and attributes of today's classes: today's name by the old one. Subclasses may use and override both."""
+
+NOT_CALLED = {
+    "strategy.Strategy": dict.fromkeys(("drive", "own_problem"), "simulation.engine.ServerProgram"),
+    "devices.Faults": {"draw": "devices.Faults.dropouts"},
+}
+"""Methods whose overrides have no effect any more, with the replacement."""
+
+
+class Preset(NamedTuple):
+    """A strategy that had a class of its own, and is now another strategy with some settings."""
+
+    old_class: str
+    """The name of its class in :mod:`fedsim.retired.strategies`."""
+    base: str
+    """Today's class."""
+    overrides: str
+    """The settings that make ``base`` this strategy."""
+    keys: dict[str, str]
+    """Today's keys of its old settings, in addition to those of ``base``."""
+
+
+_FEDAVG, _DFEDAVG = "strategies.fedavg.FedAvg", "strategies.dfedavg.DFedAvg"
+_ADAGRAD = {"server_lr": "server.lr", "beta1": "server.beta1", "tau": "server.tau"}
+_ADAM = {**_ADAGRAD, "beta2": "server.beta2"}
+
+PRESETS = {
+    "average_all": Preset("AverageAll", "strategies.fedau.FedAU", "strategy.cutoff=1", {}),
+    "average_participating": Preset(
+        "AverageParticipating", _FEDAVG, "strategy.weighting=uniform round.sampling=online", {}
+    ),
+    "dfedavgm": Preset("DFedAvgM", _DFEDAVG, "local.momentum=0.9", {"momentum": "local.momentum"}),
+    "dfedsam": Preset("DFedSAM", _DFEDAVG, "local=sam local.rho=0.01", {"rho": "local.rho"}),
+    "dfedsam_mgs": Preset("DFedSAMMGS", _DFEDAVG, "local=sam strategy.gossip=4 local.rho=0.01", {"rho": "local.rho"}),
+    "fedadagrad": Preset("FedAdagrad", _FEDAVG, "server=adagrad", _ADAGRAD),
+    "fedadam": Preset("FedAdam", _FEDAVG, "server=adam", _ADAM),
+    "fedadmm_released": Preset(
+        "FedADMMReleased",
+        "strategies.fedadmm.FedADMM",
+        "strategy.released=true strategy.server_lr=1.0 strategy.later_server_lr=0.5",
+        {"later": "switch_round"},
+    ),
+    "fedavgm": Preset("FedAvgM", _FEDAVG, "server=momentum", {"momentum": "server.momentum"}),
+    "fedprox": Preset("FedProx", _FEDAVG, "local.prox=0.01", {"mu": "local.prox", "partial": "round.partial_work"}),
+    "fedyogi": Preset("FedYogi", _FEDAVG, "server=yogi", _ADAM),
+}
+
+PRESET_CHOICES = {
+    "local=sam": "local_rules.SAM",
+    "server=adagrad": "aggregation.Adagrad",
+    "server=adam": "aggregation.Adam",
+    "server=momentum": "aggregation.Momentum",
+    "server=yogi": "aggregation.Yogi",
+}
+"""The classes of the choices that presets make."""
+
+CHOICES = {
+    "partition=continuous": "retired.partitions.Continuous",
+    "partition=distribution": "retired.partitions.Distribution",
+    "partition=exponential": "retired.partitions.Exponential",
+    "partition=inner_dirichlet": "retired.partitions.InnerDirichlet",
+    "partition=linear": "retired.partitions.Linear",
+    "partition=square": "retired.partitions.Square",
+}
+"""Choices that have no file in ``conf`` any more, with their classes."""
+
+ADVICE = {
+    "retired.functions.idle_with_data": "fed.idle()",
+    "retired.functions.number": "fedsim.check_number, with minimum= and maximum=",
+    "retired.functions.optional_number": "fedsim.check_optional_number",
+    "retired.functions.optional_seconds": "fedsim.check_optional_seconds",
+    "retired.functions.optional_whole": "fedsim.check_optional_int",
+    "retired.functions.seconds": "fedsim.core.checks.check_seconds",
+    "retired.functions.whole": "fedsim.check_int, with minimum= and maximum=",
+    "retired.partitions.Continuous": "partition=natural",
+    "retired.partitions.Distribution": "partition=pathological",
+    "retired.partitions.Exponential": "partition=size",
+    "retired.partitions.InnerDirichlet": "partition=dirichlet",
+    "retired.partitions.Linear": "partition=size",
+    "retired.partitions.Square": "partition=size",
+    "retired.rules.ControlVariateSGD": "fedsim.strategies.scaffold.ScaffoldSteps",
+    "retired.strategies.Anarchic": "fedsim.strategies.afa.AfaCd",
+    **{
+        f"retired.strategies.{each.old_class}": f"fedsim.{each.base} with {each.overrides}" for each in PRESETS.values()
+    },
+}
+"""What to use instead of the classes and functions in :mod:`fedsim.retired`."""
+
+TODAY = {
+    ".".join(filter(None, ("fedsim", old, name.partition("=")[0]))): f"fedsim.{new}.{name.rpartition('=')[2]}"
+    for old, new, names in MOVED
+    for name in names.split()
+}
+"""``MOVED`` as a mapping from each old dotted name to today's."""
+
+
+class OldNameWarning(DeprecationWarning):
+    """A name of the first release was used."""
+
+
+def warn(old: str, new: str, stacklevel: int = 2) -> None:
+    """Warn that ``new`` replaces ``old``. With ``stacklevel`` 2, the warning names the line that called the caller."""
+    new = ADVICE.get(new.removeprefix("fedsim."), new)
+    warnings.warn(f"{old} is deprecated; use {new}", OldNameWarning, stacklevel=stacklevel + 1)

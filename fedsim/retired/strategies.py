@@ -1,0 +1,207 @@
+"""Strategies that had a class of their own in the first release. Most of them are presets today."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from fedsim.aggregation import Adagrad, Adam, Momentum, PlainStep, Yogi
+from fedsim.client import LocalSGD
+from fedsim.core.checks import ConfigError
+from fedsim.retired.rules import with_ascent
+from fedsim.strategies.afa import AfaCd
+from fedsim.strategies.dfedavg import DFedAvg
+from fedsim.strategies.fedadmm import FedADMM
+from fedsim.strategies.fedau import FedAU
+from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategy import Round, Strategy
+from fedsim.topology import Topology
+
+
+def _round(
+    over_selection: float = 1.0, deadline: float | None = None, selection: str = "fixed", stragglers: str = "cancel"
+) -> Round:
+    """Return the ``Round`` for the last four arguments of a synchronous strategy."""
+    return Round(over_selection, deadline, None if selection == "fixed" else selection, stragglers)
+
+
+def _with_setting(local: LocalSGD | None, name: str, value: float) -> LocalSGD:
+    """Return ``local`` with a setting that the strategy determines.
+
+    Raises:
+        ConfigError: if ``local`` has another value than 0 or this one.
+    """
+    local = local if local is not None else LocalSGD()
+    if getattr(local, name) not in (0, value):
+        raise ConfigError(f"local.{name}={getattr(local, name)}: the strategy sets it to {value}; give one of the two")
+    return local.replace(**{name: value})
+
+
+class Anarchic(Strategy):
+    """Base class of servers whose clients train when they like, and upload ``reply["gradient"]``, as in AFA."""
+
+    clients_choose_steps = True
+    start, schedule, on_timer, begin_tasks = AfaCd.start, AfaCd.schedule, AfaCd.on_timer, AfaCd.begin_tasks  # type: ignore[assignment]
+
+    def __init__(
+        self, local: LocalSGD | None = None, most_steps: int = 20, pause: float = 0.0, server: PlainStep | None = None
+    ) -> None:
+        checked = AfaCd(local, max_steps=most_steps, pause=pause)
+        super().__init__(checked.jobs["train"], server)
+        self.most_steps = self.max_steps = checked.max_steps
+        self.pause = checked.pause
+
+
+class AverageAll(FedAU):
+    """``strategy=average_all``."""
+
+    def __init__(
+        self,
+        local: LocalSGD | None = None,
+        server_lr: float = 1.0,
+        deadline: float | None = None,
+        selection: str = "online",
+        stragglers: str = "cancel",
+        server: PlainStep | None = None,
+    ) -> None:
+        round = Round(1.0, deadline, None if selection == "online" else selection, stragglers)
+        super().__init__(local, 1, server_lr=server_lr, round=round, server=server)
+
+
+class AverageParticipating(FedAvg):
+    """``strategy=average_participating``."""
+
+    def __init__(
+        self,
+        local: LocalSGD | None = None,
+        server_lr: float = 1.0,
+        deadline: float | None = None,
+        selection: str = "online",
+        stragglers: str = "cancel",
+        server: PlainStep | None = None,
+    ) -> None:
+        super().__init__(local, "uniform", server_lr, _round(1.0, deadline, selection, stragglers), server)
+
+
+class DFedAvgM(DFedAvg):
+    """``strategy=dfedavgm``."""
+
+    def __init__(self, local: LocalSGD | None = None, topology: Topology | None = None, momentum: float = 0.9) -> None:
+        super().__init__(_with_setting(local, "momentum", momentum), topology)
+
+
+class DFedSAM(DFedAvg):
+    """``strategy=dfedsam``."""
+
+    def __init__(self, local: LocalSGD | None = None, topology: Topology | None = None, rho: float = 0.01) -> None:
+        super().__init__(with_ascent(local, rho), topology)
+
+
+class DFedSAMMGS(DFedAvg):
+    """``strategy=dfedsam_mgs``."""
+
+    def __init__(
+        self, local: LocalSGD | None = None, topology: Topology | None = None, rho: float = 0.01, gossip: int = 4
+    ) -> None:
+        super().__init__(with_ascent(local, rho), topology, gossip)
+
+
+class FedAdagrad(FedAvg):
+    """``strategy=fedadagrad``."""
+
+    def __init__(
+        self,
+        local: LocalSGD | None = None,
+        weighting: str = "samples",
+        server_lr: float = 0.03,
+        beta1: float = 0.0,
+        tau: float = 1e-3,
+        *round: Any,
+        **more: Any,
+    ) -> None:
+        super().__init__(local, weighting, 1.0, _round(*round, **more), Adagrad(server_lr, beta1, tau))
+
+
+class FedAdam(FedAvg):
+    """``strategy=fedadam``."""
+
+    def __init__(
+        self,
+        local: LocalSGD | None = None,
+        weighting: str = "samples",
+        server_lr: float = 0.01,
+        beta1: float = 0.9,
+        beta2: float = 0.99,
+        tau: float = 1e-3,
+        *round: Any,
+        **more: Any,
+    ) -> None:
+        super().__init__(local, weighting, 1.0, _round(*round, **more), Adam(server_lr, beta1, beta2, tau))
+
+
+class FedYogi(FedAvg):
+    """``strategy=fedyogi``."""
+
+    def __init__(
+        self,
+        local: LocalSGD | None = None,
+        weighting: str = "samples",
+        server_lr: float = 0.01,
+        beta1: float = 0.9,
+        beta2: float = 0.99,
+        tau: float = 1e-3,
+        *round: Any,
+        **more: Any,
+    ) -> None:
+        super().__init__(local, weighting, 1.0, _round(*round, **more), Yogi(server_lr, beta1, beta2, tau))
+
+
+class FedAvgM(FedAvg):
+    """``strategy=fedavgm``."""
+
+    def __init__(
+        self,
+        local: LocalSGD | None = None,
+        weighting: str = "samples",
+        server_lr: float = 1.0,
+        momentum: float = 0.9,
+        *round: Any,
+        **more: Any,
+    ) -> None:
+        super().__init__(local, weighting, server_lr, _round(*round, **more), Momentum(momentum))
+
+
+class FedProx(FedAvg):
+    """``strategy=fedprox``."""
+
+    def __init__(
+        self,
+        local: LocalSGD | None = None,
+        mu: float = 0.01,
+        partial: float = 0.0,
+        weighting: str = "samples",
+        server_lr: float = 1.0,
+        *round: Any,
+        **more: Any,
+    ) -> None:
+        server = round[4] if len(round) > 4 else more.pop("server", None)
+        rounds = replace(_round(*round[:4], **more), partial_work=partial)
+        super().__init__(_with_setting(local, "prox", mu), weighting, server_lr, rounds, server)
+
+
+class FedADMMReleased(FedADMM):
+    """``strategy=fedadmm_released``."""
+
+    def __init__(
+        self,
+        local: LocalSGD | None = None,
+        rho: float = 0.01,
+        server_lr: float = 1.0,
+        later_server_lr: float = 0.5,
+        later: int = 60,
+        random_epochs: int | None = None,
+        *round: Any,
+        **more: Any,
+    ) -> None:
+        settings: dict[str, Any] = {"released": True, "later_server_lr": later_server_lr, "switch_round": later}
+        super().__init__(local, rho, server_lr, False, random_epochs, round=_round(*round, **more), **settings)
