@@ -265,6 +265,9 @@ def _add_report(commands: argparse._SubParsersAction[_Parser]) -> None:
     )
     report.add_argument("--metric", help="metric to report; default accuracy, distance or loss")
     report.add_argument(
+        "--better", metavar="larger|smaller", help="which values of the metric are better; default: as in the runs"
+    )
+    report.add_argument(
         "--baseline", metavar="GROUP", help="compare all other groups with this one, such as fedavg, paired by seed"
     )
     report.add_argument("--overwrite", action="store_true", help=OVERWRITE)
