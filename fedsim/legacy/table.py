@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 _CHECKS = "number optional_number optional_seconds whole optional_whole"
 _BY_SIZE, _BY_LABEL = "Linear Square Exponential", "Distribution InnerDirichlet"
@@ -258,6 +258,34 @@ CHOICES = {
     "partition=square": "retired.partitions.Square",
 }
 """Choices that have no file in ``conf`` any more, with their classes."""
+
+ADDED_GROUPS: dict[str, tuple[str, dict[str, Any]]] = {
+    "optimizer": ("sgd", {"_target_": "fedsim.optimizers.Optimizer"}),
+    "schedule": ("constant", {"_target_": "fedsim.optimizers.Schedule"}),
+    "round": (
+        "default",
+        {
+            "_target_": "fedsim.strategy.Round",
+            "over_selection": 1.0,
+            "deadline": None,
+            "sampling": None,
+            "stragglers": "cancel",
+            "partial_work": 0.0,
+        },
+    ),
+    "selection": ("random", {"_target_": "fedsim.simulation.selection.Selection"}),
+    "aggregator": ("mean", {"_target_": "fedsim.aggregation.Mean"}),
+    "compression": ("none", {"_target_": "fedsim.communication.compression.Compression"}),
+    "attack": ("none", {"_target_": "fedsim.communication.attacks.Attack"}),
+    "privacy": ("none", {"_target_": "fedsim.communication.privacy.Privacy"}),
+}
+"""The groups that stored runs lack, each with the choice and the settings that give the old behaviour."""
+
+ATTRIBUTES: dict[str, dict[str, str]] = {
+    "Classification": {"draws": "draws_random_numbers"},
+    "Round": {"number": "", "chance": ""},
+}
+"""Other attributes that runs from Python have stored, by class: today's name, or none if there is no such one."""
 
 ADVICE = {
     "retired.functions.idle_with_data": "fed.idle()",
