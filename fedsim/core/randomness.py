@@ -15,6 +15,7 @@ so that its results depend neither on the worker nor on the tasks that are train
 from __future__ import annotations
 
 import hashlib
+import math
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -42,6 +43,9 @@ _GOLDEN = 0x9E3779B97F4A7C15
 _ID_OFFSET = 0xD1B54A32D192ED03
 """Added to each id before it is hashed, because the hash of 0 is 0."""
 _M1, _M2 = 0xBF58476D1CE4E5B9, 0x94D049BB133111EB
+
+_NORMALS_AT_ONCE = 2**18
+"""More normal numbers are drawn in parts, because the intermediate arrays take eight times their memory."""
 
 
 def _mix(word: int) -> int:
@@ -97,6 +101,12 @@ class Draw:
     def normal(self, size: Size = ()) -> NDArray[np.float64]:
         """Return standard normal numbers, by the Box-Muller method from two words each."""
         shape = (size,) if isinstance(size, int) else tuple(size)
+        if type(self.key) is int and math.prod(shape) > _NORMALS_AT_ONCE:
+            values = np.empty(math.prod(shape))
+            for first in range(0, len(values), _NORMALS_AT_ONCE):
+                part = values[first : first + _NORMALS_AT_ONCE]
+                part[:] = Draw((self.key + 2 * first * _GOLDEN) & _MASK).normal(len(part))  # skips 2 * first words
+            return values.reshape(shape)
         pair = self.uniform((*shape, 2) if shape else 2)
         return np.sqrt(-2.0 * np.log(pair[..., 0])) * np.cos(2.0 * np.pi * pair[..., 1])
 
