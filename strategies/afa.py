@@ -140,6 +140,10 @@ class AfaCd(Strategy):
 class AfaCs(AfaCd):
     """AFA-CS: as AFA-CD, but the server descends along the mean of all clients' latest mean gradients."""
 
+    @override
+    def vectors_per_client(self, fed: Federation) -> float:
+        return 1  # G_j
+
     def start(self, fed: Federation) -> None:
         """Begin with G_j = 0 for all clients."""
         super().start(fed)

@@ -10,13 +10,16 @@ Server      at every update:  x <- x + eta_g w_i Delta_i,  w_i = (sum_j 1 / tau_
             So its expected weight in each server step is p_i.
 State       none on clients, d on the server
 Traffic     1 d down, 1 d up per update
-Defaults    eta_g = 1 and sample weights
+Defaults    eta_g = 1 and sample weights; with the default problem, the local rate is 0.0003
 Departures  The paper has fixed durations. Here tau_i is the mean duration that the device models give. Stale updates
             are not discounted, because this would change the expected weights. Slow clients have large weights: if
             speeds differ much, choose a smaller eta_g or local rate.
 """
 
 from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
 
 from typing_extensions import override
 
@@ -52,6 +55,12 @@ class AsyncFedAvg(Strategy):
         self.jobs["train"].require_known_duration()
         self.weighting = check_choice("weighting", weighting, ("samples", "uniform"))
         self.server_lr = check_number("server_lr", server_lr, above=0)
+
+    @classmethod
+    @override
+    def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
+        # Updates are as stale as there are clients, and those of slow clients have large weights.
+        return {} if {"server", "strategy.server_lr"} & given.keys() else {"local.lr": 0.0003}
 
     @override
     def unused_settings(self) -> dict[str, str]:

@@ -23,6 +23,7 @@ Departures  In the paper an event takes no time. Here a peer begins its next eve
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -98,6 +99,16 @@ class DADAO(Peers):
         self.communication = check_number("communication", communication, above=0)
         self.interval = check_number("interval", interval, above=0, maximum=1e9)
         super().require_fixed_graph("its exchanges depend on the whole graph")
+
+    @override
+    def vectors_per_client(self, fed: Federation) -> float:
+        return 10  # the state, the model, and three vectors while an exchange begins
+
+    @classmethod
+    @override
+    def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
+        # On a ring, the number of exchanges in a round grows with N^2.
+        return {"problem": "quadratic", "clients": 10}
 
     @override
     def require_fixed_graph(self, because: str) -> None:

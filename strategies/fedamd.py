@@ -15,7 +15,8 @@ Server      x^{t+1} = x^t + eta_g sum_{miners i} w_i Delta_i, w_i = 1 / m for m 
 State       none on clients, (N + 2) d on the server (x, v, all v_i)
 Traffic     2 d down (x, v), 1 d up per miner and 1 d down, 1 d up per anchor
 Defaults    q = 0.2, eta_g = 1 and uniform weights, as in the authors' code. Its eta_l is 0.01, with 10 steps.
-            fedsim's default of 0.1 is too large if many v_i are old, because each u_k contains the error of v.
+            fedsim's default of 0.1 is too large if many v_i are old, because each u_k contains the error of v. So
+            the default problem is trained with 0.01.
             With ``period`` = T, all clients of every T-th round are anchors, and those of all other rounds are miners:
             the paper's sequential probabilities.
 Departures  The server stores the v_i, so that clients need no state. If a client is not online in the first round, v is
@@ -24,7 +25,7 @@ Departures  The server stores the v_i, so that clients need no state. If a clien
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -124,6 +125,16 @@ class FedAMD(FedAvg):
             raise ConfigError(f"local._target_={name}: must use all examples, as anchors do, but this rule omits some")
         self.probability = check_number("probability", probability, above=0, below=1)
         self.period = check_optional_int("period", period, minimum=2)
+
+    @override
+    def vectors_per_client(self, fed: Federation) -> float:
+        return 1  # v_i
+
+    @classmethod
+    @override
+    def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
+        is_tuned = any(key.startswith(("local.", "schedule", "server", "strategy.")) for key in given)
+        return {} if is_tuned else {"local.lr": 0.01}
 
     @override
     def unused_settings(self) -> dict[str, str]:

@@ -27,7 +27,7 @@ The score of an anomaly is its distance from the subspace, ||x - Z Z^T x||^2 (``
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -39,6 +39,7 @@ from typing_extensions import override
 from fedsim import (
     ConfigError,
     Context,
+    Draw,
     Federation,
     Layout,
     LocalSGD,
@@ -78,6 +79,13 @@ class ConsensusSteps(LocalSGD):
         """Start without components, and with Y_i = 0."""
         zero = layout.zeros().view(layout.shapes[0])
         return {**super().initial_state(layout), "components": zero, "dual": zero.clone()}
+
+    def untrained_payload(
+        self, start: Tensor, message: Mapping[str, Tensor], state: Mapping[str, Tensor], rng: Callable[[str], Draw]
+    ) -> dict[str, Tensor]:
+        """Return qf(Z) for a new client, whose first update is all of V_i."""
+        u = state["components"]
+        return {} if u.any() else {"delta": orthonormal(start.reshape(u.shape)).flatten()}
 
     def origin(self, ctx: Context) -> Tensor:
         """Set Y_i <- Y_i + rho (U_i - Z), and return U_i; for a new client return qf(Z)."""
@@ -177,6 +185,12 @@ class FedPE(Synchronous):
     def __init__(self, local: LocalSGD | None = None, rho: float = 0.5, round: Round | None = None) -> None:
         super().__init__(self.make_rule(local, check_number("rho", rho, above=0)), round)
 
+    @classmethod
+    @override
+    def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
+        # An epoch is one step for most clients, which is too few to leave the random subspace of the start.
+        return {"problem": "pca"} if "local.epochs" in given else {"problem": "pca", "local.steps": 30}
+
     def make_rule(self, local: LocalSGD | None, rho: float) -> ConsensusSteps:
         """Return what the clients compute."""
         return EuclideanSteps.wrapping(local, penalty=rho)
@@ -185,7 +199,8 @@ class FedPE(Synchronous):
     def check_federation(self, fed: Federation) -> None:
         super().check_federation(fed)
         if [len(shape) for shape in fed.layout.shapes] != [2]:
-            raise ConfigError(f"problem: {type(self).__name__} needs a model that is one matrix; take problem=pca")
+            name = type(self).__name__
+            raise ConfigError(f"problem: {name} needs a model that is one matrix; take problem=pca local.steps=30")
 
     def start(self, fed: Federation) -> None:
         """Begin with an empty mean."""

@@ -60,6 +60,9 @@ from .fedavg import FedAvg
 NOISE = 1e-6
 """s^2, the variance of the noise that the surrogate assumes in the scaled values."""
 
+LARGEST_BLOCK = 2**22
+"""How many numbers of J are computed at once, unless one point has more. For all candidates, J can take gigabytes."""
+
 
 class Surrogate:
     """The Gaussian process of one client, for points ``[h, d]`` and values ``[h]`` in float64."""
@@ -88,6 +91,9 @@ class Surrogate:
 
     def uncertainty(self, x: Tensor) -> Tensor:
         """Return the variance of the scaled gradient, summed over its d entries, at points ``x [k, d]``; ``[k]``."""
+        at_once = max(1, LARGEST_BLOCK // self.points.numel())
+        if len(x) > at_once:
+            return torch.cat([self.uncertainty(each) for each in x.split(at_once)])
         j = self.kernel_gradients(x).transpose(0, 1)  # [h, k, d]
         whitened = torch.linalg.solve_triangular(self.factor, j.flatten(1), upper=False).view(j.shape)
         variance: Tensor = x.shape[1] / self.length**2 - (whitened**2).sum(dim=(0, 2))
@@ -101,11 +107,12 @@ class Features:
         size: d.
         count: M.
         length: l.
+        device: the device of the points.
     """
 
-    def __init__(self, size: int, count: int, length: float) -> None:
-        self.omega = torch.from_numpy(Draw(1).normal((size, count))) / length
-        self.b = 2 * math.pi * torch.from_numpy(Draw(2).uniform(count))
+    def __init__(self, size: int, count: int, length: float, device: torch.device | str = "cpu") -> None:
+        self.omega = torch.from_numpy(Draw(1).normal((size, count))).div_(length).to(device)
+        self.b = 2 * math.pi * torch.from_numpy(Draw(2).uniform(count)).to(device)
         self.factor = math.sqrt(2 / count)
 
     def __call__(self, x: Tensor) -> Tensor:
@@ -162,7 +169,7 @@ class SurrogateRule(LocalSGD):
     def query(self, ctx: Context, x: Tensor, radius: Tensor) -> list[Surrogate]:
         """Compute f_i at ``x [n, d]`` and at points near it, and return the clients' new surrogates."""
         points, values, name = ctx.state["points"], ctx.state["values"], f"queries {ctx.step}"
-        uniform = torch.from_numpy(ctx.rng(name).uniform((4 * self.queries, x.shape[1])))
+        uniform = torch.from_numpy(ctx.rng(name).uniform((4 * self.queries, x.shape[1]))).to(x.device)
         near = x.double().unsqueeze(1) + radius.view(-1, 1, 1) * (2 * uniform - 1)
         if points.shape[1]:
             surrogates = [Surrogate(*known, self.length) for known in zip(points, values, strict=True)]
@@ -171,7 +178,7 @@ class SurrogateRule(LocalSGD):
             near = near.gather(1, order.unsqueeze(2).expand_as(near))
         chosen = torch.cat([near[:, : self.queries], x.double().unsqueeze(1)], dim=1)
         found = torch.cat([ctx.loss(each.to(x)) for each in chosen.unbind(dim=1)], dim=1)
-        found += self.noise * torch.from_numpy(ctx.rng(f"noise of {name}").normal(found.shape[1]))
+        found += self.noise * torch.from_numpy(ctx.rng(f"noise of {name}").normal(found.shape[1])).to(x.device)
         ctx.state["points"] = points = torch.cat([points, chosen], dim=1)[:, -self.history :]
         ctx.state["values"] = values = torch.cat([values, found], dim=1)[:, -self.history :]
         return [Surrogate(*known, self.length) for known in zip(points, values, strict=True)]
@@ -191,11 +198,11 @@ class Fit(SurrogateRule):
 
     @override
     def run(self, ctx: Context) -> dict[str, Tensor]:
-        radius = torch.full((len(ctx.clients),), self.radius, dtype=torch.float64)
+        radius = ctx.start.new_full((len(ctx.clients),), self.radius, dtype=torch.float64)
         if ctx.state["points"].shape[1]:  # half of the distance to the client's last point, if this is more
             distance = (ctx.start - ctx.state["points"][:, -1]).abs().mean(dim=1)
             radius = torch.maximum(radius, distance / 2)
-        features = Features(ctx.start.shape[1], self.features, self.length)
+        features = Features(ctx.start.shape[1], self.features, self.length, ctx.start.device)
         ctx.state["w"] = torch.stack([features.fit(each) for each in self.query(ctx, ctx.start, radius)])
         return {"w": ctx.state["w"]}
 
@@ -209,11 +216,11 @@ class SurrogateSteps(SurrogateRule):
     @override
     def begin(self, ctx: Context) -> None:
         super().begin(ctx)
-        self.phi = Features(ctx.start.shape[1], self.features, self.length)
+        self.phi = Features(ctx.start.shape[1], self.features, self.length, ctx.start.device)
 
     @override
     def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
-        radius = torch.full((len(x),), self.radius, dtype=torch.float64)
+        radius = x.new_full((len(x),), self.radius, dtype=torch.float64)
         gradients = []
         for surrogate, point, w, own in zip(
             self.query(ctx, x, radius), x.double(), ctx.message["w"], ctx.state["w"], strict=True
@@ -274,6 +281,18 @@ class FZooS(Strategy):
         """Updates of the current exchange."""
         self.w: Tensor | None = None
         """w in the second exchange of a round, None in the first."""
+
+    @override
+    def vectors_per_client(self, fed: Federation) -> float:
+        rule = self.jobs["fit"]
+        assert isinstance(rule, Fit)
+        # The points and the client's share of Omega, in float64.
+        return (rule.history + rule.features / fed.clients) * 8 / fed.layout.dtype.itemsize
+
+    @classmethod
+    @override
+    def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
+        return {"problem": "quadratic"}
 
     @override
     def unused_settings(self) -> dict[str, str]:
@@ -344,14 +363,16 @@ class RandomDifferences(LocalSGD):
 
     @override
     def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
-        size = x.shape[1]
-        normal = torch.from_numpy(ctx.rng(f"directions {ctx.step}").normal((size, min(self.directions, size))))
-        v = torch.stack([torch.linalg.qr(each).Q for each in normal]).to(x)
-        points = [x, *(x + self.radius * each for each in v.unbind(dim=2))]
-        values = torch.cat([ctx.loss(each, batch) for each in points], dim=1)
-        values += self.noise * torch.from_numpy(ctx.rng(f"noise of values {ctx.step}").normal(len(points)))
+        size, count = x.shape[1], min(self.directions, x.shape[1])
+        v = x.new_empty(len(x), size, count)
+        # One client at a time, because drawing d q numbers takes several times their memory.
+        for row, key in enumerate(np.atleast_1d(ctx.rng(f"directions {ctx.step}").key)):
+            v[row] = torch.linalg.qr(torch.from_numpy(Draw(int(key)).normal((size, count)))).Q
+        moved = [ctx.loss(x + self.radius * each, batch) for each in v.unbind(dim=2)]
+        values = torch.cat([ctx.loss(x, batch), *moved], dim=1)
+        values += self.noise * torch.from_numpy(ctx.rng(f"noise of values {ctx.step}").normal(1 + count)).to(x.device)
         slopes = (values[:, 1:] - values[:, :1]) / self.radius
-        return size / v.shape[2] * (v * slopes.to(x).unsqueeze(1)).sum(dim=2)
+        return size / count * v.mul_(slopes.to(x).unsqueeze(1)).sum(dim=2)
 
 
 class FedZO(FedAvg):
@@ -384,3 +405,9 @@ class FedZO(FedAvg):
             noise=check_number("noise", noise, minimum=0),
         )
         super().__init__(rule, weighting, **settings)
+
+    @classmethod
+    @override
+    def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
+        # The variance of a step grows with d / q, so a neural network needs a much smaller rate.
+        return {} if "local.lr" in given else {"problem": "quadratic"}

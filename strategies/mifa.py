@@ -28,6 +28,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from fedsim import Federation, LocalSGD, Reply, check_bool, objective_weights, reply_weights, weighted_sum
 
@@ -39,6 +40,10 @@ class FedVARP(FedAvg):
 
     def __init__(self, local: LocalSGD | None = None, weighting: str = "uniform", **settings: Any) -> None:
         super().__init__(local, weighting, **settings)
+
+    @override
+    def vectors_per_client(self, fed: Federation) -> float:
+        return 1  # G_i
 
     def start(self, fed: Federation) -> None:
         """Set G_i = 0."""

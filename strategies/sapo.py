@@ -10,7 +10,8 @@ Peer i      In each round it draws I + J questions, and G answers to each from p
             groups of all its neighbours, except those with A = 0.
 State       d on every peer (its model), and the latest groups of its neighbours
 Traffic     I + J groups of G + 2 numbers along every directed edge per round (question, right answer, G answers)
-Defaults    I = J = 4 and G = 8, the best of the paper. One local step per round; try ``local.lr=1``
+Defaults    I = J = 4 and G = 8, the best of the paper. One local step per round. Without a problem, the run
+            has ``problem=questions clients=4 local.lr=10``.
 Departures  Policies are tables (``problem=questions``), and an answer is one token. Each peer is good at every N-th
             question. For all others, the logit of the right answer is at first lower by ``handicap``, so that a peer
             hardly finds it alone. Missing groups of neighbours count as groups with A = 0. Peers begin a round
@@ -70,7 +71,9 @@ class PolicySteps(LocalSGD):
     def prepare(self, problem: Any) -> None:
         super().prepare(problem)
         if not hasattr(problem, "right_answers"):
-            raise ConfigError("problem: SAPO needs questions with right answers; take problem=questions")
+            raise ConfigError(
+                "problem: SAPO needs questions with right answers; take problem=questions clients=4 local.lr=10"
+            )
         self.right_answers: Tensor = problem.right_answers
 
     def payload_spec(self, layout: Layout) -> dict[str, TensorSpec]:
@@ -140,6 +143,12 @@ class SAPO(Peers):
         steps = 1 if local.steps is None else local.steps
         super().__init__(PolicySteps.wrapping(local, steps=steps, **settings), topology)
         self.handicap = check_number("handicap", handicap, minimum=0)
+
+    @classmethod
+    @override
+    def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
+        # With more peers than questions, most peers are good at no question.
+        return {"problem": "questions", "clients": 4, "local.lr": 10.0}
 
     @override
     def unused_settings(self) -> dict[str, str]:

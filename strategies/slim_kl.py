@@ -24,7 +24,7 @@ Departures  The authors' code has t = 1 always. It makes steps until l_i changes
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -159,6 +159,11 @@ class SlimKL(FedADMM):
         self.rho, self.blocks = float(rho), check_int("blocks", blocks, minimum=1)
         rule = ConvexSteps(batch_size=None, steps=check_int("steps", steps, minimum=1), warm_start=True)
         self.jobs = {"train": rule.replace(penalty=self.rho, blocks=self.blocks, quantiser=self.quantiser)}
+
+    @classmethod
+    @override
+    def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
+        return {"problem": "gaussian_process", "data": "temperatures", "clients": 4}
 
     @override
     def check_federation(self, fed: Federation) -> None:

@@ -1,0 +1,53 @@
+"""Converts :meth:`Strategy.own_defaults` to overrides, for a command that leaves the problem to the strategy."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from omegaconf import OmegaConf
+
+from fedsim.configuration.choices import CONFIG_FOLDER, GROUPS, choice_file, default_name, load_choice
+from fedsim.configuration.constructors import locate
+from fedsim.runs.own_defaults import choice_class
+
+
+def own_default_overrides(given: Mapping[str, Any], folder: Path) -> list[str]:
+    """Return the overrides that the strategy of a command adds to it, such as ``["problem=pca"]``.
+
+    Args:
+        given: the values of the command's overrides by key. The result has none of these keys.
+        folder: the user's folder, which may contain further choices.
+    """
+    path = choice_file("strategy", str(given.get("strategy")), folder)
+    if path is None or {"problem", "experiment", "initial", "strategy._target_"} & given.keys():
+        return []
+    target = load_choice("strategy", path).get("_target_")  # a preset has none: its file states all that it changes
+    kind = locate(target, "strategy._target_") if isinstance(target, str) else None
+    if not hasattr(kind, "own_defaults"):
+        return []
+    settings = _given_settings(given, path)
+    own = kind.own_defaults(settings)  # type: ignore[union-attr]
+    groups = {key.partition(".")[0] for key in given} & {"data", "model", "partition"}
+    if "problem" in own:
+        needed = groups | {key.split(".")[1] for key in given if key.startswith("problem.")}
+        if not needed <= inspect.signature(choice_class("problem", own["problem"])).parameters.keys():
+            return []  # the command describes another problem
+        if "data" in given:
+            own = {"problem": own["problem"]}  # the other values suit the strategy's own data
+    elif groups - {"partition"}:
+        return []
+    return [f"{key}={value}" for key, value in own.items() if key not in settings]
+
+
+def _given_settings(given: Mapping[str, Any], path: Path) -> dict[str, Any]:
+    """Return the argument of :meth:`Strategy.own_defaults`, given the overrides by key and the strategy's yaml file."""
+    in_file: Any = OmegaConf.to_container(OmegaConf.load(path))
+    settings = {f"strategy.{name}": value for name, value in in_file.items() if name != "_target_"}
+    settings |= {key: value for key, value in given.items() if key not in GROUPS or value != default_name(key)}
+    # Another optimizer needs another rate, and the file of a user's rule may state one.
+    if "optimizer" in settings or not (CONFIG_FOLDER / "local" / f"{given.get('local', 'sgd')}.yaml").is_file():
+        settings.setdefault("local.lr", None)
+    return settings
