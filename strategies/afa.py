@@ -43,6 +43,7 @@ from fedsim import (
     check_optional_int,
     mean_update,
 )
+from fedsim.core.vectors import widened
 
 
 class AfaCd(Strategy):
@@ -153,7 +154,7 @@ class AfaCs(AfaCd):
 
     def on_reply(self, fed: Federation, reply: Reply) -> None:
         """Replace the client's G_i, or for sample weights n_i G_i; after every m updates publish x <- x - eta G."""
-        new = reply["gradient"] * (reply.samples if self.weighting == "samples" else 1)
+        new = widened(reply["gradient"]) * (reply.samples if self.weighting == "samples" else 1)
         old = self.G.get(reply.client)
         self.G_sum += new if old is None else new.double() - old
         self.G[reply.client] = new

@@ -45,6 +45,7 @@ from fedsim import (
     objective_weights,
     weighted_sum,
 )
+from fedsim.core.vectors import widened
 
 
 @dataclass
@@ -104,7 +105,7 @@ class FedDyn(Synchronous):
 
     def start(self, fed: Federation) -> None:
         """Set h = 0."""
-        self.total = fed.layout.zeros()
+        self.total = widened(fed.layout.zeros())
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Set h <- h + sum_i p_i Delta_i, and return x^{t+1} = x^t + sum_i w_i Delta_i + h."""
@@ -112,4 +113,4 @@ class FedDyn(Synchronous):
             p = objective_weights(fed.samples, self.weighting)
             deltas = [reply["delta"] for reply in replies]
             self.total = self.total + weighted_sum(deltas, [p[reply.client] for reply in replies])
-        return fed.model + mean_update(replies, self.weighting) + self.total
+        return (fed.model + mean_update(replies, self.weighting) + self.total).to(fed.layout.dtype)

@@ -26,6 +26,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim import Federation, LocalSGD, Reply, check_number, reply_weights, weighted_sum
+from fedsim.core.vectors import widened
 
 from .fedavg import FedAvg
 
@@ -50,8 +51,9 @@ class FedExP(FedAvg):
         """Return x^{t+1} = x^t + eta^t Delta."""
         deltas, w = [reply["delta"] for reply in replies], reply_weights(replies, self.weighting)
         step = weighted_sum(deltas, w)
-        mean_square = sum(weight * float(delta.square().sum()) for weight, delta in zip(w, deltas, strict=True))
-        ratio = mean_square / (2 * (float(step.square().sum()) + self.epsilon))
+        squares = [float(widened(delta).square().sum()) for delta in deltas]
+        mean_square = sum(weight * square for weight, square in zip(w, squares, strict=True))
+        ratio = mean_square / (2 * (float(widened(step).square().sum()) + self.epsilon))
         self.server_rate = max(self.server_lr, ratio)
         self.previous = fed.model
         return self.previous + self.server(self.server_rate * step)  # self.server is the server's optimiser

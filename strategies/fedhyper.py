@@ -39,6 +39,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim import Context, Federation, LocalSGD, Reply, Task, check_number, reply_weights
+from fedsim.core.vectors import widened
 
 from .fedavg import FedAvg
 
@@ -144,7 +145,7 @@ class FedHyper(FedAvg):
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Set alpha^t and beta^{t+1}, and return x^{t+1} = x^t + alpha^t Delta^t."""
         step = self.aggregator([reply["delta"] for reply in replies], reply_weights(replies, self.weighting))
-        agreement = float((step * self.last_step).sum())
+        agreement = float((widened(step) * self.last_step).sum())
         self.last_step = step
         self.local_rate.follow(agreement)
         rate = self.server_rate.follow(agreement)

@@ -45,6 +45,7 @@ from fedsim import (
     check_int,
     check_number,
 )
+from fedsim.core.vectors import widened
 
 
 def to_bytes(slopes: Tensor) -> Tensor:
@@ -177,9 +178,10 @@ class OneByte(Strategy):
 
     def gradient(self, fed: Federation, sent: Mapping[int, Tensor]) -> Tensor:
         """Return 1/(N S) sum_i sum_s q_is z_is, as every machine computes it from the bytes ``sent`` by all."""
-        total = fed.layout.zeros()
+        x = fed.model
+        total = widened(torch.zeros_like(x))
         for client in sorted(sent):  # in any other order, the copies of the model would differ by rounding errors
             slopes = from_bytes(sent[client]).tolist()
-            for slope, z in zip(slopes, directions(self.seed(fed, client), total), strict=False):
+            for slope, z in zip(slopes, directions(self.seed(fed, client), x), strict=False):
                 total.add_(z, alpha=slope)
-        return total / (len(sent) * self.directions)
+        return (total / (len(sent) * self.directions)).to(x.dtype)

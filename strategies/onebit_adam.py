@@ -42,6 +42,7 @@ from fedsim import (
     check_int,
     check_number,
 )
+from fedsim.core.vectors import widened
 
 
 def pack_signs(u: Tensor) -> Tensor:
@@ -132,7 +133,7 @@ class OneBitAdam(Synchronous):
 
     def start(self, fed: Federation) -> None:
         """Set m = v = e = 0."""
-        self.m = self.v = self.error = fed.layout.zeros()
+        self.m = self.v = self.error = widened(fed.layout.zeros())
         self.compressed: dict[str, Tensor] = {}
         """C(u) of the last round; empty in the warm-up."""
 
@@ -140,19 +141,20 @@ class OneBitAdam(Synchronous):
         """Return what is sent beside the model: nothing in the warm-up, then once m and v, then the server's C(u)."""
         if self.job == "train":
             return {}
-        return self.compressed or {"m": self.m, "v": self.v}
+        return self.compressed or {"m": self.m.to(fed.layout.dtype), "v": self.v.to(fed.layout.dtype)}
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Update m, and v in the warm-up or e after it; return x - eta m / (sqrt(v) + eps)."""
         if self.job == "train":  # in the warm-up
-            g = torch.stack([reply["gradient"] for reply in replies]).mean(dim=0)
+            g = widened(torch.stack([reply["gradient"] for reply in replies])).mean(dim=0)
             self.m = self.beta1 * self.m + (1 - self.beta1) * g
             self.v = self.beta2 * self.v + (1 - self.beta2) * g**2
         else:
             u = torch.stack([decompress(reply.payload, len(self.m)) for reply in replies]).mean(dim=0) + self.error
-            self.compressed = compress(u)
-            self.m = decompress(self.compressed, len(u))
+            self.compressed = compress(u.to(fed.layout.dtype))
+            self.m = widened(decompress(self.compressed, len(u)))
             self.error = u - self.m
         if fed.round >= self.warm_up:  # this was round T: from now on, clients send signs and compute x themselves
             self.job, self.sends_model = "signs", False
-        return fed.model - self.lr * torch.where(self.v > 0, self.m / (self.v.sqrt() + self.eps), 0)
+        step = self.lr * torch.where(self.v > 0, self.m / (self.v.sqrt() + self.eps), 0)
+        return (fed.model - step).to(fed.layout.dtype)

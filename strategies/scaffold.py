@@ -40,6 +40,7 @@ from fedsim import (
     objective_weights,
     weighted_sum,
 )
+from fedsim.core.vectors import widened
 
 from .fedavg import FedAvg
 
@@ -116,11 +117,11 @@ class Scaffold(FedAvg):
 
     def start(self, fed: Federation) -> None:
         """Set c = 0."""
-        self.control = fed.layout.zeros()
+        self.control = widened(fed.layout.zeros())
 
     def message(self, fed: Federation, task: Task) -> dict[str, Tensor]:
         """Send c."""
-        return {"control": self.control}
+        return {"control": self.control.to(fed.layout.dtype)}
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Set c <- c + sum_i p_i (c_i^+ - c_i), and return x^{t+1} = x^t + eta_g sum_i w_i Delta_i."""
