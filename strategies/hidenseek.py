@@ -217,6 +217,6 @@ class HideNseek(Synchronous):
         one = torch.ones(1, dtype=self.x.dtype)
         signs = [unpack_signs(reply["signs"], one, len(self.kept)) for reply in replies]
         self.mean = weighted_sum(signs, reply_weights(replies, self.weighting))
-        self.start_model = self.network(torch.where(self.mean < 0, -1.0, 1.0))
+        self.start_model = self.network(torch.where(self.mean < 0, -one, one))
         self.has_mask[[reply.client for reply in replies]] = True
         return self.network(self.mean)

@@ -39,6 +39,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim import (
+    ConfigError,
     Context,
     Federation,
     Layout,
@@ -119,6 +120,13 @@ class SVRS(Strategy):
     def unused_settings(self) -> dict[str, str]:
         reason = "because a step asks one client, and a new epoch all of them"
         return {**super().unused_settings(), **dict.fromkeys(("cohort", "selection"), reason)}
+
+    @override
+    def check_federation(self, fed: Federation) -> None:
+        super().check_federation(fed)
+        if fed.layout.statistics:
+            name = type(self).__name__
+            raise ConfigError(f"problem.buffers=average: {name} trains its model at one client only; take local")
 
     @override
     def rounds(self, fed: Federation) -> int:
