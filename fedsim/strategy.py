@@ -139,6 +139,22 @@ class Strategy(Overridable):
 
     # ---- before the run ----------------------------------------------------------------------------
 
+    @classmethod
+    def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the settings with which the strategy learns in a run for which the user has chosen no problem.
+
+        The keys are those of the command line: ``problem`` and ``data`` (names of fedsim's choices), ``clients``, and
+        settings of the local rule such as ``local.lr``. Settings that the user gives take precedence.
+
+        Args:
+            given: the settings that the user has given, by key. Another optimizer than SGD counts as ``local.lr``.
+        """
+        return {}
+
+    def vectors_per_client(self, fed: Federation) -> float:
+        """Return how many vectors of the model's size the run keeps for a client, besides its rules' initial state."""
+        return 0
+
     def check(self, clients: int) -> None:
         """Reject settings that do not fit the number of clients; called before the run writes any file.
 
@@ -625,6 +641,10 @@ class Peers(Strategy):
         tensors = fed.layout.split(fed.model).values()
         if self.own_start and not any(len(x) and bool((x != x.flatten()[0]).any()) for x in tensors):
             raise ConfigError("strategy.own_start=true: has no effect, the initial model has no random numbers")
+
+    @override
+    def vectors_per_client(self, fed: Federation) -> float:
+        return 4  # its model before the training, as sent, after the training, and after the gossip step
 
     @override
     def start(self, fed: Federation) -> None:

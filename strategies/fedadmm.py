@@ -65,6 +65,7 @@ from fedsim import (
     reply_weights,
     weighted_sum,
 )
+from fedsim.core.vectors import widened
 
 
 @dataclass
@@ -209,7 +210,7 @@ class FedADMM(Synchronous):
 
     def start(self, fed: Federation) -> None:
         """Set theta^0, which all w_i are at first."""
-        self.initial = self.theta = fed.model
+        self.initial = self.theta = widened(fed.model)
         self.joined = np.zeros(fed.clients, dtype=np.bool_)
         self.quantise_theta(fed)  # for the first message
 
@@ -234,7 +235,7 @@ class FedADMM(Synchronous):
             weights = objective_weights(fed.samples, self.weighting)[clients].tolist()
         else:
             weights = [eta * each for each in reply_weights(replies, self.weighting)]
-        self.theta = self.theta + weighted_sum([self.delta(each) for each in replies], weights)
+        self.theta = self.theta + weighted_sum([widened(self.delta(each)) for each in replies], weights)
         self.joined[clients] = True
         return self.quantise_theta(fed)
 
@@ -249,10 +250,10 @@ class FedADMM(Synchronous):
         """Store the codes of Q(theta) for the next message, and return Q(theta); without a quantiser, return theta."""
         self.codes: Tensor | None = None
         if self.quantiser is None:
-            return self.theta
+            return self.theta.to(fed.layout.dtype)
         try:
             self.codes = self.quantiser.codes(self.theta, fed.rng("quantisation", self.draws).uniform(len(self.theta)))
         except ValueError as error:
             name = type(self).__name__
             raise SimulationError(f"{name} cannot send its model: {error}; take a larger grid or more bits") from None
-        return self.quantiser.values(self.codes, self.theta.dtype)
+        return self.quantiser.values(self.codes, fed.layout.dtype)

@@ -205,6 +205,14 @@ class LoRA(Synchronous):
         super().__init__(LowRankSteps.wrapping(local, merge=merge, rank=rank, alpha=alpha), round)
         self.weighting = check_choice("weighting", weighting, ("samples", "uniform"))
 
+    @classmethod
+    @override
+    def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
+        # Steps on B and on the A that stays between rounds enlarge each other, and diverge with the usual rate.
+        is_stable = given.get("strategy.merge") in ("frozen_a", "stacked")
+        is_tuned = any(key.startswith(("local.", "schedule", "strategy.alpha", "strategy.rank")) for key in given)
+        return {} if is_stable or is_tuned else {"local.lr": 0.03}
+
     @property
     def rule(self) -> LowRankSteps:
         """The local rule, which also knows the layers."""

@@ -25,6 +25,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -103,6 +104,13 @@ class SpiderBoost(Synchronous):
     @override
     def publishes_noise_alone(self) -> bool:
         return self.noise > 0
+
+    @classmethod
+    @override
+    def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
+        # The norm of the noise grows with the root of d. With a neural network, it hides the gradients of ten clients.
+        is_tuned = any(f"strategy.{name}" in given for name in ("lr", "period", "noise", "bound", "smoothness"))
+        return {} if is_tuned else {"problem": "least_squares"}
 
     def start(self, fed: Federation) -> None:
         """Set v = 0, and let the first round estimate it from gradients alone."""

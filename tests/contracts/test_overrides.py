@@ -246,6 +246,7 @@ def test_the_hooks_for_a_gpu_are_called_for_one(name: str) -> None:
 
 
 NO_HOOKS = {
+    "untrained_payload",  # only called with privacy, compression or attacks
     "wrapping",
     "replace",
     "require_zero",
