@@ -31,6 +31,15 @@ def is_old_key(key: str, target: Any, strategy: Any) -> bool:
     return name in ARGUMENTS.get(str(target).removeprefix("fedsim."), {}) or name in of_preset or target in TODAY
 
 
+def todays_key(key: str, config: Mapping[str, Any], choices: Mapping[str, str]) -> str:
+    """Return the key under which a translated configuration has the value of ``key``."""
+    group, _, name = key.partition(".")
+    section, preset = config.get(group), PRESETS.get(choices.get(group, ""))
+    target = str(section.get("_target_")) if isinstance(section, Mapping) else ""
+    new = {**ARGUMENTS.get(target.removeprefix("fedsim."), {}), **(preset.keys if preset else {})}.get(name)
+    return key if new is None else new if "." in new else f"{group}.{new}"
+
+
 def todays_overrides(overrides: Sequence[str]) -> list[str]:
     """Return the overrides of one run without the old defaults of groups that its preset chooses today.
 

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import copy
 import hashlib
-from collections.abc import Iterator, Mapping
-from pathlib import Path
+import json
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import yaml
 
 from fedsim.legacy.settings import Config, translate
-from fedsim.legacy.table import ADDED_GROUPS, ATTRIBUTES, PRESETS, TODAY
+from fedsim.legacy.table import ADDED_GROUPS, ADDED_SETTINGS, ATTRIBUTES, PRESETS, TODAY
 
 _EXECUTION_KEYS = ("out", "overwrite", "pool", "checkpoint", "tracker")
+_DEVICES = ("compute", "network", "availability")
+
+Stored = tuple[Mapping[str, Any], Mapping[str, Any]]
+"""The configuration and the manifest of a run."""
 
 
 def is_format_0(manifest: Mapping[str, Any]) -> bool:
@@ -24,8 +28,8 @@ def is_format_0(manifest: Mapping[str, Any]) -> bool:
 def from_format_0(config: Mapping[str, Any], manifest: Mapping[str, Any]) -> tuple[Config, dict[str, Any]]:
     """Return the configuration and the manifest of a run with the keys of format 1.
 
-    The manifest gets the entry ``translated_from: 0``. Its ``config_sha256`` is None if the stored one is right, and
-    has to be computed anew. A configuration that cannot be translated, because it is damaged, is returned as it is.
+    The manifest gets the entry ``translated_from: 0``. If the configuration was not edited, ``config_sha256`` becomes
+    the hash of the new one. A configuration that is too damaged to be translated is returned as it is.
     """
     new, choices = copy.deepcopy(dict(config)), copy.copy(manifest.get("choices"))
     settings = {key: value for key, value in config.items() if key not in _EXECUTION_KEYS}
@@ -35,13 +39,20 @@ def from_format_0(config: Mapping[str, Any], manifest: Mapping[str, Any]) -> tup
             _from_python(new)
         else:
             _from_command_line(new, choices)
+        data = new.get("data") or new["problem"].get("data") or {}
+        changes = {"choices": choices, "data_path": data.get("path"), "translated_from": 0}
+        if sha256 == manifest.get("config_sha256"):
+            changes["config_sha256"] = _sha256(new)
     except (AttributeError, LookupError, TypeError, ValueError):
         return dict(config), {**manifest, "translated_from": 0}
-    data = new.get("data") or new["problem"].get("data")
-    changes = {"choices": choices, "data_path": data.get("path") if isinstance(data, Mapping) else None}
-    if sha256 == manifest.get("config_sha256"):
-        changes["config_sha256"] = None
-    return new, {**manifest, **changes, "translated_from": 0}
+    return new, {**manifest, **changes}
+
+
+def _sha256(config: Config) -> str:
+    """Return ``config_sha256`` of format 1, which leaves out the path of the data."""
+    settings = copy.deepcopy({key: value for key, value in config.items() if key not in _EXECUTION_KEYS})
+    (settings.get("data") or settings["problem"].get("data") or {}).pop("path", None)
+    return hashlib.sha256(json.dumps(settings, sort_keys=True, default=str).encode()).hexdigest()
 
 
 def _from_command_line(config: Config, choices: Any) -> None:
@@ -53,12 +64,25 @@ def _from_command_line(config: Config, choices: Any) -> None:
     old_class, weighting = strategy["_target_"].rpartition(".")[2], strategy.get("weighting")
     cohort_is_round = strategy.get("selection") != "online"
     translate(config, choices)
+    _add_settings(config)
     preset = PRESETS.get(choices.get("strategy"))
     if preset is not None and preset.old_class == old_class:
         choices["preset"] = preset.overrides
     _translate_meanings(config, strategy, weighting)
     if not cohort_is_round:
         _count_updates(config, config)
+
+
+def _add_settings(config: Config) -> None:
+    for section in _sections(config):
+        for name, value in ADDED_SETTINGS.get(_class_name(section), {}).items():
+            section.setdefault(name, value)
+
+
+def _class_name(section: Config) -> str:
+    """Return the name of a section's class if it is one of fedsim, else an empty text."""
+    target: str = section["_target_"]
+    return target.rpartition(".")[2] if target.startswith("fedsim.") else ""
 
 
 def _translate_meanings(config: Config, strategy: Config, weighting: Any) -> None:
@@ -83,8 +107,8 @@ def _from_python(config: Config) -> None:
     strategy = config["strategy"]
     weighting, round = strategy.get("weighting"), strategy.get("round")
     for section in list(_sections(config)):
-        section["_target_"] = target = TODAY.get(section["_target_"], section["_target_"])
-        for old, new in ATTRIBUTES.get(target.rpartition(".")[2] if target.startswith("fedsim.") else "", {}).items():
+        section["_target_"] = TODAY.get(section["_target_"], section["_target_"])
+        for old, new in ATTRIBUTES.get(_class_name(section), {}).items():
             if old in section:
                 value = section.pop(old)
                 section |= {new: value} if new else {}
@@ -125,7 +149,19 @@ def _sections(value: Any) -> Iterator[Config]:
             yield from _sections(each)
 
 
-def successor(path: Path) -> Path:
-    """Return the folder in which a stopped run of format 0 is computed again."""
-    folder = path if path.name not in ("", "..") else path.resolve()
-    return folder.with_name(f"{folder.name}_recomputed")
+def with_file_hashes(run: Stored, others: Iterable[Stored]) -> Mapping[str, Any]:
+    """Return a run's manifest. One of format 0 gets the hashes of data and traces from runs with the same settings.
+
+    Reports compare these hashes instead of paths, and format 0 has none. If the other runs with the same settings
+    differ in a hash, it is not known which files the run has read, and it gets none.
+    """
+    config, manifest = run
+    if "translated_from" not in manifest:
+        return manifest
+    found, others = dict(manifest), list(others)
+    for keys, groups in ((("data_sha256", "data_depends_on_seed"), ("problem", "data")), (("traces",), _DEVICES)):
+        same = [each for settings, each in others if all(settings.get(name) == config.get(name) for name in groups)]
+        known = [{key: each.get(key) for key in keys} for each in same if keys[0] in each]
+        if known and all(each == known[0] or each.get("data_depends_on_seed") for each in known):
+            found |= known[0]
+    return found

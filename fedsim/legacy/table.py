@@ -281,6 +281,41 @@ ADDED_GROUPS: dict[str, tuple[str, dict[str, Any]]] = {
 }
 """The groups that stored runs lack, each with the choice and the settings that give the old behaviour."""
 
+_UNIFORM = "AfaCd AfaCs FedAsync FedAU FedAvgMomentum FedAvgMomentumVR KnownProbability RERCE RERCECLU Scaffold"
+_UNIFORM += " ScaffoldMomentum ScaffoldMomentumVR"
+_PEERS = {"weighting": "uniform", "keep_variance": False, "own_start": False}
+
+ADDED_SETTINGS: dict[str, dict[str, Any]] = {
+    **{name: {"weighting": "uniform"} for name in _UNIFORM.split()},
+    **{name: {"keep_optimizer": False} for name in ("LocalSGD", "SAM")},
+    "CharLstm": {"every": False},
+    "CheckpointSchedule": {"own_models": False},
+    "Classification": {
+        "targets": None,
+        "loss": None,
+        "metrics": None,
+        "class_weights": None,
+        "label_smoothing": 0.0,
+        "private": "none",
+        "buffers": "average",
+    },
+    "DFedAvg": {"gossip": 1, "merge_from": 0, "merge_until": None, **_PEERS},
+    "DPSGD": _PEERS,
+    "FedADMM": {
+        "warm_start": False,
+        "grid": None,
+        "bits": 16,
+        "weighting": "uniform",
+        "released": False,
+        "later_server_lr": None,
+        "switch_round": 60,
+    },
+    "Mlp": {"batch_norm": False},
+    "NpzFile": {"scaling": "images", "shape": None},
+    "ShakespeareRoles": {"plays": "all"},
+}
+"""The settings of format 1 that stored runs lack, by class, with the values that give the old behaviour."""
+
 ATTRIBUTES: dict[str, dict[str, str]] = {
     "Classification": {"draws": "draws_random_numbers"},
     "Round": {"number": "", "chance": ""},
