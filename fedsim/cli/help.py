@@ -14,6 +14,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from fedsim.configuration.choices import CONFIG_FOLDER, CONFIG_NAME, GROUPS, choices, preset, settings, summary
+from fedsim.configuration.own_defaults import own_default_overrides
 from fedsim.core.checks import ConfigError, FedsimError, check_choice, suggest
 from fedsim.data.public import PUBLIC, download, how_to_get
 from fedsim.runs import load_all, print_warning
@@ -60,7 +61,9 @@ def _setting_lines(group: str, path: Path) -> list[str]:
     lines = [f"  {f'{each.key} ({each.default})':<34} {each.meaning}".rstrip() for each in settings(group, path)]
     changes = preset(path)
     if changes is None:
-        return lines
+        is_ours = path.parent == CONFIG_FOLDER / "strategy"  # a user's class is not imported here
+        own = own_default_overrides({"strategy": path.stem}, Path.cwd()) if is_ours and path.stem != "flower" else []
+        return [f"  brings {' '.join(own)}, unless you choose the problem", *lines] if own else lines
     choices_of_preset = {"strategy": changes.strategy, **changes.choices}
     overrides = " ".join(f"{each}={choice}" for each, choice in choices_of_preset.items())
     return [f"  is {overrides}{' with' if lines else ''}", *lines]

@@ -44,6 +44,7 @@ from fedsim.configuration.choices import (
     settings,
 )
 from fedsim.configuration.constructors import convert
+from fedsim.configuration.own_defaults import own_default_overrides
 from fedsim.core.checks import MAXIMUM_LISTED, ConfigError, check_path, suggest
 from fedsim.legacy.settings import OLD_KEYS, is_old_key, todays_overrides, translate
 from fedsim.legacy.table import warn
@@ -254,7 +255,9 @@ class Composer:
         Raises:
             ConfigError: naming the wrong override, and the key that was probably meant.
         """
-        parsed = parse(todays_overrides(overrides))
+        given = parse(todays_overrides(overrides))
+        own = own_default_overrides({each.key_or_group: each.value() for each in given}, Path.cwd())
+        parsed = [*parse(own), *given]
         # Hydra composes all choices before it sets values. So the values can be set here, in a copy.
         value_overrides = [each for each in parsed if _sets_value(each)]
         other_overrides = tuple(str(each.input_line) for each in parsed if not _sets_value(each))
@@ -266,7 +269,7 @@ class Composer:
         config = copy.deepcopy(self._composed[other_overrides])
         for each in value_overrides:
             _set_value(config, each)
-        _store_overrides(config, parsed)  # Hydra has only stored `other_overrides`
+        _store_overrides(config, given)  # Hydra has only stored `other_overrides`
         _translate_old_names(config, {each.key_or_group for each in parsed})
         return config
 
