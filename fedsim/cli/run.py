@@ -12,11 +12,12 @@ from typing import Any
 import yaml
 
 from fedsim.configuration.assemble import Assembly
-from fedsim.configuration.choices import CONFIG_FOLDER, CONFIG_NAME, EXECUTION, PARTS
+from fedsim.configuration.choices import CONFIG_NAME, EXECUTION
 from fedsim.configuration.compose import compose_command, initialized_hydra
+from fedsim.configuration.stored import completed, reject_foreign_code
 from fedsim.core.checks import ConfigError, FedsimError, check_int, error_text, parse_scalar, suggest
-from fedsim.runs import is_complete, load_unfinished, print_warning
-from fedsim.runs.directory import is_trusted
+from fedsim.runs import Run, check_format, is_complete, load_unfinished, print_warning
+from fedsim.runs.directory import STARTED_IN, is_trusted
 from fedsim.runs.identity import config_sha256
 from fedsim.runs.tracking import LiveProgress
 from fedsim.sweeps import sweep
@@ -87,6 +88,7 @@ def resume(directory: str, overrides: Sequence[str], allow_changes: bool, trust:
         ConfigError: if there is no run to continue, or an argument is wrong.
     """
     path = Path(directory)
+    check_format(path)
     if is_complete(path):
         print(f"{path}: this run is complete already")
         return 0
@@ -102,15 +104,34 @@ def resume(directory: str, overrides: Sequence[str], allow_changes: bool, trust:
         if re.split(r"[.=]", each)[0] not in EXECUTION:
             raise ConfigError(f"{each}: cannot change in a run that is resumed; only {', '.join(EXECUTION)} can")
     trusted = trust or is_trusted(path)
+    try:
+        return _resume(path, config, choices, overrides, allow_changes, trusted)
+    except ConfigError as error:
+        # Code and relative paths are found in the folder of the start.
+        folder = _start_folder(stopped)
+        if folder is None or not re.search(r"--trust|_target_=|\.path=|^initial=", str(error)):
+            raise
+        raise ConfigError(f"{error}; the run was started in {folder}, resume it from there") from None
+
+
+def _resume(
+    path: Path,
+    config: dict[str, Any],
+    choices: Mapping[str, str],
+    overrides: Sequence[str],
+    allow_changes: bool,
+    trusted: bool,
+) -> int:
+    """Build the parts of a stopped run and continue it; arguments and result are those of :func:`resume`."""
     if not trusted:
-        _reject_foreign_code(path, config)
+        reject_foreign_code(path, config)
     if overrides or not trusted:
         changed = _execution_settings(overrides, choices if trusted else None)
         if not trusted and any(config.get(group) != settings for group, settings in changed.items()):
             how = f"{', '.join(EXECUTION)} are taken from this command line"
             print_warning(f"{path}: was started by another user or in another folder, so {how}")
         config |= changed
-    assembly = Assembly({**config, "out": str(path)}, choices)
+    assembly = Assembly({**completed(config), "out": str(path)}, choices)
     with LiveProgress(choices.get("strategy", "run")) as progress:
         try:
             run = assembly.run(progress, resume=True, allow_changes=allow_changes)
@@ -140,22 +161,13 @@ def _execution_settings(overrides: Sequence[str], choices: Mapping[str, str] | N
     return {group: composed[group] for group in EXECUTION if group in changed}
 
 
-def _reject_foreign_code(path: Path, config: Mapping[str, Any]) -> None:
-    """Reject a configuration with a class that does not belong to fedsim's choices.
-
-    Raises:
-        ConfigError: naming the group and the class.
-    """
-    for group in PARTS:
-        settings = config.get(group)
-        target = settings.get("_target_") if isinstance(settings, Mapping) else None
-        files = "\n".join(path.read_text() for path in (CONFIG_FOLDER / group).glob("*.yaml"))
-        known = set(re.findall(r"^_target_: (\S+)", files, re.M))
-        if target not in known - {"fedsim.flower.simulated.FlowerApp"}:  # FlowerApp runs the code of any app
-            raise ConfigError(
-                f"{path}: was started by another user or in another folder, and its {group} is not part of fedsim "
-                f"({target}); if you trust this code, add --trust"
-            )
+def _start_folder(stopped: Run) -> Path | None:
+    """Return the folder in which a run was started; None if it is the current one, is unknown or does not exist."""
+    relative = stopped.manifest.get(STARTED_IN)
+    if stopped.path is None or not isinstance(relative, str) or not os.path.isdir(stopped.path / relative):
+        return None
+    folder = (stopped.path / relative).resolve()
+    return None if folder == Path.cwd() else folder
 
 
 def complete(arguments: Sequence[str], commands: Sequence[str]) -> int:

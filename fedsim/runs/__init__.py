@@ -31,6 +31,7 @@ from numpy.typing import NDArray
 from fedsim.core.checks import ConfigError, FedsimError, error_text, one_line
 from fedsim.core.files import read_json, read_text, read_yaml, shown
 from fedsim.core.log import LINK_COLUMNS, METRIC_COLUMNS, read_table
+from fedsim.runs.guarantee import Guarantee, guarantee_of
 from fedsim.runs.migrations import FormatError, format_of, upgrade
 
 if TYPE_CHECKING:
@@ -181,6 +182,11 @@ class Run:
         """Number of tasks per outcome."""
         return _numbers(self.summary.get("outcomes"))
 
+    @property
+    def guarantee(self) -> Guarantee | None:
+        """Epsilon, delta and the definition of privacy that holds; None for a run without privacy."""
+        return guarantee_of(self.config, self.summary)
+
     def describe(self) -> str:
         """Return one line with the reason why the run ended, its time, updates and bytes, and one metric."""
         summary, manifest = self.summary, self.manifest
@@ -194,6 +200,8 @@ class Run:
         if name is not None:
             value = summary["metrics"][name]
             parts.append(f"{name} not finite" if value is None else f"{name} {value:.4g}")
+        if self.guarantee is not None:
+            parts.append(self.guarantee.describe())
         for outcome in ("rejected", "failed"):
             if summary["outcomes"].get(outcome):
                 parts.append(f"{summary['outcomes'][outcome]} updates {outcome.upper()}, see run.log")

@@ -7,6 +7,8 @@ SHA-256 of its content, and of the content in the format of :func:`torch.save`. 
 accepts only tensors and plain containers. Therefore :class:`_Packer` converts all other values to *tagged dicts*, such
 as ``{KIND: "range", "limits": (0, 5, 1)}``, and :class:`_Restorer` converts tagged dicts to the original values. An
 object is created without calling its class, and only if its class is allowed.
+
+The content is ``{"format": 2, "state": packed state}``; in format 1 it is the packed state itself.
 """
 
 from __future__ import annotations
@@ -19,7 +21,6 @@ import logging
 import math
 import os
 import re
-import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Mapping
 from itertools import pairwise
@@ -41,6 +42,8 @@ from fedsim.core.checks import (
     slots_of,
 )
 from fedsim.core.files import open_plain, sync, write
+from fedsim.runs.migrations import FORMAT, FormatError, format_of
+from fedsim.runs.stored_names import find_stored, is_fedsim, stored_module, stored_name
 
 logger = logging.getLogger("fedsim")
 
@@ -54,8 +57,9 @@ STATE_MODULES = re.compile(
     r"fedsim\.(aggregation|client|communication|core\.(checks|randomness|vectors)|federation|local_rules|optimizers"
     r"|simulation|strategies|strategy|topology|training)(\.|$)"
 )
-"""Modules and packages of fedsim whose objects every checkpoint may contain. A crafted checkpoint cannot misuse the
-methods of these objects, because the modules neither start processes nor open files."""
+"""Modules and packages of fedsim whose objects every checkpoint may contain, as they are in the stored names of the
+classes. A crafted checkpoint cannot misuse the methods of these objects, because they neither start processes nor open
+files."""
 
 MAPPINGS = {each.__name__: each for each in (dict, OrderedDict, Counter, defaultdict)}
 """Mappings that a checkpoint may contain, by class name."""
@@ -120,7 +124,11 @@ class CheckpointFolder:
 
     def __init__(self, path: Path, shared: Mapping[str, Any], components: Iterable[Any]) -> None:
         self.path, self.shared = path, dict(shared)
+        components = list(components)
         self._modules = modules_of(components)
+        # Classes that were defined beside a component stay allowed when their module is split.
+        stored = {stored_module(cls) for each in components for cls in type(each).__mro__}
+        self._modules |= set(filter(is_fedsim, stored))
         self._classes: dict[str, type] = {}
         """Classes that :meth:`find_class` has found, by name."""
 
@@ -132,7 +140,7 @@ class CheckpointFolder:
         """
         packer, file = _Packer(self), io.BytesIO()
         try:
-            torch.save(packer.pack(state), file)
+            torch.save({"format": FORMAT, "state": packer.pack(state)}, file)
             packer.check_memory()
         except CheckpointError:
             raise
@@ -156,6 +164,7 @@ class CheckpointFolder:
 
         Raises:
             CheckpointError: if there are files but none can be read.
+            FormatError: if a newer release has written the file.
         """
         problem: CheckpointError | None = None
         for path in reversed(self._files()):
@@ -182,19 +191,17 @@ class CheckpointFolder:
         return False
 
     def find_class(self, name: str) -> type:
-        """Return the class with a name such as ``module:class``, without importing the module.
+        """Return the class with a stored name such as ``module:class``, without importing the module.
 
         Raises:
             CheckpointError: if a checkpoint of this run may not contain objects of the class.
         """
         if name not in self._classes:
-            module, _, qualified_name = name.partition(":")
-            is_allowed = module in self._modules or STATE_MODULES.match(module)
-            value: Any = sys.modules.get(module) if is_allowed else None
-            for attribute in qualified_name.split("."):  # several for a class within a class
-                value = getattr(value, attribute, None)
+            value = find_stored(*name.partition(":")[::2])
+            # The class decides, not the name: a module may import any class, and re-export one that has moved.
+            module = stored_module(value) if isinstance(value, type) else ""
             # A crafted file could misuse `__del__`, the only method that runs without being called.
-            if not isinstance(value, type) or _class_name(value) != name or hasattr(value, "__del__"):
+            if not (module in self._modules or STATE_MODULES.match(module)) or hasattr(value, "__del__"):
                 raise CheckpointError(f"contains a {name.replace(':', '.')}, which a checkpoint cannot contain")
             self._classes[name] = value
         return self._classes[name]
@@ -210,8 +217,12 @@ class CheckpointFolder:
                 digest, content = file.read(32), file.read()
             if hashlib.sha256(content).digest() != digest:  # torch.load would accept a file with changed numbers
                 raise CheckpointError("is damaged")
-            return _Restorer(self).restore(torch.load(io.BytesIO(content), weights_only=True))
-        except CheckpointError:
+            packed = torch.load(io.BytesIO(content), weights_only=True)
+            if isinstance(packed, dict) and KIND not in packed:
+                format_of(packed, path)
+                packed = packed["state"]
+            return _Restorer(self).restore(packed)
+        except (CheckpointError, FormatError):
             raise
         except Exception as error:  # a crafted file can cause any error
             raise CheckpointError(f"cannot be read: {type(error).__name__}: {error_text(error)}") from None
@@ -224,7 +235,7 @@ def _number(path: Path) -> int:
 
 def _class_name(cls: type) -> str:
     """Return the name of a class for :meth:`CheckpointFolder.find_class`."""
-    return f"{cls.__module__}:{cls.__qualname__}"
+    return stored_name(cls, ":")
 
 
 class _Packer:
@@ -402,7 +413,9 @@ class _Restorer:
         if kind == "member" and issubclass(cls, enum.Enum):
             return cls.__members__[packed["name"]]
         if kind == "tuple" and issubclass(cls, tuple):
-            return tuple.__new__(cls, self.restore(packed["items"]))
+            items = self.restore(packed["items"])
+            added = getattr(cls, "_fields", ())[len(items) :]  # fields that the class has gained since
+            return tuple.__new__(cls, [*items, *(cls._field_defaults[name] for name in added)])  # type: ignore[attr-defined]
         if kind != "object":
             raise CheckpointError(f"contains {packed['class']} as a {kind}")
         # __init__ and __setattr__ of the class are not called, because a crafted file could misuse them.

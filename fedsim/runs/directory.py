@@ -45,8 +45,11 @@ from fedsim.core.files import (
 from fedsim.core.log import EVENT_COLUMNS, LINK_COLUMNS, PART, PART_NAME, Log, parquet_bytes, read_part
 from fedsim.core.process import peak_memory
 from fedsim.runs import IDENTITY_FILE, MARKER, Run
+from fedsim.runs.added_state import complete_state
 from fedsim.runs.checkpoint import CheckpointError, CheckpointFolder, CheckpointSchedule
-from fedsim.runs.identity import vector_sha256
+from fedsim.runs.identity import config_sha256, vector_sha256
+from fedsim.runs.parts import objects_of, with_nested
+from fedsim.runs.stored_names import is_fedsim
 from fedsim.runs.summary import client_table, summarise
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.evaluation import personal_models
@@ -56,10 +59,16 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("fedsim")
 
+TERMINAL = logging.lastResort or logging.NullHandler()
+"""Prints warnings on the standard error stream."""
+
 MARKER_TEXT = b"A run of fedsim; overwrite=true may replace this directory.\n"
 
 SIGNATURE_FILE = "checkpoint/signature"
 """File by which :func:`is_trusted` recognises the user who has started the run."""
+
+STARTED_IN = "started_in"
+"""Key of an identity: the folder from which the run imports code and reads files, relative to the run directory."""
 
 APPENDED_TABLES = {"events": EVENT_COLUMNS, "links": LINK_COLUMNS}
 """The tables to which parts are added during the run, with their columns. Other tables have one part, which is
@@ -418,6 +427,8 @@ class Recorder:
         if self.directory is not None:
             self._checkpoints = _checkpoint_folder(self.directory, sim)
             config = yaml_text(self.config)
+            with contextlib.suppress(OSError):  # the current folder may have been deleted
+                self.identity[STARTED_IN] = os.path.relpath(os.getcwd(), self.directory.path.resolve())
             self.directory.start(
                 {
                     IDENTITY_FILE: json.dumps(self.identity, indent=2),
@@ -427,6 +438,7 @@ class Recorder:
             )
             self._open_log(self.directory.path / "run.log")
             logger.info("run begins: fedsim %s, seed %s", __version__, self.config.get("seed"))
+            self._show_warnings()
 
     def resume(self, sim: Simulation) -> None:
         """Restore the state of ``sim`` from the newest checkpoint. Without a checkpoint the run starts again.
@@ -452,15 +464,29 @@ class Recorder:
                     self.directory.read_parts(name, part_counts.get(name, 0), count)
                     for name, count in row_counts.items()
                 )
+                has_new_settings = self.identity["config_sha256"] != config_sha256(self.config)
+                if has_new_settings or self.identity.get("changed_on_resume"):
+                    complete_state(state, sim.snapshot(), self._checkpoints.shared.values())
                 sim.restore(state, events, links)
                 self.directory.truncate(part_counts, row_counts)
                 self._started -= saved["wall_seconds"]  # so that the manifest has the time of all parts of the run
+            except ConfigError:
+                raise
             except (LookupError, TypeError, AttributeError, ValueError) as error:
                 why = f"the checkpoint belongs to another run ({error_text(error)})"
                 raise FedsimError(f"{self._checkpoints.path}: {why}") from error
             logger.info("run resumed at %.6g s of virtual time, %d updates", sim.now, sim.updates)
         self._next_checkpoint = self.schedule.after(time.monotonic(), sim.queue.handled)
         self.directory.write_json(IDENTITY_FILE, self.identity)  # code and versions may have changed since the start
+        self._show_warnings()
+
+    def _show_warnings(self) -> None:
+        """Print warnings, as Python does in a program without handlers for logging; ``run.log`` is such a handler."""
+        assert self._log_file is not None
+        logger.removeHandler(self._log_file)
+        if not logger.hasHandlers():
+            logger.addHandler(TERMINAL)
+        logger.addHandler(self._log_file)
 
     def _open_log(self, path: Path) -> None:
         self._log_file = _LogFile(path)
@@ -600,6 +626,7 @@ class Recorder:
             One line with the command to continue.
         """
         assert self.directory is not None
+        logger.removeHandler(TERMINAL)  # the caller prints the message
         text = f"{why} at {sim.now:.6g} s of {sim.clock} time"
         try:
             if self.save(sim):
@@ -614,6 +641,7 @@ class Recorder:
 
     def fail(self, sim: Simulation, error: BaseException) -> None:
         """Write the results of a run that has ended with an error, and close its directory."""
+        logger.removeHandler(TERMINAL)  # the caller reports the error
         with contextlib.suppress(Exception):  # an evaluation may have caused the error
             sim.evaluation.finish_deferred()
         sim.finish(getattr(error, "task", None))  # so that the table `events` shows which task has failed
@@ -653,6 +681,7 @@ class Recorder:
     def close(self) -> None:
         """Close ``run.log`` and release the directory."""
         if self._log_file is not None:
+            logger.removeHandler(TERMINAL)
             logger.removeHandler(self._log_file)
             self._log_file.close()
             self._log_file = None
@@ -671,7 +700,7 @@ class Recorder:
         seconds = time.monotonic() - self._started
         return {
             # The identity also has the hashes of all source files, which are too many for a manifest.
-            **{key: value for key, value in self.identity.items() if key != "code"},
+            **{key: value for key, value in self.identity.items() if key not in ("code", STARTED_IN)},
             "strategy": choices.get("strategy", type(sim.strategy).__name__.lower()),
             "problem": choices.get("problem", type(sim.problem).__name__.lower()),
             "model_sha256": vector_sha256(sim.current),
@@ -702,7 +731,9 @@ def _checkpoint_folder(directory: RunDirectory, sim: Simulation) -> CheckpointFo
     shared = {"federation": sim, "strategy": strategy, "problem": sim.problem, "system": system, "pool": sim.pool}
     shared |= {f"job {name}": rule for name, rule in strategy.jobs.items()}
     # The state of these components may contain objects of other classes that are defined in the same modules.
-    components = [strategy, strategy.server, *strategy.jobs.values(), system.availability]
+    # Of fedsim's objects within them, only those of `STATE_MODULES` may be saved.
+    parts = objects_of(sim, saved=True)
+    components = [*parts, *(each for each in with_nested(parts) if not is_fedsim(type(each).__module__))]
     return CheckpointFolder(directory.path / "checkpoint", shared, components)
 
 

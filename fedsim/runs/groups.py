@@ -21,6 +21,7 @@ from scipy.special import stdtrit
 
 from fedsim.core.checks import ConfigError, one_line, parse_scalar
 from fedsim.runs import EXECUTION_KEYS, Floats, Run, Warn, load_all, preset_values, print_warning, readable
+from fedsim.runs.added_settings import Completer
 
 Groups = Mapping[str, Sequence[Run]]
 """The runs of each group, by the label of the group."""
@@ -108,8 +109,9 @@ def group(runs: Iterable[Run], warn: Warn = print_warning) -> dict[str, list[Run
             processors, because the same seed may lead to different results then.
     """
     by_settings: dict[str, list[Run]] = {}
-    for run in runs:
-        key = json.dumps(_settings(run).values, sort_keys=True, default=str)
+    runs = list(runs)
+    for run, settings in zip(runs, _comparable_settings(runs), strict=True):
+        key = json.dumps(settings.values, sort_keys=True, default=str)
         runs_of_group = by_settings.setdefault(key if run.finished else f"{run.path} {key}", [])
         twin = next((other for other in runs_of_group if other.seed == run.seed), None)
         if twin is None:
@@ -133,7 +135,7 @@ def distinctions(groups: Groups) -> dict[str, dict[str, str]]:
 
 def configuration_differences(groups: Groups) -> dict[str, list[str]]:
     """Return every setting in which groups differ, by dotted key, with its value in each group."""
-    settings = [_settings(runs[0]) for runs in groups.values()]
+    settings = _comparable_settings([runs[0] for runs in groups.values()])
     keys = dict.fromkeys(key for each in settings for key in each.values)
     differing = [key for key in keys if len({each.as_json(key) for each in settings}) > 1]
     return {key: [each.as_text(key) for each in settings] for key in differing}
@@ -196,6 +198,9 @@ DATA_HASH = "data_sha256"
 DATA_PATHS = ("data.path", "problem.data.path")
 """Keys of the path of the data; the second one is used by runs that were started in Python."""
 
+RANDOMNESS = "fedsim.core.randomness.Randomness"
+"""Stored name of the source of a run's random numbers."""
+
 DEVICE_MODELS = ("compute", "network", "availability")
 """Parts that may read a trace from a file."""
 
@@ -241,10 +246,21 @@ class _Settings(NamedTuple):
         }
 
 
-def _settings(run: Run) -> _Settings:
-    """Return the settings of a run, from its configuration and manifest."""
+def _comparable_settings(runs: Sequence[Run]) -> list[_Settings]:
+    """Return the settings of each run. Older runs get those that were added since, with the old behaviour."""
+    complete = Completer((run.config, run.manifest) for run in runs)
+    return [_settings(run, complete(run.config, run.manifest)) for run in runs]
+
+
+def _settings(run: Run, config: Mapping[str, Any] | None = None) -> _Settings:
+    """Return the settings of a run, from its manifest and its own or another configuration."""
     manifest = run.manifest
-    values = _flat({key: value for key, value in run.config.items() if key not in ("seed", *EXECUTION_KEYS)})
+    values = _flat(
+        {key: value for key, value in (config or run.config).items() if key not in ("seed", *EXECUTION_KEYS)}
+    )
+    # Runs from Python store the seed again in the parts that draw random numbers, such as the noise of privacy.
+    for key in [key for key, value in values.items() if value == RANDOMNESS]:
+        values.pop(key.removesuffix("_target_") + "seed", None)
     texts = {}
     # If the data depend on the seed, their hashes would separate the runs of a group.
     if DATA_HASH in manifest and not manifest.get("data_depends_on_seed"):
@@ -323,7 +339,7 @@ def _distinguishing_settings(runs: Sequence[Run]) -> list[dict[str, str]]:
     For example, FedBuff's buffer size distinguishes two runs of FedBuff. It does not distinguish a run of FedBuff from
     a run of FedAvg, which has no buffer.
     """
-    settings = [_settings(run) for run in runs]
+    settings = _comparable_settings(runs)
     keys = dict.fromkeys(key for each in settings for key in each.values)  # in their order, which a set would lose
     parts = {key.removesuffix("._target_") for key in keys if key.endswith("._target_")}
     # Class and name of a part are compared together: the key `strategy` replaces `strategy._target_`, `strategy.name`.

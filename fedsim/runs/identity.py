@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from importlib import metadata
 from pathlib import Path
-from types import FunctionType
+from types import FunctionType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -29,8 +29,11 @@ from fedsim.core.checks import modules_of
 from fedsim.core.process import arithmetic
 from fedsim.data.dataset import Dataset
 from fedsim.problems import LabelledProblem, Problem
-from fedsim.runs import EXECUTION_KEYS
+from fedsim.runs import EXECUTION_KEYS, Run
+from fedsim.runs.added_settings import changed_settings, implied_settings
 from fedsim.runs.migrations import FORMAT
+from fedsim.runs.parts import PARTS, find, objects_of, with_nested
+from fedsim.runs.stored_names import stored_name
 from fedsim.simulation.engine import Simulation
 
 VERSIONS = ("torch", "numpy", "pandas", "pyarrow", "hydra-core", "omegaconf", "safetensors", "scipy", "matplotlib")
@@ -61,13 +64,14 @@ def identify(
     Args:
         config: the resolved configuration.
         choices: the chosen name in each configuration group; empty for runs started in Python.
-        parts: the objects whose code determines the results, see :func:`parts_of`.
+        parts: the objects whose code determines the results, see :func:`~fedsim.runs.parts.objects_of`.
         execution: settings of the pool that can change the last bits of results: the kernel on a CPU, device and group
             size on a GPU.
         problem: the prepared problem; None if the identity should not contain a hash of the data.
     """
     parts = list(parts)
-    code = source_hashes(parts)
+    objects = with_nested(parts)
+    code = source_hashes(objects)
     # Some parts use another library, which their attribute `package` names. Device models may read their numbers from
     # files, called traces, and have the hash of these files as `sha256`.
     packages = {str(each.package) for each in parts if isinstance(getattr(each, "package", None), str)}
@@ -80,6 +84,7 @@ def identify(
         **{name: arithmetic()[name] for name in PROCESSOR},
         "code_sha256": _sha256_of(code),
         "code": code,
+        "own_code": {name: each for name, each in code.items() if name not in _fedsim_code()},
         "config_sha256": config_sha256(config),
         "data_path": data_path(config),
         "traces": traces,
@@ -87,16 +92,19 @@ def identify(
         "seed": config.get("seed"),
         "choices": dict(choices),
         **({"execution": dict(execution)} if execution else {}),
+        **implied_by(config, objects),
     }
 
 
 def parts_of(strategy: Any, problem: Any, system: Any) -> list[Any]:
-    """Return the objects of a run whose code determines its results."""
-    problem_parts = [getattr(problem, name, None) for name in ("data", "model", "partition")]
-    problem_parts += [each.function for each in getattr(problem, "measures", dict)().values()]
-    devices = [system.compute, system.network, system.availability, system.faults]
-    rules = [part for rule in strategy.jobs.values() for part in (rule, rule.optimizer, rule.schedule)]
-    return [strategy, *rules, problem, *problem_parts, *devices]
+    """Return the objects of a strategy, a problem and a system whose code determines the results."""
+    return with_nested(objects_of(SimpleNamespace(strategy=strategy, problem=problem, system=system)))
+
+
+def initial_identity(problem: Problem, model: Tensor) -> dict[str, str]:
+    """Return the hash of the model ``[d]`` that a run has read from the file ``initial``."""
+    sharing = problem.sharing  # with private parameters, `model` is only a part of the file
+    return {"initial_sha256": vector_sha256(model if sharing is None else sharing.initial)}
 
 
 def data_identity(problem: Problem) -> dict[str, Any]:
@@ -125,6 +133,19 @@ def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
     if old.get("code_sha256") != new.get("code_sha256"):
         changed.append(f"the code of {_changed_files(old.get('code'), new.get('code'))}")
     return changed
+
+
+def with_files_of(stored: Mapping[str, Any], identity: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an identity whose hash of the code covers the same files of the user as that of a stored run.
+
+    A sweep compares runs before their data are prepared, and after it has imported the code of all its members. So it
+    has imported other files than each run has. A new import changes the importing file, which is compared.
+    """
+    files = stored.get("own_code")
+    if not isinstance(files, Mapping):
+        return dict(identity)
+    code = _fedsim_code() | {name: identity["code"].get(name, before) for name, before in files.items()}
+    return {**identity, "code": code, "code_sha256": _sha256_of(code)}
 
 
 def _compared_entries(identity: Mapping[str, Any]) -> dict[str, Any]:
@@ -160,9 +181,32 @@ def _sha256_of(values: Mapping[str, Any]) -> str:
 
 def config_sha256(config: Mapping[str, Any]) -> str:
     """Return the hash of a configuration without the keys in ``EXECUTION_KEYS`` and without the path of the data."""
+    return _sha256_of(_hashed(config))
+
+
+def implied_by(config: Mapping[str, Any], objects: Iterable[Any] = ()) -> dict[str, Any]:
+    """Return :func:`~fedsim.runs.added_settings.implied_settings`, with defaults as :func:`config_of` writes them."""
+    return implied_settings(config, _as_yaml, objects)
+
+
+def changed_setting(stored: Run, config: Mapping[str, Any], identity: Mapping[str, Any]) -> str:
+    """Return a setting in which a stored run differs from a present one, with both values; empty if there is none.
+
+    Settings that were added after the stored run are no difference if they have the values of the old behaviour.
+    """
+    stored_sha256 = stored.manifest.get("config_sha256")
+    if stored_sha256 == identity["config_sha256"]:
+        return ""
+    if stored_sha256 != config_sha256(stored.config):
+        return "its config.yaml was edited"
+    return next(iter(changed_settings((_hashed(stored.config), stored.manifest), (_hashed(config), identity))), "")
+
+
+def _hashed(config: Mapping[str, Any]) -> Any:
+    """Return the settings that :func:`config_sha256` covers."""
     # The path is `data.path`, or `problem.data.path` for runs that were started in Python.
     sections = {key: _without_data_path(value) for key, value in config.items() if key not in EXECUTION_KEYS}
-    return _sha256_of(_without_data_path(sections))
+    return _without_data_path(sections)
 
 
 def _without_data_path(section: Any) -> Any:
@@ -183,20 +227,8 @@ def data_path(config: Mapping[str, Any]) -> str | None:
 
 def config_of(sim: Simulation, seed: int) -> dict[str, Any]:
     """Return the configuration of a run that was started in Python: the classes and settings of all parts."""
-    system = sim.system
-    parts = {
-        "strategy": sim.strategy,
-        "selection": sim.selection,
-        "problem": sim.problem,
-        "compute": system.compute,
-        "network": system.network,
-        "availability": system.availability,
-        "faults": system.faults,
-        "compression": sim.channel.compression,
-        "attack": sim.channel.attack,
-        "privacy": sim.channel.privacy,
-        "stop": sim.limits,
-    }
+    parts = {name: find(sim, name)[0] for name, part in PARTS.items() if part.owner not in PARTS}
+    parts = {"strategy": sim.strategy, "selection": sim.selection, **parts, "stop": sim.limits}
     return {
         "seed": seed,
         "clients": sim.clients,
@@ -237,8 +269,8 @@ def _as_yaml(value: Any) -> Any:
 
 
 def _target(value: type | FunctionType) -> dict[str, str]:
-    """Return the name of a class or function as Hydra writes it."""
-    return {"_target_": f"{value.__module__}.{value.__qualname__}"}
+    """Return the stored name of a class or function, as Hydra writes it."""
+    return {"_target_": stored_name(value)}
 
 
 def _settings(part: Any) -> dict[str, Any]:

@@ -1,6 +1,10 @@
 """Makes the files of earlier releases readable: the format of a run directory, and the changes between formats.
 
 Manifests, identities and checkpoints have the number of their format. Format 1 (fedsim 0.1.0) has no number.
+
+Most changes need no entry here. A setting that a stored run lacks has the default of its constructor
+(:mod:`~fedsim.runs.added_settings`), an attribute that a checkpoint lacks has the value of a new run
+(:mod:`~fedsim.runs.added_state`), and a class that has moved keeps its name (:mod:`~fedsim.runs.stored_names`).
 """
 
 from __future__ import annotations
@@ -22,6 +26,13 @@ STEPS: dict[int, Callable[[Mapping[str, Any], Mapping[str, Any]], Stored]] = {}
 """Functions that convert configuration and manifest of a format to the next one, by the older format.
 
 A step must accept its own results, because a resumed run keeps its ``config.yaml``. New settings need no step.
+"""
+
+OLD_BEHAVIOUR: dict[str, dict[str, Any]] = {}
+"""Values of new settings for stored runs that lack them, where the default of the constructor changes the behaviour.
+
+Keys are stored names of classes, whose entries hold for subclasses, too. The key ``""`` is for the top level of a
+configuration, whose new settings and groups always need an entry.
 """
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
+from os import PathLike
 from pathlib import Path
 from typing import Any
 
@@ -36,9 +37,10 @@ from fedsim.pool import InlinePool, Pool
 from fedsim.problems import Problem
 from fedsim.runs import Run, load_unfinished
 from fedsim.runs.checkpoint import CheckpointSchedule
-from fedsim.runs.directory import Recorder, RunDirectory, check_free
-from fedsim.runs.identity import config_of, differences, identify, parts_of, same_data, vector_sha256
-from fedsim.runs.privacy import prepare_privacy
+from fedsim.runs.directory import STARTED_IN, Recorder, RunDirectory, check_free
+from fedsim.runs.identity import changed_setting, config_of, differences, identify, initial_identity, same_data
+from fedsim.runs.parts import objects_of
+from fedsim.runs.privacy import announce_privacy, prepare_privacy
 from fedsim.runs.target import check_target
 from fedsim.runs.tracking import Tracker, TrackerObserver
 from fedsim.runs.unused import CHANNEL_PARTS as CHANNEL_PARTS
@@ -127,7 +129,8 @@ def simulate(
             the start of the run.
         allow_changes: resume although code or versions of libraries have changed.
         checkpoint: how often the run is saved to ``out``; default every 60 s. A run that receives SIGINT, SIGTERM or
-            SIGHUP is saved before it stops.
+            SIGHUP is saved before it stops; so it is after SIGUSR1, SIGUSR2 and SIGXCPU, unless the program has its own
+            handler.
         config: content of ``config.yaml``; default: the settings of all parts.
         choices: names of the parts for the manifest, such as ``{"strategy": "fedavg"}``; default: class names.
         observer: a function that is called with the simulation after each instant, which is all events of the same
@@ -139,7 +142,8 @@ def simulate(
         SimulationError: if the run cannot continue. The results up to this time are in ``out``.
         Interrupted: after a signal; this is a KeyboardInterrupt.
     """
-    out = check_path("out", out) if isinstance(out, (str, Path)) else out
+    out = out if out is None or callable(out) else check_path("out", Path(out) if isinstance(out, PathLike) else out)
+    _check_execution(checkpoint, tracker, observer)
     _check_strategy(strategy, out, resume)
     problem = _default_problem(strategy) if problem is None else problem
     system, pool, stop = system or System(), pool or InlinePool(), stop or Stop(rounds=100)
@@ -188,7 +192,7 @@ def simulate(
         checkpoint = checkpoint or CheckpointSchedule()
         check_own_models(strategy, problem, checkpoint, out)
         if resume:
-            identity = _check_resumable(out, identity, allow_changes)
+            identity = _check_resumable(out, settings, identity, allow_changes)
         elif isinstance(out, Path):
             check_free(out, overwrite)
 
@@ -199,6 +203,16 @@ def simulate(
             return run_recorded(sim, recorder, tracker, observer, resume)
         finally:
             pool.close()
+
+
+def _check_execution(checkpoint: Any, tracker: Any, observer: Any) -> None:
+    """Reject arguments of :func:`simulate` that have a wrong type, with a :class:`ConfigError`."""
+    if checkpoint and not hasattr(checkpoint, "after"):
+        raise ConfigError(f"checkpoint={checkpoint!r}: must be a CheckpointSchedule object")
+    if tracker and not hasattr(tracker, "check"):
+        raise ConfigError(f"tracker={tracker!r}: must be a Tracker object")
+    if observer is not None and not callable(observer):
+        raise ConfigError(f"observer={observer!r}: must be a function that takes the simulation")
 
 
 def _check_strategy(strategy: Any, out: object, resume: bool) -> None:
@@ -262,6 +276,7 @@ def run_recorded(
         observers.append(tracking.on_instant)
     try:
         recorder.resume(sim) if resume else recorder.start(sim)
+        announce_privacy(sim)
     except BaseException:
         recorder.close()
         raise
@@ -294,11 +309,14 @@ def run_recorded(
             tracking.end(sim, summary)
 
 
-def _check_resumable(out: Any, identity: Mapping[str, Any], allow_changes: bool) -> dict[str, Any]:
+def _check_resumable(
+    out: Any, config: Mapping[str, Any], identity: Mapping[str, Any], allow_changes: bool
+) -> dict[str, Any]:
     """Check that the run in ``out`` can be resumed, and return its identity with all changes since its start.
 
     Args:
         out: the run directory.
+        config: the present configuration.
         identity: identity of the run with the present code, versions and data.
         allow_changes: whether code and versions may have changed, and thereby data that code draws from the run's seed.
 
@@ -307,9 +325,10 @@ def _check_resumable(out: Any, identity: Mapping[str, Any], allow_changes: bool)
     """
     if not isinstance(out, Path):
         raise ConfigError(f"out={out}: resume needs the directory of the run that was stopped")
-    old_identity = load_unfinished(out).manifest
-    if old_identity["config_sha256"] != identity["config_sha256"]:
-        raise ConfigError(f"out={out}: contains a run with another configuration, see its config.yaml")
+    stopped = load_unfinished(out)
+    old_identity = stopped.manifest
+    if setting := changed_setting(stopped, config, identity):
+        raise ConfigError(f"out={out}: contains a run with another configuration, see its config.yaml ({setting})")
     changed = differences(old_identity, identity)
     if not same_data(old_identity, identity):
         if not identity["data_depends_on_seed"]:
@@ -325,7 +344,9 @@ def _check_resumable(out: Any, identity: Mapping[str, Any], allow_changes: bool)
             f"{out}: code or environment have changed since it was started ({'; '.join(changed)}), so its results may "
             f"not be reproducible; {advice}to continue nevertheless: fedsim resume --allow-changes"
         )
-    return {**identity, "changed_on_resume": [*old_identity.get("changed_on_resume", []), *changed]}
+    # config.yaml and its signature stay as they are, even if classes have gained settings.
+    kept = {key: old_identity[key] for key in ("config_sha256", STARTED_IN) if key in old_identity}
+    return {**identity, **kept, "changed_on_resume": [*old_identity.get("changed_on_resume", []), *changed]}
 
 
 def starting_model(initial: str | Path | None, problem: Problem) -> Tensor:
@@ -354,14 +375,8 @@ def identity_of(
 
     With ``initial``, it includes the hash of the initial model.
     """
-    channel = sim.channel
-    parts = [*parts_of(sim.strategy, sim.problem, sim.system), sim.selection]
-    parts += [channel.compression, channel.attack, channel.privacy]
-    identity = identify(config, choices, parts, sim.pool.identity(), sim.problem)
-    if initial is None:
-        return identity
-    sharing = sim.problem.sharing  # with private parameters, `sim.current` is only a part of the model
-    return {**identity, "initial_sha256": vector_sha256(sim.current if sharing is None else sharing.initial)}
+    identity = identify(config, choices, objects_of(sim), sim.pool.identity(), sim.problem)
+    return identity if initial is None else identity | initial_identity(sim.problem, sim.current)
 
 
 def check_devices(sim: Simulation) -> None:

@@ -51,7 +51,7 @@ from typing_extensions import override
 from fedsim.configuration.compose import Composer, choice_names, resolved
 from fedsim.core.checks import ConfigError, FedsimError, Interrupted, check_optional_int
 from fedsim.core.files import write
-from fedsim.core.process import SIGNALS, cores, print_signal_help, release_terminal
+from fedsim.core.process import SIGNALS, WARNING_SIGNALS, cores, ending_signals, print_signal_help, release_terminal
 from fedsim.runs import is_complete, load, print_warning
 from fedsim.runs.directory import InUseError
 from fedsim.runs.tracking import LiveProgress, SweepProgress, completed_share, status_line
@@ -78,6 +78,9 @@ PRELOADED = ["fedsim.sweeps", "pyarrow.parquet", "pandas"]
 
 MESSAGE_SECONDS = 0.25
 """Shortest time between two messages of a member about its progress."""
+
+ALL_SIGNALS = {*SIGNALS, *WARNING_SIGNALS}
+"""The signals after which a sweep saves its members and exits."""
 
 IN_USE = 75
 """Exit status of a member's process if another sweep runs the same member; ``EX_TEMPFAIL`` in ``sysexits.h``."""
@@ -175,20 +178,23 @@ class ProcessLauncher(Launcher):
 
         Members that already have a folder, from an earlier start of the sweep, keep their names.
         """
-        names = existing_names(self.folder)
-        members: dict[str, Member] = {}
-        in_order = []
+        composed = []
         with LiveProgress(f"sweep of {len(job_overrides)}") as progress:
             for number, overrides in enumerate(progress.show_each(job_overrides, "composing"), first_number):
                 config = self.composer([*self.hydra_overrides, *overrides])
                 with open_dict(config):
                     config.hydra.job.num = config.hydra.job.id = number
-                    values, choices = resolved(config), choice_names(config.hydra)
-                    name = names.get(member_key(values, choices)) or str(config.hydra.sweep.subdir)
-                    if name in members and members[name].values != values:  # `member_name` cuts long names
-                        name = f"{name}~{number}"
-                    config.hydra.sweep.dir, config.hydra.sweep.subdir = str(self.folder), name
-                in_order.append(members.setdefault(name, Member(name, overrides, config, values, choices)))
+                    composed.append((number, overrides, config, resolved(config), choice_names(config.hydra)))
+        names = existing_names(self.folder, [values for _, _, _, values, _ in composed])
+        members: dict[str, Member] = {}
+        in_order = []
+        for number, overrides, config, values, choices in composed:
+            name = names.get(member_key(values, choices)) or str(config.hydra.sweep.subdir)
+            if name in members and members[name].values != values:  # `member_name` cuts long names
+                name = f"{name}~{number}"
+            with open_dict(config):
+                config.hydra.sweep.dir, config.hydra.sweep.subdir = str(self.folder), name
+            in_order.append(members.setdefault(name, Member(name, overrides, config, values, choices)))
         return in_order
 
     def _check_members(self, members: Sequence[Member]) -> None:
@@ -321,8 +327,7 @@ class ProcessLauncher(Launcher):
     @contextlib.contextmanager
     def _signal_handlers(self) -> Iterator[None]:
         """Within the block, signals such as Ctrl-C stop the sweep. Signals that this process ignores stay ignored."""
-        handled = [each for each in SIGNALS if signal.getsignal(each) is not signal.SIG_IGN]
-        before = {each: signal.signal(each, self._handle_signal) for each in handled}
+        before = {each: signal.signal(each, self._handle_signal) for each in ending_signals()}
         try:
             yield
         finally:
@@ -369,7 +374,7 @@ def process_context() -> ForkServerContext | SpawnContext:
     resource_tracker.ensure_running()
     # Terminals and schedulers send signals to all processes. The fork server must not exit then, because it starts all
     # members and reports their ends. So it runs with blocked signals, and members unblock them.
-    folder_before, blocked_before = tempfile.tempdir, signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+    folder_before, blocked_before = tempfile.tempdir, signal.pthread_sigmask(signal.SIG_BLOCK, ALL_SIGNALS)
     tempfile.tempdir = folder
     try:
         forkserver.ensure_running()
@@ -390,9 +395,9 @@ def _run_member(
     It sends messages to the launcher, which are tuples: ``("progress", share, status)``, ``("stdout", line)`` or
     ``("stderr", line)``.
     """
-    for number in {*SIGNALS} - {signal.SIGTERM}:  # the launcher also receives these signals, and then sends SIGTERM
+    for number in ALL_SIGNALS - {signal.SIGTERM}:  # the launcher also receives these signals, and then sends SIGTERM
         signal.signal(number, signal.SIG_IGN)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, ALL_SIGNALS)
     Thread(target=_stop_with_launcher, daemon=True).start()
     next_message = 0.0
 

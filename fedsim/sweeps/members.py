@@ -18,7 +18,7 @@ import json
 import math
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from pathlib import Path
@@ -33,9 +33,33 @@ from fedsim.configuration.choices import GROUPS
 from fedsim.configuration.compose import choice_names, resolved
 from fedsim.core.checks import ConfigError, FedsimError
 from fedsim.core.files import MAXIMUM_TEXT, is_output, open_plain, read_yaml, write
-from fedsim.runs import EXECUTION_KEYS, MARKER, Run, find_setting, is_complete, load, load_unfinished, print_warning
+from fedsim.runs import (
+    EXECUTION_KEYS,
+    MARKER,
+    Run,
+    check_format,
+    find_setting,
+    is_complete,
+    load,
+    load_unfinished,
+    print_warning,
+)
+from fedsim.runs.added_settings import Completer
 from fedsim.runs.directory import InUseError, check_free, in_use
-from fedsim.runs.identity import config_sha256, data_identity, data_path, differences, identify, parts_of, same_data
+from fedsim.runs.identity import (
+    changed_setting,
+    config_sha256,
+    data_identity,
+    data_path,
+    differences,
+    identify,
+    implied_by,
+    initial_identity,
+    same_data,
+    with_files_of,
+)
+from fedsim.runs.parts import objects_of
+from fedsim.runs.simulate import starting_model
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -116,21 +140,24 @@ def next_action(
     if assembly.overwrite or not has_run:
         check_free(path, assembly.overwrite)
         return Action.REPLACE if has_run else Action.START
+    check_format(path)
     complete = is_complete(path)
     if not complete and in_use(path):
         return Action.WAIT
     if not complete and not (path / "config.yaml").exists():  # stopped before its first files were written
         check_free(path, overwrite=True)
         return Action.REPLACE
-    parts = parts_of(assembly.strategy, assembly.problem, assembly.system)
-    identity = identify(assembly.config, assembly.choices, parts, assembly.pool.identity())
-    old_manifest = (load(path) if complete else load_unfinished(path)).manifest
-    if old_manifest["config_sha256"] != identity["config_sha256"]:
-        raise ConfigError(f"out={path}: has a run with other settings; give another directory or overwrite=true")
+    identity = identify(assembly.config, assembly.choices, objects_of(assembly), assembly.pool.identity())
+    stored = load(path) if complete else load_unfinished(path)
+    old_manifest = stored.manifest
+    if setting := changed_setting(stored, assembly.config, identity):
+        raise ConfigError(
+            f"out={path}: has a run with other settings ({setting}); give another directory or overwrite=true"
+        )
     # Members with different seeds share an entry. If the data depend on the seed, there is nothing to compare.
     if data is not None and not data["data_depends_on_seed"] and not same_data(old_manifest, data):
         raise ConfigError(f"out={path}: has a run on other data; give another directory or overwrite=true")
-    changed = "; ".join(differences(old_manifest, identity))
+    changed = "; ".join(differences(old_manifest, with_files_of(old_manifest, identity) | _initial(assembly)))
     if complete:
         if changed:
             warn(f"{path}: is complete, but was made with other code or versions ({changed})")
@@ -144,6 +171,15 @@ def next_action(
         warn(f"{path}: starts again, because {assembly.strategy.no_checkpoint_reason}")
         return Action.REPLACE
     return Action.RESUME
+
+
+def _initial(assembly: Assembly) -> dict[str, str]:
+    """Return the entry of a member's identity for the setting ``initial``; nothing without this setting."""
+    if assembly.initial is None:
+        return {}
+    other = Assembly(assembly.config, assembly.choices)  # the member's own problem is prepared when it runs
+    other.prepare()
+    return initial_identity(other.problem, starting_model(other.initial, other.problem))
 
 
 # ---- running a member ----------------------------------------------------------------------------
@@ -305,17 +341,26 @@ def member_key(config: Mapping[str, Any], choices: Mapping[str, str]) -> MemberK
     return config_sha256(config), data_path(config), choices.get("strategy")
 
 
-def existing_names(folder: Path) -> dict[MemberKey, str]:
+def existing_names(folder: Path, configs: Iterable[Mapping[str, Any]] = ()) -> dict[MemberKey, str]:
     """Return the names of the runs in the folder of a sweep.
 
     A member keeps its name if the sweep is started again with other varying keys, which would lead to another name.
+
+    Args:
+        folder: folder of the sweep.
+        configs: settings of the members. Runs that are older than some of these settings are found, too.
     """
     names: dict[MemberKey, str] = {}
-    for marker in sorted(folder.glob(f"*/{MARKER}")):
+    markers = sorted(folder.glob(f"*/{MARKER}"))
+    complete = Completer((each, implied_by(each)) for each in configs if markers)
+    for marker in markers:
         with contextlib.suppress(FedsimError, LookupError, TypeError, AttributeError):  # a run that cannot be read
-            manifest = load(marker.parent).manifest
-            key = manifest["config_sha256"], manifest["data_path"], manifest["choices"].get("strategy")
-            names.setdefault(key, marker.parent.name)
+            run = load(marker.parent)
+            manifest = run.manifest
+            for sha256 in (manifest["config_sha256"], config_sha256(complete(run.config, manifest))):
+                names.setdefault(
+                    (sha256, manifest["data_path"], manifest["choices"].get("strategy")), marker.parent.name
+                )
     return names
 
 
