@@ -14,6 +14,7 @@ Defaults    beta = 0.1, as in the code of FedCM (arXiv 2106.10874), which is the
 Departures  This is the paper's Algorithm 1, except that clients may make different numbers of steps. The paper sets the
             server's step by gamma = eta_g eta_l sum_i w_i K_i, here it is set by eta_g. Local momentum, weight decay
             and a proximal term are rejected: they would become part of g, and be applied again in every later round.
+            Private parameters (``problem.private``) have no g, and follow g_i alone.
 
 With beta = 1 this is FedAvg. FedAvgM (arXiv 1909.06335) is another method, whose momentum is on the server.
 """
@@ -24,12 +25,21 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
+import torch
 from torch import Tensor
 from typing_extensions import override
 
 from fedsim import Context, Federation, LocalSGD, Reply, Round, Task, check_number, mean_direction, mean_steps
 
 from .fedavg import FedAvg
+
+
+def where_shared(ctx: Context, direction: Tensor, gradient: Tensor) -> Tensor:
+    """Return ``direction [n, d]`` for shared parameters, and the client's ``gradient [n, d]`` for private ones.
+
+    The server's momentum is 0 for private parameters, so ``direction`` would train them with the rate beta eta_l.
+    """
+    return direction if ctx.private is None else torch.where(ctx.private, gradient, direction)
 
 
 @dataclass
@@ -57,7 +67,8 @@ class MomentumSteps(LocalSGD):
 
     def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
         """Return beta g_i(x) + (1 - beta) g^t."""
-        return self.beta * self.own_gradient(ctx, x, batch) + (1 - self.beta) * ctx.message["momentum"]
+        gradient = self.own_gradient(ctx, x, batch)
+        return where_shared(ctx, self.beta * gradient + (1 - self.beta) * ctx.message["momentum"], gradient)
 
 
 class FedAvgMomentum(FedAvg):
@@ -113,7 +124,8 @@ class ReducedVarianceSteps(MomentumSteps):
     def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
         """Return g_i(x; b) + (1 - beta) (g^t - g_i(x^{t-1}; b))."""
         correction = ctx.message["momentum"] - self.own_gradient(ctx, self.previous_server_model, batch)
-        return self.own_gradient(ctx, x, batch) + (1 - self.beta) * correction
+        gradient = self.own_gradient(ctx, x, batch)
+        return where_shared(ctx, gradient + (1 - self.beta) * correction, gradient)
 
 
 class FedAvgMomentumVR(FedAvgMomentum):

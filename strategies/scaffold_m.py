@@ -16,6 +16,7 @@ Defaults    beta = 0.1, as in the code of FedCM (arXiv 2106.10874); the paper tu
 Departures  This is the paper's Algorithm 2, except that clients may make different numbers of steps. The paper sets the
             server's step by gamma = eta_g eta_l sum_i w_i K_i, here it is set by eta_g. Local momentum, weight decay
             and a proximal term are rejected: they would become part of g, and be applied again in every later round.
+            Private parameters (``problem.private``) have neither c nor g, and follow g_i alone.
 
 With beta = 1 this is SCAFFOLD.
 """
@@ -43,6 +44,7 @@ from fedsim import (
 )
 
 from .fedavg import FedAvg
+from .fedavg_m import where_shared
 from .scaffold import Scaffold, ScaffoldSteps
 
 
@@ -64,7 +66,8 @@ class ScaffoldMomentumSteps(ScaffoldSteps):
 
     def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
         """Return beta (g_i(x) - c_i) + (beta c + (1 - beta) g^t)."""
-        return self.beta * (self.counted_gradient(ctx, x, batch) - ctx.state["control"]) + ctx.message["correction"]
+        gradient = self.counted_gradient(ctx, x, batch)
+        return where_shared(ctx, self.beta * (gradient - ctx.state["control"]) + ctx.message["correction"], gradient)
 
 
 class ScaffoldMomentum(Scaffold):
@@ -130,7 +133,8 @@ class ScaffoldReducedVarianceSteps(ScaffoldMomentumSteps):
         """Return g_i(x; b) - beta (c_i - c) + (1 - beta) (g^t - g_i(x^{t-1}; b))."""
         drift = ctx.state["control"] - ctx.message["control"]
         correction = ctx.message["momentum"] - self.own_gradient(ctx, self.previous_server_model, batch)
-        return self.counted_gradient(ctx, x, batch) - self.beta * drift + (1 - self.beta) * correction
+        gradient = self.counted_gradient(ctx, x, batch)
+        return where_shared(ctx, gradient - self.beta * drift + (1 - self.beta) * correction, gradient)
 
 
 class ScaffoldMomentumVR(ScaffoldMomentum):
