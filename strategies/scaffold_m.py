@@ -100,7 +100,7 @@ class ScaffoldMomentum(Scaffold):
 
     def message(self, fed: Federation, task: Task) -> dict[str, Tensor]:
         """Send beta c + (1 - beta) g^t."""
-        return {"correction": self.beta * self.control + (1 - self.beta) * self.momentum}
+        return {"correction": (self.beta * self.control + (1 - self.beta) * self.momentum).to(fed.layout.dtype)}
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Set g^{t+1}, and continue as SCAFFOLD."""
@@ -176,7 +176,7 @@ class ScaffoldMomentumVR(ScaffoldMomentum):
 
     def message(self, fed: Federation, task: Task) -> dict[str, Tensor]:
         """Send c, g^t, and the gamma with which x^t was computed."""
-        return {"control": self.control, "momentum": self.momentum, "gamma": self.gamma}
+        return {"control": self.control.to(fed.layout.dtype), "momentum": self.momentum, "gamma": self.gamma}
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Set gamma = eta_g eta_l sum_i w_i K_i for x^{t+1}, and continue as SCAFFOLD-M."""
