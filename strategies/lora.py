@@ -94,7 +94,8 @@ class LowRankSteps(LocalSGD):
         weights = set()
         if isinstance(problem, (Classification, Regression)):
             module = problem.module_at(problem.initial())
-            weights = {f"{name}.weight" for name, part in module.named_modules() if isinstance(part, nn.Linear)}
+            layers = [name for name, part in module.named_modules() if isinstance(part, nn.Linear)]
+            weights = {f"{name}.weight".lstrip(".") for name in layers} & set(problem.layout.names)  # not frozen ones
         if not weights:
             raise ConfigError("strategy: LoRA needs a torch model with linear layers, such as model=transformer")
         end, shapes = 0, []

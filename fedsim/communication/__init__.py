@@ -229,6 +229,18 @@ class Channel:
             update[name] = torch.cat([update[name][:-count], torch.zeros_like(statistics)])
         return statistics
 
+    def origins(self, untrained: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return the vectors of ``LocalSGD.untrained_payload`` that the client subtracts and the server adds again.
+
+        Attacks and codecs then act on changes, as they do for the tensor ``model``.
+        """
+        if not (self.compresses_updates or (self.attackers and self.attack.changes_updates)):
+            return {}
+        vectors = {name: x for name, x in untrained.items() if x.shape == (self.layout.size,)}
+        if vectors:
+            self.take_statistics(vectors)
+        return vectors
+
     def encode_update(
         self,
         client: int,
@@ -245,17 +257,21 @@ class Channel:
             update: the trained tensors by name, without running statistics. Instead of the tensor ``model``, its
                 difference from ``start`` is sent.
             start: the start model of the client's task, ``[d]``.
-            untrained: result of :meth:`fedsim.LocalSGD.untrained_payload`. Privacy clips the difference from it.
+            untrained: result of :meth:`fedsim.LocalSGD.untrained_payload`. Privacy clips the difference from it; see
+                also :meth:`origins`.
         """
         sent = {name: x - start if name == "model" else x for name, x in update.items()}
         if "model" in sent:
             sent["model"][self.layout.size - self.layout.statistics :] = 0
+        origins = self.origins(untrained or {})
+        sent |= {name: sent[name] - x for name, x in origins.items() if name in sent}
+        untrained = {name: x for name, x in (untrained or {}).items() if name in sent and name not in origins}
         vectors = [name for name, x in sent.items() if self._is_vector(TensorSpec(tuple(x.shape), x.dtype))]
         if client in self.attackers:
             sent |= {name: self._attacked(client, earlier_tasks, name, sent[name]) for name in vectors}
         if self.clients_add_noise:
             assert self.accountant is not None  # its settings have the noise that was chosen for `privacy.epsilon`
-            changes = {name: sent[name].double() - x for name, x in (untrained or {}).items() if name in sent}
+            changes = {name: sent[name].double() - x for name, x in untrained.items()}
             protected = self.accountant.privacy.protect(sent | changes, self.noise_source, client, earlier_tasks)
             # In this order, an update that is neither clipped nor noisy keeps its bits.
             states = {name: (sent[name] + (protected[name] - x)).to(sent[name].dtype) for name, x in changes.items()}
@@ -264,7 +280,13 @@ class Channel:
             return {**sent}
         return {**sent, **{name: self._with_feedback(client, earlier_tasks, name, sent[name]) for name in vectors}}
 
-    def decode_update(self, client: int, sent: Mapping[str, Tensor | Compressed], start: Tensor) -> dict[str, Tensor]:
+    def decode_update(
+        self,
+        client: int,
+        sent: Mapping[str, Tensor | Compressed],
+        start: Tensor,
+        untrained: Mapping[str, Tensor] | None = None,
+    ) -> dict[str, Tensor]:
         """Return the update that the server gets, and update the state of the channel.
 
         The update is stored if later updates need it (``feedback="difference"``) or attackers collude. With
@@ -274,6 +296,7 @@ class Channel:
             client: id of the client.
             sent: result of :meth:`encode_update`.
             start: the start model of the client's task, ``[d]``.
+            untrained: as for :meth:`encode_update`.
         """
         update = {name: x.value if isinstance(x, Compressed) else x for name, x in sent.items()}
         if self.compresses_updates and self.compression.feedback == "difference":
@@ -287,7 +310,8 @@ class Channel:
             self.honest_updates.append({name: x for name, x in update.items() if x.shape == start.shape})
         if self.listener is not None:
             self.listener(client, update, start)
-        return {name: x + start if name == "model" else x for name, x in update.items()}
+        origins = {**self.origins(untrained or {}), "model": start}
+        return {name: x + origins[name] if name in origins else x for name, x in update.items()}
 
     def _attacked(self, client: int, earlier_tasks: int, name: str, x: Tensor) -> Tensor:
         """Return the vector ``[d]`` that an attacker sends instead of the trained vector ``x [d]``."""
@@ -306,7 +330,8 @@ class Channel:
             raise SimulationError(f"{method} must return {list(x.shape)} numbers, got {list(changed.shape)}")
         if not all_finite(changed):
             raise SimulationError(f"attack: client {client} would send numbers that are not finite; weaken the attack")
-        return changed
+        count = self.layout.statistics  # they are sent apart, and must have no effect on norms and distances
+        return torch.cat([changed[:-count], changed.new_zeros(count)]) if count else changed
 
     def _with_feedback(self, client: int, earlier_tasks: int, name: str, x: Tensor) -> Compressed:
         """Correct a client's vector ``x [d]`` by its feedback vector, compress it, and update the feedback vector."""

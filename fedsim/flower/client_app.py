@@ -140,6 +140,8 @@ def _train_task(content: RecordDict, context: Context) -> RecordDict:
         request.lr, request.steps,
     )  # fmt: skip
     untrained = untrained_payload(rule, task, learner.randomness)
+    if store.state_changes():  # the server does not have this state, and could not add these vectors again
+        untrained = {name: x for name, x in untrained.items() if name not in learner.channel.origins(untrained)}
     began = time.perf_counter()
     (result,) = learner.trainer.train([task])
     seconds = time.perf_counter() - began

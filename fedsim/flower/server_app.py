@@ -15,6 +15,7 @@ An *instant* is all events that have the same time, see :mod:`fedsim.core.event_
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 import time
 from collections.abc import Callable, Sequence
@@ -57,7 +58,7 @@ from fedsim.simulation import ClientStates, State
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.lifecycle import Lifecycle
 from fedsim.simulation.tasks import LiveTask, Status
-from fedsim.training import TaskResult
+from fedsim.training import TaskInput, TaskResult
 
 logger = logging.getLogger("fedsim")
 
@@ -374,7 +375,12 @@ class RemoteTasks(Lifecycle):
 
     @override
     def _transmit(self, task: LiveTask, payload: dict[str, Tensor], start: Tensor) -> dict[str, Tensor]:
-        return self.sim.channel.decode_update(task.client, payload, start)
+        return self.sim.channel.decode_update(task.client, payload, start, self._untrained.get(task.id))
+
+    @override
+    def _untrained_payload(self, task: TaskInput) -> dict[str, Tensor]:
+        # The server only has the initial state of a client. `receive` drops the result if the node has another.
+        return super()._untrained_payload(dataclasses.replace(task, state=self.client_states.initial))
 
     @override
     def _has_uploaded(self, task: LiveTask, up_bytes: int) -> bool:
@@ -417,6 +423,8 @@ class RemoteTasks(Lifecycle):
             self._stop_and_schedule_loss(task, task_end.why_lost)
             return
         self._store(task, task_end.result)
+        if task_end.report is not None and task_end.report.state_changes:
+            self._untrained.pop(task.id, None)
         self._set_times(task, task_end.report, now)
         task.end_event = sim.queue.add(now, Phase.ARRIVAL, ("arrive", task), task.client, task.id)
 

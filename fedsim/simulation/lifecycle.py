@@ -59,9 +59,10 @@ from fedsim.simulation.tasks import (
     Status,
     plan_times,
     transferred_bytes,
+    untrained_payload,
     whole_numbers,
 )
-from fedsim.training import TaskResult
+from fedsim.training import TaskInput, TaskResult
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -109,6 +110,8 @@ class Lifecycle:
         """All tasks that are not closed, by id."""
         self._to_train: dict[int, LiveTask] = {}
         """Running tasks that have not been given to the pool yet, by id."""
+        self._untrained: dict[int, dict[str, Tensor]] = {}
+        """Results of :meth:`fedsim.LocalSGD.untrained_payload` by id, if the channel changes the task's update."""
         self._closed_bytes = 0, 0
         """Bytes that all closed tasks have sent down and up."""
         self._next_id = 0
@@ -276,9 +279,14 @@ class Lifecycle:
 
     def _store(self, task: LiveTask, result: TaskResult) -> None:
         """Store the result of a task and delete its input, which is no longer needed."""
+        if task.downloaded is not None and task.input is not None:
+            self._untrained[task.id] = self._untrained_payload(task.input)
         task.result = result
         task.group_size = result.group_size
         task.input = None
+
+    def _untrained_payload(self, task: TaskInput) -> dict[str, Tensor]:
+        return untrained_payload(self.sim.strategy.jobs[task.job], task, self.sim.randomness)
 
     # ---- arrival ---------------------------------------------------------------------------------------
 
@@ -322,9 +330,9 @@ class Lifecycle:
             payload: the tensors that the client sends.
             start: the model from which the client started.
         """
-        untrained = self.preparation.untrained.get(task.id)
-        encoded = self.sim.channel.encode_update(task.client, task.earlier_tasks, payload, start, untrained)
-        return self.sim.channel.decode_update(task.client, encoded, start)
+        channel, untrained = self.sim.channel, self._untrained.get(task.id)
+        encoded = channel.encode_update(task.client, task.earlier_tasks, payload, start, untrained)
+        return channel.decode_update(task.client, encoded, start, untrained)
 
     def _fail(self, task: LiveTask, error: TaskError) -> None:
         """End the run because client code raised an error, or only lose the task, depending on ``faults.on_error``."""
@@ -496,7 +504,7 @@ class Lifecycle:
             ((down, up),) = transferred_bytes([task], now, self.sim.system.network).tolist()
             if self._has_uploaded(task, up):
                 self.sim.channel.count_upload(task.client)
-        self.preparation.untrained.pop(task.id, None)
+        self._untrained.pop(task.id, None)
         self._closed_bytes = self._closed_bytes[0] + down, self._closed_bytes[1] + up
         self.log.put(task.id, task.row(now, outcome, (down, up), applied_version))
         self.outcomes[outcome] += 1
@@ -542,7 +550,7 @@ class Lifecycle:
             "busy": list(self.of_client.values()),
             "open": list(self._open.values()),
             "started": self.preparation.started,
-            "untrained": self.preparation.untrained,
+            "untrained": self._untrained,
             "next_id": self._next_id,
             "client_states": self.client_states.stored,
             "lost_in_a_row": self._lost_in_a_row,
@@ -558,7 +566,7 @@ class Lifecycle:
         self._open = {task.id: task for task in snapshot["open"]}
         self._to_train = {task.id: task for task in snapshot["open"] if task.input is not None}
         self.preparation.started, self._next_id = snapshot["started"], snapshot["next_id"]
-        self.preparation.untrained = snapshot.get("untrained", {})
+        self._untrained = snapshot.get("untrained", {})
         self.client_states.stored = snapshot["client_states"]
         self._lost_in_a_row = snapshot["lost_in_a_row"]
         self.log.load(rows, snapshot["later_rows"])

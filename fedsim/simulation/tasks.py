@@ -273,8 +273,6 @@ class Preparation:
                     self.known_results[job] = TaskResult({rule.uploads: layout.zeros()}, {}, 0, group_size=0)
         self.started = np.zeros(sim.clients, dtype=np.int64)
         """Number of tasks that each client has started."""
-        self.untrained: dict[int, dict[str, Tensor]] = {}
-        """Results of :func:`untrained_payload` by id of the open task, if clients add noise."""
         self._up_bytes = {job: sim.channel.update_bytes(spec.values()) for job, spec in self.specs.items()}
         self._sends_messages = sim.strategy.redefines(Strategy, "message")
         self._standard_jobs = {job for job, rule in jobs.items() if not rule.redefines(LocalSGD, *PLANNING_METHODS)}
@@ -335,8 +333,6 @@ class Preparation:
                 state = self.client_states.of(client)
                 state = {name: x for name, x in state.items() if name not in rule.write_only_state}
                 task.input = TaskInput(task.id, client, earlier_tasks, job, start, message, state, rate, task.steps)
-                if channel.clients_add_noise:
-                    self.untrained[task.id] = untrained_payload(rule, task.input, sim.randomness)
             task.start_model = None
 
     def _message(self, task: LiveTask, copies: dict[int, tuple[Tensor, Tensor]]) -> dict[str, Tensor]:
