@@ -133,8 +133,9 @@ class Completer:
         for config, manifest in newer:
             for key, section in sections(config):
                 implied = {
-                    name: section[name] if name in section and _as_json(section[name]) == value else value
+                    name: section[name] if _as_json(section[name]) == value else value
                     for name, value in _entry(manifest, "implied", key, dict).items()
+                    if name in section
                 }
                 names = _entry(manifest, "computed", key, list)
                 computed = {name: value for name, value in section.items() if name in names}
