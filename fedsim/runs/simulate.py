@@ -39,6 +39,8 @@ from fedsim.runs import Run, load_unfinished
 from fedsim.runs.checkpoint import CheckpointSchedule
 from fedsim.runs.directory import STARTED_IN, Recorder, RunDirectory, check_free
 from fedsim.runs.identity import changed_setting, config_of, differences, identify, initial_identity, same_data
+from fedsim.runs.memory import check_memory
+from fedsim.runs.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
 from fedsim.runs.parts import objects_of
 from fedsim.runs.privacy import announce_privacy, prepare_privacy
 from fedsim.runs.target import check_target
@@ -67,7 +69,7 @@ def simulate(
     stop: Stop | None = None,
     seed: int = 0,
     *,
-    clients: int = 100,
+    clients: int = DEFAULT_CLIENTS,
     cohort: int = DEFAULT_COHORT,
     eval_every: int = 1,
     client_eval_every: int = 0,
@@ -108,7 +110,7 @@ def simulate(
         pool: where clients train; default: in this process.
         stop: limits that end the run; default 100 rounds.
         seed: seed of all random numbers, >= 0.
-        clients: number of clients.
+        clients: number of clients; default: 100, or the number that the strategy brings with its problem.
         cohort: number of clients per round, or for asynchronous methods number of updates per round. It is reduced to
             the number of clients that have data.
         eval_every: rounds between evaluations of the model; 0 for none.
@@ -145,6 +147,8 @@ def simulate(
     out = out if out is None or callable(out) else check_path("out", Path(out) if isinstance(out, PathLike) else out)
     _check_execution(checkpoint, tracker, observer)
     _check_strategy(strategy, out, resume)
+    if problem is None and initial is None:
+        problem, clients = apply_own_defaults(strategy, clients)
     problem = _default_problem(strategy) if problem is None else problem
     system, pool, stop = system or System(), pool or InlinePool(), stop or Stop(rounds=100)
     compression, attack, privacy = compression or Compression(), attack or Attack(), privacy or Privacy()
@@ -185,6 +189,7 @@ def simulate(
         strategy.check_federation(sim)
         sim.selection.prepare(sim)
         check_devices(sim)
+        check_memory(sim)
         prepare_privacy(sim)
 
         settings = {**config_of(sim, seed), "initial": initial and str(initial)} if config is None else config
