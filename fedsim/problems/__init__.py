@@ -209,7 +209,10 @@ class Problem(Overridable, ABC):
         Raises:
             ConfigError: if the problem has no such bound.
         """
-        raise ConfigError(f"problem: {type(self).__name__} has no convex bounds of its loss; take gaussian_process")
+        raise ConfigError(
+            f"problem: {type(self).__name__} has no convex bounds of its loss; take problem=gaussian_process "
+            "data=temperatures clients=4"
+        )
 
     def add_metric(self, name: str, metric: ModelMetric) -> None:
         """Add a metric to the result of :meth:`evaluate`. It is computed for the test examples.
