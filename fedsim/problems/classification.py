@@ -713,7 +713,8 @@ class Supervised(LabelledProblem):
             for start in range(0, len(with_examples), CLIENTS_AT_ONCE):
                 positions = with_examples[start : start + CLIENTS_AT_ONCE]
                 sizes = self._split.held_out[part][clients[positions]].tolist()
-                batches = map(self._held_out, self.part_rows(clients[positions], part).split(EVALUATED_AT_ONCE))
+                rows = self.part_rows(clients[positions], part)
+                batches = map(self._held_out, torch.split(rows, EVALUATED_AT_ONCE))
                 for name, values in measure_groups(module, self._evaluated_measures(), batches, sizes).items():
                     columns[name][positions] = values
             if self._has_personal_models and part == "test":  # otherwise evaluate() computes the added metrics

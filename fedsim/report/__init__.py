@@ -191,8 +191,8 @@ class TextTable:
 def text_tables(comparison: Comparison) -> list[TextTable]:
     """Return the tables of a report: results, totals of whole runs, and, with a baseline, differences from it."""
     differences = [_difference_table(comparison)] if comparison.baselines else []
-    first, *others = [*_result_tables(comparison), _totals_table(comparison), *differences]
-    return [_with_caveats(first, comparison), *others]
+    tables = [*_result_tables(comparison), _totals_table(comparison), *differences]
+    return [_with_caveats(tables[0], comparison), *tables[1:]]
 
 
 def _with_caveats(table: TextTable, comparison: Comparison) -> TextTable:

@@ -2,8 +2,9 @@
 
 The *growth* of a loss is its increase since the first evaluation, in units of its first value, or of 1 if that is
 smaller: the loss of a trained model may multiply without harm. A run has diverged if a loss ends non-finite, or if it
-has grown by ``LARGE_GROWTH`` and not recovered. Smaller explosions, from ``SMALL_GROWTH``, count only if the run has
-learnt nothing, because with clients of few classes the loss can be large while the accuracy rises.
+has grown by ``SMALL_GROWTH`` at some time and not recovered. With clients of few classes, however, the loss can be
+large while the accuracy rises. A run that has learnt therefore only counts if a loss has grown by ``LARGE_GROWTH``, or
+if the loss of the server's model ends with ``FINAL_GROWTH``.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from fedsim.communication import Channel
 from fedsim.problems.directions import direction
 from fedsim.strategy import Strategy
 
-SMALL_GROWTH, LARGE_GROWTH = 5.0, 100.0
+SMALL_GROWTH, FINAL_GROWTH, LARGE_GROWTH = 5.0, 10.0, 100.0
 
 CERTAIN_GROWTH = 1000.0
 """A growth that is announced at once. A smaller one is announced at the end of the run, because it may recover."""
@@ -76,7 +77,8 @@ def explosion(
         first, last = values[0], values[-1]
         peak = float(np.fmax.reduce(values)) if math.isfinite(last) else last
         has_recovered = math.isfinite(last) and last < first - RECOVERED * abs(first)
-        if not has_recovered and growth(first, peak) >= (LARGE_GROWTH if has_learnt else SMALL_GROWTH):
+        was_large = growth(first, peak) >= (LARGE_GROWTH if has_learnt else SMALL_GROWTH)
+        if (was_large and not has_recovered) or (name == "loss" and growth(first, last) >= FINAL_GROWTH):
             return describe_growth(name, first, peak)
     # If the clients' models overflow within one task, the server rejects them, and its own loss never changes.
     if outcomes.get("rejected") and not outcomes.get("applied"):
