@@ -23,6 +23,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.core.checks import ConfigError, check_bool, check_choice, check_int, check_number
+from fedsim.core.vectors import widened
 
 Memory = dict[str, Tensor]
 """The tensors ``[n, ...]`` that an optimizer keeps from one step to the next, by name. Each client has a row."""
@@ -132,13 +133,15 @@ class AdamW(Optimizer):
         # m and v start at 0, so they are too small at first. Adam corrects this by 1 - beta1^t and 1 - beta2^t. Running
         # means of the constant 1 have the same values, with smaller rounding errors.
         ones = {name: x.new_zeros(len(x), 1, dtype=torch.float64) for name in ("m_ones", "v_ones")}
+        x = widened(x)  # in float16, eps and most squares are 0; in bfloat16, beta2 * v is v
         return {"m": torch.zeros_like(x), "v": torch.zeros_like(x), **ones}
 
     @override
     def direction(self, gradient: Tensor, x: Tensor, memory: Memory) -> Tensor:
+        gradient = widened(gradient)
         m, m_ones = self._mean("m", gradient, self.beta1, memory)
         v, v_ones = self._mean("v", gradient * gradient, self.beta2, memory)
-        return self._decayed(m / m_ones.to(x) / ((v / v_ones.to(x)).sqrt() + self.eps), x)
+        return self._decayed(m / m_ones.to(m) / ((v / v_ones.to(m)).sqrt() + self.eps), x)
 
     def _mean(self, name: str, value: Tensor, beta: float, memory: Memory) -> tuple[Tensor, Tensor]:
         """Update the running means of ``value [n, d]`` and of the constant 1, and return both."""
@@ -147,7 +150,7 @@ class AdamW(Optimizer):
         return memory[name], memory[f"{name}_ones"]
 
     def _decayed(self, direction: Tensor, x: Tensor) -> Tensor:
-        return direction + self.weight_decay * x if self.weight_decay else direction
+        return (direction + self.weight_decay * x if self.weight_decay else direction).to(x.dtype)
 
 
 @dataclass
@@ -182,11 +185,12 @@ class AdaBelief(AdamW):
 
     @override
     def direction(self, gradient: Tensor, x: Tensor, memory: Memory) -> Tensor:
+        gradient = widened(gradient)
         m, m_ones = self._mean("m", gradient, self.beta1, memory)
         v, v_ones = self._mean("v", (gradient - m) * (gradient - m), self.beta2, memory)
         v = memory["v"] = v + self.eps
         if not self.rectify:
-            return self._decayed(m / m_ones.to(x) / ((v / v_ones.to(x)).sqrt() + self.eps), x)
+            return self._decayed(m / m_ones.to(m) / ((v / v_ones.to(m)).sqrt() + self.eps), x)
         t = memory["t"] = memory["t"] + 1
         # RAdam's rho: v is as certain as a simple mean over the last `rho` gradients.
         rho_max = 2 / (1 - self.beta2) - 1
@@ -195,8 +199,8 @@ class AdaBelief(AdamW):
         rho = rho.clamp_min(5.0)  # smaller values, which have no effect, could make the root below undefined
         # The square of RAdam's factor, times v_ones, which corrects v for its start at 0.
         squared_factor = v_ones * (rho - 4) * (rho - 2) * rho_max / ((rho_max - 4) * (rho_max - 2) * rho)
-        scale = torch.where(is_certain, squared_factor.sqrt().to(x) / (v.sqrt() + self.eps), 1.0)
-        return self._decayed(m / m_ones.to(x) * scale, x)
+        scale = torch.where(is_certain, squared_factor.sqrt().to(m) / (v.sqrt() + self.eps), 1.0)
+        return self._decayed(m / m_ones.to(m) * scale, x)
 
 
 @dataclass
@@ -220,13 +224,13 @@ class LocalAdagrad(Optimizer):
 
     @override
     def start(self, x: Tensor) -> Memory:
-        return {"v": x.new_zeros(len(x), 1 if self.norm else x.shape[1])}
+        return {"v": widened(x).new_zeros(len(x), 1 if self.norm else x.shape[1])}
 
     @override
     def direction(self, gradient: Tensor, x: Tensor, memory: Memory) -> Tensor:
-        square = gradient * gradient
+        square = widened(gradient) * gradient
         memory["v"] = memory["v"] + (square.sum(dim=-1, keepdim=True) if self.norm else square)
-        return gradient / (memory["v"].sqrt() + self.eps)
+        return (gradient / (memory["v"].sqrt() + self.eps)).to(x.dtype)
 
 
 @dataclass

@@ -194,6 +194,11 @@ class Simulation(RunState):
             return
         if channel.privacy.active:
             setting, reason = "privacy", "are sent without noise"
+        elif self.strategy.adds_noise:
+            raise ConfigError(
+                f"problem.buffers=average: {type(self.strategy).__name__} would send running statistics without noise; "
+                "take local"
+            )
         elif channel.compression.active and isinstance(self.strategy, Peers):
             setting, reason = "compression", "would be mixed after lossy compression, and variances could be negative"
         else:

@@ -161,6 +161,8 @@ class StackContext(Context):
     """For each row whether the result of :meth:`update` is finite; None if unknown."""
     statistics: Tensor | None = None
     """``[n, b]``: the running statistics (of batch normalisation) in each client's model; None if it has none."""
+    full_pass_statistics: Tensor | None = None
+    """``[n, b]``: the statistics after the first gradient over all examples. They count if the rule makes no steps."""
     losses_of: Callable[[Tensor, int, Tensor | None], Tensor]
     """:meth:`Problem.example_losses`."""
     bound_of: Callable[[Tensor, int], ConvexBound]
@@ -317,6 +319,8 @@ class ProblemContext(StackContext):
         if batch is not None and self._statistics_step < self.step:
             self._statistics_step = self.step
             self.statistics = whole[x.shape[1] :].clone().unsqueeze(0)
+        elif batch is None and self.full_pass_statistics is None:
+            self.full_pass_statistics = whole[x.shape[1] :].clone().unsqueeze(0)
         return gradient[: x.shape[1]].unsqueeze(0)
 
     @override
@@ -729,7 +733,9 @@ class GroupTrainer(Trainer):
         """
         sharing = self.problem.sharing
         assert sharing is not None
-        statistics = (context.lr.new_empty(0) if context.statistics is None else context.statistics[row]).cpu()
+        has_only_full_passes = context.step < 0 and context.full_pass_statistics is not None
+        of_stack = context.full_pass_statistics if has_only_full_passes else context.statistics
+        statistics = (context.lr.new_empty(0) if of_stack is None else of_stack[row]).cpu()
         payload, state = sharing.to_server(payload, statistics), sharing.to_server(state, statistics)
         if len(sharing.private_positions):
             state[PRIVATE] = torch.cat([context.end[row].cpu(), statistics])[sharing.private_positions]
