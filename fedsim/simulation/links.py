@@ -43,7 +43,8 @@ class Transfer:
 
     tensors: dict[str, Tensor] | None
     """The content of a message; None if the strategy does not get it. A gossip step has its result here, ``mixed
-    [clients, d]``: the new vector of each client, which is computed when the step starts."""
+    [clients, d]``: the new vector of each client, which is computed when the step starts. If there is also
+    ``rows``, it has only these rows, and the others are 0."""
     gossip: bool
     """Whether this is a gossip step."""
     tag: Any
@@ -121,9 +122,13 @@ class Links:
         vectors = vectors.detach().to(sim.layout.dtype)
         mixing = partial(mix_with_variance, layout=sim.layout) if keep_variance else mix
         mixed = sim.channel.gossip(vectors, partial(mixing, weights), sim.queue.now)
+        tensors, rows = {"mixed": mixed}, sparse.indices()[0].unique()
+        if len(rows) < count and not sim.channel.compression.active:
+            # The other rows are 0. With them, many exchanges between pairs of peers would fill the memory.
+            tensors = {"mixed": mixed[rows], "rows": rows}
         nbytes = sim.channel.vector_bytes
         transfer = Transfer(
-            {"mixed": mixed}, gossip=True, tag=tag, src=src, dst=dst, nbytes=nbytes, sent_at=sim.queue.now,
+            tensors, gossip=True, tag=tag, src=src, dst=dst, nbytes=nbytes, sent_at=sim.queue.now,
             duration=sim.system.network.link(src, dst, nbytes),
         )  # fmt: skip
         self._start(transfer)
@@ -172,7 +177,10 @@ class Links:
         received = transfer.gossip or transfer.dst[0] == SERVER or sim.system.availability.online[transfer.dst[0]]
         self._end(transfer, bool(received))
         if transfer.gossip:
-            sim.strategy.on_exchange(sim, transfer.tensors["mixed"], transfer.tag)
+            mixed = transfer.tensors["mixed"]
+            if "rows" in transfer.tensors:
+                mixed = mixed.new_zeros(sim.clients, sim.layout.size).index_copy_(0, transfer.tensors["rows"], mixed)
+            sim.strategy.on_exchange(sim, mixed, transfer.tag)
         elif received:
             src, dst = transfer.src.item(), transfer.dst.item()
             sim.strategy.on_message(sim, src, dst, transfer.tensors, transfer.tag)
