@@ -527,10 +527,11 @@ class Simulation(RunState):
         aggregator = self.strategy.aggregator
         self._statistics = RunningStatistics(self.layout, aggregator)  # `start` may have set another rule
         if isinstance(aggregator, RobustRule) and getattr(self.strategy, "weighting", None) == "samples":
-            logger.warning(
-                "aggregator=%s: robust rules are made for equal weights; with weighting=samples one client that has or "
-                "claims many examples can outweigh all others; set strategy.weighting=uniform",
-                type(aggregator).__name__,
+            self.announce(
+                f"aggregator={type(aggregator).__name__}: robust rules are made for equal weights; with sample "
+                "weights, one client that has or claims many examples can outweigh all others; "
+                "set strategy.weighting=uniform",
+                "robust rules with sample weights",
             )
         self._end_instant()  # evaluates the initial model
         self._schedule_availability()
