@@ -122,7 +122,7 @@ class Links:
         vectors = vectors.detach().to(sim.layout.dtype)
         mixing = partial(mix_with_variance, layout=sim.layout) if keep_variance else mix
         mixed = sim.channel.gossip(vectors, partial(mixing, weights), sim.queue.now)
-        tensors, rows = {"mixed": mixed}, sparse.indices()[0].unique()
+        tensors, rows = {"mixed": mixed}, torch.from_numpy(np.unique(sparse.indices()[0].numpy()))
         if len(rows) < count and not sim.channel.compression.active:
             # The other rows are 0. With them, many exchanges between pairs of peers would fill the memory.
             tensors = {"mixed": mixed[rows], "rows": rows}

@@ -299,7 +299,7 @@ class ProblemContext(StackContext):
     @override
     def grad_of_part(self, x: Tensor, client: int, begin: int, end: int) -> Tensor:
         # Clients with the same examples must draw the same numbers, but others in the next round, at another model.
-        model = crc32(x.cpu().numpy().data)
+        model = crc32(x.cpu().contiguous().view(torch.uint8).numpy().data)
         seed = self._randomness("gradient noise of copies", client, begin, model).torch_seed()
         part = torch.arange(begin, end)
         return self._gradient(x, None, lambda x, *_: self._problem.gradient(x, client, part, seed))
