@@ -1,9 +1,14 @@
-"""Strategies that had a class of their own in the first release. Most of them are presets today."""
+"""Strategies that had a class of their own in the first release. Most of them are presets today.
+
+The configuration of a run names the class in ``stored_as``, so that it equals that of a program with today's names.
+"""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from typing import Any
+
+from typing_extensions import override
 
 from fedsim.aggregation import Adagrad, Adam, Momentum, PlainStep, Yogi
 from fedsim.client import LocalSGD
@@ -55,6 +60,8 @@ class Anarchic(Strategy):
 class AverageAll(FedAU):
     """``strategy=average_all``."""
 
+    stored_as = FedAU
+
     def __init__(
         self,
         local: LocalSGD | None = None,
@@ -71,6 +78,8 @@ class AverageAll(FedAU):
 class AverageParticipating(FedAvg):
     """``strategy=average_participating``."""
 
+    stored_as = FedAvg
+
     def __init__(
         self,
         local: LocalSGD | None = None,
@@ -86,12 +95,16 @@ class AverageParticipating(FedAvg):
 class DFedAvgM(DFedAvg):
     """``strategy=dfedavgm``."""
 
+    stored_as = DFedAvg
+
     def __init__(self, local: LocalSGD | None = None, topology: Topology | None = None, momentum: float = 0.9) -> None:
         super().__init__(_with_setting(local, "momentum", momentum), topology)
 
 
 class DFedSAM(DFedAvg):
     """``strategy=dfedsam``."""
+
+    stored_as = DFedAvg
 
     def __init__(self, local: LocalSGD | None = None, topology: Topology | None = None, rho: float = 0.01) -> None:
         super().__init__(with_ascent(local, rho), topology)
@@ -100,14 +113,26 @@ class DFedSAM(DFedAvg):
 class DFedSAMMGS(DFedAvg):
     """``strategy=dfedsam_mgs``."""
 
+    stored_as = DFedAvg
+
     def __init__(
         self, local: LocalSGD | None = None, topology: Topology | None = None, rho: float = 0.01, gossip: int = 4
     ) -> None:
         super().__init__(with_ascent(local, rho), topology, gossip)
 
 
-class FedAdagrad(FedAvg):
+class _Adaptive(FedAvg):
+    """FedAvg whose argument ``server_lr`` is the rate of its server optimizer."""
+
+    @override
+    def unused_settings(self) -> dict[str, str]:
+        return {key: why for key, why in super().unused_settings().items() if key != "strategy.server_lr"}
+
+
+class FedAdagrad(_Adaptive):
     """``strategy=fedadagrad``."""
+
+    stored_as = FedAvg
 
     def __init__(
         self,
@@ -122,8 +147,10 @@ class FedAdagrad(FedAvg):
         super().__init__(local, weighting, 1.0, _round(*round, **more), Adagrad(server_lr, beta1, tau))
 
 
-class FedAdam(FedAvg):
+class FedAdam(_Adaptive):
     """``strategy=fedadam``."""
+
+    stored_as = FedAvg
 
     def __init__(
         self,
@@ -139,8 +166,10 @@ class FedAdam(FedAvg):
         super().__init__(local, weighting, 1.0, _round(*round, **more), Adam(server_lr, beta1, beta2, tau))
 
 
-class FedYogi(FedAvg):
+class FedYogi(_Adaptive):
     """``strategy=fedyogi``."""
+
+    stored_as = FedAvg
 
     def __init__(
         self,
@@ -159,6 +188,8 @@ class FedYogi(FedAvg):
 class FedAvgM(FedAvg):
     """``strategy=fedavgm``."""
 
+    stored_as = FedAvg
+
     def __init__(
         self,
         local: LocalSGD | None = None,
@@ -173,6 +204,8 @@ class FedAvgM(FedAvg):
 
 class FedProx(FedAvg):
     """``strategy=fedprox``."""
+
+    stored_as = FedAvg
 
     def __init__(
         self,
@@ -191,6 +224,8 @@ class FedProx(FedAvg):
 
 class FedADMMReleased(FedADMM):
     """``strategy=fedadmm_released``."""
+
+    stored_as = FedADMM
 
     def __init__(
         self,
