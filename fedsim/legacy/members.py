@@ -253,6 +253,8 @@ def _extend_round(cls: Any) -> None:
     def missing(self: Any, name: str) -> Any:
         if name not in ROUND_STATE:
             raise AttributeError(f"'Round' object has no attribute '{name}'")
+        if name in ("number", "chance") and "_state" not in vars(self):  # its rounds may be those of a Synchronous
+            raise AttributeError(f"Round.{name}: use draws and selection_probability of the Synchronous strategy")
         warn(f"Round.{name}", "fedsim.Synchronous")
         return getattr(import_module("fedsim.retired.rounds").OldRound.of(self), name)
 
@@ -260,11 +262,13 @@ def _extend_round(cls: Any) -> None:
 
 
 def _uses_round_state(function: Any) -> bool:
-    """Return whether the code of a function has an expression such as ``self.round.number``."""
-    if not inspect.isfunction(function) or "round" not in function.__code__.co_names:
+    """Return whether a function, or code within it, has an expression such as ``self.round.number``."""
+    code = function.__code__ if inspect.isfunction(function) else function
+    if not inspect.iscode(code):
         return False
-    loaded = [each.argval if "LOAD" in each.opname else None for each in dis.get_instructions(function)]
-    return any(first == "round" and isinstance(name, str) and name in ROUND_STATE for first, name in pairwise(loaded))
+    names = [each.argval if "LOAD" in each.opname else None for each in dis.get_instructions(code)]
+    found = any(first == "round" and str(name) in ROUND_STATE for first, name in pairwise(names))
+    return found or any(map(_uses_round_state, code.co_consts))
 
 
 def _round_view(self: Any) -> Any:

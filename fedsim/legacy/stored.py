@@ -115,6 +115,8 @@ def _from_python(config: Config) -> None:
     for name in ("clients", "layout", "spread", "classes"):  # what problems compute when they are prepared
         if name != "spread" or isinstance(config["problem"].get(name), Mapping):
             config["problem"].pop(name, None)
+    if _class_name(config["problem"]) == "Classification":  # it stores the results of these defaults
+        config["problem"] |= {"targets": "classes", "loss": "cross_entropy", "metrics": "accuracy"}
     # The keys are those of the command line, but the sections are in other places.
     for rule in config["local"].values():
         rule |= {name: dict(ADDED_GROUPS[name][1]) for name in ("optimizer", "schedule")}
@@ -122,6 +124,7 @@ def _from_python(config: Config) -> None:
             rule["schedule"] = {"_target_": "fedsim.optimizers.ExponentialDecay", "factor": factor}
         rule |= {new: rule.pop(old) for old, new in (("keep", "keep_model"), ("sends", "uploads")) if old in rule}
         rule.pop("gradient", None)
+        rule.setdefault("keep_optimizer", False)
     parts = {"strategy": strategy, "availability": config["availability"], "local": {}, "round": {}}
     parts["server"] = strategy.get("server", {})
     has_round = isinstance(round, dict) and round.get("_target_") == "fedsim.strategy.Round"
@@ -135,6 +138,10 @@ def _from_python(config: Config) -> None:
         parts["round"]["sampling"] = None if sampling == default else sampling
         if sampling == "online":
             _count_updates(config, config["stop"])
+    if strategy.get("released"):
+        config["local"]["train"] |= {"released": True}
+    if _class_name(strategy) == "RERCECLU":
+        config["local"]["continue"]["selected"] = False
     strategy["aggregator"] = dict(ADDED_GROUPS["aggregator"][1])
     config |= {group: dict(ADDED_GROUPS[group][1]) for group in ("selection", "compression", "attack", "privacy")}
     config["initial"] = None

@@ -72,12 +72,14 @@ MOVED = (
     ("strategies.fedadagrad", "retired.strategies", "FedAdagrad"),
     ("strategies.fedadam", "retired.strategies", "FedAdam"),
     ("strategies.fedadmm", "retired.strategies", "FedADMMReleased"),
-    ("strategies.fedavg_m_vr", "strategies.fedavg_m", "FedAvgMomentumVR"),
+    ("strategies.fedadmm", "strategies.fedadmm", "DualSGD=AugmentedSGD"),
+    ("strategies.fedavg_m_vr", "strategies.fedavg_m", "FedAvgMomentumVR ReducedVarianceSteps"),
     ("strategies.fedavgm", "retired.strategies", "FedAvgM"),
     ("strategies.fedprox", "retired.strategies", "FedProx"),
     ("strategies.fedyogi", "retired.strategies", "FedYogi"),
     ("strategies.known_probability", "strategies.fedau", "KnownProbability"),
-    ("strategies.scaffold_m_vr", "strategies.scaffold_m", "ScaffoldMomentumVR"),
+    ("strategies.rerce", "strategies.rerce", "UnselectedStep=ContinualStep"),
+    ("strategies.scaffold_m_vr", "strategies.scaffold_m", "ScaffoldMomentumVR ScaffoldReducedVarianceSteps"),
     ("strategy", "retired.functions", "idle_with_data"),
     ("strategy", "retired.strategies", "Anarchic"),
     ("system", "devices", "Availability Compute Faults Network System"),
@@ -318,7 +320,12 @@ ADDED_SETTINGS: dict[str, dict[str, Any]] = {
 
 ATTRIBUTES: dict[str, dict[str, str]] = {
     "Classification": {"draws": "draws_random_numbers"},
+    "Compass": _STEPS,
+    "DFedSAMMGS": {"done": ""},
+    "FedAvgM": {"velocity": ""},
+    "FedFix": {"due": ""},
     "Round": {"number": "", "chance": ""},
+    **{name: {"first": "", "second": ""} for name in ("FedAdagrad", "FedAdam", "FedYogi")},
 }
 """Other attributes that runs from Python have stored, by class: today's name, or none if there is no such one."""
 

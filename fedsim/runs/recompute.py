@@ -7,8 +7,11 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.checks import FedsimError
-from fedsim.runs import MARKER, load, load_unfinished, print_warning
+from fedsim.runs import MARKER, Warn, load, load_unfinished, print_warning
 from fedsim.runs.identity import changed_setting
+
+SUFFIX = "_recomputed"
+"""The new folder has the name of the stopped run with this ending."""
 
 
 def must_recompute(path: Any) -> bool:
@@ -23,12 +26,18 @@ def must_recompute(path: Any) -> bool:
 def successor(path: Path) -> Path:
     """Return the folder in which the stopped run in ``path`` is computed again."""
     folder = path.resolve() if path.name in ("", "..") else path
-    return folder.with_name(f"{folder.name}_recomputed")
+    return folder.with_name(f"{folder.name}{SUFFIX}")
 
 
-def announce(path: Path) -> Path:
+def predecessor(path: Path) -> Path | None:
+    """Return the stopped run of format 0 that is computed again in the folder ``path``; None if there is none."""
+    original = path.parent / path.name.removesuffix(SUFFIX)
+    return original if original != path and must_recompute(original) else None
+
+
+def announce(path: Path, warn: Warn = print_warning) -> Path:
     """Tell the user that a stopped run of format 0 is computed again, and return the folder for this."""
-    print_warning(
+    warn(
         f"{path}: was stopped in the first release of fedsim, whose checkpoints cannot be continued; it is computed "
         f"again from the start in {successor(path)}, and the original stays as it is"
     )
