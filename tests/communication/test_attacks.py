@@ -145,7 +145,7 @@ def test_flipped_labels_are_learnt() -> None:
 def test_a_backdoor_works_and_is_measured() -> None:
     with_it, without = images(Backdoor(share=0.3, target=7)), images(Backdoor(clients=[], target=7))
     assert with_it.metrics.backdoor.iloc[-1] > 0.8
-    assert "backdoor" not in without.metrics
+    assert without.metrics.backdoor.iloc[-1] < 0.2
     personal = images(Backdoor(share=0.3, target=7), private="*.bias", client_test=0.2)
     assert personal.metrics.backdoor.iloc[-1] > 0.8
     assert with_it.metrics.accuracy.iloc[-1] > without.metrics.accuracy.iloc[-1] - 0.1
@@ -161,8 +161,6 @@ def test_wrong_attacks_are_rejected() -> None:
         quadratic(SignFlip(clients=[10]))
     with pytest.raises(ConfigError, match=r"^clients=3: must be a list"):
         SignFlip(clients=3)  # type: ignore[arg-type]
-    with pytest.raises(ConfigError, match=r"^attack\.share=0\.5: has no effect with attack\.clients"):
-        quadratic(SignFlip(clients=[1], share=0.5))
     for strategy in (DPSGD, OneBitAdam):
         with pytest.raises(ConfigError, match=r"^attack: must be none, or change data only, because"):
             fedsim.simulate(strategy(), Quadratic(), attack=SignFlip())
@@ -179,6 +177,8 @@ def test_attacks_without_effect_are_rejected_or_reported(caplog: pytest.LogCaptu
         quadratic(SignFlip(share=0.04))
     with pytest.raises(ConfigError, match=r"^attack: Alie needs two honest clients, but 9 of 10 attack"):
         quadratic(Alie(share=0.9))
+    quadratic(SignFlip(clients=[1], share=0.5))
+    assert "attack.share=0.5: has no effect with attack.clients" in caplog.text
     Alie().attackers(10, Randomness(0))
     assert "harmless, z is 0 for 2 attackers of 10 clients" in caplog.text
 
