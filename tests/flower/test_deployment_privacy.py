@@ -1,0 +1,68 @@
+"""Privacy in a deployment: nodes add the noise that the server accounts for, and every reply counts."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+import torch
+from support.deployed import difference, simulated
+from support.grids import IMAGES, deployed, grid_of
+
+from fedsim.communication.privacy import epsilon
+from fedsim.flower.messages import TRAIN
+
+PRIVATE = ("privacy=gaussian", "strategy.weighting=uniform")
+AT_NODES = (*PRIVATE, "privacy.noise_by=client")
+
+
+@pytest.mark.parametrize(("noise_by", "updates"), [("client", 3), ("server", 1)])
+def test_the_chosen_noise_is_in_the_model(tmp_path, caplog, noise_by, updates):
+    wide = ("problem=quadratic", "problem.dimension=5000", "rounds=1", "local.batch_size=10")
+    run = deployed(grid_of(tmp_path, *PRIVATE, *wide, f"privacy.noise_by={noise_by}", "privacy.epsilon=1"))
+    noise = run.guarantee.noise_multiplier
+    assert 0.99 < run.guarantee.epsilon == epsilon(1, noise / 2, 1e-5) <= 1
+    assert float(run.model["x"].std()) == pytest.approx(noise * updates**0.5 / 3, rel=0.1)  # ten standard errors
+    assert "follows from its seed" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        ("rounds=4", "round.deadline=5", "local.steps=6"),
+        ("strategy=fedbuff", "cohort=2", "rounds=4"),
+        ("rounds=50", "privacy.budget=25"),
+    ],
+)
+def test_every_task_that_a_node_gets_is_a_release(tmp_path, overrides):
+    grid = grid_of(tmp_path, *AT_NODES, *overrides, speeds=(0.25, 0.625, 1.125))
+    run = deployed(grid)
+    tasks = Counter(each.metadata.dst_node_id for each in grid.pushed if each.metadata.message_type == TRAIN)
+    assert run.guarantee.epsilon == epsilon(max(tasks.values()), 0.5, 1e-5)
+    assert run.guarantee.epsilon <= (run.setting("privacy.budget") or float("inf"))
+
+
+def test_nodes_clip_the_change_of_their_adapters(tmp_path):
+    idle_clip = ("privacy.noise_multiplier=0", "privacy.clip=0.1", "local.steps=2", "local.clip=1")
+    grid = grid_of(tmp_path, *IMAGES, *AT_NODES, "strategy=flora", *idle_clip)
+    plain = grid_of(tmp_path, *IMAGES, "strategy=flora", "strategy.weighting=uniform", *idle_clip[2:])
+    assert difference(deployed(grid).model, simulated(plain, (1.0, 1.0, 1.0)).model) <= 1e-6
+
+
+@pytest.mark.parametrize(
+    "stage",
+    [
+        ("compression=topk", "compression.share=0.3"),
+        (*AT_NODES, "privacy.noise_multiplier=0", "privacy.clip=0.01"),
+    ],
+)
+def test_nodes_and_server_agree_that_a_first_update_is_a_whole_model(tmp_path, stage):
+    grid = grid_of(tmp_path, *IMAGES, "strategy=fedadmm", "local.steps=1", *stage)
+    assert difference(deployed(grid).model, simulated(grid, (1.0, 1.0, 1.0)).model) <= 1e-6
+
+
+def test_the_server_plans_for_all_clients_before_their_nodes_report_examples(tmp_path):
+    settings = (*IMAGES, *PRIVATE, "round.sampling=online", "rounds=1", "local.steps=1")
+    run = deployed(grid_of(tmp_path, *settings, loader="support.own_data:examples"))
+    assert run.summary["version"] == 1
+    assert all(torch.isfinite(each).all() for each in run.model.values())
