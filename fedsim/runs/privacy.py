@@ -17,7 +17,6 @@ from fedsim.strategy import Strategy, Synchronous
 REMEDIES = {
     "pooled scaling": "one client changes the inputs of all; scale by public constants, and set data.scaling=none",
     "pooled categories": "a client's own value adds a feature; encode such columns by a public list of values",
-    "running statistics": "they are sent without noise; set problem.buffers=local",
     "the losses that select clients": "they are sent without noise; set selection=random",
     "colluding attackers": "they see honest updates without noise; set privacy.noise_by=client",
 }
@@ -96,7 +95,6 @@ def guarantee_so_far(sim: Simulation) -> Guarantee | None:
     leaks = {
         **{f"pooled {name}": not has_own_data for name in sim.problem.pooled_statistics},
         **dict.fromkeys(sim.strategy.not_private, True),
-        "running statistics": sim.layout.statistics,
         "the losses that select clients": sim.selection.reads_losses,
         "colluding attackers": channel.attackers and channel.attack.colludes and not channel.clients_add_noise,
         # Only before a checkpoint of fedsim 0.1.

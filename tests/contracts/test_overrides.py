@@ -290,8 +290,11 @@ class Everything(Strategy):
         fed.publish(fed.model + reply["delta"], used=[reply])
 
 
+NOT_IN_EVERY_RUN = {"rounds", "uses_aggregator", "publishes_noise_alone", "absence_leaves_gap"}
+
+
 @pytest.mark.parametrize("assigned", [False, True])
-@pytest.mark.parametrize("name", [name for name in hooks(Strategy) if name not in ("rounds", "uses_aggregator")])
+@pytest.mark.parametrize("name", [name for name in hooks(Strategy) if name not in NOT_IN_EVERY_RUN])
 def test_every_hook_of_a_strategy_is_called(name: str, assigned: bool) -> None:
     calls: list[str] = []
     mine = (Everything if assigned else counting(Everything, name, calls))(LOCAL)

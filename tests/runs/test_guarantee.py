@@ -12,7 +12,6 @@ import pandas as pd
 import pytest
 import torch
 from support import TESTS, Given, hashes, interrupted, plain_system
-from torch import nn
 
 import fedsim
 from fedsim import ConfigError, Dataset, GaussianNoise, LocalSGD, Quadratic, Round, Stop
@@ -278,11 +277,9 @@ def test_pooled_statistics_are_named(data: Any, pooled: tuple[str, ...], caplog:
 
 
 def test_other_results_without_noise_are_named() -> None:
-    module = nn.Sequential(nn.BatchNorm1d(8), nn.Linear(8, 2))
-    run = simulate(
-        SpiderBoost(), None, fedsim.Classification(table(), module, Iid()), clients=6, selection=PowerOfChoice()
-    )
-    assert run.guarantee.not_covered == ("running statistics", "the losses that select clients")
+    problem = fedsim.Classification(table(), Logistic(), Iid())
+    run = simulate(SpiderBoost(), None, problem, clients=6, selection=PowerOfChoice())
+    assert run.guarantee.not_covered == ("the losses that select clients",)
     hub = simulate(SVRS(), GaussianNoise("client"), cohort=20, stop=Stop(rounds=1))
     assert hub.guarantee.not_covered == ("the first client, which is the server",)
     for noise_by, not_covered in (("server", ("colluding attackers",)), ("client", ())):
