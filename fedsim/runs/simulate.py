@@ -152,21 +152,16 @@ def simulate(
     problem = _default_problem(strategy) if problem is None else problem
     system, pool, stop = system or System(), pool or InlinePool(), stop or Stop(rounds=100)
     compression, attack, privacy = compression or Compression(), attack or Attack(), privacy or Privacy()
-    parts = (
-        ("problem", problem, Problem), ("system", system, System), ("pool", pool, Pool), ("stop", stop, Stop),
-        ("selection", selection or Selection(), Selection), ("compression", compression, Compression),
-        ("attack", attack, Attack), ("privacy", privacy, Privacy),
-    )  # fmt: skip
-    for name, part, kind in parts:
-        if not isinstance(part, kind):
-            raise ConfigError(f"{name}={part!r}: must be a {kind.__name__} object")
+    parts = {"problem": problem, "system": system, "pool": pool, "stop": stop, "selection": selection or Selection()}
+    parts |= {"compression": compression, "attack": attack, "privacy": privacy}
+    _check_classes(parts)
     clients = check_int("clients", clients, minimum=1, maximum=MAXIMUM_CLIENTS)
     cohort = check_int("cohort", cohort, minimum=1)
     eval_every = check_int("eval_every", eval_every)
     client_eval_every = check_int("client_eval_every", client_eval_every)
     check_client_evaluation(problem, client_eval_every, eval_every)
     if config is None:  # otherwise the settings in the configuration have been checked
-        check_unused({"strategy": strategy, **{name: part for name, part, _ in parts}}, cohort, clients)
+        check_unused({"strategy": strategy, **parts}, cohort, clients)
     randomness = Randomness(check_int("seed", seed))
     tracker = tracker or Tracker()
     tracker.check(out if isinstance(out, Path) else None)
@@ -208,6 +203,14 @@ def simulate(
             return run_recorded(sim, recorder, tracker, observer, resume)
         finally:
             pool.close()
+
+
+def _check_classes(parts: Mapping[str, Any]) -> None:
+    """Reject arguments of :func:`simulate`, given by name, that are objects of a wrong class."""
+    for kind in (Problem, System, Pool, Stop, Selection, Compression, Attack, Privacy):
+        name = kind.__name__.lower()
+        if not isinstance(parts[name], kind):
+            raise ConfigError(f"{name}={parts[name]!r}: must be a {kind.__name__} object")
 
 
 def _check_execution(checkpoint: Any, tracker: Any, observer: Any) -> None:
