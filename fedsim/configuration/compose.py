@@ -259,7 +259,9 @@ class Composer:
         own = own_default_overrides({each.key_or_group: each.value() for each in given}, Path.cwd())
         parsed = [*parse(own), *given]
         # Hydra composes all choices before it sets values. So the values can be set here, in a copy.
-        value_overrides = [each for each in parsed if _sets_value(each)]
+        last = {each.key_or_group: each for each in parsed}  # a later `++key=value` is set by Hydra, and must stay
+        value_overrides = [each for each in parsed if _sets_value(each) and not last[each.key_or_group].is_force_add()]
+        value_overrides += [each for each in last.values() if _sets_value(each) and each.is_force_add()]
         other_overrides = tuple(str(each.input_line) for each in parsed if not _sets_value(each))
         if _needs_iid(parsed):
             other_overrides += ("partition=iid",)

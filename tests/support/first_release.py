@@ -30,6 +30,8 @@ import yaml
 
 import fedsim
 
+RELEASE = Path(__file__).parents[1] / "releases" / "1f05eae"
+
 SMALL = "problem=quadratic problem.dimension=3 clients=6 rounds=4"
 ROUNDS = f"{SMALL} cohort=3 local.steps=3"
 
@@ -83,6 +85,10 @@ def fedbuff(**arguments: Any) -> fedsim.Run:
 PROGRAMS = {"python_fedyogi": fedyogi, "python_fedbuff": fedbuff}
 
 
+def last_numbers(model: dict[str, Any]) -> list[float]:
+    return [number for name in sorted(model) for number in model[name].flatten()[-3:].tolist()]
+
+
 def stop_after_one_round(*arguments: Any) -> None:
     if arguments[-1].round == 1:
         signal.raise_signal(signal.SIGTERM)
@@ -125,8 +131,7 @@ def write(folder: Path) -> None:
     multirun.write_text(multirun.read_text().replace(os.getcwd(), "."))
     models = {}
     for path in sorted(Path("complete").iterdir()):
-        tensors = load_file(path / "model.safetensors")
-        models[path.name] = [number for name in sorted(tensors) for number in tensors[name].flatten()[-3:].tolist()]
+        models[path.name] = last_numbers(load_file(path / "model.safetensors"))
         if path.name not in ("fedadam", "dfedsam", "linear", *PROGRAMS):
             shutil.rmtree(path)
     Path("results.json").write_text(json.dumps(models, indent=1) + "\n")
