@@ -18,7 +18,7 @@ from typing import Any
 
 from fedsim.core import __version__
 from fedsim.core.checks import ConfigError, FedsimError, Interrupted, check_path, one_line
-from fedsim.legacy.table import OldNameWarning
+from fedsim.legacy.table import FedsimDeprecationWarning
 
 MAIN_EPILOG = """\
 examples:
@@ -124,14 +124,14 @@ def _old_names_as_lines() -> Iterator[None]:
     show_others = warnings.showwarning
 
     def show(message: Warning | str, category: type[Warning], *place: Any) -> None:
-        if category is not OldNameWarning:
+        if category is not FedsimDeprecationWarning:
             show_others(message, category, *place)
         elif str(message) not in printed:
             printed.add(str(message))
             print(f"fedsim: DeprecationWarning: {one_line(str(message))}", file=sys.stderr)
 
     if not sys.warnoptions:  # -W and PYTHONWARNINGS take precedence
-        warnings.simplefilter("always", OldNameWarning)
+        warnings.simplefilter("always", FedsimDeprecationWarning)
     warnings.showwarning = show  # type: ignore[assignment]
     try:
         yield

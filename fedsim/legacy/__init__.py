@@ -6,5 +6,6 @@
 - :mod:`~fedsim.legacy.settings`: configuration keys and choices.
 - :mod:`~fedsim.legacy.stored`: run directories.
 
-Classes and functions that have no successor are in :mod:`fedsim.retired`.
+Classes and functions that have no successor are in :mod:`fedsim.retired`, strategies in
+``strategies/_retired.py``.
 """

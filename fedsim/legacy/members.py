@@ -158,7 +158,7 @@ def _deprecated(function: Function, old: str, new: str) -> Function:
 def _watch_subclasses(base: Any, path: str) -> None:
     """Call :func:`_adapt` for each subclass of ``base`` that a user defines."""
 
-    def init_subclass(cls: type, **options: Any) -> None:
+    def init_subclass(cls: type, /, **options: Any) -> None:
         super(base, cls).__init_subclass__(**options)
         if cls.__module__.partition(".")[0] != "fedsim":
             _adapt(cls, base, path)
@@ -282,7 +282,7 @@ def _set_round(self: Any, round: Any) -> None:
 def _extend_sam(cls: Any) -> None:
     def of(local: Any, rho: float) -> Any:
         warn("SAM.of", "SAM(rho=)")
-        return import_module("fedsim.retired.rules").with_ascent(local, rho)
+        return import_module("fedsim.strategies._retired").with_ascent(local, rho)
 
     cls.of = staticmethod(of)
 

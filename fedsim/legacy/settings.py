@@ -48,7 +48,7 @@ def todays_overrides(overrides: Sequence[str]) -> list[str]:
     strategy = next((each.partition("=")[2] for each in reversed(overrides) if each.startswith("strategy=")), "")
     chosen = PRESETS[strategy].overrides.split() if strategy in PRESETS else []
     groups = [each.partition("=")[0] for each in chosen if each in PRESET_CHOICES]
-    found = []
+    found: list[str] = []
     for each in overrides:
         if each in ("server=plain", "local=sgd", "local=prox") and each.partition("=")[0] in groups:
             penalty = ["local.prox=0.01"] if each == "local=prox" else []
@@ -102,7 +102,7 @@ def _sections(config: Config) -> dict[str, Config]:
 def _replace_class(config: Config, choices: dict[str, Any], given: Collection[str]) -> Preset | None:
     """If the strategy has the old class of a preset, replace it by today's class and settings; return the preset."""
     section = config["strategy"]
-    by_class = {f"fedsim.retired.strategies.{each.old_class}": each for each in PRESETS.values()}
+    by_class = {f"fedsim.strategies._retired.{each.old_class}": each for each in PRESETS.values()}
     preset = by_class.get(section["_target_"])
     if preset is None:
         return None

@@ -14,7 +14,7 @@ MOVED = (
     ("", "core.checks", "flag=check_bool one_of=check_choice"),
     ("", "retired.functions", f"{_CHECKS} idle_with_data"),
     ("", "retired.rules", "ControlVariateSGD"),
-    ("", "retired.strategies", "Anarchic"),
+    ("", "strategies._retired", "Anarchic"),
     ("", "strategies.fedcompass", "Compass"),
     ("aggregate", "aggregation", "StalenessWeight expected_seconds=expected_task_seconds"),
     ("aggregate", "aggregation", "mean_direction mean_update reply_weights"),
@@ -64,24 +64,24 @@ MOVED = (
     ("simulation.stop", "simulation", "Stop"),
     ("strategies.afa_cd", "strategies.afa", "AfaCd"),
     ("strategies.afa_cs", "strategies.afa", "AfaCs"),
-    ("strategies.average_all", "retired.strategies", "AverageAll"),
-    ("strategies.average_participating", "retired.strategies", "AverageParticipating"),
-    ("strategies.dfedavgm", "retired.strategies", "DFedAvgM"),
-    ("strategies.dfedsam", "retired.strategies", "DFedSAM"),
-    ("strategies.dfedsam_mgs", "retired.strategies", "DFedSAMMGS"),
-    ("strategies.fedadagrad", "retired.strategies", "FedAdagrad"),
-    ("strategies.fedadam", "retired.strategies", "FedAdam"),
-    ("strategies.fedadmm", "retired.strategies", "FedADMMReleased"),
+    ("strategies.average_all", "strategies._retired", "AverageAll"),
+    ("strategies.average_participating", "strategies._retired", "AverageParticipating"),
+    ("strategies.dfedavgm", "strategies._retired", "DFedAvgM"),
+    ("strategies.dfedsam", "strategies._retired", "DFedSAM"),
+    ("strategies.dfedsam_mgs", "strategies._retired", "DFedSAMMGS"),
+    ("strategies.fedadagrad", "strategies._retired", "FedAdagrad"),
+    ("strategies.fedadam", "strategies._retired", "FedAdam"),
+    ("strategies.fedadmm", "strategies._retired", "FedADMMReleased"),
     ("strategies.fedadmm", "strategies.fedadmm", "DualSGD=AugmentedSGD"),
     ("strategies.fedavg_m_vr", "strategies.fedavg_m", "FedAvgMomentumVR ReducedVarianceSteps"),
-    ("strategies.fedavgm", "retired.strategies", "FedAvgM"),
-    ("strategies.fedprox", "retired.strategies", "FedProx"),
-    ("strategies.fedyogi", "retired.strategies", "FedYogi"),
+    ("strategies.fedavgm", "strategies._retired", "FedAvgM"),
+    ("strategies.fedprox", "strategies._retired", "FedProx"),
+    ("strategies.fedyogi", "strategies._retired", "FedYogi"),
     ("strategies.known_probability", "strategies.fedau", "KnownProbability"),
     ("strategies.rerce", "strategies.rerce", "UnselectedStep=ContinualStep"),
     ("strategies.scaffold_m_vr", "strategies.scaffold_m", "ScaffoldMomentumVR ScaffoldReducedVarianceSteps"),
     ("strategy", "retired.functions", "idle_with_data"),
-    ("strategy", "retired.strategies", "Anarchic"),
+    ("strategy", "strategies._retired", "Anarchic"),
     ("system", "devices", "Availability Compute Faults Network System"),
     ("system.availability", "devices.availability", "Always Availability Bernoulli Cyclic Markov"),
     ("system.charging", "devices.availability", "Charging"),
@@ -208,7 +208,7 @@ class Preset(NamedTuple):
     """A strategy that had a class of its own, and is now another strategy with some settings."""
 
     old_class: str
-    """The name of its class in :mod:`fedsim.retired.strategies`."""
+    """The name of its class in :mod:`fedsim.strategies._retired`."""
     base: str
     """Today's class."""
     overrides: str
@@ -344,9 +344,10 @@ ADVICE = {
     "retired.partitions.Linear": "partition=size",
     "retired.partitions.Square": "partition=size",
     "retired.rules.ControlVariateSGD": "fedsim.strategies.scaffold.ScaffoldSteps",
-    "retired.strategies.Anarchic": "fedsim.strategies.afa.AfaCd",
+    "strategies._retired.Anarchic": "fedsim.strategies.afa.AfaCd",
     **{
-        f"retired.strategies.{each.old_class}": f"fedsim.{each.base} with {each.overrides}" for each in PRESETS.values()
+        f"strategies._retired.{each.old_class}": f"fedsim.{each.base} with {each.overrides}"
+        for each in PRESETS.values()
     },
 }
 """What to use instead of the classes and functions in :mod:`fedsim.retired`."""
@@ -359,11 +360,11 @@ TODAY = {
 """``MOVED`` as a mapping from each old dotted name to today's."""
 
 
-class OldNameWarning(DeprecationWarning):
+class FedsimDeprecationWarning(DeprecationWarning):
     """A name of the first release was used."""
 
 
 def warn(old: str, new: str, stacklevel: int = 2) -> None:
     """Warn that ``new`` replaces ``old``. With ``stacklevel`` 2, the warning names the line that called the caller."""
     new = ADVICE.get(new.removeprefix("fedsim."), new)
-    warnings.warn(f"{old} is deprecated; use {new}", OldNameWarning, stacklevel=stacklevel + 1)
+    warnings.warn(f"{old} is deprecated; use {new}", FedsimDeprecationWarning, stacklevel=stacklevel + 1)

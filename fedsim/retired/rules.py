@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -10,9 +10,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.client import Context, LocalSGD, TensorSpec
-from fedsim.core.checks import ConfigError
 from fedsim.core.vectors import Layout
-from fedsim.local_rules import SAM
 
 
 @dataclass
@@ -51,17 +49,3 @@ class ControlVariateSGD(LocalSGD):
         control = self.new_control(ctx)
         change, ctx.state["control"] = control - ctx.state["control"], control
         return {**super().finish(ctx, x), "control_change": change}
-
-
-def with_ascent(local: LocalSGD | None, rho: float) -> SAM:
-    """Return SAM with the settings of ``local``.
-
-    Raises:
-        ConfigError: if ``local`` is another rule than SGD, or SAM with another ``rho``.
-    """
-    local = local if local is not None else LocalSGD()
-    if isinstance(local, SAM) and local.rho == rho:
-        return local
-    if type(local) is not LocalSGD:
-        raise ConfigError(f"rho={rho}: this strategy makes the ascent steps itself; take LocalSGD as its local rule")
-    return SAM(**{each.name: getattr(local, each.name) for each in fields(local) if each.init}, rho=rho)

@@ -20,7 +20,7 @@ from support.first_release import PROGRAMS, RELEASE, last_numbers
 import fedsim
 from fedsim.devices.compute import Compute, UniformCompute
 from fedsim.devices.network import ConstantNetwork, Network
-from fedsim.legacy.table import MEMBERS, TODAY, OldNameWarning
+from fedsim.legacy.table import MEMBERS, TODAY, FedsimDeprecationWarning
 from fedsim.optimizers import ExponentialDecay
 from fedsim.strategies.afa import AfaCd
 from fedsim.strategies.dfedavg import DFedAvg
@@ -29,7 +29,7 @@ from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.scaffold import Scaffold
 
-pytestmark = pytest.mark.filterwarnings("ignore::fedsim.legacy.table.OldNameWarning")
+pytestmark = pytest.mark.filterwarnings("ignore::fedsim.legacy.table.FedsimDeprecationWarning")
 
 NAMES = {key: value for key, value in json.loads((RELEASE / "names.json").read_text()).items() if "=" not in key}
 
@@ -49,7 +49,7 @@ def test_every_name_of_the_table_imports_with_one_warning_at_the_users_line() ->
         found: dict[str, Any] = {}
         with pytest.warns(DeprecationWarning, match=f"{dotted} is deprecated; use ") as caught:
             exec(compile(f"from {module} import {name}", "script.py", "exec"), found)
-        assert [each.filename for each in caught if each.category is OldNameWarning] == ["script.py"]
+        assert [each.filename for each in caught if each.category is FedsimDeprecationWarning] == ["script.py"]
         home, _, new = today.rpartition(".")
         assert found[name] is getattr(import_module(home), new)
 
@@ -132,7 +132,7 @@ def test_programs_give_the_results_of_the_release(name: str) -> None:
 
 
 def test_todays_names_cause_no_warning_even_if_a_users_setting_has_an_old_name() -> None:
-    with warnings.catch_warnings(action="error", category=OldNameWarning):
+    with warnings.catch_warnings(action="error", category=FedsimDeprecationWarning):
 
         @dataclass
         class Sparse(fedsim.LocalSGD):

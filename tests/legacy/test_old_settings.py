@@ -17,7 +17,7 @@ from fedsim.configuration.constructors import check_settings, locate
 from fedsim.legacy.settings import translate
 from fedsim.legacy.table import ADDED_GROUPS, CHOICES
 
-pytestmark = pytest.mark.filterwarnings("ignore::fedsim.legacy.table.OldNameWarning")
+pytestmark = pytest.mark.filterwarnings("ignore::fedsim.legacy.table.FedsimDeprecationWarning")
 
 OLD_FILES = {key: value for key, value in json.loads((RELEASE / "names.json").read_text()).items() if "=" in key}
 

@@ -5,22 +5,18 @@ The configuration of a run names the class in ``stored_as``, so that it equals t
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import fields, replace
 from typing import Any
 
 from typing_extensions import override
 
-from fedsim.aggregation import Adagrad, Adam, Momentum, PlainStep, Yogi
-from fedsim.client import LocalSGD
-from fedsim.core.checks import ConfigError
-from fedsim.retired.rules import with_ascent
-from fedsim.strategies.afa import AfaCd
-from fedsim.strategies.dfedavg import DFedAvg
-from fedsim.strategies.fedadmm import FedADMM
-from fedsim.strategies.fedau import FedAU
-from fedsim.strategies.fedavg import FedAvg
-from fedsim.strategy import Round, Strategy
-from fedsim.topology import Topology
+from fedsim import SAM, Adagrad, Adam, ConfigError, LocalSGD, Momentum, PlainStep, Round, Strategy, Topology, Yogi
+
+from .afa import AfaCd
+from .dfedavg import DFedAvg
+from .fedadmm import FedADMM
+from .fedau import FedAU
+from .fedavg import FedAvg
 
 
 def _round(
@@ -42,11 +38,25 @@ def _with_setting(local: LocalSGD | None, name: str, value: float) -> LocalSGD:
     return local.replace(**{name: value})
 
 
+def with_ascent(local: LocalSGD | None, rho: float) -> SAM:
+    """Return SAM with the settings of ``local``.
+
+    Raises:
+        ConfigError: if ``local`` is another rule than SGD, or SAM with another ``rho``.
+    """
+    local = local if local is not None else LocalSGD()
+    if isinstance(local, SAM) and local.rho == rho:
+        return local
+    if type(local) is not LocalSGD:
+        raise ConfigError(f"rho={rho}: this strategy makes the ascent steps itself; take LocalSGD as its local rule")
+    return SAM(**{each.name: getattr(local, each.name) for each in fields(local) if each.init}, rho=rho)
+
+
 class Anarchic(Strategy):
     """Base class of servers whose clients train when they like, and upload ``reply["gradient"]``, as in AFA."""
 
     clients_choose_steps = True
-    start, schedule, on_timer, begin_tasks = AfaCd.start, AfaCd.schedule, AfaCd.on_timer, AfaCd.begin_tasks  # type: ignore[assignment]
+    start, schedule, on_timer, begin_tasks = AfaCd.start, AfaCd.schedule, AfaCd.on_timer, AfaCd.begin_tasks
 
     def __init__(
         self, local: LocalSGD | None = None, most_steps: int = 20, pause: float = 0.0, server: PlainStep | None = None
