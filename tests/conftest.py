@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import signal
 from collections.abc import Callable, Iterator
@@ -26,10 +25,6 @@ settings.load_profile("any machine")
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: item.path.name not in FIRST)
-
-
-def pytest_collection_finish() -> None:
-    gc.freeze()  # what has been imported by now stays, and need not be looked through again and again
 
 
 def pytest_configure() -> None:
