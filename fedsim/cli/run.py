@@ -19,6 +19,7 @@ from fedsim.core.checks import ConfigError, FedsimError, check_int, error_text, 
 from fedsim.runs import Run, check_format, is_complete, load_unfinished, print_warning
 from fedsim.runs.directory import STARTED_IN, is_trusted
 from fedsim.runs.identity import config_sha256
+from fedsim.runs.recompute import follow
 from fedsim.runs.tracking import LiveProgress
 from fedsim.sweeps import sweep
 
@@ -87,7 +88,7 @@ def resume(directory: str, overrides: Sequence[str], allow_changes: bool, trust:
     Raises:
         ConfigError: if there is no run to continue, or an argument is wrong.
     """
-    path = Path(directory)
+    path = follow(Path(directory))
     check_format(path)
     if is_complete(path):
         print(f"{path}: this run is complete already")
@@ -131,7 +132,7 @@ def _resume(
             how = f"{', '.join(EXECUTION)} are taken from this command line"
             print_warning(f"{path}: was started by another user or in another folder, so {how}")
         config |= changed
-    assembly = Assembly({**completed(config), "out": str(path)}, choices)
+    assembly = Assembly({**completed(config), "out": str(path)}, choices, strict=False)
     with LiveProgress(choices.get("strategy", "run")) as progress:
         try:
             run = assembly.run(progress, resume=True, allow_changes=allow_changes)

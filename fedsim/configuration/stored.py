@@ -15,6 +15,7 @@ from typing import Any
 from fedsim.configuration.choices import CONFIG_FOLDER, EXECUTION, PROVIDED
 from fedsim.configuration.constructors import defaults, locate, parameters
 from fedsim.core.checks import ConfigError
+from fedsim.legacy.table import CHOICES as OLD_CHOICES
 from fedsim.runs.added_settings import old_behaviour
 from fedsim.runs.migrations import OLD_BEHAVIOUR
 from fedsim.runs.parts import PARTS, named_code, sections
@@ -36,6 +37,7 @@ def reject_foreign_code(path: Path, config: Mapping[str, Any]) -> None:
         ConfigError: naming the key and the code.
     """
     choices = {group: _classes_of(group) for group in PARTS}
+    choices["partition"] |= {f"fedsim.{each}" for each in OLD_CHOICES.values()}
     nested = {f"{module}.{name}" for module in ARITHMETIC for name in RELEASED[module].split()}.union(*choices.values())
     for key, dotted in named_code(config):
         if dotted not in choices.get(key, nested):

@@ -12,6 +12,7 @@ import math
 import os
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,6 +21,7 @@ import numpy.typing as npt
 from scipy.special import stdtrit
 
 from fedsim.core.checks import ConfigError, one_line, parse_scalar
+from fedsim.legacy.stored import with_file_hashes
 from fedsim.runs import EXECUTION_KEYS, Floats, Run, Warn, load_all, preset_values, print_warning, readable
 from fedsim.runs.added_settings import Completer
 
@@ -249,7 +251,11 @@ class _Settings(NamedTuple):
 def _comparable_settings(runs: Sequence[Run]) -> list[_Settings]:
     """Return the settings of each run. Older runs get those that were added since, with the old behaviour."""
     complete = Completer((run.config, run.manifest) for run in runs)
-    return [_settings(run, complete(run.config, run.manifest)) for run in runs]
+    stored = [(complete(run.config, run.manifest), run.manifest) for run in runs]
+    return [
+        _settings(replace(run, manifest=with_file_hashes(each, stored)), each[0])
+        for run, each in zip(runs, stored, strict=True)
+    ]
 
 
 def _settings(run: Run, config: Mapping[str, Any] | None = None) -> _Settings:
@@ -412,9 +418,15 @@ def _origin_warnings(groups: Groups) -> list[str]:
     warnings: list[str] = []
     reported: set[str] = set()
     for label, runs in groups.items():
-        hashes = {str(run.manifest.get(DATA_HASH))[:8] for run in runs}
-        if 1 < len(hashes) < len(runs):  # if the data depended on the seed, all runs would differ
+        known = [str(run.manifest[DATA_HASH])[:8] for run in runs if DATA_HASH in run.manifest]
+        hashes = set(known)
+        if 1 < len(hashes) < len(known):  # if the data depended on the seed, all runs would differ
             warnings.append(f"group {label}: runs differ in data, not only in the seed ({', '.join(sorted(hashes))})")
+        if _mixes_kinds_of_rounds(runs):
+            warnings.append(
+                f"group {label}: the first release counted `cohort` updates as a round, and later ones count "
+                "the server's rounds; for equal work, set updates= instead of rounds="
+            )
         differences = _differences([_origin(run) for run in runs])
         warnings += [f"group {label}: runs {text}" for text in differences.values()]
         reported |= differences.keys()
@@ -426,6 +438,16 @@ def _origin_warnings(groups: Groups) -> list[str]:
         fedsim_runs = filter(_has_only_fedsim_classes, first_runs)
         differences |= _differences([{"code": _origin(run).get("code")} for run in fedsim_runs])
     return warnings + [f"groups {text}" for name, text in differences.items() if name not in reported]
+
+
+def _mixes_kinds_of_rounds(runs: Sequence[Run]) -> bool:
+    """Return whether there is a run of format 0, and a later one with other updates in as many rounds."""
+    later = [run for run in runs if "translated_from" not in run.manifest]
+    if len(later) in (0, len(runs)):
+        return False
+    first = next(run for run in runs if run not in later).totals
+    has_same_rounds = [run.totals for run in later if run.totals.get("round") == first.get("round")]
+    return any(each.get("updates") != first.get("updates") for each in has_same_rounds)
 
 
 def _differences(origins: Sequence[Mapping[str, Any]]) -> dict[str, str]:

@@ -1,6 +1,7 @@
 """Makes the files of earlier releases readable: the format of a run directory, and the changes between formats.
 
-Manifests, identities and checkpoints have the number of their format. Format 1 (fedsim 0.1.0) has no number.
+Manifests, identities and checkpoints have the number of their format. Formats 0 (commit 1f05eae) and 1 (fedsim 0.1.0)
+have no number.
 
 Most changes need no entry here. A setting that a stored run lacks has the default of its constructor
 (:mod:`~fedsim.runs.added_settings`), an attribute that a checkpoint lacks has the value of a new run
@@ -15,6 +16,7 @@ from typing import Any
 
 from fedsim.core import __version__
 from fedsim.core.checks import ConfigError
+from fedsim.legacy.stored import from_format_0, is_format_0
 
 FORMAT = 2
 """The format that this release writes. Increase it if an earlier release would misread the new files."""
@@ -22,7 +24,7 @@ FORMAT = 2
 Stored = tuple[Mapping[str, Any], Mapping[str, Any]]
 """The configuration of a stored run, and its manifest or identity."""
 
-STEPS: dict[int, Callable[[Mapping[str, Any], Mapping[str, Any]], Stored]] = {}
+STEPS: dict[int, Callable[[Mapping[str, Any], Mapping[str, Any]], Stored]] = {0: from_format_0}
 """Functions that convert configuration and manifest of a format to the next one, by the older format.
 
 A step must accept its own results, because a resumed run keeps its ``config.yaml``. New settings need no step.
@@ -46,7 +48,7 @@ def format_of(content: Mapping[str, Any], path: Path) -> int:
     Raises:
         FormatError: if the format is newer than ``FORMAT``, or is no number of a format.
     """
-    number = content.get("format", 1)
+    number = content.get("format", 0 if is_format_0(content) else 1)
     if type(number) is not int or number < 0:
         raise FormatError(f"{path}: is damaged, its format must be a whole number, not {number!r}")
     if number > FORMAT:

@@ -43,6 +43,7 @@ from fedsim.runs.memory import check_memory
 from fedsim.runs.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
 from fedsim.runs.parts import objects_of
 from fedsim.runs.privacy import announce_privacy, prepare_privacy
+from fedsim.runs.recompute import must_recompute, redirect
 from fedsim.runs.target import check_target
 from fedsim.runs.tracking import Tracker, TrackerObserver
 from fedsim.runs.unused import CHANNEL_PARTS as CHANNEL_PARTS
@@ -191,6 +192,8 @@ def simulate(
         identity = identity_of(sim, settings, choices or {}, initial)
         checkpoint = checkpoint or CheckpointSchedule()
         check_own_models(strategy, problem, checkpoint, out)
+        if resume and isinstance(out, Path) and must_recompute(out):
+            (out, resume), overwrite = redirect(out, settings, identity), False
         if resume:
             identity = _check_resumable(out, settings, identity, allow_changes)
         elif isinstance(out, Path):

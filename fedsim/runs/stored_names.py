@@ -132,6 +132,7 @@ def stored_module(value: Any) -> str:
 
 def stored_name(value: Any, separator: str = ".") -> str:
     """Return the stored name of a class or function, with ``separator`` after the module."""
+    value = getattr(value, "__dict__", {}).get("stored_as", value)  # see fedsim.retired.strategies
     return f"{stored_module(value)}{separator}{value.__qualname__}"
 
 

@@ -33,6 +33,7 @@ from fedsim.configuration.choices import GROUPS
 from fedsim.configuration.compose import choice_names, resolved
 from fedsim.core.checks import ConfigError, FedsimError
 from fedsim.core.files import MAXIMUM_TEXT, is_output, open_plain, read_yaml, write
+from fedsim.legacy.settings import todays_key
 from fedsim.runs import (
     EXECUTION_KEYS,
     MARKER,
@@ -59,6 +60,7 @@ from fedsim.runs.identity import (
     with_files_of,
 )
 from fedsim.runs.parts import objects_of
+from fedsim.runs.recompute import announce, must_recompute, predecessor, successor
 from fedsim.runs.simulate import starting_model
 
 if TYPE_CHECKING:
@@ -139,6 +141,8 @@ def next_action(
     has_run = (path / MARKER).is_file()
     if assembly.overwrite or not has_run:
         check_free(path, assembly.overwrite)
+        if original := predecessor(path):
+            announce(original, warn)
         return Action.REPLACE if has_run else Action.START
     check_format(path)
     complete = is_complete(path)
@@ -357,10 +361,9 @@ def existing_names(folder: Path, configs: Iterable[Mapping[str, Any]] = ()) -> d
         with contextlib.suppress(FedsimError, LookupError, TypeError, AttributeError):  # a run that cannot be read
             run = load(marker.parent)
             manifest = run.manifest
+            home = successor(marker.parent) if must_recompute(marker.parent) else marker.parent
             for sha256 in (manifest["config_sha256"], config_sha256(complete(run.config, manifest))):
-                names.setdefault(
-                    (sha256, manifest["data_path"], manifest["choices"].get("strategy")), marker.parent.name
-                )
+                names.setdefault((sha256, manifest["data_path"], manifest["choices"].get("strategy")), home.name)
     return names
 
 
@@ -429,7 +432,10 @@ class Index:
             choices: the name of the choice in each group, such as ``{"strategy": "fedavg"}``.
             status: status of the run, see :class:`Index`.
         """
-        row = {key: choices.get(key) if key in GROUPS else find_setting(config, key) for key in self.settings}
+        row = {
+            key: choices.get(key) if key in GROUPS else find_setting(config, todays_key(key, config, choices))
+            for key in self.settings
+        }
         row |= {"member": name, "seed": config.get("seed"), "strategy": choices.get("strategy")}
         self._rows[name] = {**row, "config_sha256": config_sha256(config), "path": str(self.folder / name)}
         self.set(name, status=status)
