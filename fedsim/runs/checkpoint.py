@@ -415,7 +415,7 @@ class _Restorer:
         if kind == "tuple" and issubclass(cls, tuple):
             items = self.restore(packed["items"])
             added = getattr(cls, "_fields", ())[len(items) :]  # fields that the class has gained since
-            return tuple.__new__(cls, [*items, *(cls._field_defaults[name] for name in added)])  # type: ignore[attr-defined]
+            return tuple.__new__(cls, [*items, *(cls._field_defaults[name] for name in added)])
         if kind != "object":
             raise CheckpointError(f"contains {packed['class']} as a {kind}")
         # __init__ and __setattr__ of the class are not called, because a crafted file could misuse them.

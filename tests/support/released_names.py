@@ -25,6 +25,8 @@ def is_ours(value: Any) -> bool:
 
 def signature_of(value: Any) -> Signature | None:
     """Return the signature of a class or function of fedsim; None for other values."""
+    if inspect.isclass(value) and value.__init__.__name__ == "_no_init_or_replace_init":
+        return Signature()  # subclasses of a protocol seem to take any arguments until their first object is made
     try:
         return inspect.signature(value) if is_ours(value) and callable(value) else None
     except ValueError:  # a subclass of a built-in class, without a constructor of its own

@@ -242,7 +242,7 @@ def test_a_preset_has_a_row_of_its_own_beside_the_configuration_that_it_stands_f
 @pytest.mark.parametrize("plugins", [["sweeper"], ["launcher"], ["sweeper", "launcher"]])
 def test_no_member_runs_before_all_are_checked_under_hydras_own_plugins(plugins: list[str], folder: Path) -> None:
     basic = [f"hydra/{name}=basic" for name in plugins]
-    contradiction = ["strategy=fedavg,fedadam", "server=plain"]  # only the second one
+    contradiction = ["strategy=fedavg,fedadam", "server=momentum"]  # only the second one
     assert main(["run", "-m", *basic, "out=sweep", "problem=none", "rounds=1", *contradiction]) == 2
     assert not (folder / "sweep").exists()
 
