@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -17,6 +18,9 @@ def _with_old_bounds(check: Callable[..., Any]) -> Callable[..., Any]:
 
     def old_check(key: str, value: Any, **bounds: float) -> Any:
         names = {"least": "minimum", "most": "maximum"}
+        is_number = check in (checks.check_number, checks.check_optional_number)
+        if is_number and isinstance(value, (int, float)) and abs(value) > checks.LARGEST:
+            bounds.setdefault("most", sys.float_info.max)  # there was no limit
         return check(key, value, **{names.get(name, name): bound for name, bound in bounds.items()})
 
     return old_check

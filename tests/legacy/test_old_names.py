@@ -97,6 +97,7 @@ def test_every_top_level_name_exists_and_few_have_lost_arguments() -> None:
         (lambda: FedBuff(weighting="equal").weighting, "uniform"),
         (lambda: fedsim.Compass(least_steps=3, most_steps=4).max_steps, 4),
         (lambda: fedsim.Classification(None, None, None, 0.3, 0.0, 0.2).client_test, 0.2),
+        (lambda: fedsim.number("radius", 1e300, above=0), 1e300),
         (lambda: fedsim.whole("n", 3.0, least=3, most=3), 3),
         (lambda: simulate(FedAvg(), labels={"strategy": "mine"}).manifest["strategy"], "mine"),
     ],
