@@ -86,6 +86,7 @@ class GaussianProcess(LabelledProblem):
         deviation, mean = torch.std_mean(data.train_y, correction=0)
         self._scale = deviation.clamp_min(torch.finfo(torch.float64).tiny)
         self.targets, self.test_targets = ((y - mean) / self._scale for y in (data.train_y, data.test_y))
+        self.pooled_statistics += ("scaling",)
         self.kernels, self.test_kernels = (self._kernels(x, train) for x in (train, test))
 
     def _kernels(self, x: Tensor, other: Tensor) -> Tensor:
