@@ -60,6 +60,9 @@ from .fedavg import FedAvg
 NOISE = 1e-6
 """s^2, the variance of the noise that the surrogate assumes in the scaled values."""
 
+OWN_PROBLEM = {"problem": "quadratic", "clients": 10}
+"""For a run without a problem. With 100 clients, the noise of sampling exceeds the distance to the optimum."""
+
 LARGEST_BLOCK = 2**22
 """How many numbers of J are computed at once, unless one point has more. For all candidates, J can take gigabytes."""
 
@@ -292,7 +295,7 @@ class FZooS(Strategy):
     @classmethod
     @override
     def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
-        return {"problem": "quadratic"}
+        return OWN_PROBLEM
 
     @override
     def unused_settings(self) -> dict[str, str]:
@@ -410,4 +413,4 @@ class FedZO(FedAvg):
     @override
     def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
         # The variance of a step grows with d / q, so a neural network needs a much smaller rate.
-        return {} if "local.lr" in given else {"problem": "quadratic"}
+        return {} if "local.lr" in given else OWN_PROBLEM
