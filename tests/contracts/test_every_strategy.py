@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support import Scripted, StopAfter, StoppedError, hashes
+from support import TESTS, Scripted, StopAfter, StoppedError, hashes
 from support.every_strategy import (
     LIVELY,
     NAMES,
@@ -18,17 +18,18 @@ from support.every_strategy import (
     QUICK,
     SMALL,
     SMALL_OTHERWISE,
+    SMALLEST,
     VARIANTS,
     WALKING,
     assembled,
+    improvement,
     run,
 )
 
 import fedsim
+from fedsim.configuration.choices import choices
 from fedsim.devices import Faults
 from fedsim.devices.compute import ConstantCompute
-
-# `flower` needs the user's app; test_flower_*.py test it.
 
 CORRECTED = {"scaffold", "fedavg_m", "scaffold_m", "fedavg_m_vr", "scaffold_m_vr", "feddyn", "fedspeed", "fedamd"}
 ADMM = {"fedadmm", "fedadmm_released", "rerce", "rerce_clu"}
@@ -59,6 +60,25 @@ OTHERWISE = {
     "sa_srrw": ["topology=exponential", "clients=20", "local.steps=5", "strategy.step_decay=0.6"],
     "single_merge": ["clients=20"],
 }
+
+
+def test_every_name_is_tested_once() -> None:
+    """``flower`` needs a user's app, and has tests of its own."""
+    assert sorted([*NAMES, *SMALLEST, "flower"]) == sorted(choices("strategy", TESTS))
+
+
+@pytest.mark.parametrize("name", sorted(SMALLEST))
+def test_a_special_method_learns_and_resumes_with_the_same_bits(name: str, tmp_path: Path) -> None:
+    settings, instants, parts = [*SMALLEST[name], "rounds=6", "eval_every=6"], list[Any](), tmp_path / "parts"
+    done = run(name, *settings, out=tmp_path / "whole", observer=instants.append)
+    assert improvement(done) > 0.1
+    assembly = assembled(name, *settings, out=parts)
+    assembly.checkpoint = fedsim.CheckpointSchedule(events=len(instants) // 3)
+    with pytest.raises(StoppedError):
+        assembly.run(StopAfter(2 * len(instants) // 3))
+    resumed = StopAfter(10**9)
+    assert hashes(run(name, *settings, out=parts, observer=resumed, resume=True)) == hashes(done)
+    assert resumed.instants[0] > 0
 
 
 @pytest.mark.parametrize("name", QUICK)

@@ -136,7 +136,10 @@ def test_it_resumes_to_the_same_bits_while_peers_come_and_go(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("setting", "line"),
     [
-        ("problem=quadratic", "problem: SAPO needs questions with right answers; take problem=questions"),
+        (
+            "problem=quadratic",
+            "problem: SAPO needs questions with right answers; take problem=questions clients=4 local.lr=10",
+        ),
         ("compression=topk", "compression=topk: has no effect because peers send answers, not models; leave it out"),
         ("local.batch_size=3", "local.batch_size=3: has no effect because a step uses all answers; leave it out"),
         ("server=adam", "server=adam: SAPO has no server; leave it plain"),

@@ -209,7 +209,10 @@ def test_the_preset_learns_and_resumes(tmp_path: Path) -> None:
 
 def test_other_problems_and_settings_without_effect_are_rejected(tmp_path: Path) -> None:
     for settings, line in (
-        (["problem=quadratic"], r"^problem: Quadratic has no convex bounds of its loss; take gaussian_process$"),
+        (
+            ["problem=quadratic"],
+            r"^problem: Quadratic has no convex bounds of its loss; take problem=gaussian_process ",
+        ),
         (["problem=quadratic", "local.lr=1"], r"^local\.lr=1: strategy=slim_kl has no use for it; leave out local$"),
     ):
         with pytest.raises(ConfigError, match=line):

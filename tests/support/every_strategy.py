@@ -15,33 +15,34 @@ from fedsim.configuration.choices import choices
 from fedsim.configuration.compose import compose_run
 from support import TESTS
 
-SPECIAL = {
-    "accsvrs",
-    "dadao",
-    "fedex_lora",
-    "fedit",
-    "fedpe",
-    "fedpg",
-    "fedzo",
-    "ffa_lora",
-    "flora",
-    "fzoos",
-    "gc",
-    "hidenseek",
-    "hyperfl",
-    "m_sgc",
-    "masha1",
-    "masha2",
-    "one_byte",
-    "onebit_adam",
-    "sapo",
-    "slim_kl",
-    "spiderboost",
-    "sr_sgc",
-    "svrs",
+_QUADRATIC = ["problem=quadratic", "problem.dimension=3", "problem.spread=10", "clients=4"]
+_DIGITS = ["data=digits", "model=logistic", "partition=iid", "clients=4"]
+_FEW_STEPS = ["cohort=2", "local.steps=5"]
+SMALLEST = {
+    **dict.fromkeys(("accsvrs", "svrs", "dadao", "masha2"), _QUADRATIC),
+    **{name: [*_QUADRATIC, "strategy.late=1"] for name in ("gc", "m_sgc", "sr_sgc")},
+    **{name: [*_DIGITS, *_FEW_STEPS] for name in ("fedex_lora", "fedit", "ffa_lora", "flora")},
+    **{name: ["problem=pca", "data=breast_cancer", "clients=4", *_FEW_STEPS] for name in ("fedpe", "fedpg")},
+    "fedzo": _QUADRATIC,
+    "fzoos": [*_QUADRATIC, "local.steps=2", "strategy.history=20", "strategy.features=20"],
+    "hidenseek": [*_DIGITS, *_FEW_STEPS, "local.lr=1", "strategy.iterations=2"],
+    "hyperfl": ["data=digits", "partition=iid", "clients=4", *_FEW_STEPS],
+    "masha1": [*_QUADRATIC, "strategy.share=0.7"],
+    "one_byte": [*_QUADRATIC, "strategy.lr=0.1", "strategy.directions=5"],
+    "onebit_adam": ["data=breast_cancer", *_DIGITS[1:], "strategy.lr=0.02", "strategy.warm_up=3"],
+    "sapo": ["problem=questions", "problem.tokens=3", "clients=4", "local.lr=30", "strategy.handicap=1"],
+    "slim_kl": [
+        "problem=gaussian_process",
+        "data=temperatures",
+        "problem.frequencies=7",
+        "clients=4",
+        "strategy.steps=1",
+    ],
+    "spiderboost": [*_QUADRATIC, "strategy.noise=0.01", "strategy.bound=100"],
 }
-"""Methods with local rules or models of their own, most of which need all clients all the time; see
-``test_wire_methods``, ``test_pca``, ``test_lora`` and ``test_slim_kl``."""
+"""The smallest settings with which methods learn that have local rules or models of their own. Most of them need all
+clients all the time."""
+SPECIAL = set(SMALLEST)
 NAMES = sorted(choices("strategy", TESTS).keys() - SPECIAL - {"flower"})
 PEERS = {"dpsgd", "dfedavg", "dfedavgm", "dfedsam", "dfedsam_mgs"}
 WALKING = {"sa_srrw"}
@@ -81,6 +82,13 @@ def assembled(name: str, *overrides: str, out: Path) -> Assembly:
 
 def run(name: str, *overrides: str, out: Path, **more: Any) -> fedsim.Run:
     return assembled(name, *overrides, out=out).run(**more)
+
+
+def improvement(done: fedsim.Run) -> float:
+    """Return by which share of its first value the run's measure of error has fallen."""
+    metrics = done.metrics
+    error = 1 - metrics.reward if "reward" in metrics else metrics["distance" if "distance" in metrics else "loss"]
+    return float((error.iloc[0] - error.iloc[-1]) / abs(error.iloc[0]))
 
 
 SMALL = [

@@ -1,0 +1,125 @@
+"""A strategy learns if only its name is given, and what it brings for this never replaces a choice of the user."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support import TESTS, hashes
+from support.every_strategy import PEERS, improvement, run
+
+import fedsim
+from fedsim import LocalSGD
+from fedsim.configuration.choices import choices
+from fedsim.configuration.compose import Composer, resolved
+from fedsim.configuration.own_defaults import own_default_overrides
+from fedsim.runs.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
+from fedsim.strategies.async_fedavg import AsyncFedAvg
+from fedsim.strategies.dadao import DADAO
+from fedsim.strategies.fedamd import FedAMD
+from fedsim.strategies.fedpca import FedPG
+from fedsim.strategies.fzoos import FedZO
+from fedsim.strategies.lora import LoRA
+from fedsim.strategies.sapo import SAPO
+from fedsim.strategies.slim_kl import SlimKL
+from fedsim.strategies.spiderboost import SpiderBoost
+
+CHEAPER = {
+    **dict.fromkeys(("fzoos", "slim_kl"), ("rounds=2",)),
+    **dict.fromkeys(("diloco", "async_diloco"), ("cohort=2",)),
+    **dict.fromkeys(("masha1", "masha2", "gc", "m_sgc", "sr_sgc", "rerce_clu"), ("clients=20",)),
+    **dict.fromkeys((*PEERS, "single_merge"), ("clients=10",)),
+    **dict.fromkeys(("fedpe", "fedpg"), ("rounds=10",)),
+    "one_byte": ("clients=10", "rounds=2"),
+}
+"""Fewer rounds or clients for methods that take more than a few seconds with their defaults."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", sorted(choices("strategy", TESTS).keys() - {"flower"}))
+def test_a_strategy_learns_by_its_name(name: str, tmp_path: Path) -> None:
+    """Strategies with defaults of their own diverge without them, some late. The others stop once they have learnt."""
+    runs_to_the_end = name == "one_byte" or own_default_overrides({"strategy": name}, TESTS)
+    end = "eval_every=20" if runs_to_the_end else "target=0.35"
+    done = run(name, "rounds=20", end, *CHEAPER.get(name, ()), out=tmp_path / "run")
+    if runs_to_the_end:
+        assert improvement(done) > (0.015 if name == "one_byte" else 0.1)  # two of its small steps
+    else:
+        assert done.metrics.accuracy.iloc[0] < 0.15
+        assert done.metrics.accuracy.iloc[-1] > 0.25
+
+
+@pytest.mark.parametrize(
+    ("command", "brought"),
+    [
+        ("fedavg", ""),
+        ("ffa_lora", ""),
+        ("fedex_lora seed=1 partition=iid optimizer=sgd", "local.lr=0.03"),
+        ("fedit experiment=lm", ""),
+        ("fedit optimizer=adam", ""),
+        ("fedit strategy.alpha=4", ""),
+        ("fedamd local.lr=0.1", ""),
+        ("fedamd model=logistic", ""),
+        ("async_fedavg problem=quadratic", ""),
+        ("async_fedavg strategy.server_lr=0.05", ""),
+        ("fzoos problem=quadratic", ""),
+        ("fzoos problem.dimension=3", "problem=quadratic clients=10"),
+        ("fzoos problem.validation=0.2", ""),
+        ("fzoos data=digits", ""),
+        ("fedzo local.lr=0.0001", ""),
+        ("dadao clients=100", "problem=quadratic"),
+        ("sapo local.lr=1", "problem=questions clients=4"),
+        ("fedpe local.epochs=3", "problem=pca"),
+        ("fedpe data=shuttle", "problem=pca"),
+    ],
+)
+def test_the_users_settings_take_precedence(command: str, brought: str) -> None:
+    given = dict(word.split("=") for word in f"strategy={command}".split())
+    assert own_default_overrides(given, TESTS) == brought.split()
+
+
+def test_a_command_is_composed_as_if_it_had_the_strategys_settings() -> None:
+    compose = Composer()
+    whole = ["strategy=slim_kl", "problem=gaussian_process", "data=temperatures", "clients=4"]
+    assert resolved(compose(whole[:1])) == resolved(compose(whole))
+
+
+@pytest.mark.parametrize(
+    ("make", "problem", "clients", "lr"),
+    [
+        (FedAMD, None, 100, 0.01),
+        (lambda: FedAMD(LocalSGD()), None, 100, 0.01),
+        (lambda: FedAMD(LocalSGD(lr=0.1)), None, 100, 0.1),
+        (lambda: FedAMD(period=2), None, 100, 0.1),
+        (AsyncFedAvg, None, 100, 0.0003),
+        (lambda: AsyncFedAvg(server=fedsim.Adam()), None, 100, 0.1),
+        (lambda: LoRA(merge="exact"), None, 100, 0.03),
+        (lambda: LoRA(merge="stacked"), None, 100, 0.1),
+        (lambda: LoRA(alpha=4), None, 100, 0.1),
+        (FedZO, "Quadratic", 10, 0.1),
+        (SpiderBoost, "LeastSquares", 100, 0.1),
+        (lambda: SpiderBoost(noise=0), None, 100, 0.1),
+        (DADAO, "Quadratic", 10, 0.1),
+        (SlimKL, "GaussianProcess", 4, 0.1),
+        (FedPG, "PrincipalComponents", 100, 0.1),
+    ],
+)
+def test_python_has_the_same_defaults(make: Callable[[], Any], problem: str | None, clients: int, lr: float) -> None:
+    strategy = make()
+    found, count = apply_own_defaults(strategy, DEFAULT_CLIENTS)
+    assert (found and type(found).__name__, count) == (problem, clients)
+    assert {rule.lr for rule in strategy.jobs.values()} == {lr}
+    assert apply_own_defaults(make(), 100)[1] == 100
+
+
+def test_a_run_by_name_has_the_same_bits_in_python(tmp_path: Path) -> None:
+    python = fedsim.simulate(SAPO(), stop=fedsim.Stop(rounds=3), out=tmp_path / "python")
+    assert hashes(python) == hashes(run("sapo", "rounds=3", out=tmp_path / "command"))
+
+
+def test_a_given_problem_keeps_the_usual_rate() -> None:
+    strategy = FedAMD()
+    fedsim.simulate(strategy, fedsim.Quadratic(), stop=fedsim.Stop(rounds=1), clients=10)
+    assert strategy.jobs["train"].lr == 0.1
