@@ -30,9 +30,14 @@ def old_behaviour(target: Any) -> dict[str, Any]:
 
 def argument_defaults(target: Any) -> dict[str, Any]:
     """Return the arguments of a class or function with their defaults; ``Parameter.empty`` for required ones."""
-    fields = dataclasses.fields(target) if dataclasses.is_dataclass(target) else ()
-    made = {each.name: each.default_factory() for each in fields if each.default_factory is not dataclasses.MISSING}
-    return {name: made.get(name, default) for name, default in _arguments(target).items()}
+    found = dict(_arguments(target))
+    # A rule that a strategy has wrapped has the fields of both classes, but the constructor of one.
+    for each in dataclasses.fields(target) if dataclasses.is_dataclass(target) else ():
+        if each.default_factory is not dataclasses.MISSING and each.name in found:
+            found[each.name] = each.default_factory()
+        elif each.default is not dataclasses.MISSING and each.init:
+            found.setdefault(each.name, each.default)
+    return found
 
 
 @functools.lru_cache(maxsize=256)  # a sweep asks for the same classes for each member

@@ -27,6 +27,7 @@ from fedsim.runs.checkpoint import CheckpointError, CheckpointFolder
 from fedsim.runs.groups import as_groups
 from fedsim.runs.stored_names import stored_name
 from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.scaffold import Scaffold
 from fedsim.sweeps.members import Action, existing_names, member_key, next_action
 
 OLD = """
@@ -126,6 +127,14 @@ def test_old_runs_group_with_the_new_ones_that_have_the_old_behaviour(install: I
     assert seeds_by_label(runs[0], other) == {"gain=0.5": [0], "gain=0.9": [2]}
     runs += [other, simulate(new.Mine(), seed=1), simulate(new.Mine(rate=0.8), seed=3)]
     assert sorted(seeds_by_label(*runs).values()) == [[0, 1], [0, 3], [2]]
+
+
+def test_a_new_setting_of_a_wrapped_rule_separates_runs(install: Install) -> None:
+    source = "import dataclasses, fedsim\n@dataclasses.dataclass\nclass Rule(fedsim.LocalSGD):\n    kind: int = 1\n"
+    old = simulate(Scaffold(install(source).Rule()))
+    rule = install(f"{source}    gain: float = 0.5\n").Rule
+    assert len(seeds_by_label(old, simulate(Scaffold(rule()), seed=1))) == 1
+    assert len(seeds_by_label(old, simulate(Scaffold(rule(gain=0.9)), seed=1))) == 2
 
 
 def test_an_attribute_that_is_not_computed_separates_runs(install: Install) -> None:
