@@ -96,7 +96,7 @@ class Surrogate:
         """Return the variance of the scaled gradient, summed over its d entries, at points ``x [k, d]``; ``[k]``."""
         at_once = max(1, LARGEST_BLOCK // self.points.numel())
         if len(x) > at_once:
-            return torch.cat([self.uncertainty(each) for each in x.split(at_once)])
+            return torch.cat([self.uncertainty(each) for each in torch.split(x, at_once)])
         j = self.kernel_gradients(x).transpose(0, 1)  # [h, k, d]
         whitened = torch.linalg.solve_triangular(self.factor, j.flatten(1), upper=False).view(j.shape)
         variance: Tensor = x.shape[1] / self.length**2 - (whitened**2).sum(dim=(0, 2))

@@ -31,7 +31,7 @@ def check_memory(sim: Simulation) -> None:
     if clients * per_client <= LARGE_MEMORY:
         return
     text = (
-        f"clients={sim.clients}: {type(strategy).__name__} keeps {per_client / 1e6:.3g} MB for a client with this "
+        f"clients={sim.clients}: {type(strategy).__name__} keeps {per_client / 1e6:,.2f} MB for a client with this "
         f"model of {layout.size:,} parameters, up to {clients * per_client / 1e9:,.1f} GB in all"
     )
     remedy = "take a smaller model or fewer clients"
