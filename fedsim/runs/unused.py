@@ -90,7 +90,7 @@ def _objects_by_group(parts: Mapping[str, Any]) -> dict[str, Any]:
 def _attribute_and_default(objects: Mapping[str, Any], key: str) -> tuple[Any, Any]:
     """Return the value and the default of a setting or a group; both are None if the objects do not have it."""
     group, _, name = key.partition(".")
-    part = objects.get(group)
+    part: Any = objects.get(group)
     if not name:
         is_known = part is not None and group in DEFAULT_PARTS
         return (type(part).__name__, DEFAULT_PARTS[group].__name__) if is_known else (None, None)

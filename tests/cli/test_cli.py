@@ -479,7 +479,7 @@ WRONG = {
     "strategy=fedadam server=momentum": (
         "server=momentum: strategy=fedadam means server=adam; take strategy=fedavg server=momentum"
     ),
-    "strategy=fedadam strategy.server_lr=2": "strategy.server_lr=2: has no effect with server.lr=0.01",
+    "server=adam strategy.server_lr=2": "strategy.server_lr=2: has no effect with server.lr=0.01",
     "problem=quadratic partition.alpha=1": "partition.alpha=1: problem=quadratic has no use for it",
     "problem=none model=cnn": "model=cnn: problem=none has no use for it",
     "round.deadline=-2": "round.deadline=-2: must be a number > 0",
