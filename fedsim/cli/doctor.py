@@ -11,7 +11,10 @@ from fedsim.core import __version__
 from fedsim.core.checks import FedsimError, error_text
 from fedsim.core.process import cores
 
-NEEDED_FOR = {"ray": "pool=ray", "grpcio": "pool=ray", "flwr": "fedsim deploy and strategy=flower"}
+NEEDED_FOR = {
+    "ray": "pool=ray", "grpcio": "pool=ray", "flwr": "fedsim deploy and strategy=flower",
+    "cryptography": "fedsim deploy", "fastapi": "fedsim deploy",
+}  # fmt: skip
 """The commands and settings that need a package, by its name. All other packages are always needed."""
 
 

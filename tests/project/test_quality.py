@@ -3,38 +3,13 @@
 from __future__ import annotations
 
 import ast
-import os
-import shutil
-import subprocess
-import sys
 from pathlib import Path
 
-import pytest
 from support import ROOT
 
 import fedsim
 
 PYTHON = sorted([*ROOT.glob("fedsim/**/*.py"), *ROOT.glob("strategies/*.py")])
-
-
-def tool(name: str) -> str:
-    beside = Path(sys.executable).parent / name
-    found = str(beside) if beside.exists() else shutil.which(name)
-    assert found, f"{name} is not installed"
-    return found
-
-
-@pytest.mark.parametrize(
-    "command",
-    [("ruff", "check", "."), ("ruff", "format", "--check", "."), ("mypy",), ("lint-imports", "--no-cache")],
-    ids=["ruff", "format", "mypy", "layers"],
-)
-def test_tool_finds_nothing(command: tuple[str, ...]) -> None:
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    done = subprocess.run(
-        [tool(command[0]), *command[1:]], cwd=ROOT, capture_output=True, text=True, env=environment, check=False
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_no_file_imports_itself_through_others() -> None:
