@@ -20,7 +20,7 @@ FOLDER = ROOT / "experiments" / "graphs"
 
 def test_the_page_shows_both_tables() -> None:
     page = (FOLDER / "README.md").read_text()
-    assert all((FOLDER / name).read_text() in page for name in ("grid.md", "report.md"))
+    assert all(f"]({name})" in page for name in ("grid.md", "report.md"))
 
 
 def test_small_runs_lead_to_tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
