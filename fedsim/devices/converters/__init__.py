@@ -1,0 +1,1 @@
+"""Readers of the device files of other simulators, for ``fedsim traces``."""
