@@ -181,6 +181,8 @@ class Strategy(Overridable):
         # Settings that have no effect, each with the reason. The command line rejects a run that changes one
         # of them, and Python warns.
         found = {} if self.redefines(Strategy, "on_exchange") else {"compression.consensus": "without gossip steps"}
+        if self.all_clients_participate:  # `selection` may still count: RERCE-CLU selects which clients upload
+            found["cohort"] = "because all clients take part in every round"
         for rule in self.jobs.values():
             found |= rule.unused_settings()
         return found | self.server.unused_settings()
@@ -614,7 +616,6 @@ class Peers(Strategy):
     def unused_settings(self) -> dict[str, str]:
         return {
             **super().unused_settings(),
-            "cohort": "because all peers take part in every round",
             "selection": "because all peers take part in every round",
             "local.keep_model": "because each peer keeps its model",
             "compression.direction": "because there is no down and up between peers",

@@ -228,7 +228,7 @@ class GradientCoding(Strategy):
 
     @override
     def unused_settings(self) -> dict[str, str]:
-        return {**super().unused_settings(), **dict.fromkeys(("cohort", "selection"), "because all clients take part")}
+        return {**super().unused_settings(), "selection": "because all clients take part"}
 
     # ---- rounds ------------------------------------------------------------------------------------
 

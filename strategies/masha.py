@@ -148,10 +148,7 @@ class Masha1(Strategy):
 
     @override
     def unused_settings(self) -> dict[str, str]:
-        return {
-            **super().unused_settings(),
-            **dict.fromkeys(("cohort", "selection"), "because all clients take part in every step"),
-        }
+        return {**super().unused_settings(), "selection": "because all clients take part in every step"}
 
     @override
     def rounds(self, fed: Federation) -> int:

@@ -139,7 +139,7 @@ class OneByte(Strategy):
     @override
     def unused_settings(self) -> dict[str, str]:
         reason = "because all machines take part in every round"
-        return {**super().unused_settings(), **dict.fromkeys(("cohort", "selection"), reason)}
+        return {**super().unused_settings(), "selection": reason}
 
     @override
     def rounds(self, fed: Federation) -> int:

@@ -119,7 +119,7 @@ class SVRS(Strategy):
     @override
     def unused_settings(self) -> dict[str, str]:
         reason = "because a step asks one client, and a new epoch all of them"
-        return {**super().unused_settings(), **dict.fromkeys(("cohort", "selection"), reason)}
+        return {**super().unused_settings(), "selection": reason}
 
     @override
     def check_federation(self, fed: Federation) -> None:

@@ -44,6 +44,7 @@ from fedsim.runs.target import check_target
 from fedsim.runs.tracking import Tracker
 from fedsim.runs.unused import CHANNEL_PARTS, check_unused
 from fedsim.simulation import Stop
+from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.engine import ServerProgram
 from fedsim.simulation.selection import Selection
 from fedsim.strategy import Round, Strategy
@@ -146,7 +147,10 @@ class Assembly:
         self.pool: Pool = build_part("pool")
         self.checkpoint: CheckpointSchedule = build_part("checkpoint")
         self.tracker: Tracker = build_part("tracker")
-        self._check_server(parts["server"], parts["aggregator"])
+        chosen = Combination(
+            self.strategy, server=parts["server"], aggregator=parts["aggregator"], choices=self.choices
+        )
+        check(chosen, "server")
         own_parts = {
             name: getattr(self, name) for name in ("strategy", "problem", "system", "selection", *CHANNEL_PARTS)
         }
@@ -173,16 +177,6 @@ class Assembly:
         self._reject_changed("strategy", [*unused, *(PROVIDED["local"] if "local" in unused else ())])
         self._reject_changed("local", not_accepted(self.config["local"], PROVIDED["local"]))
         self._reject_changed("problem", not_accepted(self.config["problem"], PROVIDED["problem"]))
-
-    def _check_server(self, server: PlainStep, aggregator: Mean) -> None:
-        """Reject a server optimiser or an aggregation rule that the strategy ignores: it is not the strategy's own."""
-        name = type(self.strategy).__name__
-        if type(server) is not PlainStep and type(self.strategy.server) is not type(server):
-            why = self.strategy.no_server_reason
-            raise ConfigError(f"server={self.choices.get('server')}: {name} {why}; leave it plain")
-        if type(aggregator) is not type(self.strategy.aggregator):
-            why = self.strategy.no_aggregator_reason
-            raise ConfigError(f"aggregator={self.choices.get('aggregator')}: {name} {why}; use the mean")
 
     def _setting(self, key: str) -> tuple[Any, Any]:
         """Return the value and the default of a setting such as ``local.lr``, or of a group such as ``optimizer``.

@@ -54,7 +54,9 @@ from fedsim.runs.simulate import (
     starting_model,
 )
 from fedsim.runs.tracking import LiveProgress
+from fedsim.runs.unused import CHANNEL_PARTS
 from fedsim.simulation import ClientStates, State
+from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.lifecycle import Lifecycle
 from fedsim.simulation.tasks import LiveTask, Status
@@ -140,40 +142,11 @@ def check_deployable(assembly: Assembly) -> None:
     Raises:
         ConfigError: if a setting needs a simulation; the message names the setting.
     """
-    strategy, problem = assembly.strategy, assembly.problem
-    compression = assembly.compression
-    if compression.active and compression.direction != "up":
-        raise ConfigError(f"compression.direction={compression.direction}: must be up, nodes download whole models")
-    if compression.active and compression.feedback == "difference":
-        raise ConfigError("compression.feedback=difference: must be error or none, because messages may get lost")
-    if assembly.attack.simulated_only:
-        raise ConfigError(
-            f"attack={assembly.choices.get('attack')}: needs a simulation, nodes see their own updates only"
-        )
-    if assembly.selection.reads_losses:
-        raise ConfigError(
-            f"selection={assembly.choices.get('selection')}: needs a simulation, nodes only report how fast they are"
-        )
-    if strategy.all_clients_participate or strategy.sends_to_peers:
-        raise ConfigError(
-            f"strategy: {type(strategy).__name__} has peers that exchange models, or needs all clients in every round, "
-            "which is only possible in a simulation: fedsim run"
-        )
-    if strategy.adds_noise:
-        raise ConfigError(
-            f"strategy: {type(strategy).__name__} needs a simulation, its noise follows from the run's seed, which all "
-            "nodes know; or deploy another strategy with privacy=gaussian"
-        )
-    if problem.sharing is not None and len(problem.sharing.private_positions):
-        raise ConfigError(
-            "problem.private: clients have private parameters, whose evaluation needs a simulation: fedsim run"
-        )
-    if assembly.checkpoint.own_models:
-        raise ConfigError("checkpoint.own_models=true: must be false, the clients' models are at their nodes")
-    if not problem.trains:
-        raise ConfigError(f"problem={type(problem).__name__}: trains nothing; deploy one that does")
+    parts = {name: getattr(assembly, name) for name in ("strategy", "problem", "selection", *CHANNEL_PARTS)}
+    saves = assembly.checkpoint.own_models
+    check(Combination(**parts, saves_personal_models=saves, choices=assembly.choices), "deployments")
     try:
-        check_dtype(problem.layout.dtype)
+        check_dtype(assembly.problem.layout.dtype)
     except MessageError as error:
         raise ConfigError(f"model: {error}") from None
 

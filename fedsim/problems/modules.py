@@ -28,11 +28,9 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from fedsim.client import LocalSGD, TensorSpec
 from fedsim.core.checks import ConfigError, error_text, warn_once
 from fedsim.core.randomness import has_drawn, seeded, torch_seeded
 from fedsim.core.vectors import ALIGNED, Layout, same_values
-from fedsim.local_rules import FedRep, PersonalModel
 from fedsim.problems.head import head_names
 from fedsim.problems.losses import CROSS_ENTROPY, Measure
 
@@ -325,42 +323,6 @@ class Sharing:
                 last = shared_statistics.expand(*tensor.shape[:-1], -1)
                 converted[name] = torch.cat((tensor[..., self._shared_parameters], last), dim=-1)
         return converted
-
-
-def check_rules(jobs: Mapping[str, LocalSGD], sharing: Sharing | None) -> None:
-    """Reject local rules that cannot be combined with private parameters or running statistics.
-
-    Args:
-        jobs: the strategy's local rules by name.
-        sharing: the problem's attribute ``sharing``.
-
-    Raises:
-        ConfigError: if there is such a rule; the message names it.
-    """
-    has_private = sharing is not None and bool(sharing.is_private.any())
-    for rule in jobs.values():
-        name = type(rule).__name__
-        if isinstance(rule, FedRep) and not has_private:
-            raise ConfigError(f"local: {name} needs private parameters, set problem.private=head")
-        if sharing is None:
-            continue
-        layout = sharing.layout
-        # Sharing.to_server() recognises the vectors to convert by their size.
-        sends_model = TensorSpec((layout.size,), layout.dtype) in rule.payload_spec(layout).values()
-        reasons = {
-            "sends no vector like the model's": not sends_model,
-            "keeps a second model at each client": isinstance(rule, PersonalModel),
-            "computes gradients over examples of other clients": rule.uses_copies,
-        }
-        for reason, applies in reasons.items():
-            if applies:
-                raise ConfigError(f"problem: {name} {reason}; use private=none, and a model without running statistics")
-        if has_private and rule.redefines(LocalSGD, "run", "origin"):
-            raise ConfigError(
-                f"problem.private: must be none, the local rule {name} starts from another model than the client's"
-            )
-        if has_private and rule.keep_optimizer:
-            raise ConfigError("local.keep_optimizer=true: must be false, clients have private parameters")
 
 
 # ---- Modes and copies ---------------------------------------------------------------------------------

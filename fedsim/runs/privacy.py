@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import numpy as np
 
-from fedsim.aggregation import Mean
 from fedsim.communication.privacy import Accountant, GaussianNoise, PrivateMean
 from fedsim.core.checks import ConfigError
 from fedsim.devices.availability import Always
 from fedsim.runs.guarantee import NEIGHBOURS, Guarantee
 from fedsim.runs.noise_level import choose_noise, warn_of_spare_noise
 from fedsim.simulation import logger
+from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.engine import Simulation
-from fedsim.strategy import Strategy, Synchronous
+from fedsim.strategy import Synchronous
 
 REMEDIES = {
     "pooled scaling": "one client changes the inputs of all; scale by public constants, and set data.scaling=none",
@@ -33,15 +33,9 @@ def prepare_privacy(sim: Simulation) -> None:
     privacy, accountant = sim.channel.privacy, sim.channel.accountant
     if not isinstance(privacy, GaussianNoise) or accountant is None:
         return
-    if sim.strategy.adds_noise:
-        raise ConfigError(f"privacy: must be none, {type(sim.strategy).__name__} adds noise itself")
-    if getattr(sim.strategy, "weighting", "uniform") != "uniform":
-        raise ConfigError(
-            "strategy.weighting=samples: must be uniform with privacy, which does not hide numbers of examples"
-        )
+    check(Combination.of(sim), "privacy guarantees")
     accountant.neighbours = privacy.neighbours_if(sim.strategy.absence_leaves_gap)
     if privacy.noise_by == "server":
-        _check_mean(sim.strategy)
         accountant.sampling_rate = _sampling_rate(sim)
     choose_noise(accountant, sim.strategy, sim.limits, sim)
     if privacy.noise_by == "server":
@@ -50,22 +44,6 @@ def prepare_privacy(sim: Simulation) -> None:
         sim.strategy.aggregator = PrivateMean(privacy, planned, sim.channel.noise_source, chosen)
     if accountant.is_spent():
         raise ConfigError(f"privacy.budget={privacy.budget}: the first update would exceed it, use more noise")
-
-
-def _check_mean(strategy: Strategy) -> None:
-    """Reject a strategy whose mean of updates cannot be replaced by a mean with clipping and noise."""
-    name = type(strategy).__name__
-    if not strategy.uses_aggregator():
-        raise ConfigError(f"privacy.noise_by=server: {name} {strategy.no_aggregator_reason}; use client")
-    if type(strategy.aggregator) is not Mean:
-        rule = type(strategy.aggregator).__name__
-        raise ConfigError(
-            f"aggregator={rule}: must be the mean with privacy.noise_by=server, which adds noise to the sum of updates"
-        )
-    if getattr(strategy, "unbiased", False):
-        raise ConfigError(
-            "strategy.unbiased=true: must be false with privacy.noise_by=server, which needs equal weights"
-        )
 
 
 def _sampling_rate(sim: Simulation) -> float | None:

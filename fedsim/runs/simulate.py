@@ -32,7 +32,6 @@ from fedsim.core.checks import (
 from fedsim.core.process import SignalHandler
 from fedsim.core.randomness import Randomness, seeded
 from fedsim.devices import System
-from fedsim.local_rules import PersonalModel
 from fedsim.pool import InlinePool, Pool
 from fedsim.problems import Problem
 from fedsim.runs import Run, load_unfinished
@@ -51,9 +50,10 @@ from fedsim.runs.unused import DEFAULT_COHORT, check_unused
 from fedsim.runs.unused import DEFAULT_PARTS as DEFAULT_PARTS
 from fedsim.runs.unused import SET_BY_STRATEGIES as SET_BY_STRATEGIES
 from fedsim.simulation import Stop
+from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.engine import ServerProgram, Simulation
 from fedsim.simulation.selection import Selection
-from fedsim.strategy import Peers, Strategy
+from fedsim.strategy import Strategy
 
 Observer = Callable[[Simulation], None]
 
@@ -396,21 +396,7 @@ def check_devices(sim: Simulation) -> None:
     Raises:
         ConfigError: if they are rejected; the message names the setting.
     """
-    strategy, system = sim.strategy, sim.system
-    name = type(strategy).__name__
-    if sim.channel.compression.active and strategy.redefines(Strategy, "on_exchange"):
-        why = "peers that compress their models need all earlier messages of their neighbours"
-        if isinstance(strategy, Peers):
-            strategy.require_fixed_graph(why)
-    elif strategy.clients_compute_model:
-        why = f"the clients of {name} compute the model themselves and cannot miss a round"
-    else:
-        return
-    online_share = system.availability.online_share()
-    if online_share is None or (online_share < 1).any():
-        raise ConfigError(f"availability={type(system.availability).__name__}: must be always, {why}")
-    if strategy.clients_compute_model and system.faults.dropout:
-        raise ConfigError(f"faults.dropout={system.faults.dropout:g}: must be 0, {why}")
+    check(Combination.of(sim), "devices")
 
 
 def check_own_models(strategy: Strategy, problem: Problem, checkpoint: CheckpointSchedule, out: object) -> None:
@@ -419,17 +405,8 @@ def check_own_models(strategy: Strategy, problem: Problem, checkpoint: Checkpoin
     Raises:
         ConfigError: if it is rejected; the message names the settings to change.
     """
-    if not checkpoint.own_models:
-        return
-    has_private_parameters = problem.sharing is not None and len(problem.sharing.private_positions) > 0
-    rules_keep_models = any(rule.keep_model or isinstance(rule, PersonalModel) for rule in strategy.jobs.values())
-    strategy_has_models = type(strategy).own_models is not Strategy.own_models
-    if not (has_private_parameters or rules_keep_models or strategy_has_models):
-        raise ConfigError(
-            "checkpoint.own_models=true: clients have no personal models; set problem.private, local=ditto or "
-            "local.keep_model=true"
-        )
-    if out is None:
+    check(Combination(strategy, problem, saves_personal_models=checkpoint.own_models), "personal models")
+    if checkpoint.own_models and out is None:
         raise ConfigError("checkpoint.own_models=true: needs a folder to write to, set out")
 
 

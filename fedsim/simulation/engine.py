@@ -31,7 +31,6 @@ from typing_extensions import override
 
 from fedsim.aggregation import reply_weights
 from fedsim.aggregation.robust import RobustRule
-from fedsim.client import TensorSpec
 from fedsim.communication import Channel
 from fedsim.core.checks import ConfigError, SimulationError, attributes_of
 from fedsim.core.event_queue import NS, EventQueue, Phase, to_ns
@@ -42,8 +41,9 @@ from fedsim.devices import System
 from fedsim.federation import Clients, Reply, Timer
 from fedsim.pool import Pool
 from fedsim.problems import Problem
-from fedsim.problems.modules import PRIVATE, check_rules, private_parameters
+from fedsim.problems.modules import PRIVATE, private_parameters
 from fedsim.simulation import RunState, Stop, logger
+from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.evaluation import Evaluation
 from fedsim.simulation.lifecycle import Lifecycle
 from fedsim.simulation.links import Links
@@ -137,13 +137,10 @@ class Simulation(RunState):
         self.warnings = Counter()
         self.queue = EventQueue(limit=100_000 + 20 * self.clients)  # an instant may have several events for each client
         self.channel = channel or Channel(self.layout, self.clients, randomness)
-        if strategy.sends_other_models:
-            self.channel.reject_compressed_models(type(strategy).__name__)
-        self._check_rules()
-        self._check_statistics()
+        check(Combination.of(self), "local rules", "optimizers", "running statistics")
         for rule in strategy.jobs.values():
             rule.prepare(problem)
-        self._check_messages()
+        check(Combination.of(self), "attacks", "noise", "compression")  # a prepared rule states what it sends
         self.evaluation = Evaluation(self, eval_every, client_eval_every)
         self.tasks = Lifecycle(self, self.evaluation.finish_deferred)
         self.links = Links(self)
@@ -166,79 +163,6 @@ class Simulation(RunState):
         parts = [strategy, *vars(strategy).values(), *strategy.jobs.values(), *vars(system).values(), *of_problem]
         self._needs_seeds = needs_seeding(*parts, self.selection)
         """Whether user code that runs in this process may draw from the global generators."""
-
-    def _check_rules(self) -> None:
-        """Check that the strategy's local rules can train the model.
-
-        Raises:
-            ConfigError: if a rule cannot; the message names the setting.
-        """
-        check_rules(self.strategy.jobs, self.problem.sharing)
-        for rule in self.strategy.jobs.values():
-            if not rule.optimizer.reads_layers:  # of the optimizers in fedsim, only MKOR does
-                continue
-            if rule.changes_examples:
-                raise ConfigError(f"optimizer=mkor: does not work with {type(rule).__name__}, which changes examples")
-            chain = self.problem.chain()
-            if chain is None or any(layer.bias_start is None for layer in chain.layers):
-                raise ConfigError("optimizer=mkor: needs a model of linear layers, such as model=mlp, and a plain loss")
-
-    def _check_statistics(self) -> None:
-        """Check that the channel can handle the running statistics of the model, if it has any.
-
-        Raises:
-            ConfigError: if it cannot; the message names the setting.
-        """
-        channel = self.channel
-        if not self.layout.statistics:
-            return
-        if channel.privacy.active:
-            setting, reason = "privacy", "are sent without noise"
-        elif self.strategy.adds_noise:
-            raise ConfigError(
-                f"problem.buffers=average: {type(self.strategy).__name__} would send running statistics without noise; "
-                "take local"
-            )
-        elif channel.compression.active and isinstance(self.strategy, Peers):
-            setting, reason = "compression", "would be mixed after lossy compression, and variances could be negative"
-        else:
-            return
-        raise ConfigError(
-            f"{setting}: must be none, the model's running statistics {reason}; or set problem.buffers=local"
-        )
-
-    def _check_messages(self) -> None:
-        """Check that the channel can handle the messages of the strategy and its clients.
-
-        Raises:
-            ConfigError: if compression, noise or an attack would have no effect; the message names the setting.
-        """
-        channel, name = self.channel, type(self.strategy).__name__
-        if not self.layout.size and (channel.attackers or channel.privacy.active):
-            setting = "attack" if channel.attackers else "privacy"
-            raise ConfigError(f"{setting}: must be none, {type(self.problem).__name__} trains nothing")
-        gossips = self.strategy.redefines(Strategy, "on_exchange") or self.strategy.sends_to_peers
-        specs_of_rules = [rule.payload_spec(self.layout).values() for rule in self.strategy.jobs.values()]
-        # Attacks and codecs only handle tensors with the size and dtype of the model. If a local rule sends no such
-        # tensor, its clients encode their updates themselves.
-        vector = TensorSpec((self.layout.size,), self.layout.dtype)
-        encoded = not all(vector in specs for specs in specs_of_rules)
-        if channel.attackers and channel.attack.changes_updates and (gossips or encoded):
-            what = "exchange models without a server" if gossips else "encode their updates themselves"
-            raise ConfigError(f"attack: must be none, or change data only, because clients of {name} {what}")
-        only_floats = all(specs and all(spec.dtype.is_floating_point for spec in specs) for specs in specs_of_rules)
-        uses_copies = any(rule.uses_copies for rule in self.strategy.jobs.values())
-        if channel.clients_add_noise and (gossips or uses_copies or not only_floats):
-            what = "models that clients exchange" if gossips else "updates that clients encode themselves"
-            raise ConfigError(f"privacy: must be none with {name}, noise does not protect {what}")
-        if channel.compression.active:
-            if encoded:
-                raise ConfigError(f"compression: must be none, clients of {name} encode their updates themselves")
-            if self.strategy.sends_to_peers:
-                raise ConfigError(f"compression: must be none, clients of {name} send whole models to each other")
-            has_feedback = channel.compresses_updates and channel.compression.feedback != "none"
-            if gossips or has_feedback or channel.compresses_models:
-                channel.compression.check_errors_shrink()
 
     # ---- methods that strategies call ------------------------------------------------------------------
 

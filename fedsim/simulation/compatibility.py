@@ -1,0 +1,372 @@
+"""The one list of rules for what works with what, for Python, the command line and deployments.
+
+A rule concerns two parts of a run, such as a strategy and a codec. Parts state what they need in attributes such as
+``Strategy.sends_to_peers``, and ``RULES`` judges them. What only one method needs is in its ``check_federation``.
+``docs/reference/compatibility.md`` is generated from this list.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+from fedsim.aggregation import Mean, PlainStep
+from fedsim.client import LocalSGD, TensorSpec
+from fedsim.communication.attacks import Attack
+from fedsim.communication.compression import Compression
+from fedsim.communication.privacy import GaussianNoise, Privacy
+from fedsim.core.checks import ConfigError
+from fedsim.core.vectors import Layout
+from fedsim.devices import System
+from fedsim.local_rules import FedRep, PersonalModel
+from fedsim.problems import Problem, ScheduleOnly
+from fedsim.problems.modules import Sharing
+from fedsim.simulation import RunState
+from fedsim.simulation.selection import Selection
+from fedsim.strategy import Peers, Strategy
+
+
+@dataclass(frozen=True)
+class Combination:
+    """The parts of a run that rules look at. A part that is not given is the one that changes nothing."""
+
+    strategy: Strategy
+    problem: Problem = field(default_factory=ScheduleOnly)
+    system: System = field(default_factory=System)
+    compression: Compression = field(default_factory=Compression)
+    attack: Attack = field(default_factory=Attack)
+    privacy: Privacy = field(default_factory=Privacy)
+    selection: Selection = field(default_factory=Selection)
+    server: PlainStep = field(default_factory=PlainStep)
+    """The server optimizer that the user has chosen, which the strategy may have ignored."""
+    aggregator: Mean = field(default_factory=Mean)
+    """The aggregation rule that the user has chosen, which the strategy may have ignored."""
+    local: LocalSGD = field(default_factory=LocalSGD)
+    """One of the strategy's local rules; :func:`check` tries each."""
+    has_attackers: bool = False
+    saves_personal_models: bool = False
+    choices: Mapping[str, str] = field(default_factory=dict)
+    """The names of parts on the command line, for messages; default: the names of their classes."""
+
+    @classmethod
+    def of(cls, sim: RunState) -> Combination:
+        """Return the parts of a simulation or deployment."""
+        channel = sim.channel
+        parts = channel.compression, channel.attack, channel.privacy
+        return cls(sim.strategy, sim.problem, sim.system, *parts, has_attackers=bool(channel.attackers))
+
+    @property
+    def has_private_parameters(self) -> bool:
+        """Whether clients keep some parameters for themselves."""
+        return self.problem.sharing is not None and bool(self.problem.sharing.is_private.any())
+
+    @property
+    def has_personal_models(self) -> bool:
+        """Whether clients have models of their own."""
+        of_rules = any(rule.keep_model or isinstance(rule, PersonalModel) for rule in self.strategy.jobs.values())
+        return self.has_private_parameters or of_rules or type(self.strategy).own_models is not Strategy.own_models
+
+    @property
+    def gossips(self) -> bool:
+        """Whether the strategy makes gossip steps."""
+        return self.strategy.redefines(Strategy, "on_exchange")
+
+    @property
+    def exchanges_models(self) -> bool:
+        """Whether clients send models to each other, by gossip steps or single messages."""
+        return self.gossips or self.strategy.sends_to_peers
+
+    @property
+    def compresses_gossip(self) -> bool:
+        """Whether gossip steps are compressed."""
+        return self.compression.active and self.gossips
+
+    @property
+    def may_go_offline(self) -> bool:
+        """Whether any client is not known to be always online."""
+        online_share = self.system.availability.online_share()
+        return online_share is None or bool((online_share < 1).any())
+
+    def noise_by(self, where: str) -> bool:
+        """Return whether ``privacy`` adds noise at the ``"server"``, or at the ``"client"``."""
+        return isinstance(self.privacy, GaussianNoise) and self.privacy.noise_by == where
+
+    def sends_vector(self, layout: Layout) -> bool:
+        """Return whether the local rule sends a tensor with the size and dtype of a layout.
+
+        Attacks, codecs and ``Sharing.to_server`` handle only such tensors.
+        """
+        return TensorSpec((layout.size,), layout.dtype) in self.local.payload_spec(layout).values()
+
+    def sends_only_floats(self) -> bool:
+        """Return whether the local rule sends something, and nothing but floating-point numbers."""
+        specs = self.local.payload_spec(self.problem.layout).values()
+        return bool(specs) and all(spec.dtype.is_floating_point for spec in specs)
+
+    def is_linear_chain(self) -> bool:
+        """Return whether the model is a chain of linear layers that all have a bias."""
+        chain = self.problem.chain()
+        return chain is not None and all(layer.bias_start is not None for layer in chain.layers)
+
+    def names(self) -> dict[str, Any]:
+        """Return the values of the fields in the messages of ``RULES``."""
+        parts = {name: getattr(self, name) for name in ("strategy", "local", "problem")}
+        parts |= {"availability": self.system.availability, "topology": getattr(self.strategy, "topology", None)}
+        chosen = ("attack", "selection", "server", "aggregator")
+        return {
+            **{name: type(part).__name__ for name, part in parts.items()},
+            **{name: self.choices.get(name, type(getattr(self, name)).__name__) for name in chosen},
+            "rule": type(self.strategy.aggregator).__name__,
+            "direction": self.compression.direction,
+            "dropout": f"{self.system.faults.dropout:g}",
+            "no_server_reason": self.strategy.no_server_reason,
+            "no_aggregator_reason": self.strategy.no_aggregator_reason,
+        }
+
+
+class Conflict(NamedTuple):
+    """A rule: a combination of parts that is rejected."""
+
+    applies: Callable[[Combination], object]
+    message: str
+    """One line with the setting to change, and with fields of :meth:`Combination.names`."""
+    decide: Callable[[Combination], None] | None = None
+    """If given, this function decides and raises its own error, and ``message`` only describes the rule."""
+
+
+_NO_SHARING = "; use private=none, and a model without running statistics"
+_ALL_MESSAGES = "peers that compress their models need all earlier messages of their neighbours"
+_EVERY_ROUND = "the clients of {strategy} compute the model themselves and cannot miss a round"
+
+RULES: dict[str, tuple[Conflict, ...]] = {
+    "server": (
+        Conflict(
+            lambda run: type(run.server) not in (PlainStep, type(run.strategy.server)),
+            "server={server}: {strategy} {no_server_reason}; leave it plain",
+        ),
+        Conflict(
+            lambda run: type(run.aggregator) is not type(run.strategy.aggregator),
+            "aggregator={aggregator}: {strategy} {no_aggregator_reason}; use the mean",
+        ),
+    ),
+    "local rules": (
+        Conflict(
+            lambda run: isinstance(run.local, FedRep) and not run.has_private_parameters,
+            "local: {local} needs private parameters, set problem.private=head",
+        ),
+        Conflict(
+            lambda run: run.problem.sharing is not None and not run.sends_vector(run.problem.sharing.layout),
+            "problem: {local} sends no vector like the model's" + _NO_SHARING,
+        ),
+        Conflict(
+            lambda run: run.problem.sharing is not None and isinstance(run.local, PersonalModel),
+            "problem: {local} keeps a second model at each client" + _NO_SHARING,
+        ),
+        Conflict(
+            lambda run: run.problem.sharing is not None and run.local.uses_copies,
+            "problem: {local} computes gradients over examples of other clients" + _NO_SHARING,
+        ),
+        Conflict(
+            lambda run: run.has_private_parameters and run.local.redefines(LocalSGD, "run", "origin"),
+            "problem.private: must be none, the local rule {local} starts from another model than the client's",
+        ),
+        Conflict(
+            lambda run: run.has_private_parameters and run.local.keep_optimizer,
+            "local.keep_optimizer=true: must be false, clients have private parameters",
+        ),
+    ),
+    "optimizers": (  # of the optimizers in fedsim, only MKOR reads layers
+        Conflict(
+            lambda run: run.local.optimizer.reads_layers and run.local.changes_examples,
+            "optimizer=mkor: does not work with {local}, which changes examples",
+        ),
+        Conflict(
+            lambda run: run.local.optimizer.reads_layers and not run.is_linear_chain(),
+            "optimizer=mkor: needs a model of linear layers, such as model=mlp, and a plain loss",
+        ),
+    ),
+    "running statistics": (
+        Conflict(
+            lambda run: run.problem.layout.statistics and run.privacy.active,
+            "privacy: must be none, the model's running statistics are sent without noise; or set "
+            "problem.buffers=local",
+        ),
+        Conflict(
+            lambda run: run.problem.layout.statistics and run.strategy.adds_noise,
+            "problem.buffers=average: {strategy} would send running statistics without noise; take local",
+        ),
+        Conflict(
+            lambda run: run.problem.layout.statistics and run.compression.active and isinstance(run.strategy, Peers),
+            "compression: must be none, the model's running statistics would be mixed after lossy compression, and "
+            "variances could be negative; or set problem.buffers=local",
+        ),
+    ),
+    "attacks": (
+        Conflict(
+            lambda run: run.has_attackers and not run.problem.layout.size,
+            "attack: must be none, {problem} trains nothing",
+        ),
+        Conflict(
+            lambda run: run.has_attackers and run.attack.changes_updates and run.exchanges_models,
+            "attack: must be none, or change data only, because clients of {strategy} exchange models without a server",
+        ),
+        Conflict(
+            lambda run: run.has_attackers and run.attack.changes_updates and not run.sends_vector(run.problem.layout),
+            "attack: must be none, or change data only, because clients of {strategy} encode their updates themselves",
+        ),
+    ),
+    "noise": (
+        Conflict(
+            lambda run: run.privacy.active and not run.problem.layout.size,
+            "privacy: must be none, {problem} trains nothing",
+        ),
+        Conflict(
+            lambda run: run.noise_by("client") and run.exchanges_models,
+            "privacy: must be none with {strategy}, noise does not protect models that clients exchange",
+        ),
+        Conflict(
+            lambda run: run.noise_by("client") and (run.local.uses_copies or not run.sends_only_floats()),
+            "privacy: must be none with {strategy}, noise does not protect updates that clients encode themselves",
+        ),
+    ),
+    "compression": (
+        Conflict(
+            lambda run: (
+                run.compression.active and run.compression.direction != "up" and run.strategy.sends_other_models
+            ),
+            "compression.direction={direction}: must be up, {strategy} also sends other models than its newest",
+        ),
+        Conflict(
+            lambda run: run.compression.active and not run.sends_vector(run.problem.layout),
+            "compression: must be none, clients of {strategy} encode their updates themselves",
+        ),
+        Conflict(
+            lambda run: run.compression.active and run.strategy.sends_to_peers,
+            "compression: must be none, clients of {strategy} send whole models to each other",
+        ),
+        Conflict(
+            lambda run: (
+                run.compression.active
+                and (run.gossips or run.compression.direction != "up" or run.compression.feedback != "none")
+            ),
+            "compression: gossip steps, feedback and compressed downloads need a codec whose errors shrink",
+            lambda run: run.compression.check_errors_shrink(),
+        ),
+    ),
+    "devices": (
+        Conflict(
+            lambda run: run.compresses_gossip and isinstance(run.strategy, Peers) and run.strategy.topology.changes,
+            "topology={topology}: must be a fixed graph, " + _ALL_MESSAGES,
+        ),
+        Conflict(
+            lambda run: run.compresses_gossip and run.may_go_offline,
+            "availability={availability}: must be always, " + _ALL_MESSAGES,
+        ),
+        Conflict(
+            lambda run: run.strategy.clients_compute_model and run.may_go_offline,
+            "availability={availability}: must be always, " + _EVERY_ROUND,
+        ),
+        Conflict(
+            lambda run: run.strategy.clients_compute_model and run.system.faults.dropout,
+            "faults.dropout={dropout}: must be 0, " + _EVERY_ROUND,
+        ),
+    ),
+    "privacy guarantees": (
+        Conflict(
+            lambda run: isinstance(run.privacy, GaussianNoise) and run.strategy.adds_noise,
+            "privacy: must be none, {strategy} adds noise itself",
+        ),
+        Conflict(
+            lambda run: (
+                isinstance(run.privacy, GaussianNoise) and getattr(run.strategy, "weighting", "uniform") != "uniform"
+            ),
+            "strategy.weighting=samples: must be uniform with privacy, which does not hide numbers of examples",
+        ),
+        Conflict(
+            lambda run: run.noise_by("server") and not run.strategy.uses_aggregator(),
+            "privacy.noise_by=server: {strategy} {no_aggregator_reason}; use client",
+        ),
+        Conflict(
+            lambda run: run.noise_by("server") and type(run.strategy.aggregator) is not Mean,
+            "aggregator={rule}: must be the mean with privacy.noise_by=server, which adds noise to the sum of updates",
+        ),
+        Conflict(
+            lambda run: run.noise_by("server") and getattr(run.strategy, "unbiased", False),
+            "strategy.unbiased=true: must be false with privacy.noise_by=server, which needs equal weights",
+        ),
+    ),
+    "personal models": (
+        Conflict(
+            lambda run: run.saves_personal_models and not run.has_personal_models,
+            "checkpoint.own_models=true: clients have no personal models; set problem.private, local=ditto or "
+            "local.keep_model=true",
+        ),
+    ),
+    "deployments": (
+        Conflict(
+            lambda run: run.compression.active and run.compression.direction != "up",
+            "compression.direction={direction}: must be up, nodes download whole models",
+        ),
+        Conflict(
+            lambda run: run.compression.active and run.compression.feedback == "difference",
+            "compression.feedback=difference: must be error or none, because messages may get lost",
+        ),
+        Conflict(
+            lambda run: run.attack.simulated_only,
+            "attack={attack}: needs a simulation, nodes see their own updates only",
+        ),
+        Conflict(
+            lambda run: run.selection.reads_losses,
+            "selection={selection}: needs a simulation, nodes only report how fast they are",
+        ),
+        Conflict(
+            lambda run: run.strategy.all_clients_participate or run.strategy.sends_to_peers,
+            "strategy: {strategy} has peers that exchange models, or needs all clients in every round, which is only "
+            "possible in a simulation: fedsim run",
+        ),
+        Conflict(
+            lambda run: run.strategy.adds_noise,
+            "strategy: {strategy} needs a simulation, its noise follows from the run's seed, which all nodes know; or "
+            "deploy another strategy with privacy=gaussian",
+        ),
+        Conflict(
+            lambda run: run.has_private_parameters,
+            "problem.private: clients have private parameters, whose evaluation needs a simulation: fedsim run",
+        ),
+        Conflict(
+            lambda run: run.saves_personal_models,
+            "checkpoint.own_models=true: must be false, the clients' models are at their nodes",
+        ),
+        Conflict(lambda run: not run.problem.trains, "problem={problem}: trains nothing; deploy one that does"),
+    ),
+}
+"""All rules, by topic. A topic is checked as soon as the parts that it concerns are prepared."""
+
+
+def check(run: Combination, *topics: str) -> None:
+    """Reject parts that do not work together.
+
+    Args:
+        run: the parts.
+        topics: keys of ``RULES``.
+
+    Raises:
+        ConfigError: with the message of the first rule that applies.
+    """
+    with_rules = [replace(run, local=rule) for rule in run.strategy.jobs.values()] or [run]
+    for topic in topics:
+        for each in with_rules:
+            for conflict in RULES[topic]:
+                if not conflict.applies(each):
+                    continue
+                if conflict.decide is None:
+                    raise ConfigError(conflict.message.format_map(each.names()))
+                conflict.decide(each)
+
+
+def check_rules(jobs: Mapping[str, LocalSGD], sharing: Sharing | None) -> None:
+    """Reject local rules, given by job, that do not work with a problem's ``sharing``; raises :class:`ConfigError`."""
+    run = Combination(Strategy())
+    run.strategy.jobs, run.problem.sharing = dict(jobs), sharing
+    check(run, "local rules")
