@@ -45,7 +45,7 @@ from fedsim.runs.tracking import Tracker
 from fedsim.runs.unused import CHANNEL_PARTS, check_unused
 from fedsim.simulation import Stop
 from fedsim.simulation.compatibility import Combination, check
-from fedsim.simulation.engine import ServerProgram
+from fedsim.simulation.program import ServerProgram
 from fedsim.simulation.selection import Selection
 from fedsim.strategy import Round, Strategy
 from fedsim.topology import Topology

@@ -51,7 +51,8 @@ from fedsim.runs.unused import DEFAULT_PARTS as DEFAULT_PARTS
 from fedsim.runs.unused import SET_BY_STRATEGIES as SET_BY_STRATEGIES
 from fedsim.simulation import Stop
 from fedsim.simulation.compatibility import Combination, check
-from fedsim.simulation.engine import ServerProgram, Simulation
+from fedsim.simulation.engine import Simulation
+from fedsim.simulation.program import ServerProgram
 from fedsim.simulation.selection import Selection
 from fedsim.strategy import Strategy
 

@@ -18,7 +18,6 @@ these steps:
 from __future__ import annotations
 
 import copy
-from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -47,6 +46,8 @@ from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.evaluation import Evaluation
 from fedsim.simulation.lifecycle import Lifecycle
 from fedsim.simulation.links import Links
+from fedsim.simulation.picking import Candidates
+from fedsim.simulation.program import ServerProgram
 from fedsim.simulation.selection import Selection
 from fedsim.simulation.statistics import RunningStatistics
 from fedsim.simulation.tasks import whole_numbers
@@ -54,9 +55,6 @@ from fedsim.strategy import Peers, Strategy, Synchronous
 
 if TYPE_CHECKING:
     import pyarrow as pa
-
-CANDIDATES = 4096
-"""Number of random clients that are drawn at once for many calls of :meth:`Simulation.pick`."""
 
 MAXIMUM_IDLE_CHANGES = 20_000
 """After this many changes of availability without any other event, a run ends with an error, because it may never reach
@@ -67,30 +65,6 @@ SAVED = (
     "_idle_changes",
 )  # fmt: skip
 """Attributes of a simulation that checkpoints contain, besides those of its parts."""
-
-
-class ServerProgram(Strategy, ABC):
-    """A strategy that is a complete program, such as a Flower server app.
-
-    The event loop calls other strategies for each event. A server program instead calls the event loop, by ``advance``,
-    whenever it waits for updates. It also brings the problem that the clients train on.
-    """
-
-    interruptible: bool = False
-    """Whether a signal may stop the run in the middle of an instant, because the program may wait forever."""
-
-    @abstractmethod
-    def own_problem(self) -> Problem:
-        """Return the problem that the program trains on."""
-
-    @abstractmethod
-    def drive(self, fed: Simulation, advance: Callable[[], bool]) -> None:
-        """Run the program until it ends.
-
-        Args:
-            fed: the simulation, with its clients and its current model.
-            advance: a function that handles the next instant, and returns False if the run has ended.
-        """
 
 
 class Simulation(RunState):
@@ -156,9 +130,7 @@ class Simulation(RunState):
         self._reporters: list[NDArray[np.int64]] = []
         """Clients that have reported their losses for the current call of :meth:`pick`."""
         self.trains_from = {}
-        self._candidates: dict[int, tuple[int, list[list[int]]]] = {}
-        """The newest block of random clients of each width, see :meth:`_draw_candidates`: the number of the call of
-        :meth:`pick` that gets the first row, and the rows."""
+        self._candidates = Candidates(self.clients, randomness)
         of_problem = problem.computing_objects()
         parts = [strategy, *vars(strategy).values(), *strategy.jobs.values(), *vars(system).values(), *of_problem]
         self._needs_seeds = needs_seeding(*parts, self.selection)
@@ -204,7 +176,8 @@ class Simulation(RunState):
         if self._selects:
             return self._select(k, among)
         if among is None and 0 < 4 * k <= self.clients:  # with fewer clients, many candidates would be the same
-            clients = self._pick_from_candidates(k)
+            online, busy = self.system.availability.online, self.tasks.of_client
+            clients = self._candidates.first_idle(self.picks, k, online, busy, self.samples)
             if clients is not None:
                 return clients
         idle = self._idle_among(among)
@@ -241,36 +214,6 @@ class Simulation(RunState):
     def report_losses(self, clients: NDArray[np.int64]) -> NDArray[np.float64]:
         self._reporters.append(clients)
         return np.array([self.example_losses(client).mean() for client in clients.tolist()])
-
-    def _pick_from_candidates(self, k: int) -> NDArray[np.int64] | None:
-        """Return the first ``k`` different idle clients among ``4 * k + 8`` random clients, or None if there are fewer.
-
-        This is faster than making a list of all idle clients, and usually enough of the random clients are idle. All
-        idle clients have the same probability.
-        """
-        online, tasks, samples = self.system.availability.online, self.tasks.of_client, self.samples
-        idle: set[int] = set()
-        for client in self._draw_candidates(self.picks, 4 * k + 8):
-            if client not in tasks and online[client] and samples[client]:
-                idle.add(client)
-                if len(idle) == k:
-                    return np.array(sorted(idle))
-        return None
-
-    def _draw_candidates(self, pick: int, count: int) -> list[int]:
-        """Return ``count`` random clients for the ``pick``-th call of :meth:`pick`.
-
-        They are a row of a block, which is drawn at once for many calls, because many small draws are slow.
-        """
-        width = 1 << (count - 1).bit_length()  # a power of 2, so that calls with similar counts share a block
-        first, rows = self._candidates.get(width, (0, []))
-        if not first <= pick < first + len(rows):
-            height = max(1, CANDIDATES // width)
-            first = pick // height * height
-            draw = self.randomness("pick by trial", first + np.arange(height))
-            rows = draw.integers(self.clients, width).tolist()
-            self._candidates[width] = first, rows
-        return rows[pick - first][:count]
 
     @override
     def dispatch(

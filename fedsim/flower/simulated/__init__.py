@@ -52,7 +52,8 @@ from fedsim.flower.simulated.models import AppModels
 from fedsim.flower.simulated.virtual_time import Timeline, choose_start
 from fedsim.pool import InlinePool
 from fedsim.problems import Problem
-from fedsim.simulation.engine import ServerProgram, Simulation
+from fedsim.simulation.engine import Simulation
+from fedsim.simulation.program import ServerProgram
 
 logger = logging.getLogger("fedsim")
 
