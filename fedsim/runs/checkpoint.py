@@ -22,7 +22,7 @@ import math
 import os
 import re
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -138,7 +138,7 @@ class CheckpointFolder:
         Raises:
             CheckpointError: if the state contains a value that could not be restored.
         """
-        packer, file = _Packer(self), io.BytesIO()
+        packer, file = _Packer(self.shared, self.find_class), io.BytesIO()
         try:
             torch.save({"format": FORMAT, "state": packer.pack(state)}, file)
             packer.check_memory()
@@ -221,7 +221,7 @@ class CheckpointFolder:
             if isinstance(packed, dict) and KIND not in packed:
                 format_of(packed, path)
                 packed = packed["state"]
-            return _Restorer(self).restore(packed)
+            return _Restorer(self.shared, self.find_class).restore(packed)
         except (CheckpointError, FormatError):
             raise
         except Exception as error:  # a crafted file can cause any error
@@ -243,11 +243,15 @@ class _Packer:
 
     If the state refers to an object several times, the object is packed once, so that there is one object after the
     state is restored.
+
+    Args:
+        shared: objects by name to which the state may refer. Only their names are packed.
+        find_class: returns the class with a stored name, or raises :class:`CheckpointError` if it is not allowed.
     """
 
-    def __init__(self, folder: CheckpointFolder) -> None:
-        self._folder = folder
-        self._shared_names = {id(each): name for name, each in folder.shared.items()}
+    def __init__(self, shared: Mapping[str, Any], find_class: Callable[[str], type]) -> None:
+        self._find_class = find_class
+        self._shared_names = {id(each): name for name, each in shared.items()}
         self._packed: dict[int, tuple[Any, Any]] = {}
         """Values and their packed forms, by the ``id()`` of the value. While a value is stored here, no other object
         can get its id."""
@@ -301,7 +305,7 @@ class _Packer:
                 f"contains {value.__module__}.{value.__qualname__}, which a checkpoint cannot contain"
             )
         name = _class_name(cls)
-        if self._folder.find_class(name) is not cls:
+        if self._find_class(name) is not cls:
             raise CheckpointError(f"contains a {name} of a class that was defined again since")
         if isinstance(value, enum.Enum):
             return {KIND: "member", "class": name, "name": value.name}
@@ -365,8 +369,8 @@ class _Packer:
 class _Restorer:
     """Converts the result of :class:`_Packer` to the original state."""
 
-    def __init__(self, folder: CheckpointFolder) -> None:
-        self._folder = folder
+    def __init__(self, shared: Mapping[str, Any], find_class: Callable[[str], type]) -> None:
+        self._shared, self._find_class = shared, find_class
         self._restored: dict[int, Any] = {}
         """Restored values, by the ``id()`` of their packed form."""
 
@@ -389,7 +393,7 @@ class _Restorer:
         """Return the value that a tagged dict represents."""
         value: Any
         if kind == "shared":
-            return self._folder.shared[packed["name"]]
+            return self._shared[packed["name"]]
         if kind == "array":
             return np.flip(packed["tensor"].numpy(), packed["flipped"])
         if kind == "scalar":
@@ -409,7 +413,7 @@ class _Restorer:
             items = self.restore(packed["items"])
             value.update(items) if kind == "set" else value.extend(items)
             return value
-        cls: Any = self._folder.find_class(packed["class"])
+        cls: Any = self._find_class(packed["class"])
         if kind == "member" and issubclass(cls, enum.Enum):
             return cls.__members__[packed["name"]]
         if kind == "tuple" and issubclass(cls, tuple):
