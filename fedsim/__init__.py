@@ -47,9 +47,6 @@ if TYPE_CHECKING:
     from fedsim.communication.compression import TopK as TopK
     from fedsim.communication.privacy import Accountant as Accountant
     from fedsim.communication.privacy import GaussianNoise as GaussianNoise
-    from fedsim.core.checks import ConfigError as ConfigError
-    from fedsim.core.checks import FedsimError as FedsimError
-    from fedsim.core.checks import SimulationError as SimulationError
     from fedsim.core.checks import check_bool as check_bool
     from fedsim.core.checks import check_choice as check_choice
     from fedsim.core.checks import check_int as check_int
@@ -57,13 +54,16 @@ if TYPE_CHECKING:
     from fedsim.core.checks import check_optional_int as check_optional_int
     from fedsim.core.checks import check_optional_number as check_optional_number
     from fedsim.core.checks import check_optional_seconds as check_optional_seconds
+    from fedsim.core.errors import ConfigError as ConfigError
+    from fedsim.core.errors import FedsimError as FedsimError
+    from fedsim.core.errors import SimulationError as SimulationError
     from fedsim.core.event_queue import whole_periods as whole_periods
     from fedsim.core.randomness import Draw as Draw
     from fedsim.core.vectors import Layout as Layout
     from fedsim.core.vectors import mean as mean
     from fedsim.core.vectors import weighted_sum as weighted_sum
-    from fedsim.data.arrays import content_sha256 as content_sha256
     from fedsim.data.dataset import Dataset as Dataset
+    from fedsim.data.hashing import content_sha256 as content_sha256
     from fedsim.devices import System as System
     from fedsim.federation import SERVER as SERVER
     from fedsim.federation import Federation as Federation

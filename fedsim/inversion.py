@@ -30,7 +30,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedsim.core.checks import ConfigError, check_choice, check_int, check_number
+from fedsim.core.checks import check_choice, check_int, check_number
+from fedsim.core.errors import ConfigError
 from fedsim.problems.classification import Classification
 from fedsim.simulation.engine import Simulation
 

@@ -21,7 +21,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.core.checks import ConfigError, check_choice, check_int, check_number, check_optional_number
+from fedsim.core.checks import check_choice, check_int, check_number, check_optional_number
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Draw
 from fedsim.core.vectors import Layout, widened
 from fedsim.optimizers import CosineDecay, LinearDecay

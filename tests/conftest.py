@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from hypothesis import HealthCheck, settings
 
-from fedsim.core.process import SIGNALS
+from fedsim.core.process.signals import SIGNALS
 
 if TYPE_CHECKING:
     from fedsim import LocalSGD

@@ -20,7 +20,8 @@ from experiments.benchmarks.tensors import module_of
 from experiments.benchmarks.workloads import CLASSES, IN_FLIGHT, Workload, from_json
 from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset
-from fedsim.data.partitions import Indices, LabelTable, Partition, Spread
+from fedsim.data.partitions import LabelTable, Partition, Spread
+from fedsim.data.partitions.base import Indices
 from fedsim.devices.compute import ConstantCompute, LognormalCompute
 from fedsim.devices.network import NoNetwork
 from fedsim.pool import InlinePool, Pool

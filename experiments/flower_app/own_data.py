@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.data import Dataset
 
 CLASSES = 10

@@ -36,8 +36,9 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.aggregation import Mean
-from fedsim.core.checks import ConfigError, check_choice, check_int, check_number, warn_once
+from fedsim.aggregation.means import Mean
+from fedsim.core.checks import check_choice, check_int, check_number
+from fedsim.core.errors import ConfigError, warn_once
 
 TINY = 1e-12
 """Smaller norms are replaced by this number before a division."""

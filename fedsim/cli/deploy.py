@@ -20,13 +20,14 @@ from omegaconf.errors import OmegaConfBaseException
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import default_settings
 from fedsim.configuration.compose import compose_command, warn_of_repeated_keys
-from fedsim.core.checks import ConfigError, Interrupted, check_int, check_path
+from fedsim.core.checks import check_int, check_path
+from fedsim.core.errors import ConfigError, Interrupted
 from fedsim.core.process import interruptible
 from fedsim.flower.certificates import check_host
 from fedsim.flower.commands import check_app, instructions, write_deployment
+from fedsim.flower.deployable import check_deployable
 from fedsim.flower.local import HOST, LocalDeployment, free_ports
 from fedsim.flower.messages import LOADER_KEY, DeploymentConfig, DeploymentSettings, largest_reply
-from fedsim.flower.server_app import check_deployable
 from fedsim.runs import load
 from fedsim.runs.simulate import starting_model
 

@@ -8,7 +8,7 @@ from importlib import metadata
 from packaging.requirements import Requirement
 
 from fedsim.core import __version__
-from fedsim.core.checks import FedsimError, error_text
+from fedsim.core.errors import FedsimError, error_text
 from fedsim.core.process import cores
 
 NEEDED_FOR = {

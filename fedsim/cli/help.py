@@ -15,7 +15,8 @@ from pathlib import Path
 
 from fedsim.configuration.choices import CONFIG_FOLDER, CONFIG_NAME, GROUPS, choices, preset, settings, summary
 from fedsim.configuration.own_defaults import own_default_overrides
-from fedsim.core.checks import ConfigError, FedsimError, check_choice, suggest
+from fedsim.core.checks import check_choice, suggest
+from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.data.public import PUBLIC, download, how_to_get
 from fedsim.runs import load_all, print_warning
 

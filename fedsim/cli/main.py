@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core import __version__
-from fedsim.core.checks import ConfigError, FedsimError, Interrupted, check_path, one_line
+from fedsim.core.checks import check_path
+from fedsim.core.errors import ConfigError, FedsimError, Interrupted, one_line
 from fedsim.legacy.table import FedsimDeprecationWarning
 
 MAIN_EPILOG = """\

@@ -15,12 +15,14 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import CONFIG_NAME, EXECUTION
 from fedsim.configuration.compose import compose_command, initialized_hydra
 from fedsim.configuration.stored import completed, reject_foreign_code
-from fedsim.core.checks import ConfigError, FedsimError, check_int, error_text, parse_scalar, suggest
+from fedsim.core.checks import check_int, parse_scalar, suggest
+from fedsim.core.errors import ConfigError, FedsimError, error_text
 from fedsim.runs import Run, check_format, is_complete, load_unfinished, print_warning
-from fedsim.runs.directory import STARTED_IN, is_trusted
 from fedsim.runs.identity import config_sha256
+from fedsim.runs.progress import LiveProgress
 from fedsim.runs.recompute import follow
-from fedsim.runs.tracking import LiveProgress
+from fedsim.runs.recorder import STARTED_IN
+from fedsim.runs.trust import is_trusted
 from fedsim.sweeps import sweep
 
 FLAGS = ("-m", "--multirun", "-j", "--jobs", "--allow-changes", "--cfg", "--help")

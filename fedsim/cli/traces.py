@@ -16,7 +16,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.core.checks import ConfigError, check_int
+from fedsim.core.checks import check_int
+from fedsim.core.errors import ConfigError
 from fedsim.devices.converters.devices import Presence
 from fedsim.devices.converters.fedscale import read_behaviour, read_capacity
 from fedsim.devices.converters.flash import read_speeds, read_states

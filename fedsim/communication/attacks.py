@@ -30,10 +30,13 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.aggregation.robust import distances
-from fedsim.core.checks import ConfigError, Overridable, check_choice, check_int, check_number, warn_once
+from fedsim.core.checks import check_choice, check_int, check_number
+from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import Draw, Randomness
-from fedsim.problems import InputGradient, Predict, Problem
-from fedsim.problems.classification import Supervised
+from fedsim.problems import Problem
+from fedsim.problems.base import InputGradient, Predict
+from fedsim.problems.supervised import Supervised
 
 
 class Seen(NamedTuple):

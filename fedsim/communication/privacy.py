@@ -50,7 +50,9 @@ from typing_extensions import override
 from fedsim.aggregation import Mean
 from fedsim.communication.renyi import ORDERS as ORDERS
 from fedsim.communication.renyi import divergences
-from fedsim.core.checks import ConfigError, Overridable, check_choice, check_number, check_optional_number, warn_once
+from fedsim.core.checks import check_choice, check_number, check_optional_number
+from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import Randomness
 
 SHARE_NOISE = 1 / 20

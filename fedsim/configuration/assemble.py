@@ -24,7 +24,8 @@ from fedsim.communication.privacy import Privacy
 from fedsim.configuration.choices import GROUPS, PROVIDED, default_name, default_settings
 from fedsim.configuration.compose import unknown_key
 from fedsim.configuration.constructors import build, check_settings, defaults, not_accepted
-from fedsim.core.checks import ConfigError, check_bool, check_int, parse_scalar, warn_once
+from fedsim.core.checks import check_bool, check_int, parse_scalar
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Randomness, seeded
 from fedsim.core.vectors import Layout
 from fedsim.devices import Availability, Compute, Faults, Network, System

@@ -36,7 +36,7 @@ from omegaconf.errors import OmegaConfBaseException
 from typing_extensions import override
 
 from fedsim.configuration.constructors import defaults, locate, meanings
-from fedsim.core.checks import ConfigError, error_text
+from fedsim.core.errors import ConfigError, error_text
 from fedsim.legacy.table import CHOICES as OLD_CHOICES
 from fedsim.legacy.table import warn
 

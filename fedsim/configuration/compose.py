@@ -45,7 +45,8 @@ from fedsim.configuration.choices import (
 )
 from fedsim.configuration.constructors import convert
 from fedsim.configuration.own_defaults import own_default_overrides
-from fedsim.core.checks import MAXIMUM_LISTED, ConfigError, check_path, suggest
+from fedsim.core.checks import MAXIMUM_LISTED, check_path, suggest
+from fedsim.core.errors import ConfigError
 from fedsim.legacy.settings import OLD_KEYS, is_old_key, todays_overrides, translate
 from fedsim.legacy.table import warn
 from fedsim.runs import print_warning

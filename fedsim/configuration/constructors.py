@@ -23,7 +23,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from fedsim.core.checks import ConfigError, FedsimError, error_text, parse_scalar, suggest
+from fedsim.core.checks import parse_scalar, suggest
+from fedsim.core.errors import ConfigError, FedsimError, error_text
 
 # ---- checking and calling ------------------------------------------------------------------------
 

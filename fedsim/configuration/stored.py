@@ -14,7 +14,7 @@ from typing import Any
 
 from fedsim.configuration.choices import CONFIG_FOLDER, EXECUTION, PROVIDED
 from fedsim.configuration.constructors import defaults, locate, parameters
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.legacy.table import CHOICES as OLD_CHOICES
 from fedsim.runs.added_settings import old_behaviour
 from fedsim.runs.migrations import OLD_BEHAVIOUR

@@ -1,104 +1,16 @@
-"""Errors with one-line messages, checks of settings, and functions that find out which code comes from users."""
+"""Checks of settings. Each returns the value, or raises an error with the key, the value and what is allowed."""
 
 from __future__ import annotations
 
 import difflib
-import logging
 import math
-import os
 import re
 import sys
-import sysconfig
 from collections.abc import Iterable
-from functools import cache
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any
 
-# ---- errors --------------------------------------------------------------------------------------------
-
-
-class FedsimError(Exception):
-    """Base class of errors that a user can correct. The message is one line."""
-
-
-class ConfigError(FedsimError, ValueError):
-    """A setting or an argument is wrong. The command line exits with status 2.
-
-    Args:
-        text: what is wrong and what is allowed; :func:`one_line` is applied to it.
-    """
-
-    def __init__(self, text: str) -> None:
-        super().__init__(one_line(text))
-
-
-class SimulationError(FedsimError, RuntimeError):
-    """A run cannot continue, for example because client code failed or no event is left."""
-
-
-class PoolLostError(SimulationError):
-    """All workers are lost; the run can continue with another pool."""
-
-
-class TaskError(SimulationError):
-    """The local training of a client failed.
-
-    Args:
-        task: the task's id.
-        fatal: True if the cause is this machine, for example its memory, and not the client's code. The run then always
-            ends. After other errors it can continue without the task (:class:`fedsim.devices.Faults`).
-    """
-
-    def __init__(self, text: str, task: int, fatal: bool = False) -> None:
-        super().__init__(text)
-        self.task = task
-        self.fatal = fatal
-
-    def __reduce__(self) -> tuple[type[TaskError], tuple[str, int, bool]]:
-        return type(self), (str(self), self.task, self.fatal)
-
-
-class Interrupted(KeyboardInterrupt):
-    """A signal that ends the program was received. This is raised at a point where the run can be saved.
-
-    Args:
-        text: the message, one line.
-        signal: the signal's number.
-    """
-
-    def __init__(self, text: str, signal: int) -> None:
-        super().__init__(text)
-        self.signal = signal
-
-
-MAXIMUM_LENGTH = 1000
-"""Maximum number of characters in the message of a :class:`ConfigError`, which may quote a very long list."""
-
-
-def one_line(text: str) -> str:
-    """Return ``text`` with control characters escaped, and without its middle if it exceeds ``MAXIMUM_LENGTH``."""
-    line = "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
-    if len(line) <= MAXIMUM_LENGTH:
-        return line
-    half = MAXIMUM_LENGTH // 2 - 2
-    return f"{line[:half]} .. {line[-half:]}"
-
-
-def error_text(error: BaseException) -> str:
-    """Return the first line of an exception's message, without colour codes; the class name if there is no message."""
-    try:
-        text = str(error)
-    except Exception:  # __str__ may be user code
-        text = ""
-    first = re.sub(r"\x1b\[[0-9;]*m", "", text).strip().partition("\n")[0]
-    return first or type(error).__name__
-
-
-@cache
-def warn_once(text: str) -> None:
-    """Log a warning, unless this process has logged the same text before."""
-    logging.getLogger("fedsim").warning("%s", text)
-
+from fedsim.core.errors import ConfigError
 
 MAXIMUM_LISTED = 12
 """If more names than this are allowed, a message that suggests a similar name does not list all names."""
@@ -116,8 +28,6 @@ def suggest(name: str, allowed: Iterable[str]) -> str:
     return f"{question} (allowed: {listed})" if len(names) <= MAXIMUM_LISTED else question
 
 
-# ---- settings ------------------------------------------------------------------------------------------
-#
 # Each check returns the value in its plain Python type, or raises a ConfigError that names `key`.
 
 
@@ -236,107 +146,3 @@ def parse_scalar(value: Any) -> Any:
     if re.fullmatch(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]+)?", text):
         return float(text)
     return {"true": True, "false": False}.get(text.lower(), value)
-
-
-# ---- objects of users' classes -------------------------------------------------------------------------
-
-
-class Overridable:
-    """Base of all classes whose methods users may override: problems, local rules, strategies, device models.
-
-    For some of these methods, fedsim has faster code with the same results. Before it uses this code, it checks with
-    :meth:`redefines` that the user has not changed the method.
-    """
-
-    _originals: ClassVar[dict[str, Any]] = {}
-    """Attributes of the class by name, as they were when the class was defined. User classes do not need this record,
-    and it would be pickled with them for workers."""
-
-    def __init_subclass__(cls, **options: Any) -> None:
-        super().__init_subclass__(**options)
-        if _package(cls.__module__) == "fedsim":
-            cls._originals = {name: getattr(cls, name) for name in dir(cls) if not name.startswith("__")}
-
-    def unused_settings(self) -> dict[str, str]:
-        """Return the settings of a run that have no effect with this object, each with the reason.
-
-        Keys are names of settings or groups on the command line: ``{"compute.jitter_law": "with compute.jitter=0"}``. A
-        run is rejected if one of these settings differs from its default.
-        """
-        return {}
-
-    def redefines(self, base: type[Overridable], *methods: str) -> bool:
-        """Return whether any of ``methods`` differs from the method that fedsim defines in ``base``.
-
-        A method differs if a subclass overrides it, or if another function was assigned to the object or to a class.
-        """
-        cls, assigned, originals = type(self), vars(self), base._originals
-        return any(getattr(cls, name) is not originals[name] or name in assigned for name in methods)
-
-
-def attributes_of(value: Any) -> dict[str, Any]:
-    """Return all attributes of an object, whether they are stored in its ``__dict__`` or in slots."""
-    kind: Any = type(value)
-    in_slots = {name: getattr(value, name) for name in slots_of(kind) if hasattr(value, name)}
-    return in_slots | getattr(value, "__dict__", {})
-
-
-@cache
-def slots_of(kind: type) -> frozenset[str]:
-    """Return the names of all slots of a class and its bases."""
-    names: set[str] = set()
-    for each in kind.__mro__:
-        slots = vars(each).get("__slots__", ())
-        names |= {slots} if isinstance(slots, str) else set(slots)
-    return frozenset(names - {"__dict__", "__weakref__"})
-
-
-# ---- modules of users ----------------------------------------------------------------------------------
-
-INSTALLED = re.compile(r"[/\\](site|dist)-packages[/\\]")
-"""Found in the paths of files of installed packages."""
-LIBRARY_FOLDERS = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[1]))
-"""Folders of the standard library and of fedsim."""
-
-
-@cache
-def is_user_code(file: str) -> bool:
-    """Return whether a source file is outside the standard library, fedsim and all installed packages."""
-    return not (file.startswith(tuple(f"{folder}{os.sep}" for folder in LIBRARY_FOLDERS)) or INSTALLED.search(file))
-
-
-LIBRARIES = ("torch", "numpy")
-"""Packages that :func:`modules_of` omits, in addition to the standard library."""
-
-
-def modules_of(objects: Iterable[Any]) -> set[str]:
-    """Return the names of the loaded modules that may determine how ``objects`` behave.
-
-    These are the modules in which the classes of the objects, their base classes, and functions among the objects are
-    defined. If such a module is outside fedsim, it may import others, so all loaded modules of its package and of its
-    folder are included, too. The standard library, torch and NumPy are omitted.
-    """
-    definitions = [each for value in objects for each in (value, *type(value).__mro__)]
-    defining = {getattr(each, "__module__", None) or "builtins" for each in definitions}
-    defining = {name for name in defining if not _is_library(name)}
-    of_users = {name for name in defining if _package(name) != "fedsim"}
-    if not of_users:  # the search below takes 10 ms
-        return defining
-    packages, folders = {_package(name) for name in of_users}, {_folder(name) for name in of_users} - {""}
-    candidates = [name for name in list(sys.modules) if _package(name) != "fedsim" and not _is_library(name)]
-    return defining | {name for name in candidates if _package(name) in packages or _folder(name) in folders}
-
-
-def _package(module: str) -> str:
-    """Return the top-level package of a module."""
-    return module.partition(".")[0]
-
-
-def _is_library(module: str) -> bool:
-    return _package(module) in sys.stdlib_module_names or _package(module) in LIBRARIES
-
-
-def _folder(module: str) -> str:
-    """Return the folder of a loaded module; empty for built-in modules, and for the folder of installed packages."""
-    folder = os.path.dirname(getattr(sys.modules.get(module), "__file__", None) or "")
-    return "" if folder.endswith("-packages") else folder

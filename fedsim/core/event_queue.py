@@ -15,7 +15,7 @@ from typing import Any, overload
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.core.checks import SimulationError
+from fedsim.core.errors import SimulationError
 
 NS = 1_000_000_000
 """Nanoseconds in a second."""

@@ -11,7 +11,7 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.core.checks import FedsimError, error_text
+from fedsim.core.errors import FedsimError, error_text
 from fedsim.core.files import open_plain, write_draft
 from fedsim.core.process import total_memory
 

@@ -11,7 +11,8 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from fedsim.core.checks import ConfigError, check_path, error_text
+from fedsim.core.checks import check_path
+from fedsim.core.errors import ConfigError, error_text
 
 
 @dataclass(frozen=True)

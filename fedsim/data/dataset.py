@@ -17,22 +17,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedsim.core.checks import ConfigError, check_choice, check_int, error_text, suggest, warn_once
-from fedsim.data.arrays import (
-    TARGETS,
-    as_inputs,
-    as_labels,
-    content_sha256,
-    fixed_split,
-    frame_column,
-    frame_features,
-    has_categories,
-    number_classes,
-    number_clients,
-    standardised,
-    standardised_features,
-    standardised_images,
-)
+from fedsim.core.checks import check_choice, check_int, suggest
+from fedsim.core.errors import ConfigError, error_text, warn_once
+from fedsim.data.arrays import as_inputs, fixed_split
+from fedsim.data.frames import frame_column, frame_features, has_categories
+from fedsim.data.hashing import content_sha256
+from fedsim.data.labels import TARGETS, as_labels, number_classes, number_clients
+from fedsim.data.scaling import standardised, standardised_features, standardised_images
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -21,11 +21,12 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.core.checks import ConfigError, check_choice, check_path, error_text
-from fedsim.core.files import unpickled
-from fedsim.data.arrays import Bytes, standardise_pixels, standardised
+from fedsim.core.checks import check_choice, check_path
+from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.safe_pickle import unpickled
 from fedsim.data.dataset import SCALED, Dataset
 from fedsim.data.files import unreadable
+from fedsim.data.scaling import Bytes, standardise_pixels, standardised
 
 EMBEDDED_MEAN = 0.2869149360
 EMBEDDED_STD = 0.3537792666

@@ -18,7 +18,7 @@ from urllib.error import URLError
 from urllib.request import Request, urlopen
 
 from fedsim.core import __version__
-from fedsim.core.checks import ConfigError, FedsimError, error_text
+from fedsim.core.errors import ConfigError, FedsimError, error_text
 
 Files = Mapping[str, tuple[int, str]]
 """Size in bytes and SHA-256 of files, by their names."""

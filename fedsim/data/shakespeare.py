@@ -15,7 +15,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.core.checks import ConfigError, check_choice, check_int, check_optional_int
+from fedsim.core.checks import check_choice, check_int, check_optional_int
+from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset
 from fedsim.data.packaged import package_path
 from fedsim.data.public import how_to_get

@@ -13,8 +13,10 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.checks import ConfigError, Overridable, check_choice, check_number, check_seconds
+from fedsim.core.checks import check_choice, check_number, check_seconds
+from fedsim.core.errors import ConfigError
 from fedsim.core.event_queue import Nanoseconds, nanoseconds
+from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import MAXIMUM_SIGMA, Draw, Ids, Randomness
 
 MAXIMUM_JITTER = {"lognormal": 100.0, "exponential": 1.0, "normal": 0.3}

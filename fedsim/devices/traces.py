@@ -31,11 +31,13 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.checks import LONGEST_SECONDS, ConfigError, check_bool, check_path, error_text
+from fedsim.core.checks import LONGEST_SECONDS, check_bool, check_path
+from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.event_queue import SHORTEST, Nanoseconds, nanoseconds
 from fedsim.core.files import open_plain
 from fedsim.core.randomness import Draw, Ids, Randomness
-from fedsim.devices.availability import States, Switching
+from fedsim.devices.availability import Switching
+from fedsim.devices.availability.base import States
 from fedsim.devices.compute import Compute
 from fedsim.devices.network import BYTES_PER_MEGABIT, Bandwidths, Network
 

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 
 VALID_DAYS = 365
 """How long certificates are valid. They are valid one day early, because a node's clock may be slow."""

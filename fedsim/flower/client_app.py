@@ -33,16 +33,19 @@ from flwr.common.constant import ErrorCode
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.client import MAX_STEPS, LocalSGD, TensorSpec
+from fedsim.client import LocalSGD, TensorSpec
+from fedsim.client.sgd import MAX_STEPS
 from fedsim.communication import Channel
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.constructors import locate
 from fedsim.core import __version__
-from fedsim.core.checks import ConfigError, FedsimError, check_int, check_seconds
+from fedsim.core.checks import check_int, check_seconds
+from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import all_finite
 from fedsim.data.dataset import Dataset
-from fedsim.data.partitions import Indices, LabelTable, Partition
+from fedsim.data.partitions import LabelTable, Partition
+from fedsim.data.partitions.base import Indices
 from fedsim.flower.messages import (
     CONFIG_KEY,
     LOADER_KEY,
@@ -57,11 +60,11 @@ from fedsim.flower.messages import (
     unpack_tensors,
 )
 from fedsim.problems import Problem
-from fedsim.problems.classification import Supervised
+from fedsim.problems.supervised import Supervised
 from fedsim.runs.noise_level import choose_noise
 from fedsim.simulation.tasks import untrained_payload
 from fedsim.training import TaskInput, Trainer
-from fedsim.training.trainer import trainer_for
+from fedsim.training.backend import trainer_for
 
 app = ClientApp()
 """The object that a supernode calls for each message."""

@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.flower.certificates import issue_node_key, issue_server
 from fedsim.flower.messages import CONFIG_KEY, LOADER_KEY
 

@@ -24,9 +24,10 @@ from typing import BinaryIO
 
 import psutil
 
-from fedsim.core.checks import ConfigError, Interrupted, SimulationError, one_line
+from fedsim.core.errors import ConfigError, Interrupted, SimulationError, one_line
 from fedsim.flower.commands import Command, Commands
-from fedsim.runs import MARKER, is_complete
+from fedsim.runs import is_complete
+from fedsim.runs.loading import MARKER
 
 HOST = "127.0.0.1"
 """The address at which the programs reach each other."""

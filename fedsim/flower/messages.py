@@ -31,7 +31,8 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 from torch import Tensor
 
 from fedsim.client import LocalSGD, TensorSpec
-from fedsim.core.checks import ConfigError, FedsimError, check_int, check_seconds, suggest
+from fedsim.core.checks import check_int, check_seconds, suggest
+from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.core.vectors import Layout
 
 CONFIG_KEY = "fedsim"

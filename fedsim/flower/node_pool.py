@@ -44,10 +44,12 @@ from flwr.serverapp import Grid
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.client import MAX_STEPS, LocalSGD
+from fedsim.client import LocalSGD
+from fedsim.client.sgd import MAX_STEPS
 from fedsim.communication import Channel
 from fedsim.core import __version__
-from fedsim.core.checks import LONGEST_SECONDS, SimulationError, one_line
+from fedsim.core.checks import LONGEST_SECONDS
+from fedsim.core.errors import SimulationError, one_line
 from fedsim.core.randomness import Randomness
 from fedsim.flower.messages import (
     DESCRIBE,

@@ -2,6 +2,7 @@
 
 - :mod:`~fedsim.legacy.table` lists all old names with today's. The other modules apply it.
 - :mod:`~fedsim.legacy.imports`: modules, and the names in them.
+- :mod:`~fedsim.legacy.moved`: the paths of the second release (commit f901ad3), which work without a warning.
 - :mod:`~fedsim.legacy.members`: arguments, methods and attributes.
 - :mod:`~fedsim.legacy.settings`: configuration keys and choices.
 - :mod:`~fedsim.legacy.stored`: run directories.

@@ -13,11 +13,12 @@ from types import ModuleType
 from typing import Any
 
 from fedsim.legacy import members
+from fedsim.legacy.moved import SUCCESSORS, forward_names
 from fedsim.legacy.table import TODAY, warn
 
 OLD_MODULES = {name.rpartition(".")[0] for name in TODAY} - {"fedsim"}
 OLD_PACKAGES = {name.rpartition(".")[0] for name in OLD_MODULES} - {"fedsim"}
-CHANGED_MODULES = OLD_MODULES | OLD_PACKAGES | members.PATHS.keys()
+CHANGED_MODULES = OLD_MODULES | OLD_PACKAGES | members.PATHS.keys() | SUCCESSORS.keys()
 
 
 def old_name(module: str, name: str, stacklevel: int = 3) -> Any:
@@ -38,6 +39,8 @@ def old_name(module: str, name: str, stacklevel: int = 3) -> Any:
 
 def _add_old_names(module: ModuleType) -> None:
     name, names = module.__name__, vars(module)
+    if name in SUCCESSORS:
+        forward_names(module)
     if name in OLD_MODULES:
         own = names.get("__getattr__")
         old = [each.rpartition(".")[2] for each in TODAY if each.rpartition(".")[0] == name]

@@ -13,7 +13,7 @@ from numbers import Real
 from types import ModuleType
 from typing import Any
 
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.legacy.table import ARGUMENTS, MEMBERS, NOT_CALLED, POSITIONS, warn
 
 Function = Callable[..., Any]

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
-from fedsim.core.checks import ConfigError, parse_scalar
+from fedsim.core.checks import parse_scalar
+from fedsim.core.errors import ConfigError
 from fedsim.legacy.table import ARGUMENTS, PRESET_CHOICES, PRESETS, TODAY, Preset, warn
 
 _GROUP_BY_PACKAGE = {"client": "local", "devices": "availability", "strategies": "strategy"}

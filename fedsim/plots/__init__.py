@@ -10,20 +10,8 @@ any of these. Runs that differ only in their seed form a *group*. The functions 
 group. The functions in ``clients`` show the tasks and data of the clients of one group.
 """
 
-from __future__ import annotations
-
-import math
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
-from pathlib import Path
-
-from matplotlib.artist import Artist
-from matplotlib.axes import Axes
-from matplotlib.figure import Figure
-
-from fedsim.core.checks import ConfigError, FedsimError, check_choice, check_number, error_text
-from fedsim.core.files import check_outputs
-from fedsim.plots.clients import client_timeline, participation, partition, timeline_legend, topology
+from fedsim.plots.clients import client_timeline, participation, partition, topology
+from fedsim.plots.command import FIGURES, draw, main
 from fedsim.plots.curves import (
     client_accuracy,
     consensus,
@@ -35,213 +23,26 @@ from fedsim.plots.curves import (
     overview,
     staleness,
 )
-from fedsim.plots.style import (
-    CHARACTERS_PER_INCH,
-    COLOURS,
-    COLUMN,
-    FONT,
-    FORMATS,
-    GREY,
-    add_group_legend,
-    add_legend,
-    literal,
-    new_figure,
-    save,
-    wrapped,
-)
-from fedsim.runs.groups import Groups, as_groups, common_folder, prefer_evaluated, prefer_finished
+from fedsim.plots.style import COLOURS, FONT, GREY
 
 __all__ = [
-    "COLOURS", "FIGURES", "FONT", "GREY", "client_accuracy", "client_timeline", "consensus", "draw", "main",
-    "metric_against", "metric_against_bytes", "metric_against_rounds", "metric_against_time", "metric_against_updates",
-    "overview", "participation", "partition", "staleness", "topology",
-]  # fmt: skip
-
-
-@dataclass(frozen=True)
-class FigureType:
-    """A figure that ``fedsim plot`` can draw.
-
-    Attributes:
-        draw: a function that draws the figure on axes.
-        about: one line for the help text.
-        one_group: whether ``draw`` can show only one group. The figure then has a panel for each group.
-        takes_metric: whether the user can choose the metric.
-        needs_clients: whether the figure needs the table ``clients``, which exists when a run is finished.
-        height: height of a panel that is as wide as a column of a paper (inches).
-        minimum_width: minimum width of a panel (inches).
-        legend: for a figure with a panel for each group: returns the entries of the legend, given the panels. None for
-            no legend.
-    """
-
-    draw: Callable[..., Axes]
-    about: str
-    one_group: bool = False
-    takes_metric: bool = False
-    needs_clients: bool = False
-    height: float = 2.2
-    minimum_width: float = 1.6
-    legend: Callable[[Iterable[Axes]], Sequence[Artist]] | None = None
-
-
-FIGURES: dict[str, FigureType] = {
-    "time": FigureType(metric_against_time, "a metric against virtual time", takes_metric=True),
-    "rounds": FigureType(metric_against_rounds, "a metric against rounds", takes_metric=True),
-    "updates": FigureType(metric_against_updates, "a metric against updates received", takes_metric=True),
-    "bytes": FigureType(metric_against_bytes, "a metric against traffic, up plus down", takes_metric=True),
-    "staleness": FigureType(staleness, "staleness of the applied updates"),
-    "timeline": FigureType(
-        client_timeline,
-        "tasks of each client and versions of the model over time",
-        one_group=True,
-        height=3,
-        minimum_width=2.6,
-        legend=timeline_legend,
-    ),
-    "participation": FigureType(
-        participation, "updates applied from each client over time", one_group=True, needs_clients=True
-    ),
-    "partition": FigureType(
-        partition, "training examples of each class at each client", one_group=True, needs_clients=True
-    ),
-    "client_accuracy": FigureType(
-        client_accuracy, "final accuracy on held-out examples of clients", takes_metric=True, needs_clients=True
-    ),
-    "consensus": FigureType(consensus, "distance of the peers' models from their mean"),
-    "topology": FigureType(topology, "messages between peers", one_group=True, needs_clients=True, height=2.6),
-}
-"""The figures of ``fedsim plot``, by name."""
-
-
-def main(
-    name: str,
-    directories: Sequence[str],
-    *,
-    out: str | None = None,
-    metric: str | None = None,
-    width: float = COLUMN,
-    overwrite: bool = False,
-) -> int:
-    """Draw a figure of the runs in ``directories`` and write it to files.
-
-    Args:
-        name: key of ``FIGURES``.
-        directories: run directories, or folders with runs.
-        out: file that ends with .png, .pdf or .svg; default: ``figures/NAME.png`` and ``figures/NAME.pdf`` in the
-            folder of the runs.
-        metric: column to draw, for figures of a metric.
-        width: width of the figure in inches.
-        overwrite: also replace files that the user has written or changed. Figures of fedsim are always replaced.
-
-    Returns:
-        The exit status 0.
-
-    Raises:
-        ConfigError: if an argument is wrong, the runs have no data for the figure, or a file may not be replaced.
-        FedsimError: if the figure cannot be written.
-    """
-    check_choice("plot", name, FIGURES)
-    check_number("width", width, minimum=1.5, maximum=30)
-    kind = FIGURES[name]
-    if metric is not None and not kind.takes_metric:
-        raise ConfigError(f"metric={metric}: the figure {name} does not show a metric; leave it out")
-    if out is not None and Path(out).suffix.lower().lstrip(".") not in FORMATS:
-        raise ConfigError(f"out={out}: must end with .png, .pdf or .svg")
-    folder = common_folder(directories) if out is None else Path(out).parent
-    if folder is None:
-        raise ConfigError("out: the runs have no common folder; name a file for the figure with --out")
-    names = [f"figures/{name}.png", f"figures/{name}.pdf"] if out is None else [Path(out).name]
-    check_outputs(folder, names, overwrite)
-    groups = as_groups(directories, unfinished=not kind.needs_clients)
-    figure = draw(name, groups, metric=metric, width=width)
-    for each in names:
-        save(figure, folder, each)
-    print(f"figure: {' '.join(str(folder / each) for each in names)}")
-    return 0
-
-
-def draw(name: str, groups: Groups, *, metric: str | None = None, width: float = COLUMN) -> Figure:
-    """Return a figure of several groups.
-
-    Args:
-        name: key of ``FIGURES``.
-        groups: runs by label.
-        metric: column to draw, for figures of a metric.
-        width: width of the figure in inches.
-
-    Raises:
-        ConfigError: if the runs have no data for the figure.
-    """
-    kind = FIGURES[name]
-    if kind.needs_clients:
-        groups = prefer_finished(groups)
-    elif kind.takes_metric:
-        groups = prefer_evaluated(groups)
-    if kind.one_group:
-        figure, panels = _figure_with_panels(kind, groups, width)
-        if kind.legend is not None:
-            add_legend(figure, kind.legend(panels))
-    else:
-        figure = new_figure(width, kind.height)
-        _draw_on(figure.subplots(), kind, groups, metric)
-        add_group_legend(figure, groups)
-    return figure
-
-
-def _figure_with_panels(kind: FigureType, groups: Groups, width: float) -> tuple[Figure, Sequence[Axes]]:
-    """Return a figure with a panel for each group, and the panels, without a legend."""
-    columns = _columns_of_panels(kind, groups, width)
-    rows = math.ceil(len(groups) / columns)
-    titles = [wrapped(label, _title_width(width / columns)) if len(groups) > 1 else "" for label in groups]
-    title_height = 0.14 * max(title.count("\n") for title in titles)  # of the second and further lines
-    panel_height = kind.height * (1 if columns == 1 else 0.75)  # narrow panels are lower
-    figure = new_figure(width, (panel_height + title_height) * rows)
-    cells = figure.subplots(rows, columns, squeeze=False).flat
-    panels = list(cells[: len(groups)])
-    for cell in cells[len(groups) :]:
-        cell.remove()
-    for number, (panel, label, title) in enumerate(zip(panels, groups, titles, strict=True)):
-        _draw_on(panel, kind, {label: groups[label]})
-        panel.set_title(literal(title), fontsize=FONT)
-        # All panels have the same kinds of axes, so labels are only needed at the edges of the figure.
-        if number % columns:
-            panel.set_ylabel("")
-        if number + columns < len(groups):
-            panel.set_xlabel("")
-        is_rightmost = number % columns == columns - 1 or number == len(groups) - 1
-        for image in panel.images:
-            if image.colorbar is not None and not is_rightmost:
-                image.colorbar.set_label("")
-    return figure, panels
-
-
-def _columns_of_panels(kind: FigureType, groups: Groups, width: float) -> int:
-    """Return how many panels fit side by side, so that none is too narrow, and no word of a title is broken."""
-    columns = min(len(groups), max(1, int(width / kind.minimum_width)))
-    longest_word = max(len(word) for label in groups for word in label.split())
-    while columns > 1 and _title_width(width / columns) * CHARACTERS_PER_INCH < longest_word:
-        columns -= 1
-    return columns
-
-
-def _draw_on(ax: Axes, kind: FigureType, groups: Groups, metric: str | None = None) -> None:
-    """Draw a figure on axes.
-
-    Raises:
-        FedsimError: if the tables of the runs have unexpected content.
-    """
-    try:
-        kind.draw(groups, ax, **({} if metric is None else {"metric": metric}))
-    except FedsimError:
-        raise
-    except (LookupError, TypeError, ValueError, AttributeError, ArithmeticError) as error:
-        raise FedsimError(f"{', '.join(groups)}: its records cannot be drawn ({error_text(error)})") from error
-
-
-def _title_width(panel_width: float) -> float:
-    """Return the maximum width of a panel's title, given the width of the panel (both in inches).
-
-    A title may be as wide as the axes, which are 0.8 inches narrower than the panel. The factor 0.85 is for the font of
-    titles, which is larger than the font of legends that :data:`CHARACTERS_PER_INCH` refers to.
-    """
-    return 0.85 * (panel_width - 0.8)
+    "COLOURS",
+    "FIGURES",
+    "FONT",
+    "GREY",
+    "client_accuracy",
+    "client_timeline",
+    "consensus",
+    "draw",
+    "main",
+    "metric_against",
+    "metric_against_bytes",
+    "metric_against_rounds",
+    "metric_against_time",
+    "metric_against_updates",
+    "overview",
+    "participation",
+    "partition",
+    "staleness",
+    "topology",
+]

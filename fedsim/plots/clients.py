@@ -18,10 +18,11 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from matplotlib.ticker import MaxNLocator
 
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.plots.style import COLOURS, FONT, GREY, add_legend, axes_for, figure_of, format_axes, format_frame
-from fedsim.runs import Floats, Run
+from fedsim.runs import Run
 from fedsim.runs.groups import Runs, as_groups
+from fedsim.runs.results import Floats
 
 MAXIMUM_ROWS = 500
 """Maximum number of rows in a heat map. If there are more clients, neighbouring clients share a row."""

@@ -15,7 +15,8 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.ticker import MaxNLocator
 
-from fedsim.core.checks import ConfigError, check_choice
+from fedsim.core.checks import check_choice
+from fedsim.core.errors import ConfigError
 from fedsim.plots.style import (
     FONT,
     GREY,
@@ -30,8 +31,9 @@ from fedsim.plots.style import (
     literal,
     new_figure,
 )
-from fedsim.runs import Floats, Run, main_metric
+from fedsim.runs import Run, main_metric
 from fedsim.runs.groups import Runs, as_groups, prefer_evaluated, t_interval
+from fedsim.runs.results import Floats
 
 XAxis = Literal["time", "bytes", "round", "updates"]
 """Columns of a run's history that can be on the x axis."""

@@ -15,8 +15,8 @@ from matplotlib.layout_engine import ConstrainedLayoutEngine
 from matplotlib.lines import Line2D
 from matplotlib.ticker import AutoMinorLocator, MaxNLocator, ScalarFormatter
 
-from fedsim.core.checks import ConfigError
-from fedsim.core.files import output
+from fedsim.core.errors import ConfigError
+from fedsim.core.outputs import output
 
 COLUMN = 3.3
 """Default width of a figure in inches: one column of a paper with two columns."""

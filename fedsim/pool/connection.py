@@ -19,7 +19,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from fedsim.core.checks import ConfigError, error_text
+from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.process import cores
 
 CONNECT_SECONDS = 5.0

@@ -22,51 +22,37 @@ the version of torch. All workers must have the driver's arithmetic, unless ``mi
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
-import platform
 import time
 from collections import deque
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar
 
-import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 from typing_extensions import override
 
 from fedsim.client import LocalSGD
-from fedsim.core.checks import (
-    ConfigError,
-    PoolLostError,
-    SimulationError,
-    check_bool,
-    check_optional_int,
-    check_optional_number,
-    error_text,
-)
-from fedsim.core.process import arithmetic
+from fedsim.core.checks import check_bool, check_optional_int, check_optional_number
+from fedsim.core.errors import ConfigError, PoolLostError, SimulationError, error_text
 from fedsim.core.randomness import Randomness
-from fedsim.pool import InlinePool, Pool, no_result
+from fedsim.pool.base import Pool, no_result
 from fedsim.pool.connection import connect, endpoints, import_ray, is_reachable
+from fedsim.pool.inline import InlinePool
+from fedsim.pool.ray_worker import Worker, WorkerInfo, arithmetic_with
 from fedsim.pool.transport import (
-    Parts,
-    Places,
     Region,
-    RegionAddress,
     new_region,
     pack,
     pack_with_code,
     unpack,
-    unpack_with_code,
 )
 from fedsim.problems import Problem
 from fedsim.training import TaskInput, TaskResult, out_of_memory_message
 from fedsim.training.native import kernel_for
-from fedsim.training.trainer import trainer_for
 
 logger = logging.getLogger("fedsim")
 
@@ -101,88 +87,6 @@ NO_ROOM_SECONDS = 60.0
 
 QUIET_SECONDS = 120.0
 """After this time without a report of a worker, a warning says what the pool waits for."""
-
-
-def arithmetic_with(kernel: str) -> dict[str, str]:
-    """Return the arithmetic of the calling process, given the pool's setting ``kernel``."""
-    # Use "auto" in place of "native", which raises an error where the C code is not built. A worker without this code
-    # then reports the kernel "torch", and the driver can exclude it and log the reason.
-    return {**arithmetic(), "kernel": kernel_for("torch" if kernel == "torch" else "auto")}
-
-
-# ---- In the worker process ----------------------------------------------------------------------------
-
-
-class WorkerInfo(NamedTuple):
-    """What a worker reports when it has started."""
-
-    host: str
-    arithmetic: dict[str, str]
-    """The worker's result of :func:`arithmetic_with`."""
-    shares_memory: bool
-    """Whether the worker can open the driver's regions. Only a worker on the same machine can."""
-
-
-class Worker:
-    """The object that Ray creates in each worker process. It trains groups of tasks.
-
-    Args:
-        trainer_arguments: the packed arguments of :func:`trainer_for`. They are the same for all workers.
-        kernel: the setting ``kernel`` of the pool.
-        required: the driver uses only workers with this arithmetic; None allows any.
-    """
-
-    def __init__(self, trainer_arguments: Parts, kernel: str, required: dict[str, str] | None) -> None:
-        torch.set_num_threads(1)
-        self._arithmetic = arithmetic_with(kernel)
-        # The driver does not use a worker with other library versions, which might even fail to unpack the problem.
-        if required is None or self._arithmetic == required:
-            self._trainer = trainer_for(*unpack_with_code(trainer_arguments))
-        self._regions: dict[RegionAddress, Region] = {}
-
-    def info(self, probe: RegionAddress | None) -> WorkerInfo:
-        """Return this worker's :class:`WorkerInfo`.
-
-        Args:
-            probe: a region of the driver. If the worker can open it, the two share memory. None if the driver has no
-                regions.
-        """
-        shares_memory = False
-        if probe is not None:
-            with contextlib.suppress(OSError):
-                self._regions[probe] = Region(probe)
-                shares_memory = True
-        return WorkerInfo(platform.node(), self._arithmetic, shares_memory)
-
-    def train(self, group: Parts, *separate: Parts) -> Parts:
-        """Train a group of tasks. Return a packed pair: their results, and the duration of the training (s).
-
-        Args:
-            group: a packed list of :class:`TaskInput`.
-            separate: large tensors that were left out of ``group``, each packed by itself.
-        """
-        tasks = unpack(group, [unpack(tensor) for tensor in separate])
-        started = time.perf_counter()
-        results = self._trainer.train(tasks)
-        return pack((results, time.perf_counter() - started))
-
-    def train_in_region(self, region_address: RegionAddress, places: Places) -> Places | Parts:
-        """Train a group of tasks that is in a region, and write the result of :meth:`train` to the same region.
-
-        Returns:
-            The places of the result in the region; or the result itself if there is no memory to enlarge the region.
-        """
-        if region_address not in self._regions:
-            self._regions[region_address] = Region(region_address)
-        region = self._regions[region_address]
-        results = self.train(region.read(places))
-        try:
-            return region.write(results)
-        except OSError:
-            return results
-
-
-# ---- In the driver ------------------------------------------------------------------------------------
 
 
 @dataclass(slots=True, eq=False)

@@ -29,7 +29,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.core.checks import ConfigError, is_user_code
+from fedsim.core.errors import ConfigError
+from fedsim.core.introspection import is_user_code
 from fedsim.core.vectors import ALIGNED
 
 Parts: TypeAlias = list[NDArray[np.uint8]]

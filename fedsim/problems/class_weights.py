@@ -5,8 +5,9 @@ from __future__ import annotations
 import numpy as np
 from torch import nn
 
-from fedsim.problems import LabelledProblem
-from fedsim.problems.losses import CrossEntropy, MeasureFunction
+from fedsim.problems.labelled import LabelledProblem
+from fedsim.problems.losses import CrossEntropy
+from fedsim.problems.measures import MeasureFunction
 
 CHECKED_CLIENTS = 1000
 """Maximum number of clients whose classes are looked up, because a partition may draw the examples on each use."""

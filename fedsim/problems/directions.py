@@ -10,7 +10,8 @@ import re
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
-from fedsim.core.checks import ConfigError, check_choice, suggest
+from fedsim.core.checks import check_choice, suggest
+from fedsim.core.errors import ConfigError
 
 DIRECTIONS = ("larger", "smaller")
 """The values that say which values of a metric are better."""

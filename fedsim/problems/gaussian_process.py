@@ -11,13 +11,14 @@ from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.client import ConvexBound
-from fedsim.core.checks import ConfigError, check_int, check_number
+from fedsim.client.context import ConvexBound
+from fedsim.core.checks import check_int, check_number
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import Layout
 from fedsim.data.dataset import Dataset
 from fedsim.data.partitions import Partition
-from fedsim.problems import LabelledProblem
+from fedsim.problems.labelled import LabelledProblem
 
 MAXIMUM_VALUES = 2**27
 """Maximum number of float64 values in all kernel matrices; they take 1 GB."""

@@ -15,7 +15,8 @@ from torch import Tensor, nn
 from torch.nn.functional import gelu, relu
 from typing_extensions import override
 
-from fedsim.core.checks import ConfigError, check_bool, check_int
+from fedsim.core.checks import check_bool, check_int
+from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset
 
 

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from fedsim.core.checks import warn_once
+from fedsim.core.errors import warn_once
 
 
 @dataclass(frozen=True)

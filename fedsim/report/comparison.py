@@ -17,12 +17,15 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fedsim.core.checks import ConfigError, check_accuracy, check_choice, check_int, check_number, suggest
+from fedsim.core.checks import check_accuracy, check_choice, check_int, check_number, suggest
+from fedsim.core.errors import ConfigError
 from fedsim.core.log import METRIC_COLUMNS
 from fedsim.problems.directions import DIRECTIONS, assume_direction, direction
-from fedsim.runs import Floats, Run, Warn, main_metric, print_warning
+from fedsim.runs import Run, main_metric, print_warning
 from fedsim.runs.groups import Groups, Interval, distinctions, over_seeds
 from fedsim.runs.guarantee import Guarantee, guarantee_of
+from fedsim.runs.loading import Warn
+from fedsim.runs.results import Floats
 from fedsim.simulation.divergence import explosion
 
 # ---- targets -------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from fedsim.core import checks
 
 if TYPE_CHECKING:
     from fedsim.federation import Federation
-    from fedsim.strategy import Integers
+    from fedsim.strategy.base import Integers
 
 
 def _with_old_bounds(check: Callable[..., Any]) -> Callable[..., Any]:

@@ -9,24 +9,14 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.checks import ConfigError, check_int, check_number
+from fedsim.core.checks import check_int, check_number
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
-from fedsim.data.partitions import (
-    Floats,
-    Indices,
-    LabelTable,
-    Partition,
-    Size,
-    _check_classes,
-    _check_enough,
-    _checked_list,
-    _deal,
-    _divide_classes,
-    _even_blocks,
-    _without_empty_classes,
-    apportion,
-    log_dirichlet,
-)
+from fedsim.data.partitions import LabelTable, Partition, Size, apportion, log_dirichlet
+from fedsim.data.partitions.base import Floats, Indices, check_enough
+from fedsim.data.partitions.by_label import _check_classes, _deal, _divide_classes, _without_empty_classes
+from fedsim.data.partitions.by_size import _checked_list
+from fedsim.data.partitions.counts import even_blocks
 
 
 class Proportional(Partition):
@@ -45,7 +35,7 @@ class Proportional(Partition):
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:
-        _check_enough(len(table), clients, self.minimum)
+        check_enough(len(table), clients, self.minimum)
         sizes = apportion(len(table), self.weights(np.arange(1.0, clients + 1)), self.minimum)
         return Size(sizes.tolist()).holders(table, clients, randomness)
 
@@ -95,12 +85,12 @@ class Continuous(Partition):
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:
-        _check_enough(len(table), clients, self.minimum)
+        check_enough(len(table), clients, self.minimum)
         score = (1 - self.strictness) * randomness("partition", 0).normal(len(table))
         if self.strictness and len(table):
             score += self.strictness * self._standardised(table)
         holder = np.empty(len(table), dtype=np.int64)
-        holder[np.lexsort((randomness("partition", 1).words(len(table)), score))] = _even_blocks(len(table), clients)
+        holder[np.lexsort((randomness("partition", 1).words(len(table)), score))] = even_blocks(len(table), clients)
         return holder
 
     def _standardised(self, table: LabelTable) -> Floats:
@@ -206,7 +196,7 @@ class InnerDirichlet(Partition):
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:
         labels, class_sizes = _without_empty_classes(table)
         if self.sizes is None:
-            sizes = np.bincount(_even_blocks(len(labels), clients), minlength=clients)
+            sizes = np.bincount(even_blocks(len(labels), clients), minlength=clients)
         else:
             sizes = Size(self.sizes)._sizes(len(labels), clients)
         generator = randomness("partition", 0).generator()

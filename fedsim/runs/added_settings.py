@@ -16,9 +16,9 @@ import json
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
-from fedsim.runs import EXECUTION_KEYS
 from fedsim.runs.migrations import OLD_BEHAVIOUR, Stored
 from fedsim.runs.parts import sections
+from fedsim.runs.results import EXECUTION_KEYS
 from fedsim.runs.stored_names import find_stored, is_fedsim, stored_name
 
 

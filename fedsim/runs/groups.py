@@ -20,10 +20,12 @@ import numpy as np
 import numpy.typing as npt
 from scipy.special import stdtrit
 
-from fedsim.core.checks import ConfigError, one_line, parse_scalar
+from fedsim.core.checks import parse_scalar
+from fedsim.core.errors import ConfigError, one_line
 from fedsim.legacy.stored import with_file_hashes
-from fedsim.runs import EXECUTION_KEYS, Floats, Run, Warn, load_all, preset_values, print_warning, readable
 from fedsim.runs.added_settings import Completer
+from fedsim.runs.loading import Warn, load_all, print_warning, readable
+from fedsim.runs.results import EXECUTION_KEYS, Floats, Run, preset_values
 
 Groups = Mapping[str, Sequence[Run]]
 """The runs of each group, by the label of the group."""

@@ -25,14 +25,14 @@ import torch
 from torch import Tensor
 
 from fedsim.core import __version__
-from fedsim.core.checks import modules_of
+from fedsim.core.introspection import modules_of
 from fedsim.core.process import arithmetic
 from fedsim.data.dataset import Dataset
 from fedsim.problems import LabelledProblem, Problem
-from fedsim.runs import EXECUTION_KEYS, Run
 from fedsim.runs.added_settings import changed_settings, implied_settings
 from fedsim.runs.migrations import FORMAT
 from fedsim.runs.parts import PARTS, find, objects_of, with_nested
+from fedsim.runs.results import EXECUTION_KEYS, Run
 from fedsim.runs.stored_names import stored_name
 from fedsim.simulation.engine import Simulation
 

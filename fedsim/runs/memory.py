@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from fedsim.core.checks import ConfigError, warn_once
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.process import total_memory
 from fedsim.core.randomness import seeded
 from fedsim.simulation import ClientStates

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core import __version__
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.legacy.stored import from_format_0, is_format_0
 
 FORMAT = 2

@@ -8,11 +8,12 @@ import dataclasses
 import numpy as np
 
 from fedsim.communication.privacy import Accountant
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.devices.availability import Always
-from fedsim.simulation import Stop, logger
+from fedsim.simulation import Stop
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.selection import Fastest, Selection
+from fedsim.simulation.state import logger
 from fedsim.strategy import Strategy, Synchronous
 
 

@@ -14,7 +14,7 @@ from itertools import islice
 from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
-from fedsim.core.checks import attributes_of, is_user_code
+from fedsim.core.introspection import attributes_of, is_user_code
 from fedsim.runs.stored_names import is_fedsim
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import numpy as np
 
 from fedsim.communication.privacy import Accountant, GaussianNoise, PrivateMean
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.devices.availability import Always
 from fedsim.runs.guarantee import NEIGHBOURS, Guarantee
 from fedsim.runs.noise_level import choose_noise, warn_of_spare_noise
-from fedsim.simulation import logger
 from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.engine import Simulation
+from fedsim.simulation.state import logger
 from fedsim.strategy import Synchronous
 
 REMEDIES = {

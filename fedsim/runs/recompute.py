@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from fedsim.core.checks import FedsimError
-from fedsim.runs import MARKER, Warn, load, load_unfinished, print_warning
+from fedsim.core.errors import FedsimError
 from fedsim.runs.identity import changed_setting
+from fedsim.runs.loading import MARKER, Warn, load, load_unfinished, print_warning
 
 SUFFIX = "_recomputed"
 """The new folder has the name of the stopped run with this ending."""

@@ -1,7 +1,7 @@
 """The function :func:`simulate`, which runs one simulation. The command ``fedsim run`` calls it, too.
 
 :func:`simulate` checks all arguments and prepares the data before it writes any file. Then :func:`run_recorded` runs
-the simulation while a :class:`~fedsim.runs.directory.Recorder` writes the results. Deployments also use
+the simulation while a :class:`~fedsim.runs.recorder.Recorder` writes the results. Deployments also use
 :func:`run_recorded`.
 """
 
@@ -21,34 +21,27 @@ from fedsim.communication import Channel
 from fedsim.communication.attacks import Attack
 from fedsim.communication.compression import Compression
 from fedsim.communication.privacy import Privacy
-from fedsim.core.checks import (
-    ConfigError,
-    Interrupted,
-    PoolLostError,
-    SimulationError,
-    check_int,
-    check_path,
-)
+from fedsim.core.checks import check_int, check_path
+from fedsim.core.errors import ConfigError, Interrupted, PoolLostError, SimulationError
 from fedsim.core.process import SignalHandler
 from fedsim.core.randomness import Randomness, seeded
 from fedsim.devices import System
 from fedsim.pool import InlinePool, Pool
 from fedsim.problems import Problem
-from fedsim.runs import Run, load_unfinished
 from fedsim.runs.checkpoint import CheckpointSchedule
-from fedsim.runs.directory import STARTED_IN, Recorder, RunDirectory, check_free
+from fedsim.runs.directory import RunDirectory, check_free
 from fedsim.runs.identity import changed_setting, config_of, differences, identify, initial_identity, same_data
+from fedsim.runs.loading import load_unfinished
 from fedsim.runs.memory import check_memory
 from fedsim.runs.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
 from fedsim.runs.parts import objects_of
 from fedsim.runs.privacy import announce_privacy, prepare_privacy
 from fedsim.runs.recompute import must_recompute, redirect
+from fedsim.runs.recorder import STARTED_IN, Recorder
+from fedsim.runs.results import Run
 from fedsim.runs.target import check_target
 from fedsim.runs.tracking import Tracker, TrackerObserver
-from fedsim.runs.unused import CHANNEL_PARTS as CHANNEL_PARTS
 from fedsim.runs.unused import DEFAULT_COHORT, check_unused
-from fedsim.runs.unused import DEFAULT_PARTS as DEFAULT_PARTS
-from fedsim.runs.unused import SET_BY_STRATEGIES as SET_BY_STRATEGIES
 from fedsim.simulation import Stop
 from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.engine import Simulation

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from fedsim.core.checks import (
-    ConfigError,
-    check_accuracy,
-    check_choice,
-    warn_once,
-)
+from fedsim.core.checks import check_accuracy, check_choice
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.problems import Problem
 from fedsim.problems.directions import assume_direction, direction, has_known_word, how_to_state
 

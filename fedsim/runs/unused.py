@@ -12,7 +12,7 @@ from fedsim.aggregation import Mean
 from fedsim.communication.attacks import Attack
 from fedsim.communication.compression import Compression
 from fedsim.communication.privacy import Privacy
-from fedsim.core.checks import ConfigError, warn_once
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.optimizers import Optimizer, Schedule
 from fedsim.simulation.selection import Selection
 

@@ -16,14 +16,14 @@ from fedsim.client import LocalSGD, TensorSpec
 from fedsim.communication.attacks import Attack
 from fedsim.communication.compression import Compression
 from fedsim.communication.privacy import GaussianNoise, Privacy
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.core.vectors import Layout
 from fedsim.devices import System
 from fedsim.local_rules import FedRep, PersonalModel
 from fedsim.problems import Problem, ScheduleOnly
-from fedsim.problems.modules import Sharing
-from fedsim.simulation import RunState
+from fedsim.problems.sharing import Sharing
 from fedsim.simulation.selection import Selection
+from fedsim.simulation.state import RunState
 from fedsim.strategy import Peers, Strategy
 
 

@@ -31,8 +31,9 @@ from typing_extensions import override
 from fedsim.aggregation import reply_weights
 from fedsim.aggregation.robust import RobustRule
 from fedsim.communication import Channel
-from fedsim.core.checks import ConfigError, SimulationError, attributes_of
+from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.core.event_queue import NS, EventQueue, Phase, to_ns
+from fedsim.core.introspection import attributes_of
 from fedsim.core.process import rare_garbage_collection
 from fedsim.core.randomness import Draw, Randomness, needs_seeding, seeded
 from fedsim.core.vectors import all_finite
@@ -40,8 +41,7 @@ from fedsim.devices import System
 from fedsim.federation import Clients, Reply, Timer
 from fedsim.pool import Pool
 from fedsim.problems import Problem
-from fedsim.problems.modules import PRIVATE, private_parameters
-from fedsim.simulation import RunState, Stop, logger
+from fedsim.problems.sharing import PRIVATE, private_parameters
 from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.evaluation import Evaluation
 from fedsim.simulation.lifecycle import Lifecycle
@@ -49,7 +49,9 @@ from fedsim.simulation.links import Links
 from fedsim.simulation.picking import Candidates
 from fedsim.simulation.program import ServerProgram
 from fedsim.simulation.selection import Selection
+from fedsim.simulation.state import RunState, logger
 from fedsim.simulation.statistics import RunningStatistics
+from fedsim.simulation.stop import Stop
 from fedsim.simulation.tasks import whole_numbers
 from fedsim.strategy import Peers, Strategy, Synchronous
 

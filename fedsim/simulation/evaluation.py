@@ -24,13 +24,14 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.core.checks import SimulationError, warn_once
+from fedsim.core.errors import SimulationError, warn_once
 from fedsim.core.log import METRIC_COLUMNS, Log
 from fedsim.core.randomness import needs_seeding, seeded
 from fedsim.problems import Problem
 from fedsim.problems.directions import assume_direction, direction, has_known_word, is_error
-from fedsim.problems.modules import PRIVATE
-from fedsim.simulation import RunState, divergence
+from fedsim.problems.sharing import PRIVATE
+from fedsim.simulation import divergence
+from fedsim.simulation.state import RunState
 
 Columns = dict[str, NDArray[np.float64]]
 """Metrics by name, with one value per client or per model, ``[n]``."""

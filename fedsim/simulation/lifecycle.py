@@ -46,12 +46,12 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.client import TensorSpec
-from fedsim.core.checks import SimulationError, TaskError
+from fedsim.core.errors import SimulationError, TaskError
 from fedsim.core.event_queue import NS, Phase, to_ns
 from fedsim.core.log import EVENT_COLUMNS, Log
 from fedsim.core.vectors import all_finite
 from fedsim.federation import Clients, Reply
-from fedsim.simulation import ClientStates, RunState
+from fedsim.simulation.state import ClientStates, RunState
 from fedsim.simulation.tasks import (
     DispatchArguments,
     LiveTask,

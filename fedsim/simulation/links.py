@@ -26,7 +26,7 @@ from fedsim.communication import message_bytes
 from fedsim.core.event_queue import NS, Phase
 from fedsim.core.log import LINK_COLUMNS, Log
 from fedsim.federation import SERVER
-from fedsim.simulation import RunState
+from fedsim.simulation.state import RunState
 from fedsim.topology import mix, mix_with_variance
 
 if TYPE_CHECKING:

@@ -18,10 +18,12 @@ from numpy.typing import NDArray
 from typing_extensions import override
 
 from fedsim.aggregation import expected_task_seconds
-from fedsim.core.checks import ConfigError, Overridable, check_choice, check_int, check_number
+from fedsim.core.checks import check_choice, check_int, check_number
+from fedsim.core.errors import ConfigError
+from fedsim.core.introspection import Overridable
 from fedsim.federation import Reply
 from fedsim.local_rules import Pacing
-from fedsim.simulation import RunState
+from fedsim.simulation.state import RunState
 
 Integers = NDArray[np.int64]
 Floats = NDArray[np.float64]

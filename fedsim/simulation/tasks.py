@@ -20,15 +20,18 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.client import PLANNING_METHODS, TRAINING_METHODS, LocalSGD, TensorSpec
+from fedsim.client import LocalSGD, TensorSpec
+from fedsim.client.sgd import PLANNING_METHODS, TRAINING_METHODS
 from fedsim.communication import message_bytes
-from fedsim.core.checks import SimulationError, check_number
+from fedsim.core.checks import check_number
+from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import LONGEST, NS
 from fedsim.core.log import Row
 from fedsim.core.randomness import Randomness
-from fedsim.devices import Durations, Network, System
+from fedsim.devices import Network, System
+from fedsim.devices.system import Durations
 from fedsim.federation import Task
-from fedsim.simulation import ClientStates, RunState
+from fedsim.simulation.state import ClientStates, RunState
 from fedsim.strategy import Strategy
 from fedsim.training import TaskInput, TaskResult
 

@@ -49,26 +49,26 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from typing_extensions import override
 
 from fedsim.configuration.compose import Composer, choice_names, resolved
-from fedsim.core.checks import ConfigError, FedsimError, Interrupted, check_optional_int
+from fedsim.core.checks import check_optional_int
+from fedsim.core.errors import ConfigError, FedsimError, Interrupted
 from fedsim.core.files import write
-from fedsim.core.process import SIGNALS, WARNING_SIGNALS, cores, ending_signals, print_signal_help, release_terminal
+from fedsim.core.process import cores, ending_signals, print_signal_help, release_terminal
+from fedsim.core.process.signals import SIGNALS, WARNING_SIGNALS
 from fedsim.runs import is_complete, load, print_warning
 from fedsim.runs.directory import InUseError
-from fedsim.runs.tracking import LiveProgress, SweepProgress, completed_share, status_line
+from fedsim.runs.progress import LiveProgress, SweepProgress, completed_share, status_line
+from fedsim.sweeps.index import Index, check_folder
 from fedsim.sweeps.members import (
     GRID_SWEEPERS,
     Action,
-    Index,
     MemberRunner,
     Objective,
     Outcome,
-    check_folder,
     check_member,
     data_key,
-    existing_names,
-    member_key,
     next_action,
 )
+from fedsim.sweeps.naming import existing_names, member_key
 
 if TYPE_CHECKING:
     from fedsim.simulation.engine import Simulation

@@ -21,7 +21,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.client import ExampleChoice
+from fedsim.client.context import ExampleChoice
 from fedsim.core.randomness import Randomness
 
 Integers: TypeAlias = NDArray[np.int64]

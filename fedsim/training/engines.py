@@ -5,7 +5,7 @@
 - :class:`Vmapped` is for other modules, on a GPU.
 - :class:`ZeroGradient` is for problems without training.
 
-The package ``native`` has an engine in C. :func:`fedsim.training.trainer.trainer_for` chooses the engines of a problem.
+The package ``native`` has an engine in C. :func:`fedsim.training.backend.trainer_for` chooses the engines of a problem.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from fedsim.core.vectors import ALIGNED, aligned_stack
 from fedsim.optimizers import LayerInputs
 from fedsim.problems.layers import Chain
 from fedsim.problems.modules import StackableModule, computing_in
-from fedsim.training import MAX_CLIENTS, MIN_CLIENTS, Engine, EqualBits
 from fedsim.training.batches import Batch
+from fedsim.training.interfaces import MAX_CLIENTS, MIN_CLIENTS, Engine, EqualBits
 
 # ---- chains of linear layers ---------------------------------------------------------------------------
 

@@ -232,7 +232,7 @@ def test_overwrite_deletes_nothing_but_a_run(folder: Path, capsys: pytest.Captur
 
 
 def test_two_runs_cannot_write_to_one_directory(folder: Path) -> None:
-    from fedsim.core.checks import ConfigError
+    from fedsim.core.errors import ConfigError
     from fedsim.runs.directory import RunDirectory
 
     first = RunDirectory.create("same")

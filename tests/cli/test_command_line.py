@@ -18,7 +18,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import choices
 from fedsim.configuration.compose import compose_run, quoted, read_words
 from fedsim.configuration.constructors import convert
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.runs.identity import config_sha256
 
 

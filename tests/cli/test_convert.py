@@ -15,8 +15,8 @@ import pytest
 
 from fedsim.cli.main import main
 from fedsim.core.event_queue import NS
-from fedsim.core.files import load_plain
 from fedsim.core.randomness import Randomness
+from fedsim.core.safe_pickle import load_plain
 from fedsim.devices.traces import TraceAvailability, TraceCompute, TraceNetwork, load_trace
 
 

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 from fedsim.cli.main import main
-from fedsim.core.checks import ConfigError, check_path
+from fedsim.core.checks import check_path
+from fedsim.core.errors import ConfigError
 from fedsim.data.files import Femnist, NpzFile
 from fedsim.data.images import Cifar10, Mnist
 from fedsim.devices.traces import TraceAvailability, TraceCompute, TraceNetwork, write_trace

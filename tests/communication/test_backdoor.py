@@ -15,7 +15,7 @@ from torch.nn import functional
 import fedsim
 from fedsim import Classification, LocalSGD, Stop
 from fedsim.communication.attacks import Backdoor, LabelFlip
-from fedsim.core.checks import warn_once
+from fedsim.core.errors import warn_once
 from fedsim.core.randomness import Randomness, torch_seeded
 from fedsim.data.dataset import Dataset
 from fedsim.data.partitions import Iid

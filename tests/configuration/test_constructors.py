@@ -6,7 +6,7 @@ from typing import Any, List, Literal  # noqa: UP035
 import pytest
 
 from fedsim.configuration.constructors import convert
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from fedsim import LocalSGD
 from fedsim.configuration.assemble import BASE_CLASSES
 from fedsim.configuration.choices import choices, load_choice, preset
 from fedsim.configuration.constructors import build
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 
 HOSTILE: list[Any] = [
     "zzz", "a\tb\nc", "", None, -1, 0, 0.5, math.inf, math.nan, 1e308, -1e308, 10**400, 2**63, True, "3", "-0.5",

@@ -380,7 +380,7 @@ def test_message_buffers_changed_behind_torchs_back_reach_every_client_as_they_w
 
 def test_a_list_of_truth_values_is_asked_for_in_words() -> None:
     from fedsim.configuration.constructors import convert
-    from fedsim.core.checks import ConfigError
+    from fedsim.core.errors import ConfigError
 
     assert convert("problem.masks", [True, False], list[bool]) == [True, False]
     with pytest.raises(ConfigError, match=r"problem\.masks=5: must be a list of true and false"):

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn.utils import prune
 
 import fedsim
-from fedsim.core.checks import ConfigError, SimulationError
+from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.core.randomness import Randomness
 from fedsim.data import Dataset, Iid
 from fedsim.devices import Faults
@@ -34,7 +34,7 @@ from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.scaffold import Scaffold
 from fedsim.strategy import Strategy
-from fedsim.training.trainer import trainer_for
+from fedsim.training.backend import trainer_for
 
 LOCAL = fedsim.LocalSGD(lr=0.1, batch_size=4, steps=2)
 

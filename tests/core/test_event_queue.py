@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedsim.core.checks import SimulationError
+from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import NS, EventQueue, Phase, to_ns
 
 

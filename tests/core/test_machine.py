@@ -7,17 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from fedsim.core import process
-from fedsim.core.process import cores
+from fedsim.core.process import cores, resources
 
 
 @pytest.fixture
 def eight(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     """A machine with eight cores and no limits; the folder of its control groups."""
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(8)), raising=False)
-    monkeypatch.setattr(process, "PROCESS_GROUPS", tmp_path / "cgroup")
-    monkeypatch.setattr(process, "GROUPS", tmp_path)
-    for name in process.JOB_CORES:
+    monkeypatch.setattr(resources, "PROCESS_GROUPS", tmp_path / "cgroup")
+    monkeypatch.setattr(resources, "GROUPS", tmp_path)
+    for name in resources.JOB_CORES:
         monkeypatch.delenv(name, raising=False)
     return tmp_path
 
@@ -31,7 +30,7 @@ def test_without_limits_all_cores_count(eight: Path, monkeypatch: pytest.MonkeyP
     assert cores() == 1
 
 
-@pytest.mark.parametrize("name", process.JOB_CORES)
+@pytest.mark.parametrize("name", resources.JOB_CORES)
 def test_a_schedulers_word_counts(name: str, eight: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for value, expected in (("3", 3), ("64", 8), ("0", 1), ("", 8), ("4(x2)", 8)):
         monkeypatch.setenv(name, value)

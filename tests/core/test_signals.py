@@ -7,7 +7,7 @@ import pytest
 from support import hashes
 
 import fedsim
-from fedsim.core.process import WARNING_SIGNALS
+from fedsim.core.process.signals import WARNING_SIGNALS
 from fedsim.strategies.fedavg import FedAvg
 
 

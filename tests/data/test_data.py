@@ -15,7 +15,7 @@ import torch
 from support import ROOT
 
 import fedsim
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data import Dataset, Dirichlet, Iid, LabelTable, NpzFile, Sampled
 from fedsim.data.images import EMBEDDED_MEAN, EMBEDDED_STD, Embedded

@@ -16,7 +16,7 @@ import pytest
 import torch
 
 from fedsim.configuration.constructors import build
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.data.files import Femnist
 from fedsim.data.images import EMNIST_CLASSES, Cifar10, Cifar100, Emnist, FashionMnist, FashionMnistRgb, Mnist
 

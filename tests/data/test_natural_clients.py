@@ -15,8 +15,8 @@ import pytest
 from support import needs
 
 import fedsim
-from fedsim.core.checks import ConfigError
-from fedsim.core.files import unpickled
+from fedsim.core.errors import ConfigError
+from fedsim.core.safe_pickle import unpickled
 from fedsim.data import Dataset
 from fedsim.data.packaged import Flights, MovieLens, Schools, package_path
 from fedsim.data.partitions import Natural
@@ -98,6 +98,6 @@ def test_other_versions_of_the_files_are_refused(
     with pytest.raises(ConfigError, match=r"^data=\w+: needs the package \w+: pip install --no-deps \w+==[\d.]+$"):
         source.load()
     (tmp_path / "other").write_bytes(pickle.dumps(Query()))
-    monkeypatch.setattr("fedsim.data.packaged.package_path", lambda *_: tmp_path / "other")
+    monkeypatch.setattr("fedsim.data.packaged.reading.package_path", lambda *_: tmp_path / "other")
     with pytest.raises(ConfigError, match=r"^data=\w+: .*/other is not the file of \w+==[\d.]+: pip install"):
         source.load()

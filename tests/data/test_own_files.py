@@ -20,7 +20,7 @@ from torch.utils.data import TensorDataset
 import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.compose import compose_run
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data import Dataset, ImageFolder, Leaf, NpzFile, TableFile
 from fedsim.data.partitions import Iid, Natural

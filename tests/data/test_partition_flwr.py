@@ -11,7 +11,7 @@ import pytest
 from support import needs
 from support.spreads import Array, balanced, counted, parts_of
 
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data.partitions import FlwrDatasets, LabelTable, Pathological
 
@@ -98,7 +98,7 @@ def test_flwr_is_told_to_keep_quiet_before_it_is_imported(monkeypatch: pytest.Mo
 
     seen = []
     monkeypatch.setattr(
-        "fedsim.data.partitions.import_module",
+        "fedsim.data.partitions.flwr.import_module",
         lambda name: seen.append((name, os.environ["FLWR_TELEMETRY_ENABLED"])) or sys.modules[name],
     )
     FlwrDatasets("TwoPartitioner").split(balanced(10), 2, Randomness(0))

@@ -14,7 +14,7 @@ from scipy.stats import chisquare
 from support import ROOT
 from support.spreads import Array, balanced, law_holds, parts_of
 
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data import partitions
 from fedsim.data.partitions import (

@@ -19,7 +19,7 @@ from torch.nn import functional
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset
 from fedsim.data.packaged import Watch, package_path

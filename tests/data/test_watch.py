@@ -13,10 +13,9 @@ import pytest
 import torch
 from support import needs
 
-from fedsim.core.checks import ConfigError
-from fedsim.data import packaged as watch
+from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset
-from fedsim.data.packaged import Watch, package_path, read_recordings
+from fedsim.data.packaged import Watch, package_path, read_recordings, watch
 
 needs_seglearn = needs("seglearn")
 

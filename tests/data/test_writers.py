@@ -11,7 +11,7 @@ import torch
 from support import needs
 
 import fedsim
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data import Dataset, Partition
 from fedsim.data.packaged import Digits, Mnist5k, Style, Writers, draw_style, read_csv

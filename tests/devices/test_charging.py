@@ -8,8 +8,8 @@ from support.devices import has_moments, prepared, watch, within
 
 from fedsim.core.event_queue import NS
 from fedsim.core.randomness import Randomness
-from fedsim.devices import availability as charging
-from fedsim.devices.availability import DAY_NS, Charging
+from fedsim.devices.availability import Charging, charging
+from fedsim.devices.availability.charging import DAY_NS
 
 
 @pytest.fixture(scope="module")

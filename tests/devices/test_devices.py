@@ -13,7 +13,7 @@ from support import plain_system
 from support.devices import COUNTS, MANY, has_moments, prepared, watch, within
 
 from fedsim.cli.main import main
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.core.event_queue import LONGEST, NS
 from fedsim.core.randomness import Randomness
 from fedsim.devices import availability, compute, network

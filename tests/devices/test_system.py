@@ -9,7 +9,7 @@ import time
 import numpy as np
 import pytest
 
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.core.event_queue import NS
 from fedsim.core.randomness import Randomness
 from fedsim.devices import Faults, System, availability, compute, network

@@ -3,7 +3,7 @@
 import pytest
 
 from fedsim import ConfigError, System
-from fedsim.core.checks import warn_once
+from fedsim.core.errors import warn_once
 from fedsim.core.randomness import Randomness
 from fedsim.devices.availability import Bernoulli, Cyclic, Diurnal, Markov
 from fedsim.devices.compute import ConstantCompute

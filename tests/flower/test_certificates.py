@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import load_pem_private_key, load_ssh_private_key, load_ssh_public_key
 from cryptography.x509.verification import PolicyBuilder, Store, VerificationError
 
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.flower.certificates import ServerFiles, issue_node_key, issue_server
 
 HOSTS = ["server.example.org", "10.1.2.3", "fd00::7"]

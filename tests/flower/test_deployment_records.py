@@ -18,7 +18,7 @@ from support.grids import IMAGES, deployed, grid_of
 from fedsim import report
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
-from fedsim.core.checks import ConfigError, Interrupted, SimulationError
+from fedsim.core.errors import ConfigError, Interrupted, SimulationError
 from fedsim.flower.messages import TRAIN, DeploymentConfig, DeploymentSettings, unpack_tensors
 from fedsim.runs import is_complete
 

@@ -13,6 +13,7 @@ from fedsim.client import TensorSpec
 from fedsim.core.randomness import Randomness
 from fedsim.flower import client_app
 from fedsim.flower.client_app import CURRENT, STATE_CHANGES, ClientStore
+from fedsim.flower.measured_devices import MeasuredSpeeds
 from fedsim.flower.messages import (
     DESCRIBE,
     TENSOR_FORMAT,
@@ -22,7 +23,6 @@ from fedsim.flower.messages import (
     pack_tensors,
     unpack_tensors,
 )
-from fedsim.flower.server_app import MeasuredSpeeds
 
 
 def changed(record, **values):
@@ -102,7 +102,7 @@ def spoilt(asked):
 
 
 def test_malicious_results_are_rejected_counted_and_shown_and_change_nothing(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedsim.simulation.LOGGED_WARNINGS", 1000)
+    monkeypatch.setattr("fedsim.simulation.state.LOGGED_WARNINGS", 1000)
     attacks = list(ATTACKS.values())
     grid = grid_of(tmp_path, "rounds=null", "eval_every=0", f"updates={3 * len(attacks)}")
 

@@ -19,7 +19,7 @@ from support import Given
 from support.flower_apps import answering, arrays, flower, serving, starting, to
 
 import fedsim
-from fedsim.core.checks import Interrupted
+from fedsim.core.errors import Interrupted
 from fedsim.flower.simulated import App, FlowerApp
 from fedsim.pool.ray import RayPool
 from fedsim.strategies.fedavg import FedAvg as OurFedAvg

@@ -16,7 +16,7 @@ from support import Given, Scripted
 from support.flower_apps import answering, arrays, asker, flower, starting, to
 
 import fedsim
-from fedsim.core.checks import TaskError
+from fedsim.core.errors import TaskError
 from fedsim.devices import Faults, availability, network
 from fedsim.flower.simulated.clients import FIRST_NODE
 

@@ -14,7 +14,7 @@ from typing import Any
 import psutil
 import pytest
 
-from fedsim.core.checks import Interrupted, SimulationError
+from fedsim.core.errors import Interrupted, SimulationError
 from fedsim.core.process import interruptible
 from fedsim.flower import local
 from fedsim.flower.commands import Command

@@ -21,7 +21,7 @@ from support import plain_system
 import fedsim
 from fedsim import plots
 from fedsim.cli.main import main
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.devices import Faults
 from fedsim.devices.network import ConstantNetwork
 from fedsim.plots import clients as timeline

@@ -11,7 +11,8 @@ import torch
 import fedsim
 from fedsim.core.process import arithmetic
 from fedsim.pool import InlinePool, Pool
-from fedsim.pool.ray import RayPool, Worker
+from fedsim.pool.ray import RayPool
+from fedsim.pool.ray_worker import Worker
 from fedsim.strategies.fedavg import FedAvg
 
 pytestmark = [

@@ -15,7 +15,7 @@ import torch
 from support import opened_files
 from torch import Tensor, nn
 
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.pool.transport import GROWTH, Region, pack, pack_with_code, unpack, unpack_with_code
 
 pytest.importorskip("ray")

@@ -20,7 +20,8 @@ from fedsim.devices import Faults
 from fedsim.devices.compute import LognormalCompute
 from fedsim.devices.network import ConstantNetwork
 from fedsim.pool import InlinePool, Pool
-from fedsim.pool.ray import RayPool, Worker, WorkerInfo
+from fedsim.pool.ray import RayPool
+from fedsim.pool.ray_worker import Worker, WorkerInfo
 from fedsim.pool.transport import Parts, Places, Region, RegionAddress
 from fedsim.strategies.fedbuff import FedBuff
 

@@ -22,7 +22,7 @@ from fedsim.core.randomness import Randomness
 from fedsim.data import Dirichlet, Iid, Sampled
 from fedsim.devices import Faults
 from fedsim.devices.compute import LognormalCompute
-from fedsim.problems.classification import ClientSplit
+from fedsim.problems.client_split import ClientSplit
 from fedsim.problems.models import Logistic
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff

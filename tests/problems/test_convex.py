@@ -18,7 +18,7 @@ from torch import Tensor
 
 from fedsim import LocalSGD, Stop
 from fedsim.cli.main import main
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset
 from fedsim.data.packaged import Adult, BreastCancer
@@ -197,7 +197,7 @@ def test_class_counts_are_those_of_the_clients_taken_one_by_one(
     problem.prepare(230, Randomness(3))
     expected = [np.bincount(problem.examples(client)[1], minlength=4).tolist() for client in range(230)]
     assert problem.class_counts().tolist() == expected
-    monkeypatch.setattr("fedsim.problems.EXAMPLES_AT_ONCE", 20)
+    monkeypatch.setattr("fedsim.problems.labelled.EXAMPLES_AT_ONCE", 20)
     assert problem.class_counts().tolist() == expected
     other = logistic(230, data=labelled(700, 4), partition=partition)
     rows = [other.spread.of(client) for client in range(230)]
@@ -232,7 +232,7 @@ def test_logistic_finds_the_optimum_where_full_newton_steps_do_not(monkeypatch: 
     for _ in range(40):
         full = full - torch.linalg.solve(problem.hessian(full), aim_gradient(problem, full))
     assert not aim_gradient(problem, full).norm() < 1e-3
-    monkeypatch.setattr("fedsim.problems.convex.MAXIMUM_NEWTON_STEPS", 4)
+    monkeypatch.setattr("fedsim.problems.convex.linear.MAXIMUM_NEWTON_STEPS", 4)
     with pytest.raises(ConfigError, match=r"^problem\.l2=1e-06: the optimum cannot be found"):
         problem.prepare(1, Randomness(0))
 
@@ -312,9 +312,9 @@ def test_logistic_refuses_what_it_cannot_use(monkeypatch: pytest.MonkeyPatch) ->
     wide = Dataset(torch.ones(2, 5000), torch.tensor([0, 1]), torch.ones(2, 5000), torch.tensor([0, 1]), 2, "wide")
     with pytest.raises(ConfigError, match="wide has 5000 features, allowed: 4096"):
         logistic(1, data=wide)
-    monkeypatch.setattr("fedsim.problems.convex.MAXIMUM_VALUES", (120 + 50) * 7)
+    monkeypatch.setattr("fedsim.problems.convex.linear.MAXIMUM_VALUES", (120 + 50) * 7)
     logistic(1)
-    monkeypatch.setattr("fedsim.problems.convex.MAXIMUM_VALUES", (120 + 50) * 7 - 1)
+    monkeypatch.setattr("fedsim.problems.convex.linear.MAXIMUM_VALUES", (120 + 50) * 7 - 1)
     with pytest.raises(ConfigError, match=r"^problem: the features of data take 0\.0 GB; at most 4 GB can be held$"):
         logistic(1)
 
@@ -344,7 +344,7 @@ def test_the_hessian_is_the_same_in_blocks_of_rows(monkeypatch: pytest.MonkeyPat
     h, odds = problem.features.numpy(), 1 / (1 + np.exp(-(problem.features @ x).numpy()))
     expected = (h.T * (odds * (1 - odds) / len(h))) @ h + 0.05 * np.eye(7)
     for rows in (4096, 50, 1):
-        monkeypatch.setattr("fedsim.problems.convex.ROWS_AT_ONCE", rows)
+        monkeypatch.setattr("fedsim.problems.convex.linear.ROWS_AT_ONCE", rows)
         np.testing.assert_allclose(problem.hessian(x), expected, rtol=1e-12)
 
 
@@ -492,7 +492,7 @@ def test_without_the_package_one_line_says_how_to_get_it(source: Any, monkeypatc
 @pytest.mark.parametrize("source", [BreastCancer(), Adult()])
 def test_another_table_is_refused(source: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "other.csv").write_text("a,b\n1,2\n")
-    monkeypatch.setattr("fedsim.data.packaged.package_path", lambda *_: tmp_path / "other.csv")
+    monkeypatch.setattr("fedsim.data.packaged.reading.package_path", lambda *_: tmp_path / "other.csv")
     with pytest.raises(ConfigError, match=r"^data=\w+: .*other\.csv is not the file of"):
         source.load()
 

@@ -15,13 +15,15 @@ from torch.nn import functional
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.core.checks import ConfigError, SimulationError
+from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.core.randomness import Randomness
 from fedsim.data import Dataset, Iid
 from fedsim.pool import InlinePool
-from fedsim.problems.classification import Supervised
-from fedsim.problems.losses import METRICS, Measure, is_rising, measure_groups, metrics_of
+from fedsim.problems.losses import is_rising
+from fedsim.problems.measures import Measure, measure_groups
+from fedsim.problems.metrics import METRICS, metrics_of
 from fedsim.problems.models import Logistic, Mlp
+from fedsim.problems.supervised import Supervised
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.scaffold import Scaffold
 

@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn.functional import conv2d
 
 import fedsim
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.data import Dataset, Iid
 from fedsim.problems.models import Cnn, LeNet, ResNet18Gn
 from fedsim.strategies.fedavg import FedAvg

@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 import fedsim
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data import Dataset, Iid
 from fedsim.problems.models import Logistic

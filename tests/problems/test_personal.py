@@ -23,14 +23,14 @@ import fedsim
 from fedsim.cli.main import main
 from fedsim.communication.compression import TopK
 from fedsim.communication.privacy import GaussianNoise
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data import Dataset, Iid
 from fedsim.data.partitions import Natural
 from fedsim.local_rules import Adversarial, Ditto, FedRep
 from fedsim.pool import InlinePool, Pool
 from fedsim.problems.models import Mlp
-from fedsim.problems.modules import PRIVATE
+from fedsim.problems.sharing import PRIVATE
 from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.strategies.dpsgd import DPSGD
 from fedsim.strategies.fedadmm import FedADMM

@@ -14,7 +14,7 @@ from torch.nn import functional
 
 import fedsim
 from fedsim import Classification, LocalSGD, Regression, Stop
-from fedsim.core.checks import ConfigError, warn_once
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Randomness, torch_seeded
 from fedsim.data.dataset import Dataset
 from fedsim.data.partitions import Iid, Pathological

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.func import functional_call
 from torch.nn.functional import cross_entropy
 
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset
 from fedsim.data.partitions import Dirichlet, Iid, LabelTable, Partition, Sampled, Shard
@@ -207,7 +207,7 @@ def test_evaluate_is_exact() -> None:
 
 
 def test_example_losses_are_those_that_the_gradient_reduces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedsim.problems.classification.EVALUATED_AT_ONCE", 7)
+    monkeypatch.setattr("fedsim.problems.supervised.EVALUATED_AT_ONCE", 7)
     problem, squares = prepared(), quadratic()
     x = problem.initial()
     images, labels = problem.examples(2)
@@ -227,7 +227,7 @@ def test_example_losses_are_those_that_the_gradient_reduces(monkeypatch: pytest.
 def test_evaluate_joins_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     problem = prepared()
     whole = problem.evaluate(problem.initial())
-    monkeypatch.setattr("fedsim.problems.classification.EVALUATED_AT_ONCE", 7)
+    monkeypatch.setattr("fedsim.problems.supervised.EVALUATED_AT_ONCE", 7)
     assert problem.evaluate(problem.initial()) == pytest.approx(whole, rel=1e-6)
 
 

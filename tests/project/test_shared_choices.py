@@ -13,7 +13,7 @@ from omegaconf import DictConfig, OmegaConf
 from support.shared_choices import sharing
 
 from fedsim.configuration.compose import choice_names, resolved
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 
 
 @cache

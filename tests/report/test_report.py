@@ -19,7 +19,7 @@ from support.written_runs import FEDAVG, FEDBUFF, groups_of, write_run
 import fedsim
 from fedsim import plots, report
 from fedsim.cli.main import main
-from fedsim.core.checks import ConfigError, FedsimError, Interrupted
+from fedsim.core.errors import ConfigError, FedsimError, Interrupted
 from fedsim.plots.curves import curve, step_function
 from fedsim.report import heading, text_tables
 from fedsim.report.comparison import Target, choose_target, compare, first_reaching, summarise, unequal_conditions

@@ -18,7 +18,7 @@ from scipy import stats
 from support.written_runs import FEDAVG, FEDBUFF, groups_of, write_run
 
 from fedsim.cli.main import main
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.report import parse_levels
 from fedsim.report.comparison import choose_target, difference, find_baselines
 from fedsim.runs import load_all, readable

@@ -21,7 +21,8 @@ import pytest
 import torch
 
 import fedsim
-from fedsim.runs.checkpoint import KIND, CheckpointError, CheckpointFolder
+from fedsim.runs.checkpoint import CheckpointFolder
+from fedsim.runs.serialization import KIND, CheckpointError
 from fedsim.strategies.fedbuff import FedBuff
 
 
@@ -277,5 +278,5 @@ def test_each_checkpoint_writes_the_new_rows(tmp_path: Path) -> None:
 def test_a_run_that_cannot_be_saved_writes_its_rows_by_age_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fedsim.runs.directory.Recorder.FLUSH_SECONDS", 1e9)
+    monkeypatch.setattr("fedsim.runs.recorder.Recorder.FLUSH_SECONDS", 1e9)
     assert parts_written(tmp_path, open) == 0

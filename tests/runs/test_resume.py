@@ -20,8 +20,8 @@ from support import Hooks, Scripted, StopAfter, StoppedError, apply, resumable
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.core.checks import Interrupted
-from fedsim.core.process import SIGNALS
+from fedsim.core.errors import Interrupted
+from fedsim.core.process.signals import SIGNALS
 from fedsim.devices import Faults
 from fedsim.devices.compute import LognormalCompute
 from fedsim.devices.network import ConstantNetwork

@@ -23,12 +23,14 @@ from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.runs import migrations
-from fedsim.runs.checkpoint import CheckpointError, CheckpointFolder
+from fedsim.runs.checkpoint import CheckpointFolder
 from fedsim.runs.groups import as_groups
+from fedsim.runs.serialization import CheckpointError
 from fedsim.runs.stored_names import stored_name
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.scaffold import Scaffold
-from fedsim.sweeps.members import Action, existing_names, member_key, next_action
+from fedsim.sweeps.members import Action, next_action
+from fedsim.sweeps.naming import existing_names, member_key
 
 OLD = """
 import dataclasses, typing, fedsim

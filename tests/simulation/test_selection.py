@@ -14,7 +14,7 @@ from support import hashes, interrupted
 
 import fedsim
 from fedsim.communication.privacy import GaussianNoise
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.devices import System
 from fedsim.devices.compute import ConstantCompute, LognormalCompute

@@ -18,7 +18,7 @@ from support.graphs import DRAW, GRAPHS, NAMES, Bowls, matrix, simulate
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import Layout
 from fedsim.devices.compute import ConstantCompute

@@ -15,7 +15,7 @@ from support.every_strategy import run
 
 import fedsim
 from fedsim import ConfigError, Dataset, Quadratic, Stop
-from fedsim.client import ConvexBound
+from fedsim.client.context import ConvexBound
 from fedsim.core.randomness import Randomness
 from fedsim.problems.gaussian_process import GaussianProcess
 from fedsim.strategies.slim_kl import SlimKL

@@ -22,7 +22,7 @@ from fedsim.core.randomness import torch_seeded
 from fedsim.data.partitions import Natural
 from fedsim.devices.compute import UniformCompute
 from fedsim.devices.network import NoNetwork
-from fedsim.problems.classification import Supervised
+from fedsim.problems.supervised import Supervised
 
 Case = dict[str, str]
 

@@ -14,7 +14,8 @@ from torch.nn.functional import cross_entropy
 from fedsim.client import LocalSGD
 from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset
-from fedsim.data.partitions import Indices, LabelTable, Partition
+from fedsim.data.partitions import LabelTable, Partition
+from fedsim.data.partitions.base import Indices
 from fedsim.problems import Problem
 from fedsim.problems.classification import Classification
 from fedsim.problems.convex import Quadratic

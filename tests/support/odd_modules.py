@@ -11,7 +11,8 @@ from torch import Tensor, nn
 from fedsim.client import LocalSGD
 from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset
-from fedsim.data.partitions import Indices, LabelTable, Partition
+from fedsim.data.partitions import LabelTable, Partition
+from fedsim.data.partitions.base import Indices
 from fedsim.problems.classification import Classification
 from fedsim.problems.models import CharLstm, Transformer
 from fedsim.training import TaskInput

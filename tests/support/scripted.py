@@ -17,7 +17,7 @@ import torch
 from numpy.typing import NDArray
 
 import fedsim
-from fedsim.core.checks import Interrupted
+from fedsim.core.errors import Interrupted
 from fedsim.core.event_queue import to_ns
 from fedsim.core.randomness import Draw, Randomness
 from fedsim.data import Iid, NpzFile

@@ -14,7 +14,7 @@ import yaml
 from fedsim.cli.main import main
 from fedsim.configuration.compose import parse, swept_values
 from fedsim.runs import Run
-from fedsim.runs.tracking import SweepProgress
+from fedsim.runs.progress import SweepProgress
 from fedsim.sweeps.members import Objective
 
 pytest.importorskip("optuna", reason="optuna is missing; `make setup` installs it")

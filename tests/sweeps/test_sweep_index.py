@@ -16,8 +16,8 @@ from rich.console import Console
 
 from fedsim.cli.main import main
 from fedsim.configuration.compose import compose_run
-from fedsim.runs.tracking import SweepProgress, shorten, time_left
-from fedsim.sweeps.members import Index
+from fedsim.runs.progress import SweepProgress, shorten, time_left
+from fedsim.sweeps.index import Index
 
 QUICK = ["problem=quadratic", "clients=8", "cohort=2", "rounds=2"]
 

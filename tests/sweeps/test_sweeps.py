@@ -21,13 +21,13 @@ import pandas as pd
 import pytest
 
 from fedsim.cli.main import main
-from fedsim.core.checks import ConfigError
-from fedsim.core.process import SIGNALS
-from fedsim.runs import MARKER
+from fedsim.core.errors import ConfigError
+from fedsim.core.process.signals import SIGNALS
 from fedsim.runs.directory import RunDirectory
-from fedsim.runs.tracking import SweepProgress
+from fedsim.runs.loading import MARKER
+from fedsim.runs.progress import SweepProgress
+from fedsim.sweeps.index import Index
 from fedsim.sweeps.launcher import ProcessLauncher, Running, process_context
-from fedsim.sweeps.members import Index
 
 QUICK = ["problem=quadratic", "clients=8", "cohort=2", "rounds=2", "strategy=fedbuff"]
 

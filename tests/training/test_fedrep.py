@@ -12,11 +12,12 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 import fedsim
-from fedsim.core.checks import warn_once
+from fedsim.core.errors import warn_once
 from fedsim.local_rules import FedRep
-from fedsim.optimizers import MFAC, MKOR, AdaBelief, AdamW, LocalAdagrad, Memory, Nesterov, Optimizer
+from fedsim.optimizers import MFAC, MKOR, AdaBelief, AdamW, LocalAdagrad, Nesterov, Optimizer
+from fedsim.optimizers.base import Memory
 from fedsim.pool import InlinePool
-from fedsim.problems.modules import PRIVATE
+from fedsim.problems.sharing import PRIVATE
 from fedsim.strategies.fedavg import FedAvg
 
 X, Y = torch.randn(60, 4, generator=torch.Generator().manual_seed(0)).double(), torch.arange(60) % 3

@@ -17,13 +17,15 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from fedsim.client import Context, LocalSGD
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.problems.classification import Classification
+from fedsim.problems.flat_module import FlatModule, aligned_vector
 from fedsim.problems.layers import ManualSequential, manual_layers
 from fedsim.problems.models import CharLstm, Cnn, LeNet, Mlp, Model, ResNet18Gn
-from fedsim.problems.modules import FlatModule, aligned_vector, torch_seeded
-from fedsim.training.trainer import GroupTrainer, trainer_for
+from fedsim.problems.modules import torch_seeded
+from fedsim.training.backend import trainer_for
+from fedsim.training.trainer import GroupTrainer
 
 
 def batches(client: int, samples: int, size: int, steps: int) -> list[Tensor]:

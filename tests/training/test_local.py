@@ -18,7 +18,7 @@ from support.local_steps import SEED, batches_of, classification, curve, quadrat
 from torch import Tensor
 
 from fedsim.client import Context, LocalSGD
-from fedsim.core.checks import ConfigError, SimulationError
+from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.core.randomness import Draw, Randomness
 from fedsim.core.vectors import Layout
 from fedsim.optimizers import AdamW, ExponentialDecay

@@ -13,7 +13,8 @@ from torch import Tensor
 
 import fedsim
 from fedsim.client import Context
-from fedsim.core.process import HEAP_VARIABLES, RARE_COLLECTION, keep_freed_memory, rare_garbage_collection
+from fedsim.core.process import keep_freed_memory, rare_garbage_collection
+from fedsim.core.process.memory import HEAP_VARIABLES, RARE_COLLECTION
 from fedsim.devices import Faults
 from fedsim.strategies.fedavg import FedAvg
 

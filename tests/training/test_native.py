@@ -18,7 +18,7 @@ from torch import Tensor
 
 import fedsim
 from fedsim.client import StepTerms
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import aligned_stack
 from fedsim.data.dataset import Dataset
@@ -30,11 +30,12 @@ from fedsim.runs.identity import differences
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.training import TaskInput, batches
-from fedsim.training import native as built
+from fedsim.training.backend import trainer_for
 from fedsim.training.batches import Batch, Block, StackBatches
 from fedsim.training.engines import ClosedForm
 from fedsim.training.native import NativeEngine, instruction_sets, kernel_for
-from fedsim.training.trainer import GroupTrainer, trainer_for
+from fedsim.training.native import loading as built
+from fedsim.training.trainer import GroupTrainer
 
 pytestmark = pytest.mark.skipif(not instruction_sets(), reason="was not built, or this processor has no AVX2")
 

@@ -12,16 +12,18 @@ from support.odd_modules import SEED, Twice, deltas, odd, prepared, tasks
 from torch import Tensor, nn
 
 from fedsim.client import Context, LocalSGD
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import Layout
+from fedsim.problems.flat_module import FlatModule
 from fedsim.problems.layers import GradientWriter, LinearLayer, ManualSequential, Views, manual_layers
 from fedsim.problems.models import Cnn, LeNet
-from fedsim.problems.modules import FlatModule, torch_seeded
+from fedsim.problems.modules import torch_seeded
 from fedsim.training import Trainer
-from fedsim.training import native as built
+from fedsim.training.backend import trainer_for
 from fedsim.training.native import NativeLinear, instruction_sets
-from fedsim.training.trainer import GroupTrainer, trainer_for
+from fedsim.training.native import loading as built
+from fedsim.training.trainer import GroupTrainer
 
 pytestmark = pytest.mark.skipif(not instruction_sets(), reason="was not built, or this processor has no AVX2")
 
@@ -129,7 +131,7 @@ def test_large_batches_of_large_layers_are_left_to_torch(monkeypatch: pytest.Mon
             called.append(1)
             return getattr(real, name)
 
-    monkeypatch.setattr("fedsim.training.native.compiled", lambda: Counted())
+    monkeypatch.setattr("fedsim.training.native.linear.compiled", lambda: Counted())
     for size, native in ((built.LARGE_BATCH, True), (built.LARGE_BATCH + 1, False)):
         x, slope = (torch.randn(size, columns, generator=generator) for columns in (4, 3))
         mine, torchs = (
@@ -201,7 +203,7 @@ def test_a_layer_without_inputs_gives_its_bias() -> None:
 
 def test_only_models_with_linear_layers_that_are_known_need_the_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker may lack it though the driver has it."""
-    monkeypatch.setattr("fedsim.training.native.instruction_sets", lambda: ())
+    monkeypatch.setattr("fedsim.training.native.loading.instruction_sets", lambda: ())
     rules = {"train": LocalSGD()}
     for free in (
         nn.Sequential(Twice(), nn.Flatten(), nn.Linear(16, 3)),

@@ -22,9 +22,9 @@ from fedsim.data import Dataset
 from fedsim.problems.layers import Chain, ChainLayer
 from fedsim.problems.models import Logistic
 from fedsim.training import TaskInput, TaskResult
+from fedsim.training.backend import trainer_for
 from fedsim.training.batches import Block
 from fedsim.training.native import NativeEngine, instruction_sets
-from fedsim.training.trainer import trainer_for
 
 pytestmark = pytest.mark.skipif(not instruction_sets(), reason="was not built, or this processor has no AVX2")
 

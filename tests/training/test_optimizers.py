@@ -22,7 +22,7 @@ from fedsim.cli.main import main
 from fedsim.client import Context
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
-from fedsim.core.checks import FedsimError
+from fedsim.core.errors import FedsimError
 from fedsim.core.randomness import Randomness
 from fedsim.devices.compute import LognormalCompute
 from fedsim.local_rules import Adversarial

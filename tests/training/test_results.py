@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from fedsim.core.vectors import ALIGNED, aligned_stack, is_aligned
-from fedsim.training.trainer import finite_rows, split_rows
+from fedsim.training.stacks import finite_rows, split_rows
 
 ROWS, SIZE = 5, 7
 

@@ -20,9 +20,10 @@ from fedsim.data.partitions import DisjointSpread, Iid, LabelTable, Partition, S
 from fedsim.problems.layers import chain_layers, manual_layers
 from fedsim.problems.models import Logistic, Mlp
 from fedsim.training import EqualBits, TaskInput, TaskResult, Trainer, batches, engines
+from fedsim.training.backend import trainer_for
 from fedsim.training.batches import StackBatches, padded_size
 from fedsim.training.native import instruction_sets
-from fedsim.training.trainer import GroupTrainer, trainer_for
+from fedsim.training.trainer import GroupTrainer
 
 RANDOM = Randomness(5)
 

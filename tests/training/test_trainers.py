@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 import fedsim
-from fedsim.core.checks import TaskError
+from fedsim.core.errors import TaskError
 from fedsim.core.randomness import Randomness
 from fedsim.data import Dataset, Iid
 from fedsim.local_rules import GrowingBatches
@@ -19,8 +19,9 @@ from fedsim.pool import InlinePool
 from fedsim.problems.models import LeNet
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.one_byte import OneByte
+from fedsim.training.backend import trainer_for
 from fedsim.training.engines import ClosedForm, Vmapped
-from fedsim.training.trainer import GroupTrainer, trainer_for
+from fedsim.training.trainer import GroupTrainer
 
 JOBS = {"train": fedsim.LocalSGD(lr=0.1)}
 

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 import fedsim
 from fedsim.client import Context, LocalSGD
-from fedsim.core.checks import ConfigError
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.pool import InlinePool
 from fedsim.pool.ray import RayPool
@@ -24,8 +24,9 @@ from fedsim.problems.models import CharLstm, LeNet, Mlp, Transformer
 from fedsim.runs.identity import differences, identify
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.training import TaskInput, Trainer
+from fedsim.training.backend import trainer_for
 from fedsim.training.engines import Vmapped
-from fedsim.training.trainer import GroupTrainer, reproducible, trainer_for
+from fedsim.training.trainer import GroupTrainer, reproducible
 
 RULES = {
     "plain": LocalSGD(lr=0.05, batch_size=4),

@@ -9,7 +9,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.core.checks import ConfigError, check_number
+from fedsim.core.checks import check_number
+from fedsim.core.errors import ConfigError
 
 Columns = dict[str, NDArray[np.float64]]
 """Columns of ``devices.parquet`` by name: ``seconds_per_step`` (s), ``down`` and ``up`` (Mbit/s)."""

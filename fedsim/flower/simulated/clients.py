@@ -24,7 +24,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.client import LocalSGD, TensorSpec
-from fedsim.core.checks import ConfigError, TaskError, error_text
+from fedsim.core.errors import ConfigError, TaskError, error_text
 from fedsim.core.randomness import Draw, Randomness, seeded
 from fedsim.core.vectors import Layout
 from fedsim.flower.simulated.virtual_time import AppClock, Timeline

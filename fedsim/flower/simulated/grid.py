@@ -42,7 +42,7 @@ from flwr.supercore.run import Run
 from flwr.supercore.task_identity import TaskIdentity
 from typing_extensions import override
 
-from fedsim.core.checks import SimulationError
+from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import NS, Phase, to_ns
 from fedsim.federation import Reply, Task, Timer
 from fedsim.flower.simulated.clients import FIRST_NODE, RUN, AppClients, message_bytes

@@ -33,8 +33,9 @@ from types import ModuleType
 from typing import Any
 from unittest import mock
 
-from fedsim.core.checks import SimulationError, is_user_code
+from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import NS, to_ns
+from fedsim.core.introspection import is_user_code
 from fedsim.core.randomness import Draw
 
 TICK = 1_000

@@ -1,0 +1,127 @@
+"""Weights and weighted means of updates, and the base class of all aggregation rules."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from operator import mul
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedsim.client import LocalSGD
+from fedsim.core.checks import check_choice
+from fedsim.core.errors import ConfigError
+from fedsim.core.introspection import Overridable
+from fedsim.core.vectors import weighted_sum
+from fedsim.federation import Federation, Reply
+from fedsim.problems.base import WEIGHTINGS
+
+
+def reply_weights(replies: Sequence[Reply], weighting: str) -> list[float]:
+    """Return the weight of each reply. The weights have the sum 1; clients without examples have the weight 0.
+
+    Args:
+        replies: updates of clients with ``n_i`` training examples.
+        weighting: ``"samples"`` for the weights ``n_i / sum_j n_j``, ``"uniform"`` for equal weights.
+    """
+    by_samples = check_choice("weighting", weighting, WEIGHTINGS) == "samples"
+    counts = [reply.samples if by_samples else int(reply.samples > 0) for reply in replies]
+    total = sum(counts)
+    return [count / total if total else 0.0 for count in counts]
+
+
+def mean_update(replies: Sequence[Reply], weighting: str, name: str = "delta") -> Tensor:
+    """Return the weighted mean ``sum_i w_i reply_i[name]``, a tensor of the updates' shape.
+
+    Args:
+        replies: the updates.
+        weighting: how updates are weighted, see :func:`reply_weights`.
+        name: name of the tensor in each update.
+    """
+    return weighted_sum([reply[name] for reply in replies], reply_weights(replies, weighting))
+
+
+def mean_steps(replies: Sequence[Reply], weighting: str) -> float:
+    """Return the weighted mean ``sum_i w_i K_i`` of the numbers of local steps; weights as in :func:`reply_weights`."""
+    weights = reply_weights(replies, weighting)
+    return sum(weight * reply.task.steps for weight, reply in zip(weights, replies, strict=True))
+
+
+def mean_direction(replies: Sequence[Reply], weighting: str, rate: float) -> Tensor:
+    """Return the mean gradient of all local steps, ``[d]``.
+
+    If client ``i`` has made ``K_i`` local steps from ``x_0`` to ``x_i``, this is
+    ``sum_i w_i (x_0 - x_i) / (rate * sum_i w_i K_i)``. It is zero if the rate is 0 or no client has made a step.
+
+    Args:
+        replies: updates with a tensor ``delta``. Their tasks have started from the same model.
+        weighting: how updates are weighted, see :func:`reply_weights`.
+        rate: learning rate of the local steps.
+    """
+    rate_times_steps = rate * mean_steps(replies, weighting)
+    return mean_update(replies, weighting) * (-1.0 / rate_times_steps if rate_times_steps else 0.0)
+
+
+def only_uniform(weighting: str, why: str) -> str:
+    """Check the setting ``weighting`` of a method that allows only ``"uniform"``, and return it.
+
+    Args:
+        weighting: the setting.
+        why: the reason, as the end of the message "weighting=samples: must be uniform, ...".
+
+    Raises:
+        ConfigError: if the setting has any other value.
+    """
+    if check_choice("weighting", weighting, WEIGHTINGS) != "uniform":
+        raise ConfigError(f"weighting={weighting}: must be uniform, {why}")
+    return weighting
+
+
+def expected_task_seconds(fed: Federation, job: LocalSGD) -> NDArray[np.float64]:
+    """Return the expected duration of a task on each client (s), including the transfers, ``[clients]``.
+
+    The durations are at least one nanosecond, so that a division by them is possible.
+
+    Args:
+        fed: the federation.
+        job: the local rule of the task.
+
+    Raises:
+        ConfigError: if the rule decides during the training how long a task takes. A strategy that uses this function
+            should call :meth:`LocalSGD.require_known_duration` in its constructor, before the run writes any file.
+    """
+    job.require_known_duration()
+    ids = np.arange(fed.clients)
+    gradients = job.local_steps(ids, fed.samples) * job.gradients_per_step + job.extra_gradients(fed.samples)
+    return np.maximum(fed.expected_seconds(ids, gradients), 1e-9)
+
+
+class Mean(Overridable):
+    """The weighted mean of updates. Base class of all aggregation rules (:mod:`fedsim.aggregation.robust`).
+
+    A rule may have state, so each run needs another object.
+    """
+
+    redrawn: bool = False
+    """Whether the clients of this round were drawn again, because the first random draw had selected none. Strategies
+    set it for :class:`~fedsim.communication.privacy.PrivateMean`, which must not use the updates of a second draw."""
+
+    def check(self, updates: int) -> None:
+        """Reject settings that do not fit the number of updates that the strategy usually combines into one model.
+
+        Raises:
+            ConfigError: naming the setting.
+        """
+
+    def __call__(
+        self, updates: Sequence[Tensor], weights: Sequence[float], discounts: Sequence[float] | None = None
+    ) -> Tensor:
+        """Return the combined update ``[d]``, here ``sum_i weights_i discounts_i updates_i``.
+
+        Args:
+            updates: vectors ``[d]``, at least one.
+            weights: the weight of each update; their sum is usually 1.
+            discounts: a factor in (0, 1] for each update, which is smaller for stale updates; None if all are 1.
+        """
+        return weighted_sum(updates, weights if discounts is None else map(mul, weights, discounts))

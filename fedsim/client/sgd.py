@@ -1,0 +1,518 @@
+"""Mini-batch SGD, the base class of all local rules."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from functools import cache
+from typing import Any, ClassVar, TypeGuard, TypeVar
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+from typing_extensions import override
+
+from fedsim.client.context import Context, StepTerms, TensorSpec
+from fedsim.core.checks import (
+    check_bool,
+    check_choice,
+    check_int,
+    check_number,
+    check_optional_int,
+    check_optional_number,
+)
+from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.introspection import Overridable
+from fedsim.core.randomness import Draw
+from fedsim.core.vectors import Layout
+from fedsim.optimizers import Optimizer, Schedule
+from fedsim.optimizers.base import Memory
+
+MAX_STEPS = 10**9
+"""Largest number of steps in a task, and of examples in a mini-batch."""
+
+PLANNING_METHODS = (
+    "check", "batches_per_epoch", "local_steps", "examples", "rate", "gradients_per_step", "extra_gradients"
+)  # fmt: skip
+"""Methods of a local rule that determine, before the training, how long a task takes."""
+
+TRAINING_METHODS = ("run", "origin", "begin", "make_steps", "one_step", "direction", "apply_gradient", "finish")
+"""Methods of a local rule that compute with parameters and gradients."""
+
+OPTIMIZER_PREFIX = "optimizer_"
+"""Prefix of the names in a client's state that belong to the memory of its optimizer."""
+
+Rule = TypeVar("Rule", bound="LocalSGD")
+
+
+@dataclass
+class LocalSGD(Overridable):
+    """Mini-batch SGD on a client's examples, and the base class of all local rules.
+
+    :meth:`run` trains: it calls :meth:`origin`, :meth:`begin`, :meth:`make_steps` and :meth:`finish` in this order.
+    :meth:`make_steps` calls :meth:`one_step` for each step. This computes a gradient ``g`` by :meth:`direction`, and
+    changes the parameters by :meth:`apply_gradient`::
+
+        g <- g * min(1, clip / ||g||)                  (one norm over all parameters)
+        g <- g + weight_decay * x + prox * (x - start)
+        v <- momentum * v + g                          (v = g in the first step of a task)
+        x <- x - lr * schedule(round) * v
+
+    Another ``optimizer`` than SGD replaces the formula for ``v``.
+
+    Args:
+        lr: learning rate.
+        batch_size: examples in a mini-batch; None takes all examples of the client. The last batch of an epoch may be
+            smaller.
+        epochs: passes over the client's data, one number or one per client; a fraction is rounded up to whole steps.
+        steps: local steps instead of epochs, one number or one per client.
+        momentum: heavy-ball coefficient of SGD.
+        weight_decay: L2 coefficient.
+        clip: largest norm of a step's gradient; None does not clip.
+        prox: FedProx's mu, the penalty ``mu / 2 * ||x - start||^2``.
+        optimizer: computes the direction of a step from the gradient.
+        schedule: gives the factor of the learning rate in each round of the run.
+        keep_optimizer: True if a client keeps the memory of its optimizer from one task to the next, if the server
+            accepts its update. The memory is never sent. False if every task begins with an empty memory.
+        keep_model: True if a client keeps the model that it has trained, if the server accepts its update. The model is
+            the client's state ``"own"``, which takes ``d`` numbers of memory (:meth:`Strategy.own_models`).
+    """
+
+    lr: float = 0.1
+    batch_size: int | None = 10
+    epochs: float | list[float] = 1.0
+    steps: int | list[int] | None = None
+    momentum: float = 0.0
+    weight_decay: float = 0.0
+    clip: float | None = None
+    prox: float = 0.0
+    optimizer: Optimizer = field(default_factory=Optimizer)
+    schedule: Schedule = field(default_factory=Schedule)
+    keep_optimizer: bool = False
+    keep_model: bool = False
+    uploads: str = field(default="delta", init=False)
+    """What clients upload: ``"delta"`` is ``x - start``, ``"model"`` is ``x``, and ``"gradient"`` is the mean of the
+    steps' directions, ``(start - x) / (lr * steps)``. Strategies set it by :meth:`replace`."""
+
+    changes_examples: ClassVar[bool] = False
+    """True if the rule calls :meth:`Context.grad_at`. Clients are then trained one by one, by the problem itself."""
+    uses_copies: ClassVar[bool] = False
+    """True if the rule calls :meth:`Context.grad_of_part`, so that updates depend on other clients' examples, too."""
+    write_only_state: ClassVar[tuple[str, ...]] = ("own",)
+    """Names in a client's state that the rule writes and never reads. They are not sent to workers, the processes that
+    train tasks."""
+    replaced_methods: ClassVar[tuple[str, ...]] = ("run",)
+    """Methods that a user's rule must not override if a strategy changes it by :meth:`wrapping`. A user's ``run`` might
+    not call the strategy's methods. The other names are methods that the strategy defines without ``super()``, so the
+    user's versions would not be called."""
+
+    def __post_init__(self) -> None:
+        # In a subclass, `lr = 0.5` without a type creates a class attribute, but the dataclass still sets `self.lr` to
+        # the old default. A property with a setter (`__set__`) does have an effect.
+        for each in fields(self):
+            value = getattr(type(self), each.name, each.default)
+            if each.init and value is not each.default and not hasattr(value, "__set__"):
+                name = type(self).__name__
+                raise ConfigError(
+                    f"{name}.{each.name}={value}: has no effect without a type; write {each.name}: {each.type} = "
+                    f"{value} and @dataclass above class {name}, or pass {each.name}={value} to the constructor"
+                )
+        self.lr = check_number("lr", self.lr, minimum=0)
+        self.batch_size = check_optional_int("batch_size", self.batch_size, minimum=1, maximum=MAX_STEPS)
+        if _is_list(self.epochs):
+            self.epochs = [check_number("epochs", each, above=0, maximum=1e6) for each in self.epochs]
+        else:
+            self.epochs = check_number("epochs", self.epochs, above=0, maximum=1e6)
+        if _is_list(self.steps):
+            self.steps = [check_int("steps", each, maximum=MAX_STEPS) for each in self.steps]
+        else:
+            self.steps = check_optional_int("steps", self.steps, maximum=MAX_STEPS)
+        self.momentum = check_number("momentum", self.momentum, minimum=0, below=1)
+        self.weight_decay = check_number("weight_decay", self.weight_decay, minimum=0)
+        self.clip = check_optional_number("clip", self.clip, above=0)
+        self.prox = check_number("prox", self.prox, minimum=0)
+        self.keep_optimizer = check_bool("keep_optimizer", self.keep_optimizer)
+        self.keep_model = check_bool("keep_model", self.keep_model)
+        self.uploads = check_choice("uploads", self.uploads, ("delta", "model", "gradient"))
+        if self.uploads == "gradient":
+            if not self.lr:
+                raise ConfigError("local.lr=0.0: must be > 0, clients upload their mean gradient")
+            if self.momentum:
+                raise ConfigError(
+                    f"local.momentum={self.momentum}: must be 0, clients upload their mean gradient, and momentum adds "
+                    "earlier gradients to each step"
+                )
+            self.require_sgd("clients upload their mean gradient, which is computed from the length of their steps")
+        self._check_optimizer_and_schedule()
+
+    def _check_optimizer_and_schedule(self) -> None:
+        for name, kind in (("optimizer", Optimizer), ("schedule", Schedule)):
+            if not isinstance(getattr(self, name), kind):
+                raise ConfigError(f"local.{name}={getattr(self, name)!r}: must be an object of fedsim.optimizers")
+        if self.uses_sgd:
+            if self.keep_optimizer:
+                raise ConfigError(
+                    "local.keep_optimizer=true: has no effect with SGD, its momentum starts at 0 in each task"
+                )
+        elif self.momentum:
+            name = type(self.optimizer).__name__
+            raise ConfigError(f"local.momentum={self.momentum}: must be 0 with {name}, which has its own formula")
+
+    # ---- before training -------------------------------------------------------------------------
+
+    def check(self, clients: int) -> None:
+        """Reject settings that do not fit the number of clients.
+
+        Raises:
+            ConfigError: if ``epochs`` or ``steps`` is a list of another length.
+        """
+        for key, value in (("epochs", self.epochs), ("steps", self.steps)):
+            if isinstance(value, list) and len(value) != clients:
+                raise ConfigError(f"local.{key}: {len(value)} numbers for {clients} clients; give one per client")
+        if self.lr > self.optimizer.largest_lr:
+            warn_once(f"local.lr={self.lr:g} is large for this optimizer, try 0.001 to 0.01")
+
+    def prepare(self, problem: Any) -> None:
+        """Check that the rule suits a problem, or add metrics to its evaluations by ``problem.add_metric``.
+
+        This is called after ``problem.prepare``, and before the run writes any file.
+
+        Raises:
+            ConfigError: naming the setting.
+        """
+
+    def batches_per_epoch(self, samples: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Return the number of mini-batches ``[k]`` in one pass over ``samples [k]`` examples."""
+        if self.batch_size is None:
+            return np.minimum(samples, 1)
+        return -(-samples // self.batch_size)  # rounded up
+
+    def local_steps(self, clients: NDArray[np.int64], samples: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Return the number of local steps ``[k]`` in a task of each client; 0 for clients without examples.
+
+        Args:
+            clients: client ids, ``[k]``.
+            samples: number of examples of each client, ``[k]``.
+        """
+        if self.steps is not None:
+            wanted = _per_client(self.steps, clients).astype(np.int64)
+        else:
+            # 0.07 epochs of 100 batches are 7 steps, but the product is 7.000000000000001: subtract such errors.
+            passes = _per_client(self.epochs, clients)
+            wanted = np.maximum(np.ceil(passes * self.batches_per_epoch(samples) - 1e-9), 1).astype(np.int64)
+        return np.where(samples > 0, wanted, 0)
+
+    def examples(self, steps: NDArray[np.int64], samples: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Return how many examples each client processes in a task, ``[k]``.
+
+        Args:
+            steps: number of local steps of each client, ``[k]``.
+            samples: number of examples of each client, ``[k]``.
+        """
+        if self.batch_size is None:
+            return steps * samples
+        per_epoch = np.maximum(self.batches_per_epoch(samples), 1)
+        epochs, last_steps = np.divmod(steps, per_epoch)
+        in_epoch = np.minimum(per_epoch * self.batch_size, samples)  # fewer only if a subclass omits batches
+        in_last_steps = np.minimum(last_steps * self.batch_size, samples)
+        processed: NDArray[np.int64] = epochs * in_epoch + in_last_steps
+        return processed
+
+    def rate(self, round: int) -> float:
+        """Return the learning rate of a task that starts after ``round`` completed rounds."""
+        return self.lr * self.schedule(round)
+
+    @property
+    def trains_at_dispatch(self) -> bool:
+        """True if the rule decides during the training how many steps a task has, by lowering ``ctx.steps``.
+
+        The simulation then trains the task as soon as it starts, because it needs the time at which the task ends.
+        """
+        return False
+
+    @property
+    def gradients_per_step(self) -> int:
+        """How many gradients a local step computes. The duration of a step in virtual time grows with this number."""
+        return 1
+
+    def extra_gradients(self, samples: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Return how many gradients a task takes time for in addition to those of its steps, ``[k]``.
+
+        Args:
+            samples: number of examples of each client, ``[k]``.
+        """
+        return np.zeros_like(samples)
+
+    @override
+    def unused_settings(self) -> dict[str, str]:
+        return {} if self.steps is None else {"local.epochs": f"with local.steps={self.steps}"}
+
+    def payload_spec(self, layout: Layout) -> dict[str, TensorSpec]:
+        """Return shape and dtype of each tensor that :meth:`finish` uploads for one client, by name.
+
+        The simulation computes the size of an upload from them before the task is trained.
+        """
+        return {self.uploads: TensorSpec((layout.size,), layout.dtype)}
+
+    def initial_state(self, layout: Layout) -> dict[str, Tensor]:
+        """Return the state of a client before its first accepted update: the tensors of one client by name."""
+        return {}
+
+    # ---- the training ----------------------------------------------------------------------------
+
+    def run(self, ctx: Context) -> dict[str, Tensor]:
+        """Train all clients of the stack and return what they upload, each tensor ``[n, ...]``."""
+        # Plain SGD has a faster way, which gives the same result.
+        changes_training = self.redefines(LocalSGD, *(name for name in TRAINING_METHODS if name != "run"))
+        if self.uploads == "delta" and self.uses_sgd and not (self.keep_model or changes_training):
+            update = ctx.whole_update(self._terms())
+            if update is not None:
+                return {"delta": update}
+        x = self.origin(ctx)
+        if self.redefines(LocalSGD, "origin") and x.data_ptr() == ctx.start.data_ptr():
+            x = ctx.start_copy()  # the steps overwrite x, and ctx.start must not change
+        self.begin(ctx)
+        ctx.end = x = self.make_steps(ctx, x)
+        if self.keep_model:
+            ctx.state["own"] = x
+        return self.finish(ctx, x)
+
+    def origin(self, ctx: Context) -> Tensor:
+        """Return the parameters ``[n, d]`` from which the first step starts: the downloaded model."""
+        return ctx.start_copy()
+
+    def begin(self, ctx: Context) -> None:
+        """Prepare the training. This is called once before the first step, and does nothing by default."""
+
+    def make_steps(self, ctx: Context, x: Tensor) -> Tensor:
+        """Make all steps from ``x [n, d]`` on, and return the final parameters ``[n, d]``; may overwrite ``x``."""
+        if self.uses_sgd and not self.redefines(LocalSGD, "one_step", "direction", "apply_gradient"):
+            end = ctx.descend_all(x, self._terms())
+            if end is not None:
+                return end
+        memory = self.optimizer.start(x)
+        if self.keep_optimizer:
+            for name, each in ctx.state.items():
+                if name.startswith(OPTIMIZER_PREFIX):
+                    memory[name.removeprefix(OPTIMIZER_PREFIX)] = each
+        for batch in ctx.batches():
+            if ctx.step >= ctx.steps[0]:
+                break  # a rule with trains_at_dispatch has ended the task
+            x = self.one_step(ctx, x, batch, memory)
+        if self.keep_optimizer:
+            ctx.state.update({f"{OPTIMIZER_PREFIX}{name}": each for name, each in memory.items()})
+        return x
+
+    def one_step(self, ctx: Context, x: Tensor, batch: Any, memory: Memory) -> Tensor:
+        """Return the parameters ``[n, d]`` after one step from ``x``; updates the ``memory`` of the optimizer."""
+        finished = x[ctx.running :].clone()
+        g = self.direction(ctx, x, batch)
+        x[ctx.running :] = finished  # `direction` may have written to these rows
+        return self.apply_gradient(ctx, x, g, memory)
+
+    def _terms(self) -> StepTerms:
+        return StepTerms(self.clip, self.weight_decay, self.prox, self.momentum)
+
+    def apply_gradient(self, ctx: Context, x: Tensor, g: Tensor, memory: Memory) -> Tensor:
+        """Return the parameters ``[n, d]`` after one step from ``x`` with the gradient ``g [n, d]``.
+
+        Applies clipping, weight decay, the proximal term and the optimizer, whose ``memory`` is updated.
+        """
+        if self.clip is not None:
+            norm = g.norm(dim=-1, keepdim=True)
+            g = g * (self.clip / norm.clamp_min(torch.finfo(norm.dtype).tiny)).clamp_max(1.0)
+        if self.weight_decay:
+            g = g + self.weight_decay * x
+        if self.prox:
+            g = g + self.prox * (x - ctx.start)
+        if self.momentum:
+            g = memory["v"] = self.momentum * memory["v"] + g if "v" in memory else g
+        if not self.uses_sgd:
+            g = self._optimizer_direction(ctx, x, g, memory)
+        return ctx.step_along(x, g)
+
+    def _optimizer_direction(self, ctx: Context, x: Tensor, g: Tensor, memory: Memory) -> Tensor:
+        """Return the optimizer's direction for the clients that are still making steps, ``[ctx.running, d]``.
+
+        Only their rows of ``memory`` change.
+        """
+        k = ctx.running
+        first_rows = {name: each[:k] for name, each in memory.items()}
+        inputs = (ctx.layer_inputs(x),) if self.optimizer.reads_layers else ()
+        direction = self.optimizer.direction(g[:k], x[:k], first_rows, *inputs)
+        if k < len(x):
+            first_rows = {name: torch.cat([each, memory[name][k:]]) for name, each in first_rows.items()}
+        memory.update(first_rows)
+        return direction
+
+    def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
+        """Return the direction ``[n, d]`` in which one step descends from ``x``: the gradient over the batch."""
+        return ctx.grad(x, batch)
+
+    def finish(self, ctx: Context, x: Tensor) -> dict[str, Tensor]:
+        """Return what the clients upload after the last step, which ended at ``x [n, d]``."""
+        if self.uploads == "model":
+            return {"model": x}
+        if self.uploads == "delta":
+            return {"delta": ctx.change(x)}
+        steps = torch.from_numpy(ctx.steps).to(ctx.lr).unsqueeze(1)
+        # Clients without examples make no steps, and a schedule may end at the rate 0. Their gradient is 0 then.
+        total_rate = (ctx.lr * steps).clamp_min(torch.finfo(x.dtype).tiny)
+        return {"gradient": ctx.change(x) / -total_rate}
+
+    def untrained_payload(
+        self, start: Tensor, message: Mapping[str, Tensor], state: Mapping[str, Tensor], rng: Callable[[str], Draw]
+    ) -> dict[str, Tensor]:
+        """Return the values of uploaded tensors before training, for those that are a state and not a change.
+
+        Privacy clips the difference from these values, so the server must be able to compute them. The tensor ``model``
+        needs no entry. The arguments are those of :class:`Context` for one client.
+        """
+        return {}
+
+    # ---- for strategies and trainers ---------------------------------------------------------------
+
+    @classmethod
+    def wrapping(cls: type[Rule], local: LocalSGD | None, **settings: Any) -> Rule:
+        """Return a rule that has the settings and methods of both this class and ``local``.
+
+        A strategy can change the steps of any local rule in this way. In this class, ``super().direction(...)`` calls
+        the method of ``local``. For example, SCAFFOLD's correction around ``SAM`` corrects sharpness-aware gradients.
+
+        Args:
+            local: the user's rule; None for plain SGD.
+            settings: values for settings of this class, and for settings of ``local`` that the strategy changes.
+
+        Raises:
+            ConfigError: if ``local`` overrides one of the ``replaced_methods``, or has an attribute with the same name
+                as one that this class adds.
+        """
+        local = local if local is not None else LocalSGD()
+        kind = type(local)
+        target = f"local._target_={kind.__module__}.{kind.__qualname__}"
+        for name in cls.replaced_methods:
+            if local.redefines(LocalSGD, name):
+                raise ConfigError(f"{target}: overrides {name}, which this strategy replaces; take local=sgd")
+        # `copy` and `pickle` add names such as __slotnames__ to the classes of the objects that they copy.
+        added_names = {name for name in set(dir(cls)) - set(dir(LocalSGD)) if not name.startswith("__")}
+        clashes = [name for name in sorted(added_names) if hasattr(local, name)]
+        # A function that was assigned to the object `local` would hide the method of this class.
+        clashes += [name for name in (*TRAINING_METHODS, *PLANNING_METHODS) if name in vars(local)]
+        if clashes:
+            raise ConfigError(f"{target}: defines {clashes[0]}, as this strategy does; take local=sgd")
+        rule: Rule = _empty_rule(cls, kind)
+        # The settings of `local` replace the defaults of this class.
+        vars(rule).update({each.name: each.default for each in fields(cls)} | vars(local) | settings)
+        rule.__post_init__()
+        return rule
+
+    def replace(self: Rule, **changes: Any) -> Rule:
+        """Return a copy with other settings.
+
+        Raises:
+            ConfigError: for an unknown setting or a wrong value.
+        """
+        other = copy.copy(self)
+        for name, value in changes.items():
+            if name not in vars(self):
+                raise ConfigError(f"{name}={value}: {type(self).__name__} has no such setting")
+            setattr(other, name, value)
+        other.__post_init__()
+        return other
+
+    def require_zero(self, *settings: str, because: str) -> None:
+        """Reject settings that are not 0.
+
+        Args:
+            settings: names of settings, such as ``"momentum"``.
+            because: the reason, as the end of the message "local.momentum=0.9: must be 0, ...".
+
+        Raises:
+            ConfigError: naming the first such setting, and the reason.
+        """
+        for name in settings:
+            if getattr(self, name):
+                raise ConfigError(f"local.{name}={getattr(self, name)}: must be 0, {because}")
+
+    @property
+    def trains_alone(self) -> bool:
+        """True if clients are trained one by one, not in stacks of several."""
+        return self.trains_at_dispatch or self.changes_examples or self.optimizer.trains_alone
+
+    @property
+    def uses_sgd(self) -> bool:
+        """True if the optimizer is SGD, with or without momentum."""
+        return type(self.optimizer) is Optimizer
+
+    def require_sgd(self, because: str) -> None:
+        """Reject other optimizers than SGD.
+
+        Args:
+            because: the reason, as the end of the message "local.optimizer=AdamW: must be SGD, ...".
+
+        Raises:
+            ConfigError: naming the optimizer, and the reason.
+        """
+        if not self.uses_sgd:
+            raise ConfigError(f"local.optimizer={type(self.optimizer).__name__}: must be SGD, {because}")
+
+    def require_known_duration(self, purpose: str = "the weights of updates") -> None:
+        """Reject rules that decide during the training how long a task takes (``trains_at_dispatch``).
+
+        Args:
+            purpose: what the duration is needed for, for the message.
+
+        Raises:
+            ConfigError: naming ``local.steps``: without this setting, the rules of fedsim have a known duration.
+        """
+        if self.trains_at_dispatch:
+            raise ConfigError(
+                f"local.steps={self.steps}: must be null, so that the duration of {type(self).__name__} tasks is known "
+                f"in advance, for {purpose}"
+            )
+
+    def training_functions(self) -> Iterable[object]:
+        """Return all code that trains: the optimizer, and the ``TRAINING_METHODS`` of this rule and its base classes.
+
+        If a user has written any of it, the trainer seeds the global random generators for each task.
+        """
+        namespaces = [vars(self), *(vars(kind) for kind in type(self).__mro__)]
+        methods = [names[method] for names in namespaces for method in TRAINING_METHODS if method in names]
+        return [self.optimizer, *methods]
+
+
+@cache
+def _combined(outer: Any, inner: Any) -> Any:
+    """Return a subclass of both rules, in which ``super()`` in a method of ``outer`` calls the method of ``inner``."""
+
+    def reduce(rule: LocalSGD) -> tuple[Any, ...]:
+        """Tell ``pickle`` and ``copy`` how to create the rule, because they cannot find this class by its name."""
+        return _empty_rule, (outer, inner), vars(rule)
+
+    members = {
+        "__module__": inner.__module__,
+        "__qualname__": inner.__qualname__,
+        "__dataclass_fields__": {**outer.__dataclass_fields__, **inner.__dataclass_fields__},
+        "__reduce__": reduce,
+    }
+    return type(inner.__name__, (outer, inner), members)
+
+
+def _empty_rule(outer: type[Rule], inner: type[LocalSGD]) -> Rule:
+    """Return a rule without settings: an object of both classes combined, or of ``outer`` if ``inner`` is LocalSGD."""
+    combined: Any = _combined  # without a type, because mypy does not take dataclasses for hashable
+    kind = outer if inner is LocalSGD else combined(outer, inner)
+    rule: Rule = kind.__new__(kind)
+    return rule
+
+
+def _is_list(setting: Any) -> TypeGuard[Sequence[Any]]:
+    return hasattr(setting, "__len__") and not isinstance(setting, str)
+
+
+def _per_client(setting: float | list[float] | list[int], clients: NDArray[np.int64]) -> NDArray[np.float64]:
+    """Return the setting of each client, ``[k]``, given one number for all clients or a list with one per client id."""
+    values = np.asarray(setting, dtype=np.float64)
+    return values[clients] if values.ndim else np.full(len(clients), values)

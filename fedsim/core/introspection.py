@@ -1,0 +1,112 @@
+"""Finds out which code comes from users, which methods they override, and which attributes an object has."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import sysconfig
+from collections.abc import Iterable
+from functools import cache
+from pathlib import Path
+from typing import Any, ClassVar
+
+
+class Overridable:
+    """Base of all classes whose methods users may override: problems, local rules, strategies, device models.
+
+    For some of these methods, fedsim has faster code with the same results. Before it uses this code, it checks with
+    :meth:`redefines` that the user has not changed the method.
+    """
+
+    _originals: ClassVar[dict[str, Any]] = {}
+    """Attributes of the class by name, as they were when the class was defined. User classes do not need this record,
+    and it would be pickled with them for workers."""
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if _package(cls.__module__) == "fedsim":
+            cls._originals = {name: getattr(cls, name) for name in dir(cls) if not name.startswith("__")}
+
+    def unused_settings(self) -> dict[str, str]:
+        """Return the settings of a run that have no effect with this object, each with the reason.
+
+        Keys are names of settings or groups on the command line: ``{"compute.jitter_law": "with compute.jitter=0"}``. A
+        run is rejected if one of these settings differs from its default.
+        """
+        return {}
+
+    def redefines(self, base: type[Overridable], *methods: str) -> bool:
+        """Return whether any of ``methods`` differs from the method that fedsim defines in ``base``.
+
+        A method differs if a subclass overrides it, or if another function was assigned to the object or to a class.
+        """
+        cls, assigned, originals = type(self), vars(self), base._originals
+        return any(getattr(cls, name) is not originals[name] or name in assigned for name in methods)
+
+
+def attributes_of(value: Any) -> dict[str, Any]:
+    """Return all attributes of an object, whether they are stored in its ``__dict__`` or in slots."""
+    kind: Any = type(value)
+    in_slots = {name: getattr(value, name) for name in slots_of(kind) if hasattr(value, name)}
+    return in_slots | getattr(value, "__dict__", {})
+
+
+@cache
+def slots_of(kind: type) -> frozenset[str]:
+    """Return the names of all slots of a class and its bases."""
+    names: set[str] = set()
+    for each in kind.__mro__:
+        slots = vars(each).get("__slots__", ())
+        names |= {slots} if isinstance(slots, str) else set(slots)
+    return frozenset(names - {"__dict__", "__weakref__"})
+
+
+INSTALLED = re.compile(r"[/\\](site|dist)-packages[/\\]")
+"""Found in the paths of files of installed packages."""
+
+LIBRARY_FOLDERS = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[1]))
+"""Folders of the standard library and of fedsim."""
+
+
+@cache
+def is_user_code(file: str) -> bool:
+    """Return whether a source file is outside the standard library, fedsim and all installed packages."""
+    return not (file.startswith(tuple(f"{folder}{os.sep}" for folder in LIBRARY_FOLDERS)) or INSTALLED.search(file))
+
+
+LIBRARIES = ("torch", "numpy")
+"""Packages that :func:`modules_of` omits, in addition to the standard library."""
+
+
+def modules_of(objects: Iterable[Any]) -> set[str]:
+    """Return the names of the loaded modules that may determine how ``objects`` behave.
+
+    These are the modules in which the classes of the objects, their base classes, and functions among the objects are
+    defined. If such a module is outside fedsim, it may import others, so all loaded modules of its package and of its
+    folder are included, too. The standard library, torch and NumPy are omitted.
+    """
+    definitions = [each for value in objects for each in (value, *type(value).__mro__)]
+    defining = {getattr(each, "__module__", None) or "builtins" for each in definitions}
+    defining = {name for name in defining if not _is_library(name)}
+    of_users = {name for name in defining if _package(name) != "fedsim"}
+    if not of_users:  # the search below takes 10 ms
+        return defining
+    packages, folders = {_package(name) for name in of_users}, {_folder(name) for name in of_users} - {""}
+    candidates = [name for name in list(sys.modules) if _package(name) != "fedsim" and not _is_library(name)]
+    return defining | {name for name in candidates if _package(name) in packages or _folder(name) in folders}
+
+
+def _package(module: str) -> str:
+    """Return the top-level package of a module."""
+    return module.partition(".")[0]
+
+
+def _is_library(module: str) -> bool:
+    return _package(module) in sys.stdlib_module_names or _package(module) in LIBRARIES
+
+
+def _folder(module: str) -> str:
+    """Return the folder of a loaded module; empty for built-in modules, and for the folder of installed packages."""
+    folder = os.path.dirname(getattr(sys.modules.get(module), "__file__", None) or "")
+    return "" if folder.endswith("-packages") else folder

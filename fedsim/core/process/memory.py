@@ -1,0 +1,102 @@
+"""Makes the memory allocator and the garbage collector take less time during a run."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import gc
+import os
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
+"""Option numbers in <malloc.h> of the GNU C library."""
+
+MAXIMUM_HEAP_BLOCK = 2**25
+"""Larger blocks of memory (bytes) are returned to the system as soon as they are freed. The C library allows no higher
+value."""
+
+KEPT_MEMORY = 2**28
+"""Number of freed bytes at the end of the heap that are kept. Further bytes are returned to the system."""
+
+HEAP_VARIABLES = (
+    "MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "MALLOC_MMAP_MAX_", "MALLOC_TOP_PAD_", "GLIBC_TUNABLES",
+)  # fmt: skip
+"""Environment variables by which users configure the heap. If one of them is set, the functions below do nothing."""
+
+
+def keep_freed_memory() -> bool:
+    """Make the GNU C library keep freed memory for later use, and return whether this was possible.
+
+    Requesting memory from the system takes microseconds per 4 KB. On a virtual machine this can take as long as the
+    training. The function fails with another C library, or if the user has configured the heap.
+    """
+    mallopt = _heap_function("mallopt")
+    return mallopt is not None and bool(
+        mallopt(M_MMAP_THRESHOLD, MAXIMUM_HEAP_BLOCK) and mallopt(M_TRIM_THRESHOLD, KEPT_MEMORY)
+    )
+
+
+def return_freed_memory() -> None:
+    """Return freed memory to the system, which :func:`keep_freed_memory` has prevented."""
+    trim = _heap_function("malloc_trim")
+    if trim is not None:
+        trim(0)
+
+
+def _heap_function(name: str) -> Any:
+    """Return a function of the C library; None if it does not exist, or if the user has configured the heap."""
+    if any(each in os.environ for each in HEAP_VARIABLES):
+        return None
+    try:
+        return getattr(ctypes.CDLL(None), name, None)
+    except (OSError, TypeError):  # Windows
+        return None
+
+
+RARE_COLLECTION = (5000, 20, 20)
+"""Minimum thresholds of Python's garbage collector during a run. With Python's defaults, the collector scans all
+running tasks far too often."""
+
+_collecting_rarely: set[object] = set()
+"""One entry for each active block of :func:`rare_garbage_collection`, in any thread."""
+
+_restore_collector = contextlib.ExitStack()
+"""Functions that restore the collector when the last block ends."""
+
+_lock = threading.Lock()
+"""Held while the two objects above are changed."""
+
+
+@contextlib.contextmanager
+def rare_garbage_collection() -> Iterator[None]:
+    """Context in which the garbage collector runs less often, and only on objects that were created in the block.
+
+    Several threads may use the context at the same time; the collector is restored when the last block ends. Settings
+    of the user are not changed.
+    """
+    block = object()
+    try:
+        with _lock:
+            if not _collecting_rarely:
+                if gc.get_freeze_count() == 0:  # otherwise the user has frozen objects, and unfreeze() would undo this
+                    _restore_collector.callback(gc.unfreeze)
+                    gc.freeze()
+                before = gc.get_threshold()
+                if before[0]:  # otherwise the user has turned the collector off
+                    young, middle, old = map(max, before, RARE_COLLECTION)
+                    gc.set_threshold(young, middle, old)
+                    _restore_collector.callback(_reset_thresholds, gc.get_threshold(), before)
+            _collecting_rarely.add(block)
+        yield
+    finally:
+        with _lock:
+            _collecting_rarely.discard(block)
+            if not _collecting_rarely:
+                _restore_collector.close()
+
+
+def _reset_thresholds(during: tuple[int, int, int], before: tuple[int, int, int]) -> None:
+    if gc.get_threshold() == during:  # otherwise user code has changed the thresholds
+        gc.set_threshold(*before)

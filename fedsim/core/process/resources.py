@@ -1,0 +1,79 @@
+"""The processor cores and the memory that this process may use."""
+
+from __future__ import annotations
+
+import math
+import os
+import sys
+from pathlib import Path
+
+JOB_CORES = ("SLURM_CPUS_PER_TASK", "SLURM_CPUS_ON_NODE")
+"""Environment variables in which a cluster's scheduler states how many cores a job has."""
+
+PROCESS_GROUPS = Path("/proc/self/cgroup")
+"""On Linux, the file that lists the control groups of this process."""
+
+GROUPS = Path("/sys/fs/cgroup")
+"""On Linux, the folder with the limits of all control groups."""
+
+
+def cores() -> int:
+    """Return how many processor cores this process may use. Jobs on a cluster often get only a part of a machine."""
+    affinity = getattr(os, "sched_getaffinity", None)  # Linux only
+    available = len(affinity(0)) if affinity is not None else os.cpu_count() or 1
+    granted = [int(os.environ[name]) for name in JOB_CORES if os.environ.get(name, "").isdecimal()]
+    return max(1, math.ceil(min(available, *granted, _quota())))
+
+
+def _quota() -> float:
+    """Return how many cores the control groups of this process allow, such as 1.5; infinity without a limit."""
+    try:
+        lines = PROCESS_GROUPS.read_text().splitlines()
+    except OSError:
+        return math.inf
+    minimum = math.inf
+    for _, controllers, path in (line.split(":", 2) for line in lines):
+        if controllers and "cpu" not in controllers.split(","):
+            continue
+        top = GROUPS / "cpu" if controllers else GROUPS  # control groups of version 1 have a tree for each controller
+        group = top / path.lstrip("/")
+        for folder in (group, *group.parents):
+            if folder.is_relative_to(top):
+                minimum = min(minimum, _group_quota(folder))
+    return minimum
+
+
+def _group_quota(group: Path) -> float:
+    """Return how many cores one control group allows, given its folder; infinity without a limit."""
+    try:
+        if (group / "cpu.max").exists():
+            quota, period = (group / "cpu.max").read_text().split()
+        else:
+            quota, period = ((group / f"cpu.cfs_{each}_us").read_text() for each in ("quota", "period"))
+        return int(quota) / int(period) if int(quota) > 0 else math.inf
+    except (OSError, ValueError):  # no such file, or "max"
+        return math.inf
+
+
+def total_memory() -> float:
+    """Return the size of this machine's main memory in bytes; infinity if unknown."""
+    try:
+        import psutil
+    except ImportError:
+        return math.inf
+    return float(psutil.virtual_memory().total)
+
+
+def peak_memory() -> int:
+    """Return the largest amount of main memory that this process has used so far, in bytes; 0 if unknown."""
+    try:  # on Linux, where getrusage() would also count the parent process
+        status = Path("/proc/self/status").read_text()
+        return 1024 * int(status.partition("VmHWM:")[2].split()[0])
+    except (OSError, IndexError):
+        pass
+    try:
+        import resource
+    except ImportError:  # Windows
+        return 0
+    unit = 1 if sys.platform == "darwin" else 1024
+    return unit * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss

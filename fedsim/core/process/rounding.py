@@ -1,0 +1,41 @@
+"""Describes the arithmetic of this process, on which the last bits of results depend."""
+
+from __future__ import annotations
+
+import hashlib
+import platform
+from functools import cache
+
+from fedsim.core import __version__
+
+PRODUCTS = ((10, 784, 200), (50, 200, 10), (128, 784, 512))
+"""Rows, inputs and outputs of the matrix products that :func:`arithmetic` computes."""
+
+
+@cache
+def arithmetic() -> dict[str, str]:
+    """Return versions and properties of the machine: processes with equal values compute bit-identical results.
+
+    ``matrix_products`` is a hash of some results, because the instruction set alone does not determine which algorithm
+    a library uses.
+    """
+    import numpy as np
+    import torch
+
+    total, threads = hashlib.sha256(), torch.get_num_threads()
+    torch.set_num_threads(1)
+    for rows, inputs, outputs in PRODUCTS:
+        x = torch.linspace(-1, 1, rows * inputs).sin().reshape(rows, inputs)
+        y = x @ torch.linspace(-2, 2, outputs * inputs).cos().reshape(outputs, inputs).T
+        for each in (y, y.tanh(), y.log_softmax(1), y.sum(0), y.T @ x):
+            total.update(each.numpy().tobytes())
+    torch.set_num_threads(threads)
+    return {
+        "fedsim": __version__,
+        "python": platform.python_version(),
+        "torch": torch.__version__,
+        "numpy": np.__version__,
+        "machine": platform.machine(),
+        "instruction_set": torch.backends.cpu.get_cpu_capability(),
+        "matrix_products": total.hexdigest()[:12],
+    }

@@ -1,0 +1,219 @@
+"""Data from the json files of LEAF."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedsim.core.checks import check_choice, check_optional_int, check_path
+from fedsim.core.errors import ConfigError, error_text
+from fedsim.data.dataset import SCALED, SCALINGS, Dataset
+from fedsim.data.files.image_folder import IMAGE_SUFFIXES, check_size, read_images
+from fedsim.data.files.reading import unreadable
+
+if TYPE_CHECKING:
+    pass
+
+
+class Leaf:
+    """A data set of LEAF, in the files that LEAF's ``preprocess.sh`` writes. The natural clients are LEAF's users.
+
+    Examples are numbers (Synthetic), texts (Shakespeare, Sent140) or names of images (CelebA). Texts become codes,
+    int64 ``[length]``: the code of a character is its position among all characters in the data, in code-point order.
+    Labels of one character get the same codes. Source: Caldas et al. 2018 (arXiv:1812.01097).
+
+    Args:
+        path: LEAF's folder ``data``, with ``train/*.json`` and ``test/*.json``.
+        item: if each example is a list, the position of the text in it, counted from 0; 4 for Sent140.
+        length: number of characters per example: longer texts are cut, and shorter texts are filled up with spaces.
+            None if all texts have the same length.
+        images: for CelebA, the folder with the images that the examples name.
+        size: height and width in pixels to which images are resized, one number or two; None if all images have the
+            same size.
+        shape: shape of one example, such as ``[28, 28]``, if examples are flat rows of pixels; None keeps the rows.
+        scaling: ``images`` standardises images, ``features`` each feature, ``all`` all values together, ``none``
+            nothing: see :meth:`fedsim.Dataset.from_arrays`.
+
+    Raises:
+        ConfigError: if there is no such folder; from :meth:`load` if its files do not have LEAF's format.
+    """
+
+    def __init__(
+        self,
+        path: str | None = None,
+        item: int | None = None,
+        length: int | None = None,
+        images: str | None = None,
+        size: list[int] | int | None = None,
+        shape: list[int] | None = None,
+        scaling: str = "images",
+    ) -> None:
+        self.path = _leaf_folder(path)
+        self.item = check_optional_int("item", item)
+        self.length = check_optional_int("length", length, minimum=1, maximum=100_000)
+        self.images = None if images is None else str(check_path("images", images))
+        self.size = check_size(size)
+        if size is not None and images is None:
+            raise ConfigError(f"size={size}: is for images; give their folder, images")
+        self.shape = shape
+        self.scaling = check_choice("scaling", scaling, SCALINGS)
+
+    def load(self, targets: str = "classes") -> Dataset:
+        """Read the examples. ``targets`` is the kind of their labels, see :meth:`fedsim.Dataset.from_arrays`."""
+        name = f"data.path={self.path}"
+        train, train_y, users = _leaf_part(self.path, "train")
+        test, test_y, _ = _leaf_part(self.path, "test")
+        label_names = None
+        x: Any = [*train, *test]  # converted together, so that a character has the same code in both
+        if self.item is not None:
+            try:
+                x = [each[self.item] for each in x]
+            except (IndexError, TypeError):
+                raise ConfigError(f"data.item={self.item}: an example of {self.path} has no such item") from None
+        if self.images is not None:
+            x = read_images([Path(self.images, str(each)) for each in x], self.size)
+        elif any(isinstance(each, str) for each in x):
+            character_labels = [each for each in [*train_y, *test_y] if isinstance(each, str) and len(each) == 1]
+            x, characters = self._codes(x, character_labels)
+            if character_labels:  # a class for each character, so that the labels get the same codes as the texts
+                label_names = characters
+        elif self.length is not None:
+            raise ConfigError(f"data.length={self.length}: is for texts, and the examples of {self.path} are not texts")
+        return Dataset.from_arrays(
+            x[: len(train)],
+            train_y,
+            x[len(train) :],
+            test_y,
+            clients=users,
+            targets=targets,
+            shape=self.shape,
+            scaling=self.scaling,
+            name=name,
+            label_names=label_names,
+        )
+
+    def _codes(self, texts: list[Any], character_labels: list[str]) -> tuple[NDArray[np.int64], list[str]]:
+        """Convert texts to codes ``[n, length]``. Also return the character of each code, in order.
+
+        Args:
+            texts: the examples.
+            character_labels: labels of one character, which get codes, too.
+        """
+        lengths = {len(each) if isinstance(each, str) else -1 for each in texts}  # -1 stands for "not a text"
+        if -1 in lengths or (self.length is None and len(lengths) > 1):
+            what = "not all texts; give data.item" if -1 in lengths else "of several lengths; give data.length"
+            raise ConfigError(f"data.path={self.path}: the examples are {what}")
+        if texts[0].lower().endswith(IMAGE_SUFFIXES):
+            raise ConfigError(f"data.path={self.path}: the examples name images; give their folder, data.images")
+        length = self.length or max(lengths)
+        joined = "".join(each[:length].ljust(length) for each in texts)
+        characters = sorted(set(joined).union(character_labels))
+        code_points = np.frombuffer(joined.encode("utf-32-le", "surrogatepass"), dtype="<u4")
+        codes = np.searchsorted([ord(each) for each in characters], code_points)
+        return codes.reshape(len(texts), length), characters
+
+
+def _leaf_folder(path: str | None) -> str:
+    """Check that ``path`` is a folder of LEAF, and return it."""
+    if path is None:
+        raise ConfigError("path=null: give LEAF's folder, with train/*.json and test/*.json")
+    folder = str(check_path("path", path))
+    for part in ("train", "test"):
+        if not Path(folder, part).is_dir():
+            raise ConfigError(f"path={folder}: must be LEAF's folder, there is no {part}/ in it")
+    return folder
+
+
+def _leaf_part(folder: str, part: str) -> tuple[list[Any], list[Any], list[str]]:
+    """Read the examples in the folder ``train`` or ``test``, their labels, and the user of each example."""
+    examples: list[Any] = []
+    labels: list[Any] = []
+    users: list[str] = []
+    for user, x, y in read_leaf(Path(folder, part)):
+        examples += x
+        labels += y
+        users += [user] * len(x)
+    if not examples:
+        raise ConfigError(f"data.path={folder}: no user in {part}/ has an example")
+    return examples, labels, users
+
+
+def read_leaf(folder: Path) -> Iterator[tuple[str, list[Any], list[Any]]]:
+    """Yield the name, the examples and the labels of each user, from all json files in a folder, sorted by file name.
+
+    A file contains ``{"users": [..], "num_samples": [..], "user_data": {user: {"x": [..], "y": [..]}}}``. Source:
+    Caldas et al. 2018 (arXiv:1812.01097). Users without examples are left out.
+
+    Raises:
+        ConfigError: if the folder has no json file, or a file has another format.
+    """
+    files = sorted(folder.glob("*.json"))
+    if not files:
+        raise ConfigError(f"data.path={folder}: holds no json file")
+    wanted = "LEAF's json"
+    for path in files:
+        try:
+            content = json.loads(path.read_bytes())
+        except (OSError, ValueError, RecursionError) as error:
+            raise unreadable(path, wanted, error_text(error)) from None
+        if not isinstance(content, dict) or not {"users", "num_samples", "user_data"} <= set(content):
+            raise unreadable(path, wanted, "it needs the keys users, num_samples and user_data")
+        try:
+            users = list(zip(content["users"], content["num_samples"], strict=True))
+        except (TypeError, ValueError):
+            raise unreadable(path, wanted, "users and num_samples must be lists of one length") from None
+        for user, count in users:
+            try:
+                x, y = list(content["user_data"][user]["x"]), list(content["user_data"][user]["y"])
+            except (KeyError, TypeError) as error:
+                raise unreadable(path, wanted, f"user {user}: {type(error).__name__} {error_text(error)}") from None
+            if not len(x) == len(y) == count:
+                raise unreadable(path, wanted, f"user {user}: has {len(x)} examples, {len(y)} labels, not {count}")
+            if x:
+                yield str(user), x, y
+
+
+class Femnist:
+    """FEMNIST in the files of LEAF: handwritten characters ``[n, 1, 28, 28]`` in 62 classes.
+
+    The natural client of an example is its writer. Writers are numbered in the order of the training files. Source:
+    Caldas et al. 2018 (arXiv:1812.01097).
+
+    Args:
+        path: LEAF's folder ``data``, with ``train/*.json`` and ``test/*.json``.
+
+    Raises:
+        ConfigError: if there is no such folder; from :meth:`load` if its files do not have LEAF's format.
+    """
+
+    def __init__(self, path: str | None = None) -> None:
+        self.path = _leaf_folder(path)
+
+    def load(self) -> Dataset:
+        """Read the images, their labels and their writers."""
+        name = f"data.path={self.path}"
+        train, train_y, writers = _leaf_part(self.path, "train")
+        test, test_y, _ = _leaf_part(self.path, "test")
+        pixels = self._pixels(train)
+        # Dataset.from_arrays would round in another order, and results would differ from those of earlier versions.
+        mean, std = float(pixels.mean(dtype=np.float64)), float(pixels.std(dtype=np.float64)) or 1.0
+        train_x, test_x = (
+            torch.from_numpy((x - mean) / std).reshape(-1, 1, 28, 28) for x in (pixels, self._pixels(test))
+        )
+        return Dataset(train_x, train_y, test_x, test_y, 62, name, writers, pooled_statistics=SCALED)  # type: ignore[arg-type]
+
+    def _pixels(self, examples: list[Any]) -> NDArray[np.float32]:
+        """Convert images, lists of 784 numbers, to grey values ``[n, 784]`` in [0, 1]."""
+        try:
+            pixels = np.asarray(examples, dtype=np.float32)
+        except (TypeError, ValueError):
+            pixels = np.empty(0, dtype=np.float32)
+        if pixels.shape != (len(examples), 784):
+            raise ConfigError(f"data.path={self.path}: every example of FEMNIST must be a list of 784 pixels")
+        return pixels

@@ -1,0 +1,214 @@
+"""Checks and numbers the labels of examples, and the ids of their clients."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedsim.core.checks import suggest
+from fedsim.core.errors import ConfigError
+from fedsim.data.arrays import as_array, item_type
+
+if TYPE_CHECKING:
+    pass
+
+TARGETS = {
+    "classes": "a class for each example",
+    "numbers": "numbers for each example",
+    "multilabel": "yes or no for each of several labels",
+    "sequence": "a class for each position of an example",
+}
+"""The kinds of labels that a model can learn to predict, with their descriptions for error messages."""
+
+
+def as_labels(where: str, kind: str, y: Any) -> Tensor:
+    """Convert labels of one kind to a tensor.
+
+    Args:
+        where: name of the array in error messages.
+        kind: a key of ``TARGETS``, which decides the type of the result: int64 ``[n]`` for ``classes``, float64 ``[n]``
+            or ``[n, k]`` for ``numbers``, bool ``[n, labels]`` for ``multilabel``, int64 ``[n, positions]`` for
+            ``sequence``.
+        y: a tensor, or anything that numpy can convert to an array.
+
+    Raises:
+        ConfigError: for an array of another shape or with other values.
+    """
+    if kind == "classes":
+        return _whole_numbers(where, _one_per_example(where, y))
+    array = as_array(where, y)
+    if array.ndim != 2 and (kind != "numbers" or array.ndim != 1):
+        wanted = {"numbers": "[examples] or [examples, numbers]", "multilabel": "[examples, labels]"}
+        raise ConfigError(f"{where} must be {wanted.get(kind, '[examples, positions]')}: its shape is {array.shape}")
+    if kind == "sequence":
+        return _whole_numbers(where, array)
+    if array.size == 0 or array.dtype.kind not in "fiub":
+        raise ConfigError(
+            f"{where} " + ("is empty" if array.size == 0 else f"holds {item_type(array)} items, not numbers")
+        )
+    if kind == "multilabel":
+        if not ((array == 0) | (array == 1)).all():
+            raise ConfigError(f"{where} must hold 0 and 1 only, to say which labels an example has")
+        return torch.from_numpy(array.astype(np.bool_))
+    numbers = array.astype(np.float64)
+    if not np.isfinite(numbers).all():
+        raise ConfigError(f"{where} has {int((~np.isfinite(numbers)).sum())} values that are not finite")
+    return torch.from_numpy(numbers[:, 0] if numbers.ndim == 2 and numbers.shape[1] == 1 else numbers)
+
+
+def _whole_numbers(where: str, array: NDArray[Any], bits: int = 31) -> Tensor:
+    """Convert ``array`` to int64, and reject it if an item is not a whole number below ``2^bits``."""
+    if array.size == 0:
+        raise ConfigError(f"{where} is empty")
+    if array.dtype.kind not in "fiub":
+        raise ConfigError(
+            f"{where} holds {item_type(array)} items, not whole numbers; Dataset.from_arrays takes labels of any kind"
+        )
+    if array.dtype.kind == "f":
+        broken = array[~np.isfinite(array) | (array != np.floor(array))]
+        if len(broken) and np.isnan(broken).all():
+            raise ConfigError(f"{where} has {len(broken)} missing values; fill them in, or leave these examples out")
+        if len(broken):
+            raise ConfigError(
+                f"{where} has {len(broken)} labels that are not whole, the first is {broken[0]:g}; problem=regression "
+                "learns numbers"
+            )
+    if np.abs(array.astype(np.float64)).max() >= 2**bits:
+        raise ConfigError(f"{where} has labels of 2^{bits} or more; number them from 0")
+    return torch.from_numpy(array.astype(np.int64))
+
+
+def _one_per_example(where: str, y: Any) -> NDArray[Any]:
+    """Convert labels or ids ``[n]``, ``[n, 1]`` or one-hot ``[n, classes]`` to an array ``[n]``."""
+    array = as_array(where, y)
+    if array.ndim == 2 and array.shape[1] == 1:
+        array = array[:, 0]
+    elif array.ndim == 2 and array.size and array.dtype.kind in "fiub" and _is_one_hot(array):
+        array = array.argmax(axis=1)
+    if array.ndim != 1:
+        raise ConfigError(
+            f"{where} must be [examples], or one-hot [examples, classes]: its shape is {array.shape}; several labels "
+            "for each example need targets=multilabel, sequence or numbers"
+        )
+    return array
+
+
+def _is_one_hot(rows: NDArray[Any]) -> bool:
+    return bool(((rows == 0) | (rows == 1)).all() and (rows.sum(axis=1) == 1).all())
+
+
+def _numbers_or_texts(where: str, y: Any) -> NDArray[Any]:
+    """Convert labels or ids of any kind to whole numbers (int64) or texts, ``[n]``.
+
+    If all texts are whole numbers, such as ``"3"``, they become numbers, so that arrays of texts and of numbers give
+    the same classes.
+
+    Raises:
+        ConfigError: for missing labels, fractions, and values that are neither numbers nor texts.
+    """
+    items = _one_per_example(where, y)
+    if items.dtype.kind == "S":
+        items = np.char.decode(items, "utf-8", "replace")
+    if items.dtype.kind == "U" and items.size:
+        try:
+            return items.astype(np.int64)
+        except (ValueError, OverflowError):
+            return items
+    return _whole_numbers(where, items, bits=63).numpy()
+
+
+def number_classes(
+    name: str, train: Any, test: Any, label_names: Sequence[Any] | None
+) -> tuple[list[Tensor], int, tuple[Any, ...] | None]:
+    """Convert labels of any kind to classes ``0 .. k - 1``.
+
+    Whole numbers ``0 .. k - 1`` stay as they are. Other labels are numbered in sorted order, or in the order of
+    ``label_names``.
+
+    Args:
+        name: name of the data in error messages.
+        train: labels for training, ``[n]``.
+        test: labels for testing, ``[m]``; None if there are none.
+        label_names: the label of each class, in the order of the classes; None for the labels that occur in ``train``.
+            If the labels are whole numbers and ``label_names`` are texts, the labels are the classes ``0 .. k - 1``,
+            and the texts are their names.
+
+    Returns:
+        The classes of the training examples and, unless ``test`` is None, of the test examples, int64 each; the number
+        of classes; and the label of each class, or None if the labels are ``0 .. k - 1``.
+
+    Raises:
+        ConfigError: for missing labels, and for labels in ``test`` or ``train`` that are not a class.
+    """
+    arrays = {f"{name}: y_train": train} | ({} if test is None else {f"{name}: y_test": test})
+    labels = [_numbers_or_texts(where, each) for where, each in arrays.items()]
+    if len({each.dtype.kind for each in labels}) > 1:  # numbers in one array and texts in the other
+        labels = [each.astype(str) for each in labels]
+    if label_names is None:
+        label_of_class = _labels_of_classes(labels)
+    else:
+        label_of_class = _numbers_or_texts(f"{name}: label_names", list(label_names))
+        if len(np.unique(label_of_class)) < len(label_of_class):
+            raise ConfigError(f"{name}: label_names has a label twice")
+    class_count = max(len(label_of_class), 2)  # models need two classes, even if only one occurs
+    names = tuple(label_of_class.tolist())
+    are_numbers, have_text_names = labels[0].dtype.kind == "i", label_of_class.dtype.kind == "U"
+    if are_numbers and (have_text_names or names == tuple(range(len(names)))):  # the labels are the classes
+        return [torch.from_numpy(each) for each in labels], class_count, names if have_text_names else None
+    if not are_numbers:
+        label_of_class = label_of_class.astype(str)
+    classes = [_find_classes(where, each, label_of_class) for where, each in zip(arrays, labels, strict=True)]
+    return classes, class_count, names
+
+
+def _labels_of_classes(labels: list[NDArray[Any]]) -> NDArray[Any]:
+    """Return the label of each class: the sorted labels of the training examples.
+
+    If the largest training label is ``k - 1``, and all smaller numbers occur in the training or the test examples, the
+    result is ``0 .. k - 1``. So numbered classes keep their numbers if one of them has no training example.
+
+    Args:
+        labels: labels for training, followed by the labels for testing if there are any.
+    """
+    train = np.unique(labels[0])
+    if train.dtype.kind == "i":
+        all_labels = np.unique(np.concatenate(labels))
+        numbers: NDArray[Any] = all_labels[all_labels <= train[-1]]
+        if numbers[0] == 0 and len(numbers) == train[-1] + 1:
+            return numbers
+    return train
+
+
+def _find_classes(where: str, labels: NDArray[Any], label_of_class: NDArray[Any]) -> Tensor:
+    """Return the class of each label, int64 ``[n]``, and reject labels that are not in ``label_of_class``."""
+    order = np.argsort(label_of_class)
+    # searchsorted returns a position for unknown labels, too, so the label at this position must be compared.
+    position = np.searchsorted(label_of_class, labels, sorter=order).clip(max=len(label_of_class) - 1)
+    classes = order[position]
+    unknown = labels[label_of_class[classes] != labels]
+    if unknown.size:
+        raise ConfigError(
+            f"{where} has {len(unknown)} labels that are no class, the first is {unknown[0]}; "
+            f"{suggest(str(unknown[0]), label_of_class.tolist())}"
+        )
+    return torch.from_numpy(classes)
+
+
+def number_clients(where: str, ids: Any) -> tuple[Tensor, tuple[Any, ...] | None]:
+    """Convert the ids of natural clients, whole numbers or texts ``[n]``, to numbers, int64 ``[n]``.
+
+    Whole numbers from 0 to 2^31 - 1 stay as they are. Other ids are numbered in order of their first example.
+    The second result contains the id of each number, or is None if the ids have not changed.
+    """
+    given = _numbers_or_texts(where, ids)
+    if given.dtype.kind == "i" and 0 <= given.min() <= given.max() < 2**31:
+        return torch.from_numpy(given), None
+    sorted_ids, first_examples, positions = np.unique(given, return_index=True, return_inverse=True)
+    order = np.argsort(first_examples)
+    number_of_sorted = np.argsort(order)  # the inverse permutation: the number of each id in `sorted_ids`
+    return torch.from_numpy(number_of_sorted[positions]), tuple(sorted_ids[order].tolist())

@@ -1,0 +1,42 @@
+"""The partition by the clients that the data name."""
+
+from __future__ import annotations
+
+import numpy as np
+from typing_extensions import override
+
+from fedsim.core.checks import check_int
+from fedsim.core.errors import ConfigError
+from fedsim.core.randomness import Randomness
+from fedsim.data.partitions.base import Indices, LabelTable, Partition
+
+
+class Natural(Partition):
+    """Each client holds the examples of one natural client, such as a writer, a role or a person.
+
+    If the data have more natural clients than ``clients``, some are selected at random, and the examples of the others
+    are not used. Client ``i`` holds the same examples for all values of ``clients``.
+
+    Args:
+        minimum: smallest number of examples that a natural client must have to take part.
+    """
+
+    def __init__(self, minimum: int = 1) -> None:
+        self.minimum = check_int("minimum", minimum, minimum=1)
+
+    @override
+    def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:
+        if table.ids is None:
+            raise ConfigError("partition=natural: these data have no natural clients; take another partition")
+        ids, id_of_example, sizes = np.unique(table.ids, return_inverse=True, return_counts=True)
+        eligible = np.flatnonzero(sizes >= self.minimum)
+        if clients > len(eligible):
+            raise ConfigError(
+                f"clients={clients}: partition=natural has {len(eligible)} with minimum={self.minimum} training "
+                "examples (examples for problem.validation do not count)"
+            )
+        selected = eligible[randomness("partition", 0).permutation(len(eligible))[:clients]]
+        client_of_id = np.full(len(ids), -1, dtype=np.int64)
+        client_of_id[selected] = np.arange(clients)
+        holder: Indices = client_of_id[id_of_example]
+        return holder

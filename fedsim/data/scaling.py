@@ -1,0 +1,141 @@
+"""Standardises images and features."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedsim.core.errors import ConfigError
+
+if TYPE_CHECKING:
+    pass
+
+Bytes = NDArray[np.uint8]
+"""Arrays of bytes, such as the pixels of images."""
+
+MINIMUM_PIXEL_VALUES = 32
+"""Flat rows of floats are treated as images if all values are among the 256 numbers 0, 1/255, .. 1, and at least this
+many of these numbers occur in the first ``CHUNK`` rows. Features of a table, such as 0 and 1, have fewer values."""
+
+CHUNK = 1000
+"""Number of examples that are converted at a time, to keep temporary copies small."""
+
+
+def standardised_images(name: str, train: Tensor, test: Tensor) -> tuple[Tensor, Tensor]:
+    """Standardise the inputs for training and for testing if they are images, and return other inputs unchanged.
+
+    :meth:`fedsim.Dataset.from_arrays` has a table of the inputs that are images. Images ``[n, height, width]`` are
+    returned with one channel, ``[n, 1, height, width]``.
+
+    Raises:
+        ConfigError: if ``test`` has another scale than ``train``.
+    """
+    maximum = _white_value(train)
+    if maximum is None:
+        return train, test
+    low, high = (float(each) for each in torch.aminmax(test))
+    if low < 0 or high > maximum or (train.dtype is torch.uint8) != (test.dtype is torch.uint8):
+        kinds = [str(each.dtype).removeprefix("torch.") for each in (train, test)]
+        raise ConfigError(
+            f"{name}: x_train is {kinds[0]} in 0 to {maximum}, x_test {kinds[1]} in {low:g} to {high:g}; give both "
+            "alike"
+        )
+    # Bytes take a quarter of the memory, and their mean is computed exactly.
+    train_bytes, test_bytes = as_bytes(train, maximum), as_bytes(test, maximum)
+    if train_bytes is None or test_bytes is None:
+        train, test = train.float() / maximum, test.float() / maximum
+    else:
+        train, test = train_bytes, test_bytes
+    if train.ndim == 3:
+        train, test = train.unsqueeze(1), test.unsqueeze(1)
+    return standardised(train, test)
+
+
+def _white_value(x: Tensor) -> int | None:
+    """Return the value of a white pixel, 1 or 255, or None if ``x`` does not contain images."""
+    if x.dtype is torch.uint8:
+        return 255 if x.ndim > 2 else None  # flat rows may be codes: decided later, by Dataset.as_floats()
+    low, high = (float(each) for each in torch.aminmax(x))
+    if low < 0 or high > 255:
+        return None
+    if x.ndim > 2:
+        if high <= 1:
+            return 1
+        return 255 if as_bytes(x, 255) is not None else None
+    pixels = as_bytes(x, 1) if high <= 1 and x.is_floating_point() else None
+    if pixels is None or np.unique(pixels[:CHUNK].numpy()).size < MINIMUM_PIXEL_VALUES:
+        return None
+    return 1
+
+
+def as_bytes(x: Tensor, maximum: int) -> Tensor | None:
+    """Scale values in 0 to ``maximum`` to bytes in 0 to 255; return None if a result would not be a whole number."""
+    if x.dtype is torch.uint8:
+        return x
+    pixels = torch.empty(x.shape, dtype=torch.uint8)
+    for start in range(0, len(x), CHUNK):
+        scaled = x[start : start + CHUNK] * (255 / maximum)
+        rounded = scaled.round()
+        if (scaled - rounded).abs().max() > 1e-3:
+            return None
+        pixels[start : start + CHUNK] = rounded
+    return pixels
+
+
+def standardised_features(train: Tensor, test: Tensor) -> tuple[Tensor, Tensor]:
+    """Standardise each feature of ``train`` and ``test`` by its mean and deviation in ``train``, as float32."""
+    # Each feature becomes a channel with one value per example.
+    as_channels = [part.flatten(1).unsqueeze(-1) for part in (train, test)]
+    new_train, new_test = standardised(*as_channels)
+    return new_train.reshape(train.shape), new_test.reshape(test.shape)
+
+
+def standardised(train: Tensor | Bytes, test: Tensor | Bytes) -> tuple[Tensor, Tensor]:
+    """Standardise each channel of ``train`` and ``test`` by its mean and standard deviation in ``train``, as float32.
+
+    Args:
+        train: floats, or bytes, which are first scaled to [0, 1]: ``[n, channels, ...]``, or ``[n, pixels]`` with one
+            channel.
+        test: ``[m, ...]``, with the shape and type of ``train`` except for the first dimension.
+    """
+    train, test = torch.as_tensor(train), torch.as_tensor(test)
+    if train.ndim == 2:
+        train, test = standardised(train.unsqueeze(1), test.unsqueeze(1))
+        return train.squeeze(1), test.squeeze(1)
+    moments = []  # mean and standard deviation of each channel
+    for channel in train.unbind(1):
+        if channel.dtype is torch.uint8:
+            moments.append(byte_moments(channel.numpy()))
+        else:
+            deviation, mean = torch.std_mean(channel.double(), correction=0)
+            moments.append((mean.item(), deviation.item()))
+
+    def apply(part: Tensor) -> Tensor:
+        x = part.to(torch.float32, copy=True)
+        for channel, (mean, deviation) in enumerate(moments):
+            if part.dtype is torch.uint8:
+                standardise_pixels(x[:, channel], mean, deviation)
+            else:
+                x[:, channel].sub_(mean).div_(deviation or 1.0)
+        return x
+
+    return apply(train), apply(test)
+
+
+def byte_moments(images: Bytes) -> tuple[float, float]:
+    """Return mean and standard deviation of bytes scaled to [0, 1], computed exactly from the count of each value."""
+    counts = np.zeros(256, dtype=np.int64)
+    for start in range(0, len(images), CHUNK):  # in chunks, because bincount makes an int64 copy of its input
+        counts += np.bincount(images[start : start + CHUNK].reshape(-1), minlength=256)
+    levels = np.arange(256) / 255.0
+    mean = float(counts @ levels / images.size)
+    return mean, float(np.sqrt(counts @ (levels - mean) ** 2 / images.size))
+
+
+def standardise_pixels(x: Tensor, mean: float, std: float) -> None:
+    """Standardise float32 pixels in 0 .. 255 in place; ``mean`` and ``std`` are those of the pixels divided by 255."""
+    x.div_(255).sub_(mean).div_(std or 1.0)  # std is 0 if all pixels are equal

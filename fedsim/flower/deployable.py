@@ -1,0 +1,24 @@
+"""Checks that the settings of a run can be deployed."""
+
+from __future__ import annotations
+
+from fedsim.configuration.assemble import Assembly
+from fedsim.core.errors import ConfigError
+from fedsim.flower.messages import MessageError, check_dtype
+from fedsim.runs.unused import CHANNEL_PARTS
+from fedsim.simulation.compatibility import Combination, check
+
+
+def check_deployable(assembly: Assembly) -> None:
+    """Check that a configuration can run on nodes. Its problem must be prepared.
+
+    Raises:
+        ConfigError: if a setting needs a simulation; the message names the setting.
+    """
+    parts = {name: getattr(assembly, name) for name in ("strategy", "problem", "selection", *CHANNEL_PARTS)}
+    saves = assembly.checkpoint.own_models
+    check(Combination(**parts, saves_personal_models=saves, choices=assembly.choices), "deployments")
+    try:
+        check_dtype(assembly.problem.layout.dtype)
+    except MessageError as error:
+        raise ConfigError(f"model: {error}") from None

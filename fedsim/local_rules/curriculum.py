@@ -1,0 +1,190 @@
+"""A local rule that trains on a growing share of the examples, ordered by their losses."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+from typing_extensions import override
+
+from fedsim.client import Context, LocalSGD
+from fedsim.core.checks import check_choice, check_number
+from fedsim.core.errors import ConfigError
+from fedsim.local_rules.personal import saved_model
+
+PACING_CURVES: dict[str, Callable[[float], float]] = {
+    "linear": lambda t: t,
+    "quad": lambda t: t**2,
+    "root": math.sqrt,
+    "step": math.floor,
+    "exp": lambda t: math.expm1(10 * t) / math.expm1(10),
+    "log": lambda t: 1 + math.log(t + math.exp(-10)) / 10,
+}
+"""Functions that rise from 0 at ``t = 0`` to 1 at ``t = 1``."""
+
+
+@dataclass(frozen=True)
+class Pacing:
+    """Pacing function of a curriculum: how many of ``n`` sorted items may be used, first a few and later all.
+
+    After a share ``s`` of the training, these are the first ``n (b + (1 - b) curve(s / a))`` items, rounded down, but
+    at least one. With ``b = 1`` these are always all items.
+
+    Source: Vahidian et al. 2022 (arXiv 2212.12712), whose main setting is the default.
+
+    Args:
+        pacing: ``linear``, ``quad``, ``root``, ``step``, ``exp`` or ``log``, the curve.
+        full_after: a, the share of the training after which all items may be used; above 1, the training ends earlier.
+        first_share: b, the share of the items that may be used at the beginning.
+    """
+
+    pacing: str = "linear"
+    full_after: float = 0.8
+    first_share: float = 0.2
+
+    def __post_init__(self) -> None:
+        check_choice("pacing", self.pacing, PACING_CURVES)
+        check_number("full_after", self.full_after, above=0)
+        check_number("first_share", self.first_share, minimum=0, maximum=1)
+
+    def __call__(self, items: int, progress: float) -> int:
+        """Return how many of ``items`` may be used after the share ``progress`` of the training."""
+        curve = PACING_CURVES[self.pacing]
+        share = self.first_share + (1 - self.first_share) * curve(min(progress / self.full_after, 1))
+        return min(max(int(items * share + 1e-9), 1), items)  # 0.29 * 100 is 28.999999999999996
+
+
+ORDERS = ("easy", "hard", "random")
+
+TEACHERS = ("global", "own", "both")
+
+
+@dataclass
+class Curriculum(LocalSGD):
+    """Trains on easy examples first, and then on more and more of the others.
+
+    At the beginning of a task, the client sorts its examples by their loss. It draws mini-batches from the first
+    examples only, whose number rises as :class:`Pacing` says. This number changes after each pass over them. It is at
+    least the size of a mini-batch. A task has as many steps as with plain SGD, and with ``first_share = 1`` they are
+    the same steps.
+
+    In virtual time, a pass that computes losses takes a third of the time of a pass that computes gradients.
+
+    Source: Vahidian et al. 2022 (arXiv 2212.12712). The authors' code admits at least 32 examples instead of a
+    mini-batch, and completes the last pass of a task.
+
+    Args:
+        order: ``easy`` examples first, ``hard`` ones first, or in ``random`` order, to see the effect of pacing alone.
+        teacher: the model whose loss counts. ``global`` is the model that the client has downloaded, ``own`` the one
+            that the client trained last, and ``both`` takes the sum of their losses. A client's first task uses the
+            downloaded model. Anything else is the file ``model.safetensors`` of another run, such as one with
+            ``clients=1``. Clients need no time to download this model.
+        pacing: name of the pacing function.
+        full_after: share of the steps after which all examples are used.
+        first_share: share of the examples that is used at the beginning.
+    """
+
+    order: str = "easy"
+    teacher: str = "global"
+    pacing: str = Pacing.pacing
+    full_after: float = Pacing.full_after
+    first_share: float = Pacing.first_share
+    write_only_state = ()  # the next task may read the client's last model
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.order = check_choice("order", self.order, ORDERS)
+        self.teacher_model: Tensor | None = None
+        """The model in the file ``teacher``, with its running statistics."""
+        self.sha256: str | None = None
+        """Hash of this file, which belongs to the run's identity."""
+        if self.teacher not in TEACHERS:
+            if not isinstance(self.teacher, str) or not Path(self.teacher).is_file():
+                raise ConfigError(f"local.teacher={self.teacher}: must be {', '.join(TEACHERS)} or a file")
+            self.sha256 = hashlib.sha256(Path(self.teacher).read_bytes()).hexdigest()
+        Pacing(self.pacing, self.full_after, self.first_share)
+
+    @override
+    def prepare(self, problem: Any) -> None:
+        super().prepare(problem)
+        if not self._sorts:
+            return
+        problem.require_example_losses()
+        if self.teacher not in TEACHERS:
+            self.teacher_model = problem.read_model(self.teacher, "local.teacher")
+        elif self.teacher != "global" and problem.sharing is not None:
+            raise ConfigError(
+                f"local.teacher={self.teacher}: needs a model without private parameters and running statistics; "
+                "take global"
+            )
+
+    @override
+    def unused_settings(self) -> dict[str, str]:
+        unused = {"local.teacher": "with local.order=random"} if self.order == "random" else {}
+        if self.first_share == 1:
+            settings = ("order", "teacher", "pacing", "full_after")
+            unused = dict.fromkeys([f"local.{each}" for each in settings], "with local.first_share=1")
+        return {**super().unused_settings(), **unused}
+
+    @property
+    def _sorts(self) -> bool:
+        """Whether clients compute losses. If they use all examples from the beginning, the order has no effect."""
+        return self.order != "random" and self.first_share < 1
+
+    @override
+    def extra_gradients(self, samples: NDArray[np.int64]) -> NDArray[np.int64]:
+        passes = self._sorts * (2 if self.teacher == "both" else 1)
+        return super().extra_gradients(samples) - (-passes * self.batches_per_epoch(samples) // 3)  # rounded up
+
+    def _admitted(self, samples: int, step: int, steps: int) -> int:
+        """Return how many examples of a client are used in the pass that begins with a step."""
+        admitted = Pacing(self.pacing, self.full_after, self.first_share)(samples, step / steps)
+        return min(max(admitted, self.batch_size or 1), samples)
+
+    @override
+    def examples(self, steps: NDArray[np.int64], samples: NDArray[np.int64]) -> NDArray[np.int64]:
+        return np.array([self._processed(*each) for each in zip(steps.tolist(), samples.tolist(), strict=True)])
+
+    def _processed(self, steps: int, samples: int) -> int:
+        """Return how many examples a client with ``samples`` examples processes in a task."""
+        processed = step = 0
+        while step < steps and samples:
+            admitted = self._admitted(samples, step, steps)
+            size = self.batch_size or admitted
+            in_pass = min(-(-admitted // size), steps - step)
+            processed += min(in_pass * size, admitted)
+            step += in_pass
+        return processed
+
+    @override
+    def make_steps(self, ctx: Context, x: Tensor) -> Tensor:
+        orders = self._orders(ctx)
+
+        def choose(row: int, step: int) -> NDArray[np.int64]:
+            return np.sort(orders[row][: self._admitted(len(orders[row]), step, int(ctx.steps[row]))])
+
+        ctx.choose_examples(choose)
+        x = super().make_steps(ctx, x)
+        if self.teacher in ("own", "both"):
+            ctx.state["own"] = x
+        return x
+
+    def _orders(self, ctx: Context) -> list[NDArray[np.int64]]:
+        """Return the positions of each client's examples in the order in which they are admitted."""
+        if not self._sorts:
+            ends = np.cumsum(ctx.samples)[:-1]
+            return np.split(ctx.rng("curriculum").permutations(ctx.samples), ends)
+        if self.teacher_model is not None:
+            losses = ctx.example_losses(self.teacher_model.to(ctx.lr.device).expand(len(ctx.clients), -1))
+        else:
+            models = [ctx.start_copy()] if self.teacher != "own" else []
+            models += [saved_model(ctx, "own")] if self.teacher != "global" else []
+            losses = [sum(each) for each in zip(*map(ctx.example_losses, models), strict=True)]
+        return [np.argsort(-each if self.order == "hard" else each, kind="stable") for each in losses]

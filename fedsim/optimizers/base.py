@@ -1,0 +1,81 @@
+"""Plain SGD, the base class of the optimizers of local steps, and Nesterov's momentum."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import ClassVar, NamedTuple
+
+import torch
+from torch import Tensor
+from typing_extensions import override
+
+from fedsim.core.checks import check_number
+
+Memory = dict[str, Tensor]
+"""The tensors ``[n, ...]`` that an optimizer keeps from one step to the next, by name. Each client has a row."""
+
+
+class LayerInputs(NamedTuple):
+    """The position of a linear layer ``W x + b`` in the parameter vector, and the layer's mean input over a batch."""
+
+    weight: int
+    """The index at which ``W [outputs, inputs]`` begins."""
+    bias: int
+    """The index at which ``b [outputs]`` begins."""
+    outputs: int
+    """The number of outputs."""
+    mean: Tensor
+    """The mean input of each client, ``[n, inputs]``."""
+
+
+@dataclass
+class Optimizer:
+    """SGD: the direction is the gradient itself. Base class of the other optimizers."""
+
+    largest_lr: ClassVar[float] = math.inf
+    """A run with a larger learning rate starts with a warning."""
+    trains_alone: ClassVar[bool] = False
+    """True if clients are trained one by one, because the memory of several would be too large."""
+    reads_layers: ClassVar[bool] = False
+    """True if :meth:`direction` takes a fourth argument, the :class:`LayerInputs` of all layers."""
+
+    def start(self, x: Tensor) -> Memory:
+        """Return the memory before the first step, given the parameters ``x [n, d]``."""
+        return {}
+
+    def direction(self, gradient: Tensor, x: Tensor, memory: Memory) -> Tensor:
+        """Return the direction ``[n, d]`` of one step.
+
+        Args:
+            gradient: ``[n, d]``; must not be changed in place.
+            x: the parameters before the step, ``[n, d]``; must not be changed in place.
+            memory: the memory of these ``n`` clients. Assign to an entry to change it.
+        """
+        return gradient
+
+
+@dataclass
+class Nesterov(Optimizer):
+    """Nesterov's momentum in the form of ``torch.optim.SGD``, with ``v = 0`` at first::
+
+        v <- momentum v + g
+        x <- x - lr (g + momentum v)
+
+    Args:
+        momentum: share of the velocity that remains after a step, in [0, 1).
+    """
+
+    momentum: float = 0.9
+
+    def __post_init__(self) -> None:
+        self.momentum = check_number("momentum", self.momentum, minimum=0, below=1)
+
+    @override
+    def start(self, x: Tensor) -> Memory:
+        return {"v": torch.zeros_like(x)}
+
+    @override
+    def direction(self, gradient: Tensor, x: Tensor, memory: Memory) -> Tensor:
+        memory["v"] = self.momentum * memory["v"] + gradient
+        return gradient + self.momentum * memory["v"]

@@ -1,0 +1,175 @@
+"""Schedules: the factor of the local learning rate in each round."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+from typing_extensions import override
+
+from fedsim.core.checks import check_int, check_number
+from fedsim.core.errors import ConfigError
+
+
+@dataclass
+class Schedule:
+    """Keeps the learning rate constant. Base class of the other schedules."""
+
+    def __call__(self, round: int) -> float:
+        """Return the factor of the learning rate for tasks that start after ``round`` completed rounds."""
+        return 1.0
+
+
+@dataclass
+class ExponentialDecay(Schedule):
+    """Multiplies the learning rate by a factor in every round: ``factor^round``.
+
+    Args:
+        factor: factor of the learning rate in each round, in (0, 1].
+    """
+
+    factor: float = 0.99
+
+    def __post_init__(self) -> None:
+        self.factor = check_number("factor", self.factor, above=0, maximum=1)
+
+    @override
+    def __call__(self, round: int) -> float:
+        return self.factor**round
+
+
+@dataclass
+class StepDecay(Schedule):
+    """Multiplies the learning rate by a factor after every ``every`` rounds: ``factor^floor(round / every)``.
+
+    Args:
+        every: rounds between two changes.
+        factor: factor of the learning rate at each change, in (0, 1].
+    """
+
+    every: int = 30
+    factor: float = 0.1
+
+    def __post_init__(self) -> None:
+        self.every = check_int("every", self.every, minimum=1)
+        self.factor = check_number("factor", self.factor, above=0, maximum=1)
+
+    @override
+    def __call__(self, round: int) -> float:
+        return self.factor ** (round // self.every)
+
+
+@dataclass
+class LinearDecay(Schedule):
+    """Decreases the learning rate to 0 in ``rounds`` rounds: the factor is ``1 - z`` with ``z = round / rounds``.
+
+    Args:
+        rounds: number of rounds after which the rate is 0.
+    """
+
+    rounds: int
+
+    def __post_init__(self) -> None:
+        self.rounds = check_int("rounds", self.rounds, minimum=1)
+
+    @override
+    def __call__(self, round: int) -> float:
+        return self.at(min(round / self.rounds, 1.0))
+
+    def at(self, z: float) -> float:
+        """Return the factor after the share ``z`` of the rounds, in [0, 1]."""
+        return 1 - z
+
+
+@dataclass
+class CosineDecay(LinearDecay):
+    """Cosine decay: as :class:`LinearDecay`, but the factor is ``(1 + cos(pi z)) / 2`` (arXiv 1608.03983)."""
+
+    @override
+    def at(self, z: float) -> float:
+        return 0.5 * (1 + math.cos(math.pi * z))
+
+
+@dataclass
+class RexDecay(LinearDecay):
+    """REX (Chen et al. 2021, arXiv 2107.04197): as :class:`LinearDecay`, but slower at first.
+
+    The factor is ``(1 - z) / (bend + (1 - bend) (1 - z))``.
+
+    Args:
+        bend: the smaller, the longer the rate stays high; 1 is linear decay. The paper has 0.5, much public code 0.1.
+    """
+
+    bend: float = 0.5
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.bend = check_number("bend", self.bend, above=0, maximum=1)
+
+    @override
+    def at(self, z: float) -> float:
+        return (1 - z) / (self.bend + (1 - self.bend) * (1 - z))
+
+
+class UpdateNorms:
+    """Measures how far the model moves in each round of a run, for :class:`RefinedDecay`.
+
+    Pass an object of this class as ``fedsim.simulate(..., observer=...)`` to a run with a constant learning rate.
+
+    Attributes:
+        norms: ``||x^{t+1} - x^t||`` of each round ``t`` so far.
+    """
+
+    def __init__(self) -> None:
+        self.norms: list[float] = []
+        self._last: Tensor | None = None
+
+    def __call__(self, sim: Any) -> None:
+        """Add the norms of the rounds that have ended; ``sim`` is the simulation, which calls this in every instant."""
+        if self._last is None:
+            self._last = sim.model
+        if sim.round > len(self.norms):
+            model = sim.model
+            rounds = sim.round - len(self.norms)  # several may end in one instant
+            self.norms += [float((model - self._last).norm()) / rounds] * rounds
+            self._last = model
+
+
+@dataclass
+class RefinedDecay(Schedule):
+    """Linear decay, adapted to an earlier run: smaller rates where the model moved far (Defazio et al. 2023).
+
+    Let ``G_t`` be the norm of the model's change in round ``t`` of the earlier run, after a median filter, and
+    ``w_t = G_t^-2``. The factor of round ``t`` is ``w_t sum_{s > t} w_s``, divided by the largest such number. Equal
+    norms give linear decay. When you compare methods, include the cost of the earlier run.
+
+    Source: arXiv 2310.07831, where ``G_t`` is the norm of a gradient.
+
+    Args:
+        norms: the norms of all rounds of the earlier run, above 0, from :class:`UpdateNorms`.
+        smoothing: width of the median filter as a share of the rounds, 0 to 1.
+    """
+
+    norms: list[float]
+    smoothing: float = 0.1
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.norms, list) or len(self.norms) < 2:
+            raise ConfigError(f"norms={self.norms}: must be a list of two numbers or more, one per round")
+        self.norms = [check_number("norms", each, above=0) for each in self.norms]
+        self.smoothing = check_number("smoothing", self.smoothing, minimum=0, maximum=1)
+        rounds = len(self.norms)
+        half = int(self.smoothing * rounds) // 2  # the filter takes so many norms on each side
+        padded = self.norms + self.norms[rounds - half :][::-1]  # after the last round, the norms are mirrored
+        smooth = [float(np.median(padded[max(0, t - half) : t + half + 1])) for t in range(rounds)]
+        weights = (np.array(smooth) / max(smooth)) ** -2.0
+        later_weights = weights.sum() - np.cumsum(weights)  # 0 after the last round, or by rounding slightly below
+        factors = weights * later_weights
+        self._factors: list[float] = (factors / factors.max()).clip(0).tolist()
+
+    @override
+    def __call__(self, round: int) -> float:
+        return self._factors[round] if round < len(self._factors) else 0.0

@@ -1,0 +1,109 @@
+"""The interface of all pools."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar
+
+from fedsim.client import LocalSGD
+from fedsim.core.checks import check_choice, check_int
+from fedsim.core.errors import ConfigError, SimulationError
+from fedsim.core.randomness import Randomness
+from fedsim.problems import Problem
+from fedsim.training import TaskInput, TaskResult
+from fedsim.training.native import kernel_for
+from fedsim.training.native.loading import KERNELS
+
+DEVICES = ("cpu", "cuda")
+
+
+class Pool(ABC):
+    """Trains the tasks of a run. A pool can be used by one run at a time.
+
+    The simulation submits tasks, and collects the result of a task when its update arrives in virtual time.
+    :meth:`ready` returns the results that are complete, and :meth:`result` waits for a result.
+
+    Args:
+        group: largest number of tasks to train together, or ``"auto"``.
+        device: ``cpu`` or ``cuda``. Tensors of tasks and results are in main memory on either device.
+        kernel: the code for linear layers on a CPU: ``native``, ``torch``, or ``auto`` for native where it is built.
+
+    Raises:
+        ConfigError: if a setting is wrong, or the kernel is not built.
+    """
+
+    name: str
+    """The pool's name in configurations and manifests."""
+    trains_in_background: ClassVar[bool] = False
+    """True if other processes train the tasks, so that the simulation can do other work at the same time."""
+    how_trained: str = ""
+    """How clients are trained, as text for ``run.log``; empty if unknown."""
+    group: int | str | None = None
+    """Largest number of tasks to train together, or ``"auto"``; None for a pool that trains each task alone."""
+    device: str = "cpu"
+    kernel: str = "auto"
+    why_no_workers: str = ""
+    """Why all workers were lost, so that the process of the simulation trains the tasks; empty if it does not."""
+
+    def __init__(self, group: int | str = "auto", device: str = "cpu", kernel: str = "auto") -> None:
+        try:
+            self.group = "auto" if group == "auto" else check_int("group", group, minimum=1)
+        except ConfigError:
+            raise ConfigError(f"group={group}: must be auto or a whole number >= 1") from None
+        self.device = check_choice("device", device, DEVICES)
+        self.kernel = check_choice("kernel", kernel, KERNELS)
+        kernel_for(self.kernel)  # raises ConfigError if the kernel is not built
+
+    def identity(self) -> dict[str, Any]:
+        """Return the settings on which the last digits of a run's results depend, as plain values."""
+        if self.device == "cpu":
+            return {"kernel": kernel_for(self.kernel)}
+        return {"pool": self.name, "device": self.device, "group": self.group}
+
+    def description(self) -> dict[str, Any]:
+        """Return a description of this pool for the run's manifest, as plain values."""
+        return {"name": self.name, "group": self.group}
+
+    @abstractmethod
+    def open(self, problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness) -> None:
+        """Prepare for the tasks of one run.
+
+        Args:
+            problem: data, model and loss.
+            jobs: the strategy's jobs: by name, the local rule that a client computes in a task. The pool copies the
+                rules, so later changes have no effect.
+            randomness: source of the run's random numbers.
+        """
+
+    @abstractmethod
+    def submit(self, tasks: Sequence[TaskInput]) -> None:
+        """Train tasks, in groups that the pool chooses. If other processes train them, the call returns at once."""
+
+    @abstractmethod
+    def ready(self, task_ids: Sequence[int]) -> dict[int, TaskResult]:
+        """Return the complete results among those of the given tasks, by task id.
+
+        Each result is returned once. If client code raised an exception, it is the attribute ``error`` of the result.
+        """
+
+    @abstractmethod
+    def result(self, task_id: int) -> TaskResult:
+        """Wait until a submitted task is trained, and return its result. Each result is returned once.
+
+        Raises:
+            SimulationError: if the task cannot be trained, was not submitted, or its result was already returned.
+        """
+
+    @abstractmethod
+    def forget(self, task_id: int) -> None:
+        """Discard the result of a submitted task, now or when the result is complete."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Release everything that :meth:`open` acquired."""
+
+
+def no_result(task_id: int) -> SimulationError:
+    """Return the error for a task that has no result."""
+    return SimulationError(f"task {task_id} was not submitted to the pool, or its result was returned or discarded")

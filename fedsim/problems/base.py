@@ -1,0 +1,312 @@
+"""The interface of all problems."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from fedsim.client.context import ConvexBound, ExampleChange
+from fedsim.core.checks import check_choice
+from fedsim.core.errors import ConfigError
+from fedsim.core.introspection import Overridable
+from fedsim.core.randomness import Randomness
+from fedsim.core.vectors import Layout, read_tensors, same_values
+from fedsim.data.hashing import content_sha256
+from fedsim.problems.directions import check_better, direction_of_target
+from fedsim.problems.layers import Chain, ManualLayer
+from fedsim.problems.modules import StackableModule
+from fedsim.problems.predictions import Predictions
+from fedsim.problems.sharing import Sharing
+
+WEIGHTINGS = ("samples", "uniform")
+"""Weights of clients in an objective: proportional to their numbers of examples, or equal."""
+
+Poison = Callable[[Tensor, Tensor, int], tuple[Tensor, Tensor]]
+"""An attack on data. Its arguments are one client's examples ``[n, ...]``, their targets ``[n, ...]`` and the number of
+classes or labels. It returns changed examples and targets."""
+
+Predict = Callable[[Tensor], Tensor]
+"""A function that returns a model's outputs for examples. :attr:`Problem.to_predictions` turns them into classes."""
+
+InputGradient = Callable[[Tensor, Tensor], Tensor]
+"""A function that returns the gradient of the loss with respect to examples, given the examples and their targets."""
+
+ModelMetric = Callable[[Predict, InputGradient, Tensor, Tensor], float]
+"""A metric that calls the model. The last two arguments are the test examples and their targets."""
+
+
+class Problem(Overridable, ABC):
+    """An objective ``f(x) = sum_i p_i f_i(x)`` over clients ``i``.
+
+    After :meth:`prepare`, a problem must not be changed, because workers share it. A subclass must define
+    :meth:`prepare`, :meth:`gradient` and :meth:`evaluate`.
+
+    fedsim's own problems also have faster ways to compute their gradients: :meth:`descend`, :meth:`chain`,
+    :meth:`stackable_module` and :meth:`with_linear`. If a user derives a class from such a problem and overrides
+    ``gradient``, all gradients come from the new method.
+    """
+
+    clients: int
+    """Number of clients."""
+    samples: NDArray[np.int64]
+    """Number of training examples of each client, ``[clients]``."""
+    layout: Layout
+    """Names and shapes of the tensors in the server's model, with ``d`` numbers in total."""
+    sharing: Sharing | None = None
+    """Which part of a client's model is sent to the server. None if clients send all parameters, and the model has no
+    running statistics (of batch normalisation). Otherwise a client's model can be longer than the server's: it has all
+    parameters, followed by all running statistics."""
+    counters: tuple[str, ...] = ()
+    """Names of tensors in :meth:`state_dict` that are reset to their initial values in every task, such as
+    BatchNorm's number of batches."""
+    remarks: tuple[str, ...] = ()
+    """Lines for ``run.log``, for example about parameters that clients do not send. Set by :meth:`prepare`."""
+    trains: bool = True
+    """False if there is nothing to train: local steps then only take virtual time."""
+    computed_by: str = "the problem itself"
+    """What computes the gradients of this problem, for ``run.log``."""
+    target_metric: tuple[str, str] | None = None
+    """The metric that ``target`` refers to, and ``"above"`` or ``"below"``, the side of the target that it must reach;
+    None if there is no such metric."""
+    better: Mapping[str, str] | str | None = None
+    """``"larger"`` or ``"smaller"`` by metric: which values are better, for metrics whose names do not tell."""
+    to_predictions: Predictions = Predictions()
+    """Returns the predicted classes or labels, given outputs of the model and the targets of the same examples."""
+    run_randomness: Randomness = Randomness(0)
+    """Source of the random numbers of attacks on data. :meth:`prepare` may set it to its argument."""
+    pooled_statistics: tuple[str, ...] = ()
+    """What :meth:`prepare` has computed from the examples of all clients for training, such as ``"scaling"``. Privacy
+    does not cover it."""
+    client_parts: tuple[str, ...] = ()
+    """The parts of each client's held-out examples: ``"test"``, ``"validation"``, both or none."""
+    data_depends_on_seed: bool = True
+    """Whether runs with different seeds may have different data, because examples are drawn. False for data that are
+    loaded; reports then do not combine runs on different data."""
+
+    def __init_subclass__(cls, **more: Any) -> None:
+        """Reset what a base class states about its data, if the subclass prepares other data."""
+        super().__init_subclass__(**more)
+        if "prepare" in vars(cls):
+            for name in ("data_depends_on_seed", "data_sha256"):
+                if name not in vars(cls):
+                    setattr(cls, name, vars(Problem)[name])
+
+    @abstractmethod
+    def prepare(self, clients: int, randomness: Randomness) -> None:
+        """Load or draw the data and distribute them over the clients. Sets ``clients``, ``samples`` and ``layout``.
+
+        Args:
+            clients: number of clients.
+            randomness: source of the run's random numbers. Use no other random numbers, so that they depend only on the
+                seed.
+        """
+
+    @property
+    def metric_directions(self) -> dict[str, str]:
+        """The directions that ``better`` and ``target_metric`` state, by metric. They are stored with a run."""
+        return direction_of_target(self.target_metric) | check_better(self.better)
+
+    def initial(self) -> Tensor:
+        """A new copy of the initial model ``[d]``; zeros unless overridden."""
+        return self.layout.zeros()
+
+    @abstractmethod
+    def gradient(self, x: Tensor, client: int, batch: Tensor | None, seed: int) -> Tensor:
+        """The gradient of a client's mean loss over ``batch`` at the model ``x``, with the length of ``x``.
+
+        Args:
+            x: the client's model, ``[d]``, or longer with :attr:`sharing`. Its parameters must not be changed. Its
+                running statistics are updated in place.
+            client: the client's id.
+            batch: positions ``0 .. samples[client] - 1`` among the client's examples; None for all examples.
+            seed: 63-bit seed for the model's random numbers, such as those of dropout; different in each step.
+        """
+
+    def descend(self, x: Tensor, client: int, batch: Tensor | None, seed: int, lr: Tensor) -> None:
+        """Make a step ``x <- x - lr * gradient`` in place, with ``lr [1]``.
+
+        Some problems override this method, to save the time and memory for a separate gradient.
+        """
+        x.addcmul_(lr, self.gradient(x, client, batch, seed), value=-1.0)
+
+    @abstractmethod
+    def evaluate(self, x: Tensor) -> dict[str, float]:
+        """Metrics of one parameter vector, such as ``loss, accuracy, val_loss, val_accuracy``."""
+
+    def change_examples(self, clients: NDArray[np.int64], change: Poison) -> None:
+        """Change the training examples of some clients, for attacks on data.
+
+        Args:
+            clients: ids of the clients, ``[k]``.
+            change: the attack, which is called once for each of these clients, in their order.
+
+        Raises:
+            ConfigError: if the problem has no examples with classes, or if clients share examples.
+        """
+        raise ConfigError(f"attack: {type(self).__name__} has no examples with classes that an attacker could change")
+
+    def gradient_at(self, x: Tensor, client: int, batch: Tensor | None, seed: int, change: ExampleChange) -> Tensor:
+        """The :meth:`gradient` over examples that ``change`` has changed, for local rules such as adversarial training.
+
+        Raises:
+            ConfigError: if the problem has no examples that can be changed.
+        """
+        raise ConfigError(f"local: its rule changes examples, and {type(self).__name__} has none")
+
+    def example_losses(self, x: Tensor, client: int, batch: Tensor | None = None) -> Tensor:
+        """The loss of each of a client's training examples, ``[samples]``, or of those in ``batch``.
+
+        Random parts of the model, such as dropout, are switched off. The mean is the client's objective.
+
+        Args:
+            x: the client's model, ``[d]``.
+            client: the client's id.
+            batch: positions ``0 .. samples[client] - 1`` among the client's examples; None for all examples.
+
+        Raises:
+            ConfigError: if the problem has no such losses.
+        """
+        raise ConfigError(f"problem: {type(self).__name__} has no losses of single examples")
+
+    def require_example_losses(self) -> None:
+        """Raise the ConfigError of :meth:`example_losses` if the problem has none."""
+        self.example_losses(self.initial(), int(self.samples.argmax()))
+
+    def network(self, x: Tensor) -> tuple[nn.Module, Tensor]:
+        """A copy of the model as a torch module, and an example ``[1, ...]`` of zeros; see :meth:`Federation.network`.
+
+        Raises:
+            ConfigError: if the model is no torch module.
+        """
+        raise ConfigError(f"problem: {type(self).__name__} has no torch module, which this strategy needs")
+
+    def convex_bound(self, x: Tensor, client: int) -> ConvexBound:
+        """A convex upper bound of a client's mean loss that equals the loss at the parameters ``x [d]``.
+
+        Methods of successive convex approximation minimise such a bound in each step.
+
+        Raises:
+            ConfigError: if the problem has no such bound.
+        """
+        raise ConfigError(
+            f"problem: {type(self).__name__} has no convex bounds of its loss; take problem=gaussian_process "
+            "data=temperatures clients=4"
+        )
+
+    def add_metric(self, name: str, metric: ModelMetric) -> None:
+        """Add a metric to the result of :meth:`evaluate`. It is computed for the test examples.
+
+        Raises:
+            ConfigError: if the problem has no test examples with classes.
+        """
+        kind = type(self).__name__
+        raise ConfigError(f"problem: {kind} has no test examples with classes for {name}; take classification")
+
+    def chain(self) -> Chain | None:
+        """The problem as a chain of linear layers, which can be trained without autograd; None for other models."""
+        return None
+
+    def stackable_module(self) -> StackableModule | None:
+        """The problem as a module that a GPU can train for many clients at once; None if this is impossible."""
+        return None
+
+    def to_device(self, device: torch.device) -> Problem:
+        """A copy for training on another device, with its data there. It only takes vectors on this device.
+
+        Raises:
+            ConfigError: if this problem can only be trained in main memory.
+        """
+        raise ConfigError(f"device={device.type}: {type(self).__name__} is trained in main memory only, use device=cpu")
+
+    def with_linear(self, make: Callable[[str, str | None], ManualLayer]) -> Problem:
+        """A copy that uses other code for its linear layers, such as a compiled kernel.
+
+        The result is the problem itself if it has no linear layers in single precision that can be replaced.
+
+        Args:
+            make: a function that returns a layer, given the names of its weight and of its bias (None without a bias).
+        """
+        return self
+
+    def data_sha256(self) -> str:
+        """SHA-256 of the data after :meth:`prepare`. A run is only resumed on data with the same hash.
+
+        By default, the hash covers all arrays of the problem. Override this method if some arrays are not data, or are
+        computed from the data: ``return fedsim.content_sha256(self.x, self.y)``.
+        """
+        return content_sha256(self)
+
+    def evaluate_clients(self, x: Tensor, clients: NDArray[np.int64], part: str) -> dict[str, NDArray[np.float64]]:
+        """Metrics of one parameter vector on the held-out examples of each client, such as ``loss, accuracy``.
+
+        Args:
+            x: the parameters ``[d]``; must not be changed.
+            clients: ids of the clients, ``[k]``.
+            part: the part of the held-out examples, one of ``client_parts``.
+
+        Returns:
+            The values ``[k]`` of each metric, NaN for clients without examples in this part. Empty if the problem has
+            no held-out examples.
+        """
+        return {}
+
+    def state_dict(self, x: Tensor) -> dict[str, Tensor]:
+        """The model with parameters ``x [d]`` as named tensors, as runs save it."""
+        return {name: each.clone() for name, each in self.layout.split(x).items()}
+
+    def read_model(self, path: str | Path, setting: str) -> Tensor:
+        """The model in a safetensors file as a vector, including private parameters and running statistics.
+
+        Args:
+            path: the file, with the tensors of :meth:`state_dict`.
+            setting: name of the setting with this path, for error messages.
+
+        Raises:
+            ConfigError: if the file cannot be read, or does not have the tensors of the model.
+        """
+        tensors = read_tensors(setting, path, self.state_dict(self.initial()))
+        model = (self.layout if self.sharing is None else self.sharing).join(tensors)
+        for name, tensor in self.state_dict(model).items():
+            if name not in self.counters and not same_values(tensor, tensors[name]):
+                raise ConfigError(
+                    f"{setting}={path}: '{name}' is not trained, so its values must be those of the problem's own model"
+                )
+        return model
+
+    def computing_objects(self) -> Iterable[object]:
+        """The objects that compute gradients and metrics.
+
+        If one of them is user code, the global random generators are seeded before it runs.
+        """
+        return [self]
+
+    def class_counts(self) -> NDArray[np.int64] | None:
+        """Number of training examples by client and class, ``[clients, classes]``; None if there are no classes."""
+        return None
+
+    def client_table(self) -> dict[str, NDArray[Any]]:
+        """Columns for ``clients.parquet``, each of length ``clients``."""
+        return {"samples": self.samples}
+
+
+def objective_weights(samples: NDArray[np.int64], weighting: str) -> NDArray[np.float64]:
+    """The weights ``p [clients]`` of an objective ``sum_i p_i f_i``.
+
+    Args:
+        samples: number of examples of each client, ``n [clients]``.
+        weighting: ``samples`` for weights proportional to ``n_i``, ``uniform`` for equal weights of all clients with
+            examples.
+
+    Raises:
+        ConfigError: if ``weighting`` is neither ``samples`` nor ``uniform``.
+    """
+    counts = samples if check_choice("weighting", weighting, WEIGHTINGS) == "samples" else samples > 0
+    weights: NDArray[np.float64] = counts / max(int(counts.sum()), 1)
+    return weights

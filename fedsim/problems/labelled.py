@@ -1,0 +1,140 @@
+"""The base class of problems that load a data set and distribute it over the clients."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+from typing_extensions import override
+
+from fedsim.core.errors import ConfigError
+from fedsim.core.randomness import Randomness
+from fedsim.data.dataset import Dataset, as_source, load_and_hash
+from fedsim.data.files import ImageFolder, TableFile
+from fedsim.data.images import Embedded
+from fedsim.data.partitions import Dirichlet, DisjointSpread, FlwrDatasets, Iid, LabelTable, Natural, Partition, Spread
+from fedsim.problems.base import Problem
+
+CLIENTS_AT_ONCE, EXAMPLES_AT_ONCE = 100, 10**6
+"""Maximum numbers of clients and examples that are looked up together. With a partition that draws the examples on each
+use, this takes a tenth of the time of one look-up per client."""
+
+
+class LabelledProblem(Problem):
+    """Base of problems that load a labelled data set, which a partition distributes over the clients.
+
+    Attributes:
+        labels: the target of each training example, ``[n, ...]``: its class, numbers or labels.
+        outputs: number of outputs of a model: one for each class, number or label.
+        spread: the examples of each client.
+
+    Args:
+        data: a source, a :class:`~fedsim.data.dataset.Dataset`, or anything that
+            :func:`~fedsim.data.dataset.as_source` takes; None for the embedded images.
+        partition: how to distribute the training examples; None for :class:`~fedsim.data.partitions.Dirichlet`, or for
+            :class:`~fedsim.data.partitions.Iid` if the examples have no classes.
+        targets: kind of the labels, see :meth:`fedsim.Dataset.from_arrays`.
+    """
+
+    data_depends_on_seed = False
+    _label_names: tuple[Any, ...] | None = None
+    _natural_clients: NDArray[Any] | None = None
+    labels: NDArray[np.int64]
+    outputs: int
+    spread: Spread
+
+    def __init__(self, data: Any, partition: Partition | None, targets: str = "classes") -> None:
+        self._targets = targets
+        self.data = Embedded() if data is None else as_source(data, targets)
+        default = Dirichlet() if targets == "classes" else Iid()
+        self.partition = default if partition is None else partition
+        if not isinstance(self.partition, Partition):
+            raise ConfigError(f"partition={partition!r}: must be a Partition")
+        if partition is None and isinstance(self.data, Dataset) and self.data.train_ids is not None:
+            raise ConfigError("partition=None: the data name a client for each example; give Natural() to use them")
+        self._check_client_setting()
+
+    def _check_client_setting(self) -> None:
+        """Reject a setting that says which client each example of a file belongs to, if the partition ignores it."""
+        setting = {TableFile: "client", ImageFolder: "clients"}.get(type(self.data))
+        value = getattr(self.data, setting) if setting else None
+        is_users_class = not type(self.partition).__module__.startswith("fedsim.data.partitions.")
+        if value and not (is_users_class or isinstance(self.partition, (Natural, FlwrDatasets))):
+            raise ConfigError(
+                f"data.{setting}={value}: has no effect with {type(self.partition).__name__}; set partition=natural"
+            )
+
+    @override
+    def prepare(self, clients: int, randomness: Randomness) -> None:
+        data, self._data_sha256 = load_and_hash(self.data, self._targets)
+        self._label_names, self.run_randomness = data.label_names, randomness
+        self.clients, self.labels, self.outputs = clients, data.train_y.numpy(), data.outputs
+        self.pooled_statistics = data.pooled_statistics
+        self.prepare_data(data, randomness)
+
+    @abstractmethod
+    def prepare_data(self, data: Dataset, randomness: Randomness) -> None:
+        """Set ``samples``, ``layout`` and ``spread``, and prepare everything that training and evaluation use."""
+
+    @abstractmethod
+    def training_rows(self, clients: NDArray[np.int64]) -> Tensor:
+        """The rows ``[examples]`` of the training set on which ``clients [k]`` train, in the order of ``clients``."""
+
+    def distribute(self, data: Dataset, rows: NDArray[np.int64], randomness: Randomness) -> Spread:
+        """Distribute some rows of the training set over the clients, by the partition.
+
+        The result has the examples of each client as positions in ``rows``.
+        """
+        natural_ids = None if data.train_ids is None else data.train_ids.numpy()[rows]
+        classes = self.outputs if data.targets == "classes" else None
+        table = LabelTable(self.labels[rows], classes, natural_ids)
+        table.feature = lambda position: data.train_x.flatten(1)[:, position].double().numpy()[rows]
+        spread = self.partition.split(table, self.clients, randomness)
+        if natural_ids is not None and isinstance(self.partition, Natural):
+            # All examples of a client have the same natural client, so look at the first one.
+            ids = natural_ids[[examples[0] for examples in spread.each(np.arange(self.clients))]]
+            self._natural_clients = ids if data.client_names is None else np.array(data.client_names)[ids]
+        return spread
+
+    @override
+    def data_sha256(self) -> str:
+        return self._data_sha256
+
+    @property
+    def label_names(self) -> tuple[Any, ...] | None:
+        """Names of the classes, after :meth:`prepare`; None if they have none."""
+        return self._label_names
+
+    @override
+    def class_counts(self) -> NDArray[np.int64] | None:
+        if self._targets != "classes":
+            return None
+        classes = self.outputs
+        counts = np.empty((self.clients, classes), dtype=np.int64)
+        at_once = max(1, min(CLIENTS_AT_ONCE, EXAMPLES_AT_ONCE // max(1, int(self.samples.max()))))
+        for start in range(0, self.clients, at_once):
+            ids = np.arange(start, min(start + at_once, self.clients))
+            client_index = np.repeat(np.arange(len(ids)), self.samples[ids])
+            # One number for each pair of client and class, so that one bincount counts all pairs.
+            pairs = client_index * classes + self.labels[self.training_rows(ids).numpy()]
+            counts[ids] = np.bincount(pairs, minlength=len(ids) * classes).reshape(len(ids), classes)
+        return counts
+
+    @override
+    def client_table(self) -> dict[str, NDArray[Any]]:
+        """The columns ``samples`` and ``class_0 .. class_{classes - 1}``, numbers of training examples of each class.
+
+        The columns of classes are left out if there are no classes. They are also left out if clients draw their
+        examples on each use: drawing the examples of a million clients would take longer than the run. With
+        ``partition=natural``, ``natural_client`` is the id of each client in the data.
+        """
+        columns = super().client_table()
+        if self._natural_clients is not None:
+            columns["natural_client"] = self._natural_clients
+        counts = self.class_counts() if isinstance(self.spread, DisjointSpread) else None
+        if counts is not None:
+            columns |= {f"class_{label}": each for label, each in enumerate(counts.T)}
+        return columns

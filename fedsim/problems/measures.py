@@ -1,0 +1,179 @@
+"""Losses and metrics as objects: functions of a model's outputs and the targets of the same examples.
+
+Training uses the gradient of the loss. Evaluations compute the loss and all metrics with :func:`measure_groups`. Both
+are objects of :class:`Measure`.
+
+There are four kinds of targets: ``classes`` ``[n]``, a ``sequence`` of classes ``[n, positions]``, ``multilabel`` (bool
+``[n, labels]``) and ``numbers`` (``[n]`` or ``[n, k]``), see :class:`~fedsim.data.dataset.Dataset`. The outputs of a
+model have the shape of the targets, followed by the number of classes if the targets are classes. With the loss
+``binary``, there is only one output for two classes, which is positive for class 1.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from fedsim.core.checks import check_choice
+from fedsim.core.errors import ConfigError, SimulationError, error_text
+from fedsim.problems.directions import FALLING as FALLING
+from fedsim.problems.directions import RISING as RISING
+from fedsim.problems.directions import is_rising as is_rising
+from fedsim.problems.directions import is_unclear as is_unclear
+from fedsim.problems.predictions import Predictions
+
+MeasureFunction: TypeAlias = Callable[[Tensor, Tensor], Any]
+"""A function that computes a loss or metric. It takes outputs and targets of ``n`` examples, and returns one number, or
+one number for each example, ``[n]``, of which the mean is used."""
+
+HALF_PRECISION = (torch.bfloat16, torch.float16)
+
+
+class Measure:
+    """A loss or a metric.
+
+    Attributes:
+        name: name in error messages.
+        function: the function that computes the loss or metric.
+        target_kinds: the kinds of targets that the function can take; empty for all kinds.
+        by_example: whether the function returns one number for each example. The examples may then be divided into any
+            batches.
+    """
+
+    def __init__(
+        self, name: str, function: MeasureFunction, target_kinds: Sequence[str] = (), by_example: bool = True
+    ) -> None:
+        self.name, self.function, self.target_kinds, self.by_example = name, function, tuple(target_kinds), by_example
+
+    def __call__(self, outputs: Tensor, targets: Tensor) -> Any:
+        """Call the function for outputs and targets of ``n`` examples."""
+        # Many models return [n, 1] where the function needs [n].
+        has_one_output = targets.ndim == 1 and outputs.ndim == 2 and outputs.shape[1] == 1
+        return self.function(outputs.squeeze(1) if has_one_output else outputs, targets)
+
+    def precisely(self, outputs: Tensor, targets: Tensor) -> Any:
+        """Call the function in single precision at least, for evaluations. Half precision rounds and overflows."""
+        if outputs.dtype not in HALF_PRECISION:
+            return self(outputs, targets)
+        has_numbers = targets.is_floating_point()
+        try:
+            return self(outputs.float(), targets.float() if has_numbers else targets)
+        except RuntimeError:  # a user's function may have tensors in the model's dtype, such as weights of classes
+            return self(outputs, targets.to(outputs.dtype) if has_numbers else targets)
+
+    def of_logits(self, predictions: Predictions) -> Measure:
+        """Return this metric of logits as a metric of the outputs that ``predictions`` describes."""
+        return Measure(self.name, partial(_of_logits, self.function, predictions), self.target_kinds, self.by_example)
+
+    def check(self, key: str, target_kind: str) -> None:
+        """Check that the loss or metric can be computed for a kind of targets.
+
+        Args:
+            key: name of the setting that contains the loss or metric.
+            target_kind: the kind of targets.
+
+        Raises:
+            ConfigError: if it cannot be computed; the message begins with ``key``.
+        """
+        if self.target_kinds and target_kind not in self.target_kinds:
+            allowed = " or ".join(self.target_kinds)
+            raise ConfigError(f"{key}={self.name}: is for targets={allowed}, not for {target_kind}")
+
+
+def _of_logits(metric: MeasureFunction, predictions: Predictions, outputs: Tensor, targets: Tensor) -> Any:
+    return metric(predictions.logits(outputs, targets), targets)
+
+
+def example_means(values: Tensor) -> Tensor:
+    """The mean over the values of each example, ``[n]``."""
+    return values if values.ndim == 1 else values.flatten(1).mean(1)
+
+
+def predictions(outputs: Tensor, targets: Tensor) -> Tensor:
+    """The most likely classes or labels, in the shape of ``targets``."""
+    return Predictions()(outputs, targets)
+
+
+def measure_by_name(key: str, name: Any, known: Mapping[str, Measure]) -> Measure:
+    """The loss or metric ``known[name]``; an unknown name raises a :class:`ConfigError` that begins with ``key``."""
+    if isinstance(name, str) and "." in name:
+        raise ConfigError(f"{key}={name}: unknown name; write your own function as {{_target_: {name}}}")
+    return known[check_choice(key, name, known)]
+
+
+def measure_name(function: Any) -> Any:
+    """The name of a function, of the function in a ``functools.partial``, or of an object's class."""
+    function = getattr(function, "func", function)
+    return function if isinstance(function, str) else getattr(function, "__name__", type(function).__name__)
+
+
+def measure_groups(
+    module: nn.Module,
+    measures: Mapping[str, Measure],
+    batches: Iterable[tuple[Tensor, Tensor]],
+    sizes: list[int],
+) -> dict[str, NDArray[np.float64]]:
+    """Compute losses and metrics for groups of examples, such as the examples of each client, ``[groups]`` each.
+
+    Args:
+        module: the model, from examples to outputs, in evaluation mode.
+        measures: the losses and metrics, by the names of their columns.
+        batches: examples and targets of all groups, one group after another. A batch may have any size, and may contain
+            examples of several groups.
+        sizes: number of examples in each group, at least 1.
+
+    Raises:
+        SimulationError: if a loss or metric fails, such as a user's function.
+    """
+    # The value of each example, for measures with by_example; and all outputs and targets, for the other measures.
+    values: dict[str, list[Tensor]] = {name: [] for name, each in measures.items() if each.by_example}
+    outputs_and_targets: list[tuple[Tensor, Tensor]] = []
+    for examples, targets in batches:
+        outputs = module(examples)
+        for name, values_of_batches in values.items():
+            with _naming_errors(name, measures[name], len(targets)):
+                values_of_batches.append(measures[name].precisely(outputs, targets).double())
+        if len(values) < len(measures):
+            outputs_and_targets.append((outputs, targets))
+    groups: list[tuple[Tensor, Tensor]] = []  # outputs and targets of each group
+    if outputs_and_targets:
+        all_outputs, all_targets = (torch.cat(each) for each in zip(*outputs_and_targets, strict=True))
+        groups = list(zip(torch.split(all_outputs, sizes), torch.split(all_targets, sizes), strict=True))
+    results: dict[str, NDArray[np.float64]] = {}
+    for name, each in measures.items():
+        if each.by_example:
+            group_of_example = np.repeat(np.arange(len(sizes)), sizes)
+            sums = np.bincount(group_of_example, torch.cat(values[name]).numpy())
+            results[name] = sums / sizes
+        else:
+            results[name] = np.array([_measure_group(name, each, *group) for group in groups])
+    return results
+
+
+def _measure_group(column: str, measure: Measure, outputs: Tensor, targets: Tensor) -> float:
+    """Compute a loss or metric for all examples of a group."""
+    with _naming_errors(column, measure, len(targets)):
+        value = measure.precisely(outputs, targets)
+        if value is None:  # numpy would convert it to NaN
+            raise TypeError("it returns None, must return a number")
+        if isinstance(value, Tensor):
+            value = value.double()  # NumPy has no bfloat16
+        return float(np.mean(np.asarray(value, dtype=np.float64)))
+
+
+@contextmanager
+def _naming_errors(column: str, measure: Measure, examples: int) -> Iterator[None]:
+    """Convert any error to a :class:`SimulationError` that names the loss or metric and the number of examples."""
+    try:
+        yield
+    except Exception as error:  # user code may raise anything
+        key = "problem.loss" if column == "loss" else "problem.metrics"
+        text = f"{type(error).__name__}: {error_text(error)}"
+        raise SimulationError(f"{key}={measure.name}: fails for {examples} examples: {text}") from error

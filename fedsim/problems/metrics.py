@@ -1,0 +1,151 @@
+"""Metrics. Users give keys of ``METRICS`` or functions; :mod:`fedsim.problems.measures` describes their arguments."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedsim.core.errors import ConfigError
+from fedsim.core.log import METRIC_COLUMNS
+from fedsim.problems.directions import FALLING as FALLING
+from fedsim.problems.directions import RISING as RISING
+from fedsim.problems.directions import is_rising as is_rising
+from fedsim.problems.directions import is_unclear as is_unclear
+from fedsim.problems.losses import CrossEntropy, binary
+from fedsim.problems.measures import Measure, example_means, measure_by_name, measure_name, predictions
+from fedsim.problems.predictions import Predictions
+
+
+def _has_single_outputs(outputs: Tensor, targets: Tensor) -> bool:
+    """Whether there is one output for each target: for a label, or for class 1 of two. Else there is one per class."""
+    return outputs.shape == targets.shape
+
+
+def accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
+    """For each example 1 if its class or all its labels are right, else 0; for a sequence the share of right ones."""
+    return Predictions().are_right(outputs, targets)
+
+
+def macro_f1(outputs: Tensor, targets: Tensor) -> float:
+    """Mean over classes or labels of ``2 TP / (2 TP + FP + FN)``, with true and false positives and false negatives.
+
+    Classes that neither occur nor are predicted are left out, while such labels count as 0. Same as scikit-learn's
+    ``f1_score(average="macro")``.
+    """
+    predicted = predictions(outputs, targets)
+    # `hits` are TP, and `counts` are 2 TP + FP + FN: how often a class is predicted plus how often it occurs.
+    if targets.dtype is torch.bool:
+        hits, counts = (predicted & targets).sum(0), predicted.sum(0) + targets.sum(0)
+        return float((2 * hits / counts.clamp_min(1)).double().mean())
+    predicted, targets = predicted.long().flatten(), targets.flatten()
+    classes = int(max(predicted.max(), targets.max())) + 1
+    hits = torch.bincount(targets[predicted == targets], minlength=classes)
+    counts = torch.bincount(predicted, minlength=classes) + torch.bincount(targets, minlength=classes)
+    return float((2 * hits[counts > 0].double() / counts[counts > 0]).mean())
+
+
+def auc(outputs: Tensor, targets: Tensor) -> float:
+    """Area under the ROC curve: the mean over labels, or over classes, each compared with all other classes.
+
+    Same as scikit-learn's ``roc_auc_score(multi_class="ovr")`` of the softmax. A class is left out if no example or
+    every example belongs to it. The result is NaN if all classes are left out.
+    """
+    if _has_single_outputs(outputs, targets):
+        scores, positive = outputs.double().reshape(len(targets), -1), targets.reshape(len(targets), -1) > 0
+    else:
+        scores = outputs.double().softmax(-1).flatten(0, -2)
+        positive = targets.reshape(-1, 1) == torch.arange(scores.shape[1])
+    areas = [_roc_area(*columns) for columns in zip(scores.T.numpy(), positive.T.numpy(), strict=True)]
+    defined = [area for area in areas if not np.isnan(area)]
+    return float(np.mean(defined)) if defined else np.nan
+
+
+def _roc_area(scores: NDArray[Any], positive: NDArray[np.bool_]) -> float:
+    """The probability that a positive example has a higher score than a negative one; equal scores count half.
+
+    This is the Mann-Whitney U statistic, computed from the ranks of the scores.
+
+    Args:
+        scores: score of each example, ``[n]``.
+        positive: whether each example is positive, ``[n]``.
+    """
+    positives = int(positive.sum())
+    pairs = positives * int((~positive).sum())
+    if not pairs:
+        return np.nan
+    _, value_index, ties = np.unique(scores, return_inverse=True, return_counts=True)
+    ranks = (np.cumsum(ties) - (ties - 1) / 2)[value_index]  # equal scores have the mean of their ranks
+    smallest_sum = positives * (positives + 1) / 2  # the sum of ranks if positive examples have the lowest scores
+    return float((ranks[positive].sum() - smallest_sum) / pairs)
+
+
+def mean_absolute_error(outputs: Tensor, targets: Tensor) -> Tensor:
+    """The absolute error of each example ``[n]``, the mean over its numbers."""
+    return example_means((predictions(outputs, targets.double()).double() - targets.double()).abs())
+
+
+def r2(outputs: Tensor, targets: Tensor) -> float:
+    """``1 - sum (y - f)^2 / sum (y - mean y)^2``, the mean over the numbers of an example; NaN for one example.
+
+    Same as scikit-learn's ``r2_score``: if all targets are equal, the result is 1 for exact predictions, else 0.
+    """
+    numbers = targets.double().reshape(len(targets), -1)
+    error = (numbers - outputs.double().reshape(numbers.shape)).square().sum(0)
+    variation = (numbers - numbers.mean(0)).square().sum(0)
+    values = torch.where(variation > 0, 1 - error / variation, torch.where(error == 0, 1.0, 0.0).double())
+    return float(values.mean()) if len(targets) > 1 else np.nan
+
+
+def perplexity(outputs: Tensor, targets: Tensor) -> float:
+    """``exp`` of the mean cross-entropy, which is binary if there is one output for two classes."""
+    loss = binary if _has_single_outputs(outputs, targets) else CrossEntropy()
+    return float(loss(outputs, targets).double().mean().exp())
+
+
+METRICS = {
+    "accuracy": Measure("accuracy", accuracy, ("classes", "sequence", "multilabel")),
+    "macro_f1": Measure("macro_f1", macro_f1, ("classes", "sequence", "multilabel"), by_example=False),
+    "auc": Measure("auc", auc, ("classes", "sequence", "multilabel"), by_example=False),
+    "perplexity": Measure("perplexity", perplexity, ("classes", "sequence"), by_example=False),
+    "mean_absolute_error": Measure("mean_absolute_error", mean_absolute_error, ("numbers",)),
+    "r2": Measure("r2", r2, ("numbers",), by_example=False),
+}
+"""The metrics that can be chosen by name."""
+
+
+def metrics_of(metrics: Any) -> dict[str, Measure]:
+    """Return the metrics for a problem's setting ``metrics``, by the names of their columns.
+
+    Args:
+        metrics: a key of ``METRICS``, a function, a list of keys and functions, or a mapping from columns to keys and
+            functions. In a list, columns have the names of the metrics or functions.
+
+    Raises:
+        ConfigError: for unknown names, and for two columns of the same name.
+    """
+    if isinstance(metrics, str) or callable(metrics):
+        metrics = [metrics]
+    if not isinstance(metrics, (Mapping, Sequence)):
+        raise ConfigError(f"metrics={metrics}: must be a list, allowed: {', '.join(METRICS)}, and functions")
+    pairs = metrics.items() if isinstance(metrics, Mapping) else [(measure_name(each), each) for each in metrics]
+    measures: dict[str, Measure] = {}
+    for column, metric in pairs:
+        # A user's function gets all outputs at once, because its result may not be a mean over examples.
+        is_function = callable(metric)
+        measure = (
+            Measure(column, metric, by_example=False) if is_function else measure_by_name("metrics", metric, METRICS)
+        )
+        if not isinstance(column, str) or not re.fullmatch(r"[A-Za-z]\w*", column):
+            raise ConfigError(f"metrics={column}: must be a name of letters, digits and _; give {{NAME: function}}")
+        if column in ("loss", *METRIC_COLUMNS) or column.startswith(("val_", "client_", "own_")):
+            raise ConfigError(f"metrics={column}: is the name of another column; give {{NAME: function}}")
+        if column in measures:
+            raise ConfigError(f"metrics={column}: is given twice")
+        measures[column] = measure
+    return measures

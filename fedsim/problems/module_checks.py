@@ -1,0 +1,137 @@
+"""Tries a user's module before the run, and rejects it if results would depend on the order in which clients train."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.randomness import has_drawn, seeded
+from fedsim.core.vectors import same_values
+from fedsim.problems.modules import evaluation_mode, train_mode
+
+
+class SideEffects(NamedTuple):
+    """Side effects of a forward pass in training."""
+
+    draws: bool
+    """Whether the forward pass draws random numbers."""
+    changed_buffers: tuple[str, ...]
+    """Names of the buffers that the forward pass changes: running statistics and counters."""
+
+
+def check_module(module: nn.Module, x: Tensor, shape: tuple[int, ...] | None) -> SideEffects:
+    """Reject a module that cannot be trained by many clients, and return the side effects of its forward passes.
+
+    Args:
+        module: the user's module, which is in training mode afterwards.
+        x: some examples ``[n, ...]``.
+        shape: the required shape of the output for one example; None for any shape.
+
+    Raises:
+        ConfigError: if the module cannot take the examples or does not return outputs ``[n, *shape]``; if it stores
+            anything but buffers from one batch to the next; or if, in evaluation, its output for an example depends on
+            the other examples of the batch.
+    """
+    name, original_x = type(module).__name__, x.clone()
+    train_mode(module)
+    with torch.no_grad():
+        buffers = _initial_buffers(module, x, shape)
+        with seeded(0):
+            first = _checked_call(module, x)
+            draws = has_drawn(0, x.device)
+        with seeded(0):
+            second = _checked_call(module, x)
+        buffers_after = dict(module.named_buffers())
+        if buffers_after.keys() != buffers.keys():
+            raise ConfigError(f"model: {name} makes new buffers in a forward pass; make them in its constructor")
+        changed_buffers = tuple(key for key, each in buffers_after.items() if not same_values(buffers[key], each))
+        for key in changed_buffers:
+            buffers_after[key].copy_(buffers[key])  # so that the check leaves no trace
+    if not torch.equal(original_x.nan_to_num(), x.nan_to_num()):
+        raise ConfigError(f"model: {name} changes the examples, which other clients need, too; change a copy instead")
+    if not torch.equal(first.nan_to_num(), second.nan_to_num()):
+        raise ConfigError(
+            f"model: {name} returns different outputs for the same batch and seed: it stores values between batches, "
+            "which would leak from client to client; reset them in forward()"
+        )
+    _check_evaluation(module, x)
+    return SideEffects(draws, changed_buffers)
+
+
+def _initial_buffers(module: nn.Module, x: Tensor, shape: tuple[int, ...] | None) -> dict[str, Tensor]:
+    """Call a module for the first time, check the outputs, and return copies of its buffers as they were before.
+
+    The call creates the weights and buffers of lazy layers. Arguments are those of :func:`check_module`.
+    """
+    before = {key: each.clone() for key, each in module.named_buffers() if not is_lazy(each)}
+    statistics = ((part, getattr(part, "running_mean", None)) for part in module.modules())
+    lazy_norms: list[Any] = [part for part, mean in statistics if isinstance(mean, Tensor) and is_lazy(mean)]
+    _check_outputs(_checked_call(module, x), type(module).__name__, len(x), shape)
+    for part in lazy_norms:
+        part.reset_running_stats()  # the call has created the statistics, and already updated them
+    # `before` has all buffers except those of lazy layers, which have their initial values again.
+    return {key: each.clone() for key, each in module.named_buffers()} | before
+
+
+def _check_outputs(outputs: Any, name: str, n: int, shape: tuple[int, ...] | None) -> None:
+    """Reject outputs that are no floats ``[n, *shape]``. For a single output ``[n, 1]``, also allow ``[n]``."""
+    output_shape = tuple(outputs.shape) if isinstance(outputs, Tensor) else ()
+    is_wrong = shape is not None and (n, *shape) not in (output_shape, (*output_shape, 1))
+    if output_shape[:1] != (n,) or is_wrong:
+        result = list(output_shape) if isinstance(outputs, Tensor) else type(outputs).__name__
+        wanted = str([n, *shape]) if shape is not None else f"[{n}, ...]"
+        raise ConfigError(f"model: {name} must make outputs {wanted} of {n} examples, got {result}")
+    if not outputs.is_floating_point():
+        dtype = str(outputs.dtype).removeprefix("torch.")
+        raise ConfigError(f"model: {name} must make outputs of floats, got {dtype}")
+
+
+def _check_evaluation(module: nn.Module, x: Tensor) -> None:
+    """Reject a module if, in evaluation, its output for an example depends on the other examples of the batch."""
+    with evaluation_mode(module):
+        together = _checked_call(module, x)
+    alone = []
+    for each in torch.split(x, 1):
+        with evaluation_mode(module):
+            alone.append(_checked_call(module, each))
+    if alone[0].shape != together[:1].shape:
+        raise ConfigError(
+            f"model: {type(module).__name__} must make outputs {list(together[:1].shape)} of one example, got "
+            f"{list(alone[0].shape)}; squeeze(-1) keeps the dimension of the batch"
+        )
+    tolerance = max(1e-4, 8 * torch.finfo(together.dtype).eps)
+    if not torch.allclose(torch.cat(alone), together, rtol=tolerance, atol=tolerance, equal_nan=True):
+        raise ConfigError(
+            f"model: in evaluation {type(module).__name__} gives another output for an example alone than in a batch "
+            "(as BatchNorm without running statistics, and layers with random numbers); metrics would depend on the "
+            "order of the data"
+        )
+
+
+def _checked_call(module: nn.Module, x: Tensor) -> Any:
+    """Call the module for examples ``x [n, ...]``, and convert any exception to a :class:`ConfigError`."""
+    try:
+        return module(x)
+    except Exception as error:  # user code may raise anything
+        reason = error_text(error).partition("\n")[0]
+        name, shape, mode = type(module).__name__, list(x.shape[1:]), "training" if module.training else "evaluation"
+        raise ConfigError(
+            f"model: {name} cannot take examples of shape {shape}, {len(x)} at once in {mode} ({reason})"
+        ) from error
+
+
+def check_compiler() -> None:
+    """Check that torch.compile finds a C++ compiler: the one in the environment variable CXX, or g++.
+
+    Raises:
+        ConfigError: if there is no such compiler.
+    """
+    compiler = os.environ.get("CXX", "g++")
+    if shutil.which(compiler) is None:
+        raise ConfigError(f"compile=true: needs a C++ compiler, and there is no {compiler} here; use false")

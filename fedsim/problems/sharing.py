@@ -1,0 +1,156 @@
+"""Selects the part of a model that clients send.
+
+A model has ``p`` trained parameters and ``b`` running statistics (of batch normalisation). Of these ``p + b`` numbers,
+clients send ``d`` to the server, and keep ``q``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from fnmatch import fnmatchcase
+from itertools import accumulate
+from math import prod
+
+import torch
+from torch import Tensor, nn
+
+from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.vectors import Layout
+from fedsim.problems.head import head_names
+from fedsim.problems.modules import evaluation_mode
+
+
+def private_parameters(module: nn.Module, private: str, examples: Tensor | None = None) -> set[str]:
+    """Return the names of the trained parameters that clients do not send.
+
+    Args:
+        module: the model.
+        private: ``none``; ``head`` for the layer that makes the output; ``norms`` for all normalisation layers; or a
+            pattern for the names of parameters or of modules, such as ``body.*``.
+        examples: some examples ``[n, ...]``, to find the head. Without them, it is the layer that is declared last.
+
+    Raises:
+        ConfigError: if the pattern matches no parameter, or there are no such layers.
+    """
+    layer_of = {name: name.rpartition(".")[0] for name, each in module.named_parameters() if each.requires_grad}
+    if private == "none":
+        return set()
+    if private == "head":
+        names = _head(module, examples) & layer_of.keys()
+    elif private == "norms":
+        names = {
+            name for name, layer in layer_of.items() if "norm" in type(module.get_submodule(layer)).__name__.lower()
+        }
+    else:
+        names = {name for name in layer_of if fnmatchcase(name, private) or fnmatchcase(name, f"{private}.*")}
+    if not names:
+        raise ConfigError(f"problem.private={private}: matches no parameter, the model trains {', '.join(layer_of)}")
+    return names
+
+
+def _head(module: nn.Module, examples: Tensor | None) -> set[str]:
+    """Return the names of the parameters of the head, including frozen ones."""
+    if examples is not None:
+        with evaluation_mode(module):
+            if names := head_names(module, examples):
+                return names
+    layer_of = {name: name.rpartition(".")[0] for name, _ in module.named_parameters()}
+    last_layer = list(layer_of.values())[-1]
+    if examples is not None:
+        warn_once(
+            f"problem.private=head: cannot follow the forward pass of {type(module).__name__}, and takes the layer "
+            f"that is declared last, '{last_layer}'; for another layer, set problem.private to its name"
+        )
+    return {name for name, layer in layer_of.items() if layer == last_layer}
+
+
+PRIVATE = "private_part"
+"""Name of the private items of a client's model in the client's state."""
+
+
+class Sharing:
+    """Divides a client's model into a shared part, which is sent to the server, and a private part.
+
+    The **whole** model is a vector ``[p + b]`` of trained parameters and running statistics. Strategies see only its
+    **shared** items ``[d]``, in the same order. Clients keep the other, **private** items ``[q]`` in their state. Local
+    rules train all parameters ``[p]``, shared and private.
+
+    Args:
+        whole_layout: names and shapes of the tensors in the whole vector.
+        initial: the initial whole vector. The problem uses the same tensor, so changes in place affect both.
+        private_names: names of the tensors that clients keep.
+    """
+
+    def __init__(self, whole_layout: Layout, initial: Tensor, private_names: Collection[str]) -> None:
+        self._whole_layout, self.initial = whole_layout, initial
+        self.parameter_count = whole_layout.size - whole_layout.statistics
+        """Number ``p`` of trained parameters."""
+        self.private_names = tuple(name for name in whole_layout.names if name in private_names)
+        is_private = torch.zeros(whole_layout.size, dtype=torch.bool)
+        for name, items in whole_layout.split(is_private).items():
+            items.fill_(name in private_names)
+        self.shared_positions, self.private_positions = (~is_private).nonzero()[:, 0], is_private.nonzero()[:, 0]
+        """The places of the shared and of the private items in the whole vector, ``[d]`` and ``[q]``."""
+        self.is_private = is_private[: self.parameter_count]
+        """``[p]``: whether each trained parameter is private. Private running statistics are not included."""
+        starts = accumulate((prod(shape) for shape in whole_layout.shapes), initial=0)
+        trained = [name for name, at in zip(whole_layout.names, starts, strict=False) if at < self.parameter_count]
+        self.private_parameters = tuple(name for name in trained if name in private_names)
+        """Names of the private tensors, without running statistics."""
+        # Positions of the shared items among the parameters [p], and among the running statistics [b].
+        is_parameter = self.shared_positions < self.parameter_count
+        self._shared_parameters = self.shared_positions[is_parameter]
+        self._shared_statistics = self.shared_positions[~is_parameter] - self.parameter_count
+        all_shapes = zip(whole_layout.names, whole_layout.shapes, strict=True)
+        shapes = {name: shape for name, shape in all_shapes if name not in private_names}
+        statistics = len(self._shared_statistics)
+        self.layout = Layout(tuple(shapes), tuple(shapes.values()), whole_layout.dtype, statistics=statistics)
+        """Names and shapes of the shared tensors."""
+
+    def join(self, state: Mapping[str, Tensor]) -> Tensor:
+        """Return a new whole vector from the values of all tensors by name."""
+        return self._whole_layout.join(state)
+
+    def whole(self, shared: Tensor, private: Tensor | None = None) -> Tensor:
+        """Return a new whole vector ``[p + b]`` with these shared and private items.
+
+        Args:
+            shared: the shared items ``[d]``.
+            private: the private items ``[q]``; None for their initial values.
+        """
+        new = self.initial.clone()
+        new[self.shared_positions] = shared
+        if private is not None:
+            new[self.private_positions] = private
+        return new
+
+    def to_client(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Convert named tensors from the server for a local rule, which needs one number for each trained parameter.
+
+        Tensors ``[..., d]`` become ``[..., p]``, with zeros for private parameters. Tensors of other shapes do not
+        change.
+        """
+        converted = dict(tensors)
+        for name, tensor in tensors.items():
+            if tensor.shape[-1:] == (self.layout.size,):
+                converted[name] = tensor.new_zeros(*tensor.shape[:-1], self.parameter_count)
+                converted[name][..., self._shared_parameters] = tensor[..., : len(self._shared_parameters)]
+        return converted
+
+    def to_server(self, tensors: Mapping[str, Tensor], statistics: Tensor) -> dict[str, Tensor]:
+        """Convert tensors from a local rule for the server.
+
+        Tensors ``[..., p]`` become ``[..., d]``: the shared parameters, followed by the shared running statistics.
+        Tensors of other shapes do not change.
+
+        Args:
+            tensors: tensors by name.
+            statistics: all running statistics ``[b]`` at the end of the task.
+        """
+        converted = dict(tensors)
+        for name, tensor in tensors.items():
+            if tensor.shape[-1:] == (self.parameter_count,):
+                shared_statistics = statistics[self._shared_statistics].to(tensor.dtype)
+                last = shared_statistics.expand(*tensor.shape[:-1], -1)
+                converted[name] = torch.cat((tensor[..., self._shared_parameters], last), dim=-1)
+        return converted

@@ -1,0 +1,736 @@
+"""Classification and regression by any torch module.
+
+:class:`Supervised`, the problem of most runs, combines a data set, a model, a loss and metrics. It checks the user's
+module, distributes the examples over the clients, computes gradients for local steps, and evaluates models.
+
+The gradients of a model are computed by the first of these ways that is possible. The first two train many clients at
+once, with engines of :mod:`fedsim.training`, and the others one client at a time.
+
+================================= ====================================================================================
+what computes gradients           for which models
+================================= ====================================================================================
+engines for ``chain()``           linear layers with ReLU or tanh between them
+engine for ``stackable_module()`` on a GPU: modules that draw no random numbers and have no running statistics
+:class:`ManualSequential`         sequences of common layers with cross-entropy, without the cost of autograd
+:class:`FlatModule`               all others, by autograd
+================================= ====================================================================================
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, ClassVar
+from weakref import WeakSet
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+from typing_extensions import override
+
+from fedsim.client.context import ExampleChange
+from fedsim.core.checks import check_bool, check_choice, check_number
+from fedsim.core.errors import ConfigError, SimulationError, error_text, warn_once
+from fedsim.core.randomness import Randomness, torch_seeded
+from fedsim.data.dataset import Dataset
+from fedsim.data.partitions import Partition
+from fedsim.problems.base import ModelMetric, Poison
+from fedsim.problems.class_weights import cancelling_weights
+from fedsim.problems.client_split import ClientSplit
+from fedsim.problems.directions import assume_direction, check_better, direction_of_target
+from fedsim.problems.flat_module import FlatModule, aligned_vector
+from fedsim.problems.labelled import CLIENTS_AT_ONCE, LabelledProblem
+from fedsim.problems.layers import (
+    Chain,
+    LinearLayer,
+    ManualLayer,
+    ManualSequential,
+    chain_layers,
+    manual_layers,
+    sequence,
+)
+from fedsim.problems.losses import DEFAULTS, check_user_loss, loss_of
+from fedsim.problems.measures import HALF_PRECISION, Measure, MeasureFunction, measure_groups
+from fedsim.problems.metrics import METRICS, metrics_of
+from fedsim.problems.models import Mlp, Model
+from fedsim.problems.module_checks import check_compiler, check_module
+from fedsim.problems.modules import PRECISIONS, StackableModule, copy_module, evaluation_mode, has_gradient_hooks
+from fedsim.problems.predictions import predictions_for
+from fedsim.problems.sharing import Sharing, private_parameters
+
+EVALUATED_AT_ONCE = 500
+"""Number of examples that are evaluated together: enough to keep a core busy, few enough for the memory that
+convolutions need."""
+
+GRADIENT_METHODS = ("gradient", "descend", "examples", "rows")
+"""Methods that determine a client's gradients. If a user's subclass overrides one of them, :meth:`Supervised.chain` and
+:meth:`Supervised.stackable_module` return None, because the engines would not call the new method."""
+
+_RETURNED_MODULES: WeakSet[nn.Module] = WeakSet()
+"""The modules that users' functions have returned, to detect a function that returns a trained module again."""
+
+
+class Supervised(LabelledProblem):
+    """The mean loss of a torch module on labelled examples.
+
+    All training examples are stored once, as the rows of ``train_x``. Some rows are for validation, and the partition
+    distributes all others (``distributed_rows``) over the clients. A batch of a client contains positions among the
+    rows on which this client trains, see :meth:`rows`.
+
+    Two threads must not use the same object, because they would share the module: give each thread a copy.
+
+    Clients may hold out some of their examples (:class:`ClientSplit`), to evaluate models on the data of each client.
+    They train on the other examples, and ``samples`` counts only these. If clients share examples
+    (:class:`~fedsim.data.partitions.Sampled`), one client may train on an example that another client holds out.
+
+    Attributes:
+        train_x, train_y: the whole training set, ``[n, ...]`` each. ``train_x`` is int64 if the model takes whole
+            numbers, and otherwise has the dtype of the model's parameters.
+        distributed_rows, val_rows: the rows of ``train_x`` that are distributed over the clients, and those with which
+            the server's model is validated, both ascending.
+        spread: the examples of each client, as positions in ``distributed_rows``, including held-out examples.
+        val_x, val_y: the validation examples, empty if ``validation`` is 0.
+        test_x, test_y: the test set of the data.
+        draws_random_numbers: whether forward passes in training draw random numbers, for example for dropout.
+
+    Args:
+        data: a source, a :class:`~fedsim.data.dataset.Dataset`, or anything that
+            :func:`~fedsim.data.dataset.as_source` takes: arrays ``(x, y)``, or a data set of torch or Hugging Face.
+            Default: the embedded images.
+        model: a :class:`~fedsim.problems.models.Model`, which builds a module for the shape of the data; a
+            ``torch.nn.Module``, whose weights are the initial model; or a function without arguments that returns a new
+            module. Default: :class:`Mlp`.
+        partition: how to distribute the training examples. Default: :class:`~fedsim.data.partitions.Dirichlet` for
+            classes, else :class:`~fedsim.data.partitions.Iid`.
+        targets: kind of the labels: ``classes``, a ``sequence`` of classes, ``multilabel`` (yes or no for each of
+            several labels) or ``numbers``. Default: ``classes`` in classification, ``numbers`` in regression.
+        loss: ``cross_entropy``, ``binary`` (one output for two classes, or one for each label), ``squared`` or
+            ``huber`` (of numbers), ``weighted_cross_entropy`` (see ``class_weights``), or a function of outputs and
+            targets that returns one number, or one number for each example. Default: the first of these names that
+            suits the targets.
+        metrics: metrics in addition to the loss: ``accuracy``, ``macro_f1``, ``auc``, ``perplexity``,
+            ``mean_absolute_error``, ``r2``, functions of all outputs and targets, a list of names and functions, or a
+            mapping from columns to names and functions. The run key ``target`` refers to the first metric. Default:
+            ``accuracy`` of classes, ``macro_f1`` of labels, ``mean_absolute_error`` of numbers.
+        class_weights: weights of the classes; None for equal weights. ``cross_entropy`` takes the weighted mean of each
+            batch, as torch does, so the weights cancel in batches of one class. With ``weighted_cross_entropy`` they do
+            not.
+        label_smoothing: share of probability that cross-entropy spreads over all classes.
+        validation: share of the training examples for validation of the server's model, 0 to 0.5. If clients have
+            personal models (``private`` or ``buffers=local``), each client holds out this share of its examples.
+        client_validation: share of its examples that each client holds out for validation, 0 to 0.5.
+        client_test: share of its examples that each client holds out for test, 0 to 0.5.
+        private: parameters that clients do not send to the server: ``none``; ``head``, the layer that makes the output;
+            ``norms``, all normalisation layers; or a pattern for names of parameters, such as ``body.*``. Each client
+            then has a personal model, and metrics are means over the clients, so ``client_test`` must be set.
+        buffers: what happens to running statistics, such as those of BatchNorm: with ``average`` the server averages
+            them, so that its model is complete; with ``local`` they stay at the clients, which then have personal
+            models; ``reject`` rejects models with running statistics.
+        precision: precision of forward passes in training: ``float32`` computes in the dtype of the parameters,
+            ``bfloat16`` uses torch's autocast. Parameters, gradients and evaluation do not change.
+        compile: whether forward passes and gradients in training are compiled by ``torch.compile``; needs a C++
+            compiler.
+        better: which values of a metric are better, if its name does not tell: ``larger`` or ``smaller`` for the first
+            metric, or a mapping from metrics to these words.
+
+    Raises:
+        ConfigError: from the constructor for wrong arguments, from :meth:`prepare` if the model cannot take the data.
+    """
+
+    _flat: FlatModule
+    """The module. Its trained parameters and running statistics are views of one flat vector."""
+    _initial: Tensor
+    """The initial values of the flat vector."""
+    _backend: ManualSequential | FlatModule
+    """What computes gradients in training."""
+    _split: ClientSplit
+    """Which examples each client holds out."""
+
+    # Caches of the data of one client, with its id. One client suffices, because a task belongs to one client.
+    _last_rows: tuple[int, Tensor] | None = None
+    _last_examples: tuple[int, tuple[Tensor, Tensor]] | None = None
+
+    _exact_y: Tensor | None = None
+    """``train_y`` for evaluations, if its numbers are rounded for a model in half precision."""
+    _derived_target: tuple[str, str] | None = None
+    """The ``target_metric`` that the constructor has chosen."""
+
+    computed_by = "torch"
+    allowed_targets: ClassVar[tuple[str, ...]]
+    """The values that ``targets`` may have; the first is the default."""
+
+    def __init__(
+        self,
+        data: Any = None,
+        model: Model | nn.Module | Callable[[], nn.Module] | None = None,
+        partition: Partition | None = None,
+        targets: str | None = None,
+        loss: str | MeasureFunction | None = None,
+        metrics: (
+            str | MeasureFunction | Sequence[str | MeasureFunction] | Mapping[str, str | MeasureFunction] | None
+        ) = None,
+        class_weights: list[float] | None = None,
+        label_smoothing: float = 0.0,
+        validation: float = 0.1,
+        client_validation: float = 0.0,
+        client_test: float = 0.0,
+        private: str = "none",
+        buffers: str = "average",
+        precision: str = "float32",
+        compile: bool = False,
+        better: Mapping[str, str] | str | None = None,
+    ) -> None:
+        self.targets = check_choice("targets", targets or self.allowed_targets[0], self.allowed_targets)
+        super().__init__(data, partition, self.targets)
+        self.model = Mlp() if model is None else model
+        default_loss, default_metric = DEFAULTS[self.targets]
+        self.loss: str | MeasureFunction = default_loss if loss is None else loss
+        self.metrics = default_metric if metrics is None else metrics
+        self.class_weights, self.label_smoothing = class_weights, label_smoothing
+        self._model_metrics: dict[str, ModelMetric] = {}
+        self._loss, self._metrics = loss_of(self.loss, class_weights, label_smoothing), metrics_of(self.metrics)
+        for key, each in (("loss", self._loss), *(("metrics", each) for each in self._metrics.values())):
+            each.check(key, self.targets)
+        self.validation = check_number("validation", validation, minimum=0, maximum=0.5)
+        self.client_validation = check_number("client_validation", client_validation, minimum=0, maximum=0.5)
+        self.client_test = check_number("client_test", client_test, minimum=0, maximum=0.5)
+        if not isinstance(private, str) or not private:
+            raise ConfigError(f"private={private}: must be none, head, norms, or a pattern for names of parameters")
+        self.private, self.buffers = private, check_choice("buffers", buffers, ("average", "local", "reject"))
+        self._has_personal_models = private != "none" or buffers == "local"
+        if self._has_personal_models:
+            self._check_client_shares("buffers=local" if private == "none" else f"private={private}")
+        self.precision = check_choice("precision", precision, PRECISIONS)
+        self.compile = check_bool("compile", compile)
+        if self.compile:
+            check_compiler()
+        if not (isinstance(self.model, (nn.Module, Model)) or callable(self.model)):
+            raise ConfigError(f"model={model!r}: must be a torch module, a function that makes one, or have build()")
+        self.better = type(self).better if better is None else better
+        stated = self._stated_directions()
+        if type(self).target_metric is None and self.validation:  # otherwise a subclass has chosen the metric
+            first = next(iter(self._metrics), "loss")
+            # Targets and searches warn if the direction is only assumed.
+            side = "above" if assume_direction(first, stated, warn=None) == "larger" else "below"
+            self.target_metric = self._derived_target = (f"val_{first}", side)
+        self.client_parts = tuple(part for part, share in self._client_shares().items() if share)
+
+    def _stated_directions(self) -> dict[str, str]:
+        """The setting ``better`` by metric. A subclass that evaluates models itself may have any metrics."""
+        has_other_metrics = self.redefines(Supervised, "evaluate") and not isinstance(self.better, str)
+        return check_better(self.better, None if has_other_metrics else [*self._metrics, "loss"])
+
+    @property
+    @override
+    def metric_directions(self) -> dict[str, str]:
+        chosen_target = None if self.target_metric == self._derived_target else self.target_metric
+        return direction_of_target(chosen_target) | self._stated_directions()
+
+    def _check_client_shares(self, setting: str) -> None:
+        """Reject shares of held-out examples that do not fit personal models, which ``setting`` has turned on."""
+        if not self.client_test:
+            raise ConfigError(
+                f"{setting}: personal models are tested on examples of their clients, set client_test=0.2"
+            )
+        if self.client_validation:
+            raise ConfigError(
+                f"client_validation={self.client_validation}: must be 0 with {setting}, where each client holds out "
+                "the share problem.validation of its examples"
+            )
+
+    def _client_shares(self) -> dict[str, float]:
+        """The shares of its examples that each client holds out for test and for validation."""
+        return {
+            "test": self.client_test,
+            "validation": self.validation if self._has_personal_models else self.client_validation,
+        }
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_last_rows": None, "_last_examples": None}
+
+    # ---- preparation -----------------------------------------------------------------------------
+
+    @override
+    def prepare_data(self, data: Dataset, randomness: Randomness) -> None:
+        self._prepare_model(data, randomness)
+        self._prepare_examples(data, randomness)
+        self._backend = self._choose_backend()
+        self._try_user_metrics()
+        if warning := cancelling_weights(self, self._loss.function):
+            warn_once(warning)
+            self.remarks = (*self.remarks, warning)
+
+    def _prepare_model(self, data: Dataset, randomness: Randomness) -> None:
+        """Build and check the module, convert the inputs to its dtype, and determine which parameters clients send."""
+        with torch_seeded(randomness("model").torch_seed()):
+            module = self._build(data)
+            dtype = _floating_dtype(module)
+            self.train_x, self.test_x = _inputs_for(module, data)
+            if data.train_x.dtype is torch.uint8 and self.train_x.is_floating_point():  # bytes were standardised
+                self.pooled_statistics += ("scaling",)
+            examples = _some_examples(self.train_x, self.test_x)
+            # A user's loss function may take outputs of any shape.
+            effects = check_module(module, examples, None if callable(self.loss) else self._output_shape(data))
+            self.draws_random_numbers = effects.draws
+            if callable(self.loss):
+                targets = data.train_y[torch.arange(len(examples)) % len(data.train_y)]
+                with evaluation_mode(module):
+                    outputs = module(examples)
+                    check_user_loss(self._loss, outputs, targets.to(dtype) if targets.is_floating_point() else targets)
+                    self.to_predictions = predictions_for(self._loss, outputs, targets, data.outputs)
+        if self.precision == "bfloat16" and dtype is not torch.float32:
+            name = str(dtype).removeprefix("torch.")
+            raise ConfigError(f"problem.precision=bfloat16: needs a model of float32 parameters, this one's are {name}")
+        self._flat = FlatModule(module, self.precision, self.compile, self._loss, effects.changed_buffers)
+        self._initial = self._flat.values.clone()
+        self._divide_model(module)
+        self.layout = self._flat.layout if self.sharing is None else self.sharing.layout
+
+    def _prepare_examples(self, data: Dataset, randomness: Randomness) -> None:
+        """Select validation examples, and distribute all other training examples over the clients."""
+        n = len(data.train_y)
+        # Personal models are validated on held-out examples of their clients instead.
+        val_count = max(1, int(self.validation * n)) if self.validation and not self._has_personal_models else 0
+        if val_count >= n:
+            raise ConfigError(f"problem.validation={self.validation}: leaves none of {n} training examples to train on")
+        order = randomness("validation").permutation(n)
+        self.val_rows, self.distributed_rows = np.sort(order[:val_count]), np.sort(order[val_count:])
+        self.spread = self.distribute(data, self.distributed_rows, randomness)
+        self._split = ClientSplit(self.spread.sizes, self._client_shares(), randomness)
+        self.samples = self._split.training
+        self._forget_client()
+        self.train_y, self.test_y = (
+            y.to(self.layout.dtype) if y.is_floating_point() else y for y in (data.train_y, data.test_y)
+        )
+        self._exact_y = None
+        if self.train_y.dtype in HALF_PRECISION:
+            self._exact_y, self.test_y = data.train_y.float(), data.test_y.float()
+        self.val_x, self.val_y = self._held_out(torch.from_numpy(self.val_rows))
+
+    def _try_user_metrics(self) -> None:
+        """Compute the user's metrics for test examples from all parts of the set, and reject a metric that fails."""
+        metrics = {name: each for name, each in self._metrics.items() if each not in METRICS.values()}
+        if not metrics:
+            return
+        rows = torch.linspace(0, len(self.test_y) - 1, min(len(self.test_y), EVALUATED_AT_ONCE)).long()
+        try:
+            with evaluation_mode(self._flat.module):
+                measure_groups(self._flat.module, metrics, [(self.test_x[rows], self.test_y[rows])], [len(rows)])
+        except SimulationError as error:
+            raise ConfigError(str(error)) from error
+
+    def _divide_model(self, module: nn.Module) -> None:
+        """Determine which part of the model clients send. Sets ``sharing``, ``counters`` and ``remarks``."""
+        layout, remarks = self._flat.layout, []
+        private_names = private_parameters(module, self.private, _some_examples(self.train_x, self.test_x))
+        statistics = [name for name in self._flat.changed_buffers if name in layout.names]
+        self.counters = tuple(name for name in self._flat.changed_buffers if name not in layout.names)
+        if statistics and self.buffers == "reject":
+            raise ConfigError(
+                f"problem.buffers=reject: the model has running statistics, {', '.join(statistics)}; use GroupNorm"
+            )
+        if statistics and self.compile:
+            raise ConfigError(
+                f"problem.compile=true: needs a model without running statistics, this one has {statistics[0]}"
+            )
+        if self.buffers == "local":
+            if not statistics:
+                raise ConfigError("problem.buffers=local: has no effect, the model has no running statistics")
+            private_names |= set(statistics)
+        elif statistics:
+            remarks.append(f"the server averages the model's running statistics: {_first_names(statistics)}")
+        if self.counters:
+            remarks.append(f"reset in each task: {_first_names(self.counters)}")
+        self.sharing = Sharing(layout, self._initial, private_names) if private_names or statistics else None
+        if self.sharing is not None and private_names:
+            items = f"{len(self.sharing.private_positions)} of {layout.size} numbers"
+            remarks.append(f"clients do not send {items} of their models: {_first_names(self.sharing.private_names)}")
+        self.remarks = tuple(remarks)
+
+    def _build(self, data: Dataset) -> nn.Module:
+        """Return a new module, according to the argument ``model``."""
+        if isinstance(self.model, nn.Module):
+            return copy_module(self.model)
+        if isinstance(self.model, Model):
+            check = getattr(self.model, "check", None)
+            if check is not None:
+                check(data)
+            try:
+                module = self.model.build(data.shape, self._output_shape(data)[-1])
+            except RuntimeError as error:  # torch: not enough memory
+                raise ConfigError(f"model: {type(self.model).__name__} cannot be built: {error_text(error)}") from error
+        else:
+            try:
+                module = self.model()
+            except Exception as error:  # user code may raise anything
+                text = error_text(error).partition("\n")[0]
+                raise ConfigError(f"model: the function that makes it raised {type(error).__name__}: {text}") from error
+            if isinstance(module, nn.Module) and module in _RETURNED_MODULES:
+                raise ConfigError("model: the function gave a module that was trained before; it must make a new one")
+        if not isinstance(module, nn.Module):
+            raise ConfigError(f"model: made a {type(module).__name__}, not a torch module")
+        _RETURNED_MODULES.add(module)
+        return module
+
+    def _output_shape(self, data: Dataset) -> tuple[int, ...]:
+        """The shape of a model's output for one example.
+
+        Raises:
+            ConfigError: if the loss or ``class_weights`` are for another number of classes.
+        """
+        if self.class_weights is not None and len(self.class_weights) != data.outputs:
+            raise ConfigError(f"problem.class_weights: {len(self.class_weights)} numbers for {data.outputs} classes")
+        if data.targets == "classes" and self.loss == "binary":
+            if data.outputs != 2:
+                raise ConfigError(
+                    f"problem.loss=binary: is for two classes, {data.name} has {data.outputs}; use cross_entropy"
+                )
+            return (1,)
+        return (*(data.train_y.shape[1:] if data.targets == "sequence" else ()), data.outputs)
+
+    def _named_loss(self) -> str | None:
+        """The name of the loss; None for a user's function, and for a loss with weights of classes or smoothing."""
+        return None if callable(self.loss) or self.class_weights or self.label_smoothing else self.loss
+
+    def _manual_layers(self) -> list[ManualLayer] | None:
+        """The module's layers, with code that computes their gradients; None if autograd must be used."""
+        if self.precision != "float32" or self.compile or self._named_loss() is None:
+            return None
+        return manual_layers(self._flat.module, self._flat.layout, tuple(self.train_x.shape[1:]))
+
+    def _choose_backend(self) -> ManualSequential | FlatModule:
+        """The object that computes gradients, without autograd if possible."""
+        layers = self._manual_layers()
+        in_training_mode = all(part.training for _, part in sequence(self._flat.module))  # as manual layers compute
+        if layers is None or not in_training_mode or self._named_loss() != "cross_entropy":
+            return self._flat
+        if self.chain() is not None:  # trained by faster engines, which do not use this object
+            return self._flat
+        return ManualSequential(layers, self._flat.layout)
+
+    # ---- training --------------------------------------------------------------------------------
+
+    @override
+    def initial(self) -> Tensor:
+        return self._initial.clone() if self.sharing is None else self._initial[self.sharing.shared_positions]
+
+    @override
+    def chain(self) -> Chain | None:
+        layers = None if self.redefines(Supervised, *GRADIENT_METHODS) else self._manual_layers()
+        linear_layers = None if layers is None else chain_layers(layers, self._flat.layout)
+        loss = self._named_loss()
+        if linear_layers is None or loss not in ("cross_entropy", "binary", "squared") or self.train_y.ndim > 1:
+            return None
+        targets = self.train_y if loss == "cross_entropy" else self.train_y.to(self.layout.dtype)
+        loss_factor = 2.0 if loss == "squared" else 1.0  # the loss of a chain is half the squared error
+        return Chain(linear_layers, loss, self.train_x.flatten(1), targets, self.training_rows, loss_factor=loss_factor)
+
+    @override
+    def stackable_module(self) -> StackableModule | None:
+        module = self._flat.module
+        if self.redefines(Supervised, *GRADIENT_METHODS) or self.draws_random_numbers or self.compile:
+            return None
+        if has_gradient_hooks(module) or not self._loss.by_example or self._flat.layout.statistics:
+            return None
+        return StackableModule(
+            module, self._flat.layout, self.train_x, self.train_y, self.training_rows, self.precision, self._loss
+        )
+
+    @override
+    def to_device(self, device: torch.device) -> Supervised:
+        other = copy.copy(self)
+        other._forget_client()
+        other.train_x, other.train_y = self.train_x.to(device), self.train_y.to(device)
+        module = copy_module(self._flat.module).to(device)
+        other._flat = FlatModule(module, self.precision, self.compile, self._loss, self._flat.changed_buffers)
+        other._backend = other._choose_backend()
+        return other
+
+    @override
+    def with_linear(self, make: Callable[[str, str | None], ManualLayer]) -> Supervised:
+        layers = self._backend.layers if isinstance(self._backend, ManualSequential) else []
+        if self.layout.dtype is not torch.float32 or not any(isinstance(each, LinearLayer) for each in layers):
+            return self
+        layers = [make(each.weight, each.bias) if isinstance(each, LinearLayer) else each for each in layers]
+        other = copy.copy(self)
+        other._backend = ManualSequential(layers, self._flat.layout)
+        return other
+
+    def with_data(self, data: Dataset, partition: Partition) -> Supervised:
+        """A copy of this problem with other data, all of them for training. The copy must still be prepared."""
+        other = copy.copy(self)
+        other.data, other.partition = data, partition
+        other.validation = other.client_validation = other.client_test = 0.0
+        other.target_metric, other.client_parts = None, ()
+        return other
+
+    def rows(self, client: int) -> Tensor:
+        """The :meth:`training_rows` ``[samples]`` of one client, on the device of ``train_x``."""
+        if self._last_rows is None or self._last_rows[0] != client:
+            self._last_rows = client, self.training_rows(np.array([client])).to(self.train_x.device)
+        return self._last_rows[1]
+
+    def examples(self, client: int) -> tuple[Tensor, Tensor]:
+        """The examples and targets ``[samples, ...]`` on which one client trains; must not be changed."""
+        if self._last_examples is None or self._last_examples[0] != client:
+            self._last_examples = client, self._gather(self.rows(client))
+        return self._last_examples[1]
+
+    def _forget_client(self) -> None:
+        self._last_rows = self._last_examples = None
+
+    @override
+    def training_rows(self, clients: NDArray[np.int64]) -> Tensor:
+        return self.part_rows(clients, "training")
+
+    def part_rows(self, clients: NDArray[np.int64], part: str) -> Tensor:
+        """The rows ``[examples]`` of ``train_x`` with one part of the clients' examples, in the order of ``clients``.
+
+        Args:
+            clients: ids of the clients, ``[k]``.
+            part: ``"training"``, ``"validation"`` or ``"test"``.
+        """
+        positions = self.spread.each(clients)  # of each client's examples in `distributed_rows`
+        if self.client_parts:
+            positions = [
+                of_client[self._split.positions(client, part)]
+                for client, of_client in zip(clients.tolist(), positions, strict=True)
+            ]
+        return torch.from_numpy(self.distributed_rows[np.concatenate(positions)])
+
+    def _gather(self, rows: Tensor) -> tuple[Tensor, Tensor]:
+        """Copies of the examples and targets in some rows of the training set."""
+        # index_select takes half the time of train_x[rows].
+        return self.train_x.index_select(0, rows), self.train_y.index_select(0, rows)
+
+    def _held_out(self, rows: Tensor) -> tuple[Tensor, Tensor]:
+        """As :meth:`_gather` for evaluations, with targets that are not rounded."""
+        inputs, targets = self._gather(rows)
+        return inputs, targets if self._exact_y is None else self._exact_y[rows]
+
+    @override
+    def change_examples(self, clients: NDArray[np.int64], change: Poison) -> None:
+        if self.targets == "numbers":
+            super().change_examples(clients, change)  # raises ConfigError
+        rows = [self.training_rows(np.array([client])) for client in clients]
+        all_rows = self.training_rows(np.arange(self.clients)).numpy()
+        if len(all_rows) != len(np.unique(all_rows)):
+            raise ConfigError("attack: needs a partition in which no two clients have the same example")
+        self.train_x, self.train_y = self.train_x.clone(), self.train_y.clone()  # other runs may use the same data
+        for client_rows in rows:
+            changed_x, changed_y = change(self.train_x[client_rows], self.train_y[client_rows], self.outputs)
+            self.train_x[client_rows], self.train_y[client_rows] = changed_x, changed_y
+        self._forget_client()
+
+    @override
+    def gradient(self, x: Tensor, client: int, batch: Tensor | None, seed: int) -> Tensor:
+        inputs, targets = self._batch(client, batch)
+        if not len(targets):
+            return torch.zeros_like(x)
+        return self._backend.gradient(aligned_vector(x), inputs, targets, seed if self.draws_random_numbers else None)
+
+    @override
+    def gradient_at(self, x: Tensor, client: int, batch: Tensor | None, seed: int, change: ExampleChange) -> Tensor:
+        inputs, targets = self._batch(client, batch)
+        if not len(targets):
+            return torch.zeros_like(x)
+        aligned = aligned_vector(x)
+        self._flat.bind(aligned)
+        with evaluation_mode(self._flat.module):  # so that dropout and batch statistics have no effect on the change
+            inputs = change(inputs, lambda changed: self._input_gradient(changed, targets))
+        return self._flat.gradient(aligned, inputs, targets, seed if self.draws_random_numbers else None)
+
+    @override
+    def descend(self, x: Tensor, client: int, batch: Tensor | None, seed: int, lr: Tensor) -> None:
+        if self.redefines(Supervised, "gradient"):
+            super().descend(x, client, batch, seed, lr)
+            return
+        inputs, targets = self._batch(client, batch)
+        if not len(targets):
+            return
+        aligned = aligned_vector(x)
+        self._backend.descend(aligned, inputs, targets, lr.item(), seed if self.draws_random_numbers else None)
+        if aligned is not x:
+            x.copy_(aligned)
+
+    def _batch(self, client: int, batch: Tensor | None) -> tuple[Tensor, Tensor]:
+        """The examples and targets of a client's batch; with ``batch=None``, all of the client's training examples."""
+        if batch is None:
+            return self.examples(client)
+        batch = batch.to(self.train_x.device)
+        if self.redefines(Supervised, "examples"):  # a subclass may return other examples than those of `rows`
+            inputs, targets = self.examples(client)
+            return inputs.index_select(0, batch), targets.index_select(0, batch)
+        return self._gather(self.rows(client)[batch])
+
+    @override
+    def computing_objects(self) -> Iterable[object]:
+        modules = list(self._flat.module.modules())
+        hooks = [(*each._forward_hooks.values(), *each._forward_pre_hooks.values()) for each in modules]
+        functions = [each.function for each in (self._loss, *self._metrics.values())]
+        return [self, *modules, *sum(hooks, ()), *functions]
+
+    # ---- evaluation ------------------------------------------------------------------------------
+
+    @override
+    def evaluate(self, x: Tensor) -> dict[str, float]:
+        """``loss`` and all metrics on the test set, and on the validation examples with the prefix ``val_``."""
+        with self._evaluating(x) as module:
+            test = self._evaluate_examples(module, self.test_x, self.test_y)
+            validation = self._evaluate_examples(module, self.val_x, self.val_y) if len(self.val_y) else {}
+            added = {
+                name: metric(module, self._input_gradient, self.test_x, self.test_y)
+                for name, metric in self._model_metrics.items()
+            }
+        return test | {f"val_{name}": value for name, value in validation.items()} | added
+
+    @override
+    def example_losses(self, x: Tensor, client: int, batch: Tensor | None = None) -> Tensor:
+        if not self._loss.by_example:
+            raise ConfigError(f"problem.loss={self._loss.name}: gives no loss of single examples, but one of a batch")
+        batches = zip(*(torch.split(each, EVALUATED_AT_ONCE) for each in self._batch(client, batch)), strict=True)
+        with self._evaluating(x) as module:
+            losses: list[Tensor] = [self._loss.precisely(module(inputs), targets) for inputs, targets in batches]
+        return torch.cat(losses)
+
+    @override
+    def add_metric(self, name: str, metric: ModelMetric) -> None:
+        if self.targets == "numbers":
+            super().add_metric(name, metric)  # raises ConfigError
+        self._model_metrics[name] = metric
+
+    def _input_gradient(self, inputs: Tensor, targets: Tensor) -> Tensor:
+        """The gradient ``[n, ...]`` of the loss with respect to examples ``inputs [n, ...]``."""
+        with torch.enable_grad():
+            inputs = inputs.detach().requires_grad_()
+            (gradient,) = torch.autograd.grad(self._loss(self._flat.module(inputs), targets).sum(), inputs)
+        return gradient.detach()
+
+    def measures(self) -> dict[str, Measure]:
+        """The loss and the metrics, by the names of their columns."""
+        return {"loss": self._loss, **self._metrics}
+
+    def _evaluated_measures(self) -> dict[str, Measure]:
+        """The :meth:`measures` for the module's outputs, which may be no logits if the loss is the user's."""
+        return {
+            name: each.of_logits(self.to_predictions) if callable(self.loss) and each in METRICS.values() else each
+            for name, each in self.measures().items()
+        }
+
+    def _evaluate_examples(self, module: nn.Module, inputs: Tensor, targets: Tensor) -> dict[str, float]:
+        """The loss and the metrics of all these examples together."""
+        batches = zip(torch.split(inputs, EVALUATED_AT_ONCE), torch.split(targets, EVALUATED_AT_ONCE), strict=True)
+        values = measure_groups(module, self._evaluated_measures(), batches, [len(targets)])
+        return {name: float(value) for name, (value,) in values.items()}
+
+    @override
+    def evaluate_clients(self, x: Tensor, clients: NDArray[np.int64], part: str) -> dict[str, NDArray[np.float64]]:
+        columns = {name: np.full(len(clients), np.nan) for name in self.measures()}
+        with_examples = np.flatnonzero(self._split.held_out[part][clients])
+        with self._evaluating(x) as module:
+            for start in range(0, len(with_examples), CLIENTS_AT_ONCE):
+                positions = with_examples[start : start + CLIENTS_AT_ONCE]
+                sizes = self._split.held_out[part][clients[positions]].tolist()
+                rows = self.part_rows(clients[positions], part)
+                batches = map(self._held_out, torch.split(rows, EVALUATED_AT_ONCE))
+                for name, values in measure_groups(module, self._evaluated_measures(), batches, sizes).items():
+                    columns[name][positions] = values
+            if self._has_personal_models and part == "test":  # otherwise evaluate() computes the added metrics
+                for name, metric in self._model_metrics.items():
+                    columns[name] = np.full(len(clients), np.nan)
+                    for position in with_examples:
+                        examples = self._gather(self.part_rows(clients[[position]], part))
+                        columns[name][position] = metric(module, self._input_gradient, *examples)
+        return columns
+
+    @contextmanager
+    def _evaluating(self, x: Tensor) -> Iterator[nn.Module]:
+        """Load the model ``x``, and return the module, which is in evaluation mode during the block."""
+        self._load(x)
+        with evaluation_mode(self._flat.module):
+            yield self._flat.module
+
+    def _load(self, x: Tensor) -> None:
+        """Copy a model into the module. If ``x`` has only the part that clients send, the rest has initial values."""
+        if self.sharing is not None and len(x) != len(self._initial):
+            x = self.sharing.whole(x)
+        self._flat.values.copy_(x)
+        self._flat.bind(self._flat.values)
+
+    def module_at(self, x: Tensor) -> nn.Module:
+        """Return a copy of the module with the parameters ``x [d]``, in evaluation mode."""
+        self._load(x)
+        return copy_module(self._flat.module).eval()
+
+    @override
+    def network(self, x: Tensor) -> tuple[nn.Module, Tensor]:
+        return self.module_at(x), torch.zeros_like(self.train_x[:1])
+
+    @override
+    def state_dict(self, x: Tensor) -> dict[str, Tensor]:
+        """The module's whole ``state_dict`` with parameters ``x [d]``, including buffers and untrained parameters."""
+        self._load(x)
+        state = self._flat.module.state_dict()
+        return {name: each.clone() for name, each in state.items() if isinstance(each, Tensor)}
+
+    @override
+    def client_table(self) -> dict[str, NDArray[Any]]:
+        """The columns of all labelled problems, and ``test_samples`` and ``validation_samples`` if there are any."""
+        part_sizes = {f"{part}_samples": self._split.held_out[part] for part in self.client_parts}
+        return {"samples": self.samples} | part_sizes | super().client_table()
+
+
+def _first_names(names: Sequence[str]) -> str:
+    """The first four names as a text, with the number of further names."""
+    return ", ".join(names[:4]) + (f" and {len(names) - 4} more" if len(names) > 4 else "")
+
+
+def _floating_dtype(module: nn.Module) -> torch.dtype:
+    """The dtype of the module's first floating-point parameter; float32 if there is none."""
+    return next((each.dtype for each in module.parameters() if each.is_floating_point()), torch.float32)
+
+
+def _inputs_for(module: nn.Module, data: Dataset) -> tuple[Tensor, Tensor]:
+    """The data's ``train_x`` and ``test_x`` in the dtype that the module takes.
+
+    Whole numbers become int64 if the module accepts whole numbers, such as a module with an embedding. All other
+    examples become floats of the module's dtype. If the module accepts neither, whole numbers become int64:
+    :func:`check_module` then reports why they fail, for example because an embedding is too small.
+
+    Raises:
+        ConfigError: if a whole number cannot be represented exactly as a float.
+    """
+    dtype = _floating_dtype(module)
+    if not data.train_x.is_floating_point():
+        codes = data.train_x.long(), data.test_x.long()
+        floats = torch.zeros(2, *data.shape, dtype=dtype)
+        if _can_run(module, _some_examples(*codes)) or not _can_run(module, floats):
+            return codes
+    return data.as_floats(dtype)
+
+
+def _some_examples(train: Tensor, test: Tensor) -> Tensor:
+    """Copies of some examples, to test a module.
+
+    If the examples are floats, they come from all parts of the training set, because it may be sorted. If they are
+    whole numbers, they are those with the smallest and the largest number, for which an embedding may be too small.
+    """
+    if train.is_floating_point():
+        return train[:: max(1, len(train) // 4)][:4].clone()
+    extremes = []
+    for part in (train, test):
+        flat = part.flatten(1)
+        extremes += [part[flat.amin(1).argmin()], part[flat.amax(1).argmax()]]
+    return torch.stack(extremes)
+
+
+def _can_run(module: nn.Module, x: Tensor) -> bool:
+    """Whether a forward pass for examples ``x`` raises no exception."""
+    try:
+        with torch.no_grad():
+            copy.deepcopy(module)(x)
+    except Exception:  # user code may raise anything
+        return False
+    return True

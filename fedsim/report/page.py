@@ -1,0 +1,129 @@
+"""Writes a report as one HTML page with its figures."""
+
+from __future__ import annotations
+
+import base64
+import io
+from collections.abc import Sequence
+from html import escape
+from itertools import islice
+
+from matplotlib.figure import Figure
+
+from fedsim import plots
+from fedsim.core import __version__
+from fedsim.core.errors import FedsimError
+from fedsim.report.comparison import (
+    Comparison,
+)
+from fedsim.report.tables import TextTable
+from fedsim.runs.groups import (
+    Groups,
+    configuration_differences,
+)
+
+MAXIMUM_PANELS = 9
+"""Maximum number of groups in figures with one panel per group."""
+
+STYLE = """
+:root { color-scheme: light; }
+body { font: 15px/1.5 system-ui, sans-serif; color: #1b1f24; background: #fff; max-width: 62rem; margin: 2rem auto;
+  padding: 0 1.2rem; }
+h1 { font-size: 1.5rem; margin-bottom: .2rem; } h2 { font-size: 1.1rem; margin: 2.2rem 0 .4rem; }
+p, li { max-width: 50rem; } .quiet { color: #5a6370; }
+.wide { overflow-x: auto; }
+table { border-collapse: collapse; font-size: .87rem; font-variant-numeric: tabular-nums; margin: .5rem 0; }
+caption { text-align: left; color: #5a6370; padding-bottom: .4rem; }
+th, td { padding: .28rem .8rem .28rem 0; text-align: right; vertical-align: top; white-space: nowrap; }
+th:first-child, td:first-child { text-align: left; }
+thead th { border-bottom: 1.5px solid #1b1f24; font-weight: 600; white-space: normal; vertical-align: bottom; }
+tbody tr + tr td { border-top: 1px solid #e4e7eb; }
+.left th, .left td { text-align: left; }
+.warnings { border-left: 4px solid #d55e00; background: #fdf3ec; padding: .5rem 1rem .5rem 1.8rem; margin: .8rem 0; }
+figure { margin: 1.4rem 0; } figure img { max-width: 100%; width: 44rem; height: auto; }
+figcaption { color: #5a6370; font-size: .9rem; }
+code { font-size: .85em; }
+"""
+
+
+def as_page(comparison: Comparison, tables: Sequence[TextTable], warnings: Sequence[str], overview: Figure) -> str:
+    """Return the HTML page of a report, a single file with all figures.
+
+    Args:
+        comparison: the numbers of the report.
+        tables: the tables of the report.
+        warnings: lines about groups and runs.
+        overview: the figure of the report. The page also has all other figures for which the runs have data.
+    """
+    groups = comparison.groups
+    runs = sum(map(len, groups.values()))
+    count = f"{runs} run{'s' if runs > 1 else ''} in {len(groups)} group{'s' if len(groups) > 1 else ''}"
+    title = " · ".join(groups) if len(groups) <= 4 else f"{len(groups)} groups"  # labels can be long
+    body = [f"<h1>{escape(title)}</h1>", f'<p class="quiet">{count}; fedsim {escape(__version__)}</p>']
+    if warnings:
+        items = "".join(f"<li>{escape(line)}</li>" for line in warnings)
+        body += ["<h2>Warnings</h2>", f'<ul class="warnings">{items}</ul>']
+    body.append("<h2>Results</h2>")
+    for table in tables:
+        body.append(_html_table(table.columns, table.rows, table.heading))
+        body += [f'<p class="quiet">{escape(note)}</p>' for note in table.notes]
+    body += ["<h2>Figures</h2>", _html_figure(overview, f"{comparison.target.metric}, mean and 95 % band over seeds")]
+    body += _other_figures(comparison)
+    body += ["<h2>Settings that differ between groups</h2>", _settings_table(groups)]
+    body += ["<h2>Runs</h2>", _runs_table(groups)]
+    head = f'<meta charset="utf-8"><title>fedsim report: {escape(title)}</title><style>{STYLE}</style>'
+    viewport = '<meta name="viewport" content="width=device-width, initial-scale=1">'
+    inner = "\n".join(body)
+    return f'<!DOCTYPE html>\n<html lang="en">\n<head>{head}{viewport}</head>\n<body>\n{inner}\n</body>\n</html>\n'
+
+
+def _other_figures(comparison: Comparison) -> list[str]:
+    """Return all figures of ``fedsim plot`` in HTML, except for those in the overview and those without data."""
+    groups, figures = comparison.groups, []
+    for name, kind in plots.FIGURES.items():
+        if name in ("time", "bytes"):  # part of the overview
+            continue
+        shown = dict(islice(groups.items(), MAXIMUM_PANELS)) if kind.one_group else groups
+        metric = comparison.target.metric if name in ("rounds", "updates") else None
+        try:
+            figure = plots.draw(name, shown, metric=metric, width=5.5)
+        except FedsimError:  # the runs have no data for this figure, such as peers or classes
+            continue
+        remark = f" (the first {MAXIMUM_PANELS} groups)" if len(shown) < len(groups) else ""
+        figures.append(_html_figure(figure, f"{name}: {kind.about}{remark}"))
+    return figures
+
+
+def _settings_table(groups: Groups) -> str:
+    rows = [[key, *values] for key, values in configuration_differences(groups).items()]
+    if not rows:
+        return "<p>There is one group, whose runs differ only in their seed.</p>"
+    return _html_table(["setting", *groups], rows, "the runs of a group differ only in their seed", left=True)
+
+
+def _runs_table(groups: Groups) -> str:
+    rows = []
+    for label, runs in groups.items():
+        for run in runs:
+            hashes = [str(run.manifest.get(f"{each}_sha256", "-"))[:12] for each in ("model", "events", "code")]
+            rows.append([str(run.path), label, str(run.seed), *hashes, str(run.manifest.get("wall_seconds", "-"))])
+    columns = ["run", "group", "seed", "model", "events", "code", "wall [s]"]
+    return _html_table(columns, rows, "the first twelve digits of hashes", left=True)
+
+
+def _html_figure(figure: Figure, caption: str) -> str:
+    """Return a figure in HTML, with the content of the picture in its address."""
+    stream = io.BytesIO()
+    figure.savefig(stream, format="png", dpi=200)
+    picture = base64.b64encode(stream.getvalue()).decode("ascii")
+    text = escape(caption)
+    return f'<figure><img alt="{text}" src="data:image/png;base64,{picture}"><figcaption>{text}</figcaption></figure>'
+
+
+def _html_table(columns: Sequence[str], rows: Sequence[Sequence[str]], caption: str, left: bool = False) -> str:
+    """Return a table in HTML. With ``left``, all columns are aligned to the left, and otherwise only the first one."""
+    head = "".join(f"<th>{escape(name)}</th>" for name in columns)
+    body = "".join(f"<tr>{''.join(f'<td>{escape(text)}</td>' for text in row)}</tr>" for row in rows)
+    alignment = ' class="left"' if left else ""
+    inner = f"<caption>{escape(caption)}</caption><thead><tr>{head}</tr></thead><tbody>{body}</tbody>"
+    return f'<div class="wide"><table{alignment}>{inner}</table></div>'

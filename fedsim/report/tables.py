@@ -1,0 +1,217 @@
+"""The numbers of a comparison as tables of readable texts."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from fedsim.plots.style import MEGABYTE
+from fedsim.report.comparison import (
+    Comparison,
+    Summary,
+    Target,
+)
+from fedsim.runs.groups import (
+    Interval,
+    distinctions,
+    strategy_name,
+)
+
+NONE = "-"
+"""Text for a number that does not exist."""
+
+
+@dataclass(frozen=True)
+class TextTable:
+    """A table of texts. The first column is aligned to the left, and the others to the right."""
+
+    heading: str
+    columns: list[str]
+    rows: list[list[str]]
+    notes: Sequence[str] = ()
+    """Lines below the table."""
+
+
+def text_tables(comparison: Comparison) -> list[TextTable]:
+    """Return the tables of a report: results, totals of whole runs, and, with a baseline, differences from it."""
+    differences = [_difference_table(comparison)] if comparison.baselines else []
+    tables = [*_result_tables(comparison), _totals_table(comparison), *differences]
+    return [_with_caveats(tables[0], comparison), *tables[1:]]
+
+
+def _with_caveats(table: TextTable, comparison: Comparison) -> TextTable:
+    """Return a table of groups with the columns ``epsilon`` and ``diverged``, if any group has such a value."""
+    epsilons = {
+        label: f"{each.epsilon:.4g}{'*' if each.caveat else ''}" for label, each in comparison.guarantees.items()
+    }
+    diverged = {label: f"{len(seeds)}/{len(comparison.groups[label])}" for label, seeds in comparison.diverged.items()}
+    added = {name: texts for name, texts in (("epsilon", epsilons), ("diverged", diverged)) if texts}
+    rows = [[*row, *(texts.get(row[0], NONE) for texts in added.values())] for row in table.rows]
+    notes = [f"{label}: {each.describe()}" for label, each in comparison.guarantees.items()]
+    return TextTable(table.heading, [*table.columns, *added], rows, notes)
+
+
+def _result_tables(comparison: Comparison) -> list[TextTable]:
+    """Return the table with the metric of each group, and the time, rounds and traffic until it reached the target.
+
+    With several targets, the times, rounds and traffic are in a second table. Without evaluations, there is no table.
+    """
+    target, groups = comparison.target, comparison.groups
+    if target.metric == "round" and target.level is None:  # the runs have no evaluations
+        return []
+    columns = ["group", "seeds", f"final {target.metric}", target.best_name]
+    rows = [
+        [label, str(len(groups[label])), _metric(summary.final, target), _metric(summary.best, target)]
+        for label, summary in comparison.summaries[0].items()
+    ]
+    if comparison.worst:
+        columns.append("final worst tenth")
+        for row, label in zip(rows, groups, strict=True):
+            row.append(_metric(comparison.worst[label], target) if label in comparison.worst else NONE)
+    effort_columns = [*_effort_columns(comparison), "reached"]
+    if len(comparison.targets) > 1:
+        caption = "to each target, over the seeds that reached it"
+        effort_rows = [
+            [label, f"{each.level:g}", *_effort(summaries[label], len(runs))]
+            for label, runs in groups.items()
+            for each, summaries in zip(comparison.targets, comparison.summaries, strict=True)
+        ]
+        efforts = [TextTable(caption, ["group", "target", *effort_columns], effort_rows)]
+    else:
+        efforts = []
+        if target.level is not None:
+            columns += effort_columns
+            for row, (label, runs) in zip(rows, groups.items(), strict=True):
+                row += _effort(comparison.summaries[0][label], len(runs))
+    return [TextTable(heading(comparison), columns, rows), *efforts]
+
+
+def _effort_columns(comparison: Comparison) -> list[str]:
+    return [f"time to target [{comparison.time_unit}]", "rounds to target", "traffic to target [MB]"]
+
+
+def _effort(summary: Summary, seeds: int) -> list[str]:
+    """Return time, rounds and traffic until a group reached the target, and how many of its seeds did so."""
+    reached = f"{summary.time.n}/{seeds}"
+    return [_seconds(summary.time), _count(summary.rounds), _megabytes(summary.bytes), reached]
+
+
+def _totals_table(comparison: Comparison) -> TextTable:
+    """Return the table with the totals of each group from the start to the end of its runs."""
+    columns = ["group", f"time [{comparison.time_unit}]", "rounds", "server steps", "updates", "traffic [MB]", "tasks"]
+    rows = [
+        [
+            label,
+            _seconds(total.time),
+            _count(total.rounds),
+            _count(total.server_steps),
+            _count(total.updates),
+            _megabytes(total.bytes),
+            ", ".join(f"{mean:g} {outcome}" for outcome, mean in total.outcomes.items()) or NONE,
+            total.weighting or NONE,
+        ]
+        for label, total in comparison.totals.items()
+    ]
+    caption = "whole runs, mean ± half-width of the 95 % t-interval over seeds"
+    return TextTable(caption, [*columns, "weighting"], rows)
+
+
+def _difference_table(comparison: Comparison) -> TextTable:
+    """Return the table of differences from the baseline, with a row for each group and target."""
+    target, has_several = comparison.target, len(comparison.targets) > 1
+    columns = ["group", "baseline", *(["target"] if has_several else []), f"final {target.metric}", target.best_name]
+    if target.level is not None:
+        columns += _effort_columns(comparison)
+    decimals = 4 if "accuracy" in target.metric else None
+    rows = []
+    for label, baseline in comparison.baselines.items():
+        for each, differences in zip(comparison.targets, comparison.differences, strict=True):
+            final, best, time, rounds, traffic = differences[label]
+            row = [label, baseline, *([f"{each.level:g}"] if has_several else [])]
+            row += [_difference(final, decimals=decimals), _difference(best, decimals=decimals)]
+            if target.level is not None:
+                row += [_difference(time), _difference(rounds), _difference(traffic, MEGABYTE)]
+            rows.append(row)
+    caption = "difference from the baseline, paired by seed: mean ± half-width of the 95 % t-interval (pairs)"
+    return TextTable(caption, columns, rows)
+
+
+def heading(comparison: Comparison) -> str:
+    """Return one line with the metric, the meaning of the numbers, the target, and the settings that differ."""
+    groups, target = comparison.groups, comparison.target
+    strategies = {strategy_name(run) for runs in groups.values() for run in runs}
+    strategy = strategies.pop() if len(strategies) == 1 else ""  # labels only name strategies that differ
+    prefix = f"{strategy}: " if strategy and list(groups) != [strategy] else ""
+    if target.level is None:
+        goal = "no target"
+    else:
+        levels = ", ".join(f"{each.level:g}" for each in comparison.targets)
+        chosen = " (target chosen from the data)" if target.is_automatic else ""
+        sign = ">=" if target.larger_is_better else "<="
+        goal = f"target {target.selection_column} {sign} {levels}{chosen}"
+    settings = list(dict.fromkeys(key for values in distinctions(groups).values() for key in values))
+    differ = f"; groups differ in {', '.join(settings)}" if settings else ""
+    return f"{prefix}{target.metric}, mean ± half-width of the 95 % t-interval over seeds; {goal}{differ}"
+
+
+def _metric(value: Interval, target: Target) -> str:
+    """Return a value of the target's metric as text: accuracies with four decimals, other metrics with four digits."""
+    if "accuracy" in target.metric:
+        return _interval(value, 4)
+    half = "" if math.isnan(value.half) else f" ± {value.half:.2g}"
+    return f"{value.mean:.4g}{half}" if value.n else NONE
+
+
+def _seconds(value: Interval) -> str:
+    return _interval(value, _decimals(value.mean, 3))
+
+
+def _count(value: Interval) -> str:
+    return _interval(value, 0 if math.isnan(value.half) else 1)  # the count of a single run is a whole number
+
+
+def _megabytes(value: Interval) -> str:
+    """Return a number of bytes as text in MB, with one decimal, or two digits if it is less than 0.1 MB."""
+    mean = value.mean / MEGABYTE
+    decimals = max(1, _decimals(mean, 2)) if abs(mean) < 0.1 else 1
+    return _interval(value, decimals, MEGABYTE)
+
+
+def _difference(value: Interval, unit: float = 1.0, decimals: int | None = None) -> str:
+    """Return a mean difference with its sign and the number of pairs.
+
+    Args:
+        value: the difference.
+        unit: the unit of the text, such as ``MEGABYTE`` for a difference in bytes.
+        decimals: number of decimals; default: enough for three digits of the mean or the half-width, whichever is
+            larger.
+    """
+    if not value.n:
+        return NONE
+    if decimals is None:
+        half = 0.0 if math.isnan(value.half) else value.half
+        decimals = _decimals(max(abs(value.mean), half) / unit, 3)
+    return f"{_interval(value, decimals, unit, '+')} ({value.n})"
+
+
+def _interval(value: Interval, decimals: int, unit: float = 1.0, sign: str = "") -> str:
+    """Return a mean and the half-width of its interval, as in ``12.3 ± 0.4``.
+
+    Args:
+        value: the mean and its interval.
+        decimals: number of decimals.
+        unit: the unit of the text, such as ``MEGABYTE`` for bytes.
+        sign: ``+`` to write the sign of positive numbers, too.
+    """
+    if not value.n:
+        return NONE
+    half = "" if math.isnan(value.half) else f" ± {value.half / unit:.{decimals}f}"
+    return f"{value.mean / unit:{sign}.{decimals}f}{half}"
+
+
+def _decimals(value: float, significant: int) -> int:
+    """Return the number of decimals that ``value`` needs to be shown with this number of significant digits."""
+    if not math.isfinite(value) or value == 0:
+        return 0
+    return min(9, max(0, significant - 1 - math.floor(math.log10(abs(value)))))

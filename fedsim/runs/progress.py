@@ -1,0 +1,275 @@
+"""Shows the progress of one run, or of several parallel runs, on the terminal."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from types import TracebackType
+from typing import TYPE_CHECKING, TypeVar
+
+from rich.console import Console, RenderableType
+from rich.markup import escape
+from rich.progress import BarColumn, Progress, Task, TaskID, TaskProgressColumn, TextColumn, TimeElapsedColumn
+from rich.progress_bar import ProgressBar
+from rich.table import Table
+from rich.text import Text
+from typing_extensions import override
+
+from fedsim.runs.results import format_seconds, main_metric
+
+if TYPE_CHECKING:
+    from fedsim.simulation.engine import Simulation
+
+Item = TypeVar("Item")
+
+REFRESH_SECONDS = 0.1
+"""Time between two updates of a terminal."""
+
+FIRST_LINE_SECONDS = 10.0
+"""Time until the first line, if the output is not a terminal."""
+
+LINE_SECONDS = 60.0
+"""Time between two lines, if the output is not a terminal."""
+
+
+class LiveProgress:
+    """Shows the progress of a run: on a terminal in a line that is updated, otherwise in a new line every minute.
+
+    Use the object in a ``with`` statement, and call it with the simulation after each instant of virtual time.
+
+    Args:
+        title: name of the run.
+        console: the console for the output; default: the standard error stream.
+    """
+
+    def __init__(self, title: str, console: Console | None = None) -> None:
+        self.console = console or Console(stderr=True)
+        self.title = title
+        self._due = time.monotonic() + (0.0 if self.console.is_terminal else FIRST_LINE_SECONDS)
+        self._progress: Progress | None = None
+
+    def __enter__(self) -> LiveProgress:
+        if self.console.is_terminal:
+            columns = (
+                TextColumn("{task.description}"),
+                BarColumn(bar_width=12),
+                TaskProgressColumn(),
+                TimeElapsedColumn(),
+                TextColumn("{task.fields[state]}"),
+            )
+            self._progress = Progress(*columns, console=self.console, transient=True)
+            self._task = self._progress.add_task(self.title, total=1.0, state="starting")
+            self._progress.start()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._progress is not None:
+            self._progress.stop()
+
+    def __call__(self, sim: Simulation) -> None:
+        """Show the progress of a simulation, unless this was done a moment ago."""
+        if time.monotonic() >= self._due:
+            self.show(completed_share(sim), status_line(sim))
+
+    def show(self, share: float, status: str) -> None:
+        """Show the completed share, from 0 to 1, and a line of text in rich's markup.
+
+        Without a terminal, nothing is shown until the next line is due.
+        """
+        now = time.monotonic()
+        if self._progress is not None:
+            self._due = now + REFRESH_SECONDS
+            self._progress.update(self._task, completed=share, state=status)
+        elif now >= self._due:
+            self._due = now + LINE_SECONDS
+            self.print(f"{self.title}: {share:.0%} · {Text.from_markup(status).plain}")
+
+    def show_each(self, items: Sequence[Item], what: str) -> Iterator[Item]:
+        """Yield the items one by one, and show a text such as ``composing 3 of 60`` before each item.
+
+        Args:
+            items: the items to yield.
+            what: the first words of the text.
+        """
+        for number, item in enumerate(items):
+            self.show(number / len(items), f"{what} {number + 1} of {len(items)}")
+            yield item
+
+    def print(self, line: str) -> None:
+        """Print one line above the live display."""
+        self.console.print(line, markup=False, highlight=False, soft_wrap=True)
+
+
+def completed_share(sim: Simulation) -> float:
+    """Return the completed share of a run, 0 to 1: the largest share of a limit (rounds, time, updates or bytes)."""
+    reached = {"rounds": sim.round, "time_limit": sim.now, "updates": sim.updates, "bytes": sum(sim.bytes_moved())}
+    limits = vars(sim.limits)  # None for no limit; at least one is set
+    return min(1.0, max(float(reached[key] / limits[key]) for key in reached if limits[key]))
+
+
+def status_line(sim: Simulation) -> str:
+    """Return the status of a run in rich's markup: time, rounds, updates, staleness, rejected updates, one metric."""
+    applied, rejected = sim.tasks.outcomes["applied"], sim.tasks.outcomes["rejected"]
+    parts = [format_seconds(sim.now), f"round {sim.round}", f"{sim.updates} updates"]
+    if applied:
+        parts.append(f"staleness {sim.staleness_sum / applied:.1f}")
+    if rejected:
+        parts.append(f"[red]{rejected} rejected[/red]")
+    name = main_metric(sim.evaluation.latest)
+    if name is not None:
+        parts.append(f"{name} {sim.evaluation.latest[name]:.4g}")
+    return " · ".join(parts)
+
+
+BAR_WIDTH = 12
+"""Width of a progress bar in characters."""
+
+MINIMUM_WIDTH_FOR_BARS = 100
+"""Minimum width of a terminal, in characters, on which progress bars are shown."""
+
+MINIMUM_NAME_WIDTH = 16
+"""Names of runs are not shortened to fewer characters than this."""
+
+
+class SweepProgress:
+    """Shows the progress of several parallel runs.
+
+    On a terminal there is one line for all runs together, and one line for each run that is running. Otherwise only the
+    line for all runs is written, every minute. Use the object in a ``with`` statement.
+
+    Args:
+        title: name of the sweep.
+        total: number of runs.
+        console: the console for the output; default: the standard error stream.
+    """
+
+    def __init__(self, title: str, total: int, console: Console | None = None) -> None:
+        self.console = console or Console(stderr=True)
+        self.title, self.total = title, total
+        self.done = self.failed = 0
+        self._shares: dict[str, float] = {}
+        """The completed share of each running run, from 0 to 1."""
+        self._started = time.monotonic()
+        self._display: _SweepDisplay | None = None
+        """The display on a terminal; None for other outputs."""
+        self._line_ids: dict[str, TaskID] = {}
+        """The line of each running run in the display. Rich calls a line a task."""
+        self._plain_output = LiveProgress(title, self.console)
+        """Writes the line for all runs if the output is not a terminal."""
+
+    def __enter__(self) -> SweepProgress:
+        if self.console.is_terminal and self.total > 0:
+            # Standard output is redirected only if it is a terminal, and not if it is a file or another program.
+            self._display = _SweepDisplay(console=self.console, transient=True, redirect_stdout=sys.stdout.isatty())
+            self._first_line_id = self._display.add_task(self.title, total=1.0, status=self.status())
+            self._display.start()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._display is not None:
+            self._display.stop()
+
+    def start(self, name: str) -> None:
+        """Add a run that has started."""
+        self._shares[name] = 0.0
+        if self._display is not None:
+            self._line_ids[name] = self._display.add_task(name, total=1.0, status="starting")
+        self._show()
+
+    def update(self, name: str, share: float, status: str) -> None:
+        """Show the progress of a run: its completed share, from 0 to 1, and a line of text in rich's markup."""
+        self._shares[name] = share
+        if self._display is not None:
+            self._display.update(self._line_ids[name], completed=share, status=status)
+        self._show()
+
+    def end(self, name: str, succeeded: bool | None) -> None:
+        """Remove a run that has ended; ``succeeded`` is None if it will be started again."""
+        self._shares.pop(name, None)
+        if succeeded is not None:
+            self.done += succeeded
+            self.failed += not succeeded
+        if self._display is not None:
+            self._display.remove_task(self._line_ids.pop(name))
+        self._show()
+
+    def status(self) -> str:
+        """Return a line in rich's markup: the numbers of done, running, failed and waiting runs, and the time left."""
+        running, ended = len(self._shares), self.done + self.failed
+        parts = [f"{self.done} of {self.total} done", f"{running} running"]
+        if self.failed:
+            parts.append(f"[red]{self.failed} failed[/red]")
+        parts.append(f"{max(0, self.total - ended - running)} waiting")
+        seconds = time_left(time.monotonic() - self._started, ended + sum(self._shares.values()), self.total)
+        if seconds is not None:
+            parts.append(f"about {format_seconds(seconds)} left")
+        return " · ".join(parts)
+
+    def _show(self) -> None:
+        share = (self.done + self.failed + sum(self._shares.values())) / (self.total or 1)
+        if self._display is None:
+            self._plain_output.show(share, self.status())
+        else:
+            self._display.update(self._first_line_id, completed=share, status=self.status())
+
+
+class _SweepDisplay(Progress):
+    """Rich's progress display with one line for the whole sweep and one line for each run, which fit the terminal."""
+
+    @override
+    def get_renderables(self) -> Iterable[RenderableType]:
+        if self.tasks:
+            sweep, *runs = self.tasks  # Rich calls a line a task
+            title = f"[bold]{escape(sweep.description)}[/bold]"
+            yield Text.from_markup(f"{title} {_percent(sweep)} · {sweep.fields['status']}")  # long lines are wrapped
+            yield self._table(runs)
+
+    def _table(self, runs: Sequence[Task]) -> Table:
+        """Return a table with a row for each run: name, bar, per cent, and status, which is cut to fit the terminal."""
+        width = self.console.width
+        longest_name = max((len(run.description) for run in runs), default=0)
+        name_width = min(longest_name, max(MINIMUM_NAME_WIDTH, width // 3))
+        has_bars = width >= MINIMUM_WIDTH_FOR_BARS
+        table = Table.grid(padding=(0, 1), expand=True)
+        table.add_column(width=name_width + 2, no_wrap=True)
+        if has_bars:
+            table.add_column(width=BAR_WIDTH)
+        table.add_column(width=4, justify="right", no_wrap=True)
+        table.add_column(ratio=1, no_wrap=True, overflow="ellipsis")
+        for run in runs:
+            name = Text(f"  {shorten(run.description, name_width)}", style="progress.description")
+            bar = [ProgressBar(total=1.0, completed=run.completed, width=BAR_WIDTH)] if has_bars else []
+            table.add_row(name, *bar, _percent(run), Text.from_markup(run.fields["status"]))
+        return table
+
+
+def _percent(task: Task) -> str:
+    return f"{task.percentage:.0f}%"
+
+
+def shorten(name: str, length: int) -> str:
+    """Shorten a name to at most ``length`` characters, in the middle, because names of runs differ at their ends."""
+    if len(name) <= length:
+        return name
+    head = (length - 1) // 3
+    tail = length - 1 - head
+    return f"{name[:head]}…{name[-tail:]}"
+
+
+def time_left(elapsed: float, done: float, total: float) -> float | None:
+    """Estimate the seconds until ``total`` runs are done.
+
+    Args:
+        elapsed: seconds since the start.
+        done: number of runs done so far, where a running run counts with its completed share.
+        total: number of all runs.
+
+    Returns:
+        The seconds; None if ``done`` is 0.
+    """
+    return elapsed * max(0.0, total - done) / done if done > 0 else None

@@ -1,0 +1,426 @@
+"""Writes the results of a run to its directory during the run, and restores the state of a run that is resumed.
+
+:class:`Recorder` is called at the start of a run, after every instant of virtual time (all events of the same time),
+and at the end.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+import shlex
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor
+
+from fedsim.core import __version__
+from fedsim.core.errors import ConfigError, FedsimError, SimulationError, error_text
+from fedsim.core.files import (
+    DISK_FULL_ERRORS,
+    open_plain,
+    shown,
+    write,
+    yaml_text,
+)
+from fedsim.core.process import peak_memory
+from fedsim.runs.added_state import complete_state
+from fedsim.runs.checkpoint import CheckpointFolder, CheckpointSchedule
+from fedsim.runs.directory import RunDirectory
+from fedsim.runs.identity import config_sha256, vector_sha256
+from fedsim.runs.loading import IDENTITY_FILE
+from fedsim.runs.parts import objects_of, with_nested
+from fedsim.runs.results import Run
+from fedsim.runs.serialization import CheckpointError
+from fedsim.runs.stored_names import is_fedsim
+from fedsim.runs.summary import client_table, summarise
+from fedsim.runs.trust import SIGNATURE_FILE, sign
+from fedsim.simulation.engine import Simulation
+from fedsim.simulation.evaluation import personal_models
+
+if TYPE_CHECKING:
+    pass
+
+logger = logging.getLogger("fedsim")
+
+TERMINAL = logging.lastResort or logging.NullHandler()
+"""Prints warnings on the standard error stream."""
+
+STARTED_IN = "started_in"
+"""Key of an identity: the folder from which the run imports code and reads files, relative to the run directory."""
+
+RESERVED_FOR_ROWS = 2**18
+"""Number of bytes on the disk that are reserved for the last rows of a run, see :meth:`CheckpointFolder.reserve`."""
+
+
+class Recorder:
+    """Writes the tables and checkpoints of one run while it runs, and returns its results at the end.
+
+    Call :meth:`start` or :meth:`resume` first, then :meth:`on_instant` after each instant of virtual time, and finally
+    :meth:`finish`, :meth:`interrupt` (after a signal) or :meth:`fail` (after an error).
+
+    The state of some strategies cannot be saved. Their runs have no checkpoints and cannot be resumed, but the tables
+    and the model are written.
+
+    Args:
+        directory: run directory; None to keep the results in memory only.
+        config: the settings in plain values, for ``config.yaml``.
+        identity: versions and hashes that identify the run, see :func:`fedsim.runs.identity.identify`.
+        schedule: times at which checkpoints are saved.
+    """
+
+    FLUSH_SECONDS = 2.0
+    """Real seconds between writes of new rows."""
+
+    def __init__(
+        self,
+        directory: RunDirectory | None,
+        config: Mapping[str, Any],
+        identity: Mapping[str, Any],
+        schedule: CheckpointSchedule,
+    ) -> None:
+        self.directory = directory
+        self.config, self.identity = dict(config), dict(identity)
+        self.schedule = schedule
+        self._started = self._last_write = time.monotonic()  # resume() sets an earlier start
+        self._next_checkpoint = schedule.after(self._started, 0)
+        self._log_file: logging.Handler | None = None
+        self._checkpoints: CheckpointFolder
+        self._checked_state = False
+        """Whether :meth:`_check_state` was called, which happens after the first instant."""
+        self._can_resume = True
+        """False if the state cannot be saved, so that the run cannot be resumed."""
+        self._saved_model: Tensor | None = None
+        """The model that is in ``model.safetensors``."""
+        if directory is not None:
+            self.config["out"] = shown(directory.path)
+
+    def start(self, sim: Simulation) -> None:
+        """Write the configuration and the identity of a new run.
+
+        Raises:
+            ConfigError: if the files cannot be written.
+        """
+        if self.directory is not None:
+            self._checkpoints = _checkpoint_folder(self.directory, sim)
+            config = yaml_text(self.config)
+            with contextlib.suppress(OSError):  # the current folder may have been deleted
+                self.identity[STARTED_IN] = os.path.relpath(os.getcwd(), self.directory.path.resolve())
+            self.directory.start(
+                {
+                    IDENTITY_FILE: json.dumps(self.identity, indent=2),
+                    SIGNATURE_FILE: sign(config),
+                    "config.yaml": config,  # last, because a run with this file can be resumed
+                }
+            )
+            self._open_log(self.directory.path / "run.log")
+            logger.info("run begins: fedsim %s, seed %s", __version__, self.config.get("seed"))
+            self._show_warnings()
+
+    def resume(self, sim: Simulation) -> None:
+        """Restore the state of ``sim`` from the newest checkpoint. Without a checkpoint the run starts again.
+
+        Raises:
+            FedsimError: if there are checkpoints but none can be read, or tables are damaged.
+        """
+        assert self.directory is not None
+        log = self.directory.path / "run.log"
+        if log.exists():
+            write(log, open_plain(log))  # replace the file by a copy, because it may be a hard link to another file
+        self._open_log(log)
+        self._checkpoints = _checkpoint_folder(self.directory, sim)
+        saved = self._checkpoints.newest()
+        if saved is None:
+            self.directory.truncate({}, {})
+            logger.info("run resumed without a checkpoint: it starts from the beginning")
+        else:
+            try:
+                part_counts, state = saved["parts"], saved["state"]
+                row_counts = {"events": state["tasks"]["rows"], "links": state["links"]["rows"]}
+                events, links = (
+                    self.directory.read_parts(name, part_counts.get(name, 0), count)
+                    for name, count in row_counts.items()
+                )
+                has_new_settings = self.identity["config_sha256"] != config_sha256(self.config)
+                if has_new_settings or self.identity.get("changed_on_resume"):
+                    complete_state(state, sim.snapshot(), self._checkpoints.shared.values())
+                sim.restore(state, events, links)
+                self.directory.truncate(part_counts, row_counts)
+                self._started -= saved["wall_seconds"]  # so that the manifest has the time of all parts of the run
+            except ConfigError:
+                raise
+            except (LookupError, TypeError, AttributeError, ValueError) as error:
+                why = f"the checkpoint belongs to another run ({error_text(error)})"
+                raise FedsimError(f"{self._checkpoints.path}: {why}") from error
+            logger.info("run resumed at %.6g s of virtual time, %d updates", sim.now, sim.updates)
+        self._next_checkpoint = self.schedule.after(time.monotonic(), sim.queue.handled)
+        self.directory.write_json(IDENTITY_FILE, self.identity)  # code and versions may have changed since the start
+        self._show_warnings()
+
+    def _show_warnings(self) -> None:
+        """Print warnings, as Python does in a program without handlers for logging; ``run.log`` is such a handler."""
+        assert self._log_file is not None
+        logger.removeHandler(self._log_file)
+        if not logger.hasHandlers():
+            logger.addHandler(TERMINAL)
+        logger.addHandler(self._log_file)
+
+    def _open_log(self, path: Path) -> None:
+        self._log_file = _LogFile(path)
+        self._log_file.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+        logger.addHandler(self._log_file)
+        if logger.level == logging.NOTSET:
+            logger.setLevel(logging.INFO)
+
+    def on_instant(self, sim: Simulation) -> None:
+        """Save a checkpoint if one is due, or otherwise write new rows every few seconds."""
+        if self.directory is None:
+            return
+        if not self._checked_state:
+            self._check_state(sim)
+        now = time.monotonic()
+        is_due = now >= self._next_checkpoint.seconds or sim.queue.handled >= self._next_checkpoint.events
+        if self._can_resume and is_due:
+            self.save(sim)
+            return
+        # If there are no checkpoints, the first new model is saved at once, because its training may have taken hours.
+        if not self._can_resume and (is_due or (self._saved_model is None and sim.version > 0)):
+            with self._disk_errors(sim):
+                self._write_model(self.directory, sim)
+            self._next_checkpoint = self.schedule.after(time.monotonic(), sim.queue.handled)
+        if now - self._last_write > self.FLUSH_SECONDS:
+            with self._disk_errors(sim):
+                self._write_records(self.directory, sim)
+
+    def _check_state(self, sim: Simulation) -> None:
+        """Check whether the state can be saved. If so, reserve space for a last checkpoint, otherwise log a warning."""
+        self._checked_state = True
+        if sim.strategy.no_checkpoint_reason is not None:
+            self._disable_resume(sim.strategy.no_checkpoint_reason)
+            return
+        try:
+            size = len(self._checkpoints.serialize(sim.snapshot()))
+        except CheckpointError as error:
+            self._disable_resume(f"its state {error}")
+        else:
+            self._checkpoints.reserve(RESERVED_FOR_ROWS + 2 * size)  # the state may grow to twice its size
+
+    def _disable_resume(self, why: str) -> None:
+        self._can_resume = False
+        logger.warning("this run cannot be saved and resumed, only its model is saved: %s", why)
+
+    def save(self, sim: Simulation) -> bool:
+        """Write all new rows and a checkpoint, or the model if the state cannot be saved. Called between two instants.
+
+        Returns:
+            True if the run can be resumed.
+
+        Raises:
+            SimulationError: if the disk is full or cannot be written to.
+        """
+        if self.directory is None:
+            return False
+        with self._disk_errors(sim):
+            self._try_to_save(self.directory, sim)
+        return self._can_resume
+
+    def _try_to_save(self, directory: RunDirectory, sim: Simulation) -> None:
+        """Write all new rows and a checkpoint or the model. Errors of the disk are raised as :class:`OSError`."""
+        sim.evaluation.finish_deferred()
+        self._write_records(directory, sim)
+        self._next_checkpoint = self.schedule.after(time.monotonic(), sim.queue.handled)
+        if not self._can_resume:
+            self._write_model(directory, sim)
+            return
+        wall_seconds = time.monotonic() - self._started
+        try:
+            self._checkpoints.write(
+                {"parts": directory.part_counts, "wall_seconds": wall_seconds, "state": sim.snapshot()}
+            )
+        except CheckpointError as error:
+            self._disable_resume(f"its state {error}")
+
+    def _write_model(self, directory: RunDirectory, sim: Simulation) -> None:
+        if self._saved_model is not sim.current:
+            from safetensors.torch import save
+
+            write(directory.path / "model.safetensors", [save(_state_dict(sim, sim.current))])
+            self._saved_model = sim.current
+
+    def _write_own_models(self, directory: RunDirectory, sim: Simulation) -> None:
+        from safetensors.torch import save
+
+        folder = directory.path / "own_models"
+        folder.mkdir(exist_ok=True)
+        for client, model in personal_models(sim):
+            write(folder / f"{client}.safetensors", [save(_state_dict(sim, model))])
+
+    def _write_records(self, directory: RunDirectory, sim: Simulation) -> None:
+        """Write the summary and all rows that are not on the disk yet."""
+        # The table of metrics is written as a whole, because it is short and may get new columns.
+        directory.write_table("metrics", sim.evaluation.log.table())
+        directory.append("events", sim.tasks.log)
+        if len(sim.links.log):
+            directory.append("links", sim.links.log)
+        directory.write_json("summary.json", summarise(sim))
+        self._last_write = time.monotonic()
+
+    @contextlib.contextmanager
+    def _disk_errors(self, sim: Simulation) -> Iterator[None]:
+        """Context that converts errors of the disk to a :class:`SimulationError` with the command to continue.
+
+        If the disk is full, the reserved space is freed, and the run is saved again. If there is still not enough
+        space, the older checkpoint is deleted, too.
+        """
+        try:
+            yield
+        except OSError as error:
+            assert self.directory is not None
+            is_saved = False
+            if error.errno in DISK_FULL_ERRORS and self._can_resume:
+                while not is_saved and self._checkpoints.make_room():
+                    with contextlib.suppress(OSError):  # still not enough space
+                        self._try_to_save(self.directory, sim)
+                        is_saved = True
+            command = _resume_command(self.directory) if self._can_resume else "fedsim run ... overwrite=true"
+            raise SimulationError(
+                f"{shown(self.directory.path)}: cannot be written ({error.strerror or error_text(error)})"
+                f"{'; a checkpoint was saved nevertheless' if is_saved else ''}; "
+                f"once this is fixed, continue with: {command}"
+            ) from error
+
+    # ---- the end of a run --------------------------------------------------------------------------
+
+    def interrupt(self, sim: Simulation, why: str = "interrupted", override: str = "") -> str:
+        """Save a run that stops before its end, and close its directory.
+
+        Args:
+            sim: the simulation that stops.
+            why: the reason, with which the returned message begins.
+            override: text to add to the command that resumes the run, such as ``" pool=inline"``.
+
+        Returns:
+            One line with the command to continue.
+        """
+        assert self.directory is not None
+        logger.removeHandler(TERMINAL)  # the caller prints the message
+        text = f"{why} at {sim.now:.6g} s of {sim.clock} time"
+        try:
+            if self.save(sim):
+                text += f" and saved; continue with: {_resume_command(self.directory)}{override}"
+            else:
+                model = shown(self.directory.path / "model.safetensors")
+                text += f"; it cannot be resumed, but its model is in {model}"
+            logger.warning("run %s", text)
+        finally:
+            self.close()
+        return text
+
+    def fail(self, sim: Simulation, error: BaseException) -> None:
+        """Write the results of a run that has ended with an error, and close its directory."""
+        logger.removeHandler(TERMINAL)  # the caller reports the error
+        with contextlib.suppress(Exception):  # an evaluation may have caused the error
+            sim.evaluation.finish_deferred()
+        sim.finish(getattr(error, "task", None))  # so that the table `events` shows which task has failed
+        if self.directory is not None:
+            logger.error("run failed at %.6g s: %s: %s", sim.now, type(error).__name__, error_text(error))
+            with contextlib.suppress(OSError):  # the disk may have caused the error
+                self._write_records(self.directory, sim)
+                if not self._can_resume:
+                    self._write_model(self.directory, sim)
+        self.close()
+
+    def finish(self, sim: Simulation, pool: Mapping[str, Any]) -> Run:
+        """Write all results of a run that has reached its end, close its directory, and return the results.
+
+        Args:
+            sim: the simulation that has ended.
+            pool: the pool's description of its workers and kernel, for the manifest.
+        """
+        summary, manifest, clients = summarise(sim), self._manifest(sim, pool), client_table(sim)
+        if self.directory is not None:
+            with self._disk_errors(sim):
+                self._write_records(self.directory, sim)
+                self.directory.write_table("clients", clients)
+                self._write_model(self.directory, sim)
+                if self.schedule.own_models:
+                    self._write_own_models(self.directory, sim)
+                logger.info("run ends: %s at %.6g s of %s time", sim.stopped, sim.now, sim.clock)
+                self.directory.write_json("manifest.json", manifest)
+                self.directory.delete_checkpoints()
+        self.close()
+        logs = {"metrics": sim.evaluation.log, "events": sim.tasks.log, "links": sim.links.log}
+        tables = {name: log.table() for name, log in logs.items()}
+        in_memory = {"summary": summary, "model": _state_dict(sim, sim.current), "clients": clients, **tables}
+        path = None if self.directory is None else self.directory.path
+        return Run(path, self.config, manifest, in_memory=in_memory)
+
+    def close(self) -> None:
+        """Close ``run.log`` and release the directory."""
+        if self._log_file is not None:
+            logger.removeHandler(TERMINAL)
+            logger.removeHandler(self._log_file)
+            self._log_file.close()
+            self._log_file = None
+        if self.directory is not None:
+            self.directory.close()
+
+    def _manifest(self, sim: Simulation, pool: Mapping[str, Any]) -> dict[str, Any]:
+        size_of_group = sim.tasks.log.table().column("group").to_numpy()  # one value per task; 0 if it was not trained
+        size_of_group = size_of_group[size_of_group > 0]
+        group_sizes = {"min": 0, "mean": 0.0, "max": 0}
+        if len(size_of_group):
+            # A group of k tasks appears k times, so the sum of 1 / k over all tasks is the number of groups.
+            mean = len(size_of_group) / float((1.0 / size_of_group).sum())
+            group_sizes = {"min": int(size_of_group.min()), "mean": round(mean, 3), "max": int(size_of_group.max())}
+        choices = self.identity["choices"]
+        seconds = time.monotonic() - self._started
+        return {
+            # The identity also has the hashes of all source files, which are too many for a manifest.
+            **{key: value for key, value in self.identity.items() if key not in ("code", STARTED_IN)},
+            "strategy": choices.get("strategy", type(sim.strategy).__name__.lower()),
+            "problem": choices.get("problem", type(sim.problem).__name__.lower()),
+            "model_sha256": vector_sha256(sim.current),
+            "events_sha256": sim.tasks.log.sha256(),
+            "clock": sim.clock,
+            "wall_seconds": round(seconds, 3),
+            "tasks_per_second": round(len(sim.tasks.log) / seconds, 1),
+            "peak_memory_bytes": peak_memory(),
+            "pool": dict(pool),
+            "group_sizes": group_sizes,
+        }
+
+
+class _LogFile(logging.FileHandler):
+    """Writes ``run.log``. Errors of the disk are ignored, because they are reported for the other files of the run."""
+
+    def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802
+        pass
+
+    def close(self) -> None:
+        with contextlib.suppress(OSError):
+            super().close()
+
+
+def _checkpoint_folder(directory: RunDirectory, sim: Simulation) -> CheckpointFolder:
+    strategy, system = sim.strategy, sim.system
+    # Checkpoints contain only the names of these objects. A resumed run builds them from its configuration.
+    shared = {"federation": sim, "strategy": strategy, "problem": sim.problem, "system": system, "pool": sim.pool}
+    shared |= {f"job {name}": rule for name, rule in strategy.jobs.items()}
+    # The state of these components may contain objects of other classes that are defined in the same modules.
+    # Of fedsim's objects within them, only those of `STATE_MODULES` may be saved.
+    parts = objects_of(sim, saved=True)
+    components = [*parts, *(each for each in with_nested(parts) if not is_fedsim(type(each).__module__))]
+    return CheckpointFolder(directory.path / "checkpoint", shared, components)
+
+
+def _resume_command(directory: RunDirectory) -> str:
+    return f"fedsim resume {shlex.quote(shown(directory.path))}"
+
+
+def _state_dict(sim: Simulation, model: Tensor) -> dict[str, Tensor]:
+    return {name: each.contiguous() for name, each in sim.problem.state_dict(model).items()}

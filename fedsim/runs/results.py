@@ -1,0 +1,274 @@
+"""The results of one run: its settings, totals, tables and model."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.core.errors import FedsimError, error_text
+from fedsim.core.files import read_json, shown
+from fedsim.core.log import LINK_COLUMNS, METRIC_COLUMNS, read_table
+from fedsim.runs.guarantee import Guarantee, guarantee_of
+
+if TYPE_CHECKING:
+    import pandas as pd
+    from torch import Tensor
+
+Floats = NDArray[np.floating[Any]]
+
+EXECUTION_KEYS = ("out", "overwrite", "pool", "checkpoint", "tracker")
+"""Configuration keys that do not affect the results, but only how a run is executed and where it is written."""
+
+
+@dataclass(frozen=True, eq=False)
+class Run:
+    """The results of one simulation or deployment, returned by :func:`fedsim.simulate` and :func:`fedsim.load`.
+
+    Tables are pandas data frames. A table is read from the run directory when it is first used.
+    """
+
+    path: Path | None
+    """Run directory; None if nothing was written."""
+    config: Mapping[str, Any] = field(repr=False)
+    """The settings, as in ``config.yaml``."""
+    manifest: Mapping[str, Any] = field(repr=False)
+    """Versions and hashes, as in ``manifest.json``. An unfinished run has no hashes of results yet."""
+    finished: bool = True
+    """False for a run that was stopped, or that is still running."""
+    in_memory: Mapping[str, Any] = field(default_factory=dict, repr=False)
+    """Results that are in memory and are not read from ``path``: ``summary``, ``model``, and arrow tables by name."""
+
+    @property
+    def seed(self) -> Any:
+        """The seed of the run."""
+        return self.config.get("seed", self.manifest.get("seed"))
+
+    @property
+    def clock(self) -> str:
+        """The clock of all times in the tables: ``virtual``, or ``wall`` (real time) for a deployment."""
+        return str(self.manifest.get("clock", "virtual"))
+
+    def setting(self, key: str) -> Any:
+        """Return the value of a setting, see :func:`find_setting`."""
+        return find_setting(self.config, key)
+
+    @cached_property
+    def summary(self) -> Mapping[str, Any]:
+        """Totals at the end of the run: time, rounds, updates, bytes, outcomes, metrics.
+
+        For an unfinished run, these are the totals when its files were last written.
+        """
+        if "summary" in self.in_memory:
+            return dict(self.in_memory["summary"])
+        try:
+            return read_mapping(self._file("summary.json"))
+        except FedsimError:
+            return dict(self.metrics.iloc[-1]) if len(self.metrics) else {}
+
+    @cached_property
+    def model(self) -> dict[str, Tensor]:
+        """The final model as a state dict."""
+        if "model" in self.in_memory:
+            return dict(self.in_memory["model"])
+        from safetensors import SafetensorError
+        from safetensors.torch import load_file
+
+        path = self._file("model.safetensors")
+        try:
+            return load_file(path)
+        except (OSError, SafetensorError) as error:
+            raise FedsimError(f"{path}: cannot be read ({error_text(error)})") from None
+
+    @cached_property
+    def metrics(self) -> pd.DataFrame:
+        """One row per evaluation."""
+        return self._table("metrics")
+
+    @cached_property
+    def events(self) -> pd.DataFrame:
+        """One row per task."""
+        return self._table("events")
+
+    @cached_property
+    def clients(self) -> pd.DataFrame:
+        """One row per client: data, device, number of tasks."""
+        return self._table("clients")
+
+    @cached_property
+    def links(self) -> pd.DataFrame:
+        """One row per message between peers; empty for methods with a server only."""
+        if "links" not in self.in_memory and not self._file("links.parquet").exists():
+            import pandas as pd
+
+            return pd.DataFrame({name: [] for name in LINK_COLUMNS})
+        return self._table("links")
+
+    @cached_property
+    def history(self) -> pd.DataFrame:
+        """``metrics`` sorted by time. A run without evaluations has one row, with the totals at its end.
+
+        Raises:
+            FedsimError: if the table cannot be read or lacks ``round``, ``time`` or the bytes.
+        """
+        table = self.metrics
+        if table.empty and self.totals:
+            import pandas as pd
+
+            table = pd.DataFrame([self.totals])
+        missing = [name for name in ("round", "time", "up_bytes", "down_bytes") if name not in table.columns]
+        if missing or table.empty:
+            what = f"lacks the columns {', '.join(missing)}" if missing else "has no rows"
+            raise FedsimError(f"{self._file('metrics.parquet')}: {what}")
+        return table.sort_values("time", kind="stable", ignore_index=True)
+
+    def column(self, name: str) -> Floats:
+        """Return one column of ``history``; ``bytes`` is the sum of uploads and downloads."""
+        if name == "bytes":
+            return self.column("up_bytes") + self.column("down_bytes")
+        values: Floats = self.history[name].to_numpy()
+        return values
+
+    def has_metric(self, name: str) -> bool:
+        """Return whether ``history`` has a numeric column ``name`` with at least one value."""
+        if name not in self.history.columns or self.history[name].dtype.kind not in "iuf":
+            return False
+        return bool(self.history[name].notna().any())
+
+    @property
+    def evaluated(self) -> bool:
+        """Whether the run has at least one metric."""
+        return any(self.has_metric(str(name)) for name in self.history.columns if name not in METRIC_COLUMNS)
+
+    @property
+    def totals(self) -> dict[str, float]:
+        """The numbers ``version, round, time, updates, samples, up_bytes, down_bytes`` from the summary."""
+        numbers = _numbers(self.summary)
+        return {name: numbers[name] for name in METRIC_COLUMNS if name in numbers}
+
+    @property
+    def outcomes(self) -> dict[str, float]:
+        """Number of tasks per outcome."""
+        return _numbers(self.summary.get("outcomes"))
+
+    @property
+    def guarantee(self) -> Guarantee | None:
+        """Epsilon, delta and the definition of privacy that holds; None for a run without privacy."""
+        return guarantee_of(self.config, self.summary)
+
+    def describe(self) -> str:
+        """Return one line with the reason why the run ended, its time, updates and bytes, and one metric."""
+        summary, manifest = self.summary, self.manifest
+        ending = f"stopped by {summary['stopped']}" if self.finished else "unfinished"
+        parts = [
+            f"{ending} at {format_seconds(summary['time'])} of {self.clock} time",
+            f"{summary['updates']} updates",
+            _megabytes(summary["down_bytes"] + summary["up_bytes"]),
+        ]
+        name = main_metric(summary["metrics"])
+        if name is not None:
+            value = summary["metrics"][name]
+            parts.append(f"{name} not finite" if value is None else f"{name} {value:.4g}")
+        if self.guarantee is not None:
+            parts.append(self.guarantee.describe())
+        for outcome in ("rejected", "failed"):
+            if summary["outcomes"].get(outcome):
+                parts.append(f"{summary['outcomes'][outcome]} updates {outcome.upper()}, see run.log")
+        if self.finished:
+            rate, memory = f"{manifest['tasks_per_second']:,.0f} tasks/s", _megabytes(manifest["peak_memory_bytes"])
+            parts.append(f"took {manifest['wall_seconds']:.1f} s ({rate}, at most {memory} of memory)")
+        return ("" if self.path is None else f"{shown(self.path)}: ") + ", ".join(parts)
+
+    def _file(self, name: str) -> Path:
+        """Return the path of a file of the run, or a path for error messages if the run has no files."""
+        return Path("run in memory" if self.path is None else self.path, name)
+
+    def _table(self, name: str) -> pd.DataFrame:
+        table = self.in_memory[name] if name in self.in_memory else read_table(self._file(f"{name}.parquet"))
+        frame: pd.DataFrame = table.to_pandas()
+        return frame
+
+
+def find_setting(config: Mapping[str, Any], key: str) -> Any:
+    """Return the value of a dotted key such as ``strategy.weighting`` in a configuration; None if there is no value."""
+    value: Any = config
+    for part in key.split("."):
+        value = value.get(part) if isinstance(value, Mapping) else None
+    return value
+
+
+def preset_values(choices: Any) -> dict[str, str]:
+    """Return the settings of a preset, such as ``{"local.prox": "0.01"}`` for fedprox; empty without a preset.
+
+    A preset is the name of a strategy together with changed settings: fedprox is fedavg with ``local.prox=0.01``.
+
+    Args:
+        choices: the chosen name in each configuration group, such as ``{"strategy": "fedprox"}``. If the strategy is a
+            preset, the key ``preset`` has its settings as a text, such as ``local.prox=0.01``.
+    """
+    try:
+        overrides = shlex.split(str(choices.get("preset", "")))
+    except (AttributeError, ValueError):  # a manifest from another person may contain anything
+        return {}
+    return {key: value for key, _, value in (each.partition("=") for each in overrides)}
+
+
+def format_seconds(value: float) -> str:
+    """Return a duration in a readable unit: ``12.3 s``, ``4.2 min``, ``3.1 h``."""
+    for size, unit in ((3600.0, "h"), (60.0, "min")):
+        if value >= 2 * size:
+            return f"{value / size:.1f} {unit}"
+    return f"{value:.1f} s"
+
+
+def main_metric(columns: Iterable[Any]) -> str | None:
+    """Return the metric to show where only one metric of a run is shown; None if there is no metric.
+
+    This is the metric to which the setting ``target`` refers: the first one that is also measured on validation data,
+    as the column ``val_NAME``. If there is none, it is ``accuracy`` or ``distance``, or else any other metric of the
+    problem, or else the loss.
+
+    Args:
+        columns: names of metrics in the order of the problem. Other columns of the table ``metrics`` are ignored.
+    """
+    names = [str(name) for name in columns if name not in METRIC_COLUMNS]
+    candidates = [name for name in names if name != "loss" and f"val_{name}" in names]
+    candidates += [name for name in ("accuracy", "distance") if name in names]
+    if "loss" in names:  # every problem has a loss; metrics without one are not those of a problem
+        # Names such as nodes_accuracy belong to other models or examples, for which there is also a nodes_loss.
+        of_others = {name for name in names if f"{name.partition('_')[0]}_loss" in names}
+        candidates += [name for name in names if name not in {*of_others, "loss", "epsilon", "consensus"}]
+        candidates.append("loss")
+    return candidates[0] if candidates else None
+
+
+def _megabytes(value: float) -> str:
+    return f"{value / 1e6:,.1f} MB"
+
+
+def _numbers(values: Any) -> dict[str, float]:
+    """Return the items of a mapping that are numbers; empty if ``values`` is no mapping."""
+    items = values.items() if isinstance(values, Mapping) else ()
+    return {str(name): float(value) for name, value in items if isinstance(value, (int, float, np.number))}
+
+
+def read_mapping(path: Path, read: Callable[[Path], Any] = read_json) -> Mapping[str, Any]:
+    """Return the content of a JSON or YAML file.
+
+    Raises:
+        FedsimError: if the file cannot be read, or is not a mapping.
+    """
+    try:
+        content = read(path)
+    except (OSError, ValueError) as error:
+        why = error.strerror if isinstance(error, OSError) else None
+        raise FedsimError(f"{path}: {why or f'cannot be read ({error_text(error)})'}") from error
+    if not isinstance(content, dict):
+        raise FedsimError(f"{path}: not a mapping")
+    return {str(key): value for key, value in content.items()}

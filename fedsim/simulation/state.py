@@ -1,0 +1,179 @@
+"""The state of a run, and the tensors that clients keep between tasks."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from abc import abstractmethod
+from collections import Counter
+from collections.abc import Mapping
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor, nn
+from typing_extensions import override
+
+from fedsim.client import LocalSGD
+from fedsim.communication import Channel
+from fedsim.core.errors import SimulationError
+from fedsim.core.event_queue import NS, EventQueue
+from fedsim.core.randomness import Randomness
+from fedsim.core.vectors import Layout
+from fedsim.devices import System
+from fedsim.federation import Federation
+from fedsim.pool import Pool
+from fedsim.problems import Problem
+from fedsim.simulation.stop import Stop
+from fedsim.strategy import Strategy
+
+logger = logging.getLogger("fedsim")
+
+LOGGED_WARNINGS = 10
+"""Number of warnings of one kind that are logged. Further warnings of this kind are only counted."""
+
+
+class RunState(Federation):
+    """The state of a run: its parts (strategy, problem, devices, pool), its clock, its model and its counters.
+
+    The classes for tasks, messages and evaluations get this object as ``sim``, and strategies get it as ``fed``.
+    :class:`~fedsim.simulation.engine.Simulation` adds the tasks, messages and evaluations, and the event loop.
+    """
+
+    strategy: Strategy
+    problem: Problem
+    system: System
+    pool: Pool
+    limits: Stop
+    randomness: Randomness
+    queue: EventQueue
+    channel: Channel
+    """Changes models and updates between sender and receiver, by compression, privacy noise and attacks."""
+    current: Tensor
+    """The current model ``[d]``. This tensor is never changed, because running tasks share it: a new model replaces
+    it."""
+    samples_done = 0
+    """Number of training examples processed for all received updates."""
+    staleness_sum = 0
+    """Sum of the staleness of all applied updates."""
+    stopped: str | None = None
+    """Why the run ends after this instant; None if the run continues."""
+    warnings: Counter[str]
+    """Number of warnings by kind."""
+    picks = 0
+    """Number of calls of :meth:`pick`."""
+    trains_from: dict[int, int]
+    """Earliest time at which the next task of a client can begin its training (ns), by client. It is the arrival of the
+    last report for clients that were chosen by :meth:`report_losses`."""
+    _version = 0
+
+    @property
+    @override
+    def now(self) -> float:
+        return self.queue.now / NS
+
+    @property
+    @override
+    def version(self) -> int:
+        return self._version
+
+    @property
+    @override
+    def round(self) -> int:
+        return self.strategy.rounds(self)
+
+    @property
+    @override
+    def round_limit(self) -> int | None:
+        return self.limits.rounds
+
+    @override
+    def network(self, x: Tensor) -> tuple[nn.Module, Tensor]:
+        return self.problem.network(x)
+
+    @abstractmethod
+    def bytes_moved(self) -> tuple[int, int]:
+        """Return the bytes sent down and up so far. Messages between clients count as sent up."""
+
+    @abstractmethod
+    def example_losses(self, client: int) -> NDArray[np.float64]:
+        """Return the loss of each of a client's examples, at the model that it would download now, ``[samples]``."""
+
+    @abstractmethod
+    def report_losses(self, clients: NDArray[np.int64]) -> NDArray[np.float64]:
+        """Let clients download the model and report the mean loss of their examples, ``[k]``.
+
+        Only a :class:`~fedsim.simulation.selection.Selection` may call this method, and only while it chooses clients.
+        """
+
+    def warn(self, text: str, kind: str) -> None:
+        """Log a warning, unless ``LOGGED_WARNINGS`` warnings of the same kind were logged before."""
+        self.warnings[kind] += 1
+        if self.warnings[kind] <= LOGGED_WARNINGS:
+            logger.warning("%s", text)
+        if self.warnings[kind] == LOGGED_WARNINGS:
+            logger.warning("further warnings about %s are only counted", kind)
+
+    def announce(self, text: str, kind: str) -> None:
+        """Log a warning and show it on the terminal, unless the run has had a warning of the same kind."""
+        if self.warnings[kind]:
+            return
+        self.warn(text, kind)
+        # Without handlers, logging prints warnings. With the handler of run.log, it does not.
+        handlers = [*logger.handlers, *(logging.root.handlers if logger.propagate else ())]
+        is_shown = not handlers or any(getattr(each, "stream", None) in (sys.stderr, sys.stdout) for each in handlers)
+        if not is_shown and logger.isEnabledFor(logging.WARNING):
+            print(f"fedsim: {text}", file=sys.stderr)
+
+
+State = dict[str, Tensor]
+"""The tensors that a client keeps between its tasks, by name."""
+
+
+class ClientStates:
+    """The tensors that clients keep between their tasks, such as the control variates of SCAFFOLD.
+
+    The input of a task contains the state of its client, and the result contains a new state. The new state is stored
+    here if the strategy uses the update, so that workers keep nothing. Tensors are replaced, and never changed.
+
+    Args:
+        rules: the strategy's local rules by name. All rules share the state of a client.
+        layout: names and shapes of the model's parameters.
+    """
+
+    def __init__(self, rules: Mapping[str, LocalSGD], layout: Layout) -> None:
+        self.rules, self.layout = rules, layout
+        self.stored: dict[int, State] = {}
+        """States by client. Clients without a used update are missing: they have the initial state."""
+
+    def of(self, client: int) -> State:
+        """Return the state of a client."""
+        stored = self.stored.get(client)
+        return self.initial if stored is None else stored
+
+    def store(self, client: int, new: State) -> None:
+        """Replace the tensors in a client's state that ``new`` contains; the other tensors stay."""
+        self.stored[client] = {**self.of(client), **new}
+
+    def copies(self, name: str) -> dict[int, Tensor]:
+        """Return copies of the tensor ``name`` in all stored states that contain it, by client in ascending order."""
+        return {
+            client: self.stored[client][name].clone() for client in sorted(self.stored) if name in self.stored[client]
+        }
+
+    @cached_property
+    def initial(self) -> State:
+        """The state of a client before its first update is used.
+
+        Raises:
+            SimulationError: if ``initial_state`` of a local rule returns anything but a dict of tensors.
+        """
+        initial: State = {}
+        for rule in self.rules.values():
+            state: Any = rule.initial_state(self.layout)
+            if not isinstance(state, Mapping) or not all(isinstance(each, Tensor) for each in state.values()):
+                name = type(rule).__name__
+                raise SimulationError(f"{name}.initial_state() must give a dict of tensors, got {state!r}")
+            initial.update(state)
+        return initial

@@ -1,0 +1,45 @@
+"""The limits that end a run."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from fedsim.core.checks import check_optional_int, check_optional_number, check_optional_seconds
+from fedsim.core.errors import ConfigError
+
+
+@dataclass(frozen=True)
+class Stop:
+    """The limits of a run, which ends after the first instant in which a limit is reached.
+
+    At least one limit other than ``target`` must be given.
+
+    Args:
+        rounds: number of rounds. In synchronous methods, a round ends when the server stops waiting for updates, even
+            if none has arrived. In asynchronous methods, ``cohort`` received updates are a round, and in methods
+            without a server, one exchange of models is. See :meth:`fedsim.Strategy.rounds`.
+        time_limit: largest virtual time, in seconds.
+        updates: number of updates received from clients.
+        bytes: number of bytes sent, up and down together.
+        target: value of the problem's main metric that ends the run: for example an accuracy on validation examples, in
+            (0, 1], or for problems with a known solution the ``distance`` from it, which must fall to the target.
+    """
+
+    rounds: int | None = None
+    time_limit: float | None = None
+    updates: int | None = None
+    bytes: int | None = None
+    target: float | None = None
+
+    def __post_init__(self) -> None:
+        checked = {
+            "rounds": check_optional_int("rounds", self.rounds, minimum=1),
+            "time_limit": check_optional_seconds("time_limit", self.time_limit, above=0),
+            "updates": check_optional_int("updates", self.updates, minimum=1),
+            "bytes": check_optional_int("bytes", self.bytes, minimum=1),
+            "target": check_optional_number("target", self.target, above=0),
+        }
+        for name, value in checked.items():
+            object.__setattr__(self, name, value)
+        if all(limit is None for limit in (self.rounds, self.time_limit, self.updates, self.bytes)):
+            raise ConfigError("rounds: give at least one of rounds, time_limit, updates, bytes")

@@ -1,0 +1,230 @@
+"""The base class of all strategies, with the event handlers that a simulation calls."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+from typing import Any, ClassVar
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+from typing_extensions import override
+
+from fedsim.aggregation import Mean, PlainStep
+from fedsim.client import LocalSGD
+from fedsim.core.errors import ConfigError
+from fedsim.core.introspection import Overridable
+from fedsim.federation import Federation, Reply, Task, Timer
+
+Integers = NDArray[np.int64]
+"""Ids of ``k`` clients, or a whole number for each of them, ``[k]``."""
+
+
+class Strategy(Overridable):
+    """The server's part of an algorithm, as a set of event handlers.
+
+    Every handler gets the :class:`~fedsim.federation.Federation` ``fed``, whose methods give tasks to clients and
+    publish models.
+
+    Args:
+        local: the local rule: what clients compute when they train.
+        server: the server's optimiser, for strategies that publish ``fed.model + self.server(step)``.
+        aggregator: the rule that combines updates, for strategies that call ``self.aggregator(updates, weights)``.
+    """
+
+    jobs: dict[str, LocalSGD]
+    """The local rules of the strategy, by name. ``"train"`` is the argument ``local``. A strategy may add other rules,
+    and choose one for a task by ``fed.dispatch(..., job=name)``."""
+    server: PlainStep = PlainStep()
+    """The server's optimiser. It is a copy of the argument, because its state belongs to one run."""
+    aggregator: Mean = Mean()
+    """The rule that combines updates. It is a copy of the argument, because it may have state, too."""
+    calls_aggregator: ClassVar[bool] = False
+    """True if ``aggregate`` or ``on_reply`` of this class calls ``self.aggregator``; False rejects all rules but the
+    mean. A subclass that overrides one of these methods must state it again."""
+    all_clients_participate: ClassVar[bool] = False
+    """True if every client takes part in every round, so that the run's ``cohort`` has no effect."""
+    clients_compute_model: ClassVar[bool] = False
+    """True if clients do not download the model, but compute it from all earlier messages of the server. They cannot
+    miss a round, so devices that go offline or drop out are rejected."""
+    sends_to_peers: ClassVar[bool] = False
+    """True if clients send their models to each other by ``fed.send``, and no updates to the server. Compression, noise
+    and attacks that change updates are then rejected, because they would have no effect."""
+    sends_other_models: ClassVar[bool] = False
+    """True if the server also sends models that are not its newest one. Downloads can then not be compressed."""
+    clients_choose_steps: ClassVar[bool] = False
+    """True if the clients of a deployment may choose how many local steps their next task has."""
+    adds_noise: ClassVar[bool] = False
+    """True if the server itself adds noise for privacy. The noise follows from the run's seed."""
+    not_private: ClassVar[tuple[str, ...]] = ()
+    """Data that reach the model without the noise of ``privacy``, for the message "epsilon does not cover ..."."""
+    no_server_reason: ClassVar[str] = "adds no step to its model that an optimiser could change"
+    """Why a server optimiser cannot be used: the end of a message that begins with the strategy's name."""
+    no_aggregator_reason: ClassVar[str] = "needs the weighted mean of all updates"
+    """Why an aggregator cannot be used: the end of a message that begins with the strategy's name."""
+    no_checkpoint_reason: ClassVar[str | None] = None
+    """Why a run of this strategy cannot be saved and resumed; None if it can."""
+
+    def __init__(
+        self, local: LocalSGD | None = None, server: PlainStep | None = None, aggregator: Mean | None = None
+    ) -> None:
+        if local is not None and not isinstance(local, LocalSGD):
+            raise ConfigError(f"local={local!r}: must be a LocalSGD object")
+        if server is not None and (isinstance(server, type) or not callable(server)):
+            raise ConfigError(f"server={server!r}: must be a PlainStep object")
+        self.jobs = {"train": local if local is not None else LocalSGD()}
+        self.server = copy.deepcopy(server) if server is not None else PlainStep()
+        if aggregator is not None and not isinstance(aggregator, Mean):
+            raise ConfigError(f"aggregator={aggregator!r}: must be a Mean object")
+        self.aggregator = copy.deepcopy(aggregator) if aggregator is not None else Mean()
+        if type(self.aggregator) is not Mean and not self.uses_aggregator():
+            name, rule = type(self).__name__, type(self.aggregator).__name__
+            raise ConfigError(f"aggregator={rule}: {name} {self.no_aggregator_reason}; use the mean")
+
+    def uses_aggregator(self) -> bool:
+        """Return whether the strategy combines updates by ``self.aggregator``."""
+        # `calls_aggregator` describes the methods of the class that sets it. If a subclass overrides one of these and
+        # does not set it again, the new method counts as one that does not call the aggregator.
+        names = {"calls_aggregator", "aggregate", "on_reply"}
+        decisive = next(each for each in type(self).__mro__ if names & vars(each).keys())
+        return bool(vars(decisive).get("calls_aggregator", False))
+
+    @property
+    def publishes_noise_alone(self) -> bool:
+        """Whether a round without updates ends with a model, too, so that ``fed.publish`` needs no updates."""
+        return False
+
+    @property
+    def absence_leaves_gap(self) -> bool:
+        """Whether no other client takes the place of an absent one. Otherwise the same noise gives a larger epsilon."""
+        return False
+
+    # ---- before the run ----------------------------------------------------------------------------
+
+    @classmethod
+    def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the settings with which the strategy learns in a run for which the user has chosen no problem.
+
+        The keys are those of the command line: ``problem`` and ``data`` (names of fedsim's choices), ``clients``, and
+        settings of the local rule such as ``local.lr``. Settings that the user gives take precedence.
+
+        Args:
+            given: the settings that the user has given, by key. Another optimizer than SGD counts as ``local.lr``.
+        """
+        return {}
+
+    def vectors_per_client(self, fed: Federation) -> float:
+        """Return how many vectors of the model's size the run keeps for a client, besides its rules' initial state."""
+        return 0
+
+    def check(self, clients: int) -> None:
+        """Reject settings that do not fit the number of clients; called before the run writes any file.
+
+        Raises:
+            ConfigError: naming the setting.
+        """
+        for rule in self.jobs.values():
+            rule.check(clients)
+
+    def check_federation(self, fed: Federation) -> None:
+        """Reject a model or devices that the strategy cannot work with; called before the run writes any file.
+
+        Raises:
+            ConfigError: naming the setting.
+        """
+        self.aggregator.check(self.updates_at_once(fed))
+
+    def updates_at_once(self, fed: Federation) -> int:
+        """Return how many updates the strategy usually combines into one model."""
+        return fed.cohort
+
+    @override
+    def unused_settings(self) -> dict[str, str]:
+        # Settings that have no effect, each with the reason. The command line rejects a run that changes one
+        # of them, and Python warns.
+        found = {} if self.redefines(Strategy, "on_exchange") else {"compression.consensus": "without gossip steps"}
+        if self.all_clients_participate:  # `selection` may still count: RERCE-CLU selects which clients upload
+            found["cohort"] = "because all clients take part in every round"
+        for rule in self.jobs.values():
+            found |= rule.unused_settings()
+        return found | self.server.unused_settings()
+
+    # ---- event handlers, in the order in which they are called within one instant --------------------
+
+    def start(self, fed: Federation) -> None:
+        """Handle the start of the run, at time 0."""
+
+    def on_reply(self, fed: Federation, reply: Reply) -> None:
+        """Handle an update that has arrived. The client that sent it is idle again."""
+
+    def on_message(self, fed: Federation, src: int, dst: int, payload: Mapping[str, Tensor], tag: Any) -> None:
+        """Handle a message of ``fed.send`` that has arrived at ``dst``, which is a client or the server."""
+
+    def on_exchange(self, fed: Federation, vectors: Tensor, tag: Any) -> None:
+        """Handle the end of a gossip step.
+
+        Args:
+            fed: the federation.
+            vectors: the weighted mean that each client has formed, ``[clients, d]``.
+            tag: the argument ``tag`` of :meth:`Federation.exchange`.
+        """
+
+    def on_lost(self, fed: Federation, task: Task, why: str) -> None:
+        """Handle a task that has ended without an update. The client is idle again.
+
+        Args:
+            fed: the federation.
+            task: the task.
+            why: ``"offline"``: the client was offline when the task started; ``"interrupted"``: it went offline later;
+                ``"dropped"``: the fault model made it fail; ``"deadline"``: the task's deadline has passed;
+                ``"rejected"``: the update had wrong shapes or non-finite values; ``"failed"``: the client's code raised
+                an error.
+        """
+
+    def on_online(self, fed: Federation, client: int) -> None:
+        """Handle a client that has come online. At time 0 this is called for every client that is online."""
+
+    def on_timer(self, fed: Federation, timer: Timer) -> None:
+        """Handle a timer of ``fed.timer`` that is due."""
+
+    def schedule(self, fed: Federation) -> None:
+        """Give new tasks to clients. This is called once in every instant, after all other handlers."""
+
+    # ---- what the run reads from the strategy --------------------------------------------------------
+
+    def message(self, fed: Federation, task: Task) -> Mapping[str, Tensor]:
+        """Return the tensors that are sent to the client besides the model, by name; called when a task starts."""
+        return {}
+
+    def rounds(self, fed: Federation) -> int:
+        """Return the number of completed rounds. By default, ``fed.cohort`` updates make one round.
+
+        ``Stop(rounds=...)``, ``eval_every`` and the decay of learning rates use this number.
+        """
+        return fed.updates // fed.cohort
+
+    def views(self, fed: Federation) -> Mapping[str, Tensor]:
+        """Return the models to evaluate, by name: vectors ``[d]`` or stacks of vectors ``[k, d]``.
+
+        The metrics of ``"global"`` have plain names, such as ``loss``. All others have the name of their view as a
+        prefix, such as ``mean_loss``.
+
+        The rows of a stack are evaluated one by one. For a stack called ``"nodes"``, ``nodes_accuracy`` is their mean
+        accuracy, ``nodes_accuracy_std`` its standard deviation, and ``nodes_accuracy_worst`` the mean of the lowest
+        tenth. ``consensus`` is the mean squared distance of the rows from their mean; for stacks of other names it is
+        called ``<name>_consensus``.
+        """
+        return {"global": fed.model}
+
+    def metrics(self, fed: Federation) -> Mapping[str, float]:
+        """Return further metrics, by name. Each becomes a column of the evaluations."""
+        return {}
+
+    def own_models(self, fed: Federation) -> Mapping[int, Tensor]:
+        """Return the personal model ``[d]`` of each client that has one, by client id, for evaluations.
+
+        Each model is evaluated on the examples of its client. By default, clients have personal models with
+        ``local.keep_model=true`` and with local rules such as ``local=ditto``.
+        """
+        return fed.client_states("own")

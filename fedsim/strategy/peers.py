@@ -1,0 +1,178 @@
+"""Strategies without a server: peers train their own models and average them with their neighbours."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+from typing_extensions import override
+
+from fedsim.aggregation import only_uniform
+from fedsim.client import LocalSGD
+from fedsim.core.checks import check_bool
+from fedsim.core.errors import ConfigError
+from fedsim.federation import Federation, Reply
+from fedsim.strategy.base import Strategy
+from fedsim.topology import Ring, Topology
+
+
+class Peers(Strategy):
+    """Clients without a server.
+
+    Each client has a model. In each round, every client trains its model. Then a gossip step replaces each model by a
+    weighted mean of this model and those of the neighbours. If a client is offline, its model does not change, and each
+    neighbour gives the weight of the missing model to its own. The model of the run is the mean of all clients' models.
+
+    Args:
+        local: the local rule: what clients compute when they train.
+        topology: the graph of neighbours; a ring by default.
+        weighting: must be ``"uniform"``, because gossip steps lead to the plain mean of all models. The setting exists
+            so that other values are rejected with this reason.
+        keep_variance: scale the weight matrices after each gossip step to the mean variance of those that were mixed.
+        own_start: shuffle the numbers in each tensor of the initial model for each peer, so that all start differently.
+
+    Attributes:
+        models: the clients' models, ``[clients, d]``.
+        replies: the updates of this round.
+        in_round: True from the start of the local training until the end of the last gossip step.
+        mixing: True during a gossip step.
+        gossip_steps: number of calls of :meth:`mix` so far.
+        finished: number of completed rounds.
+    """
+
+    all_clients_participate = True
+    no_server_reason = "has no server"
+
+    def __init__(
+        self,
+        local: LocalSGD | None = None,
+        topology: Topology | None = None,
+        weighting: str = "uniform",
+        keep_variance: bool = False,
+        own_start: bool = False,
+    ) -> None:
+        super().__init__((local if local is not None else LocalSGD()).replace(uploads="model"))
+        self.weighting = only_uniform(weighting, "peers agree on the plain mean of their models")
+        if topology is not None and (isinstance(topology, type) or not hasattr(topology, "check")):
+            raise ConfigError(f"topology={topology!r}: must be a Topology object")
+        self.topology = topology if topology is not None else Ring()
+        self.keep_variance = check_bool("keep_variance", keep_variance)
+        self.own_start = check_bool("own_start", own_start)
+        self.models: Tensor
+        self.replies: list[Reply] = []
+        self.in_round = self.mixing = False
+        self.gossip_steps = self.finished = 0
+
+    @override
+    def check(self, clients: int) -> None:
+        super().check(clients)
+        self.topology.check(clients)
+
+    @override
+    def unused_settings(self) -> dict[str, str]:
+        return {
+            **super().unused_settings(),
+            "selection": "because all peers take part in every round",
+            "local.keep_model": "because each peer keeps its model",
+            "compression.direction": "because there is no down and up between peers",
+            "compression.feedback": "because gossip steps correct compression errors themselves",
+        }
+
+    def require_fixed_graph(self, because: str) -> None:
+        """Reject settings that give peers new neighbours during the run.
+
+        Args:
+            because: the reason, as the end of the message "topology=Random: must be a fixed graph, ...".
+
+        Raises:
+            ConfigError: naming the setting, and the reason.
+        """
+        if self.topology.changes:
+            raise ConfigError(f"topology={type(self.topology).__name__}: must be a fixed graph, {because}")
+
+    @override
+    def check_federation(self, fed: Federation) -> None:
+        super().check_federation(fed)
+        if self.keep_variance and all(len(shape) < 2 for shape in fed.layout.shapes):
+            raise ConfigError("strategy.keep_variance=true: has no effect, the model has no weight matrices")
+        tensors = fed.layout.split(fed.model).values()
+        if self.own_start and not any(len(x) and bool((x != x.flatten()[0]).any()) for x in tensors):
+            raise ConfigError("strategy.own_start=true: has no effect, the initial model has no random numbers")
+
+    @override
+    def vectors_per_client(self, fed: Federation) -> float:
+        return 4  # its model before the training, as sent, after the training, and after the gossip step
+
+    @override
+    def start(self, fed: Federation) -> None:
+        self.models = fed.model.repeat(fed.clients, 1)
+        if self.own_start:
+            for peer, model in enumerate(self.models):
+                for i, tensor in enumerate(fed.layout.split(model).values()):
+                    order = torch.from_numpy(fed.rng("own start", peer, i).permutation(tensor.numel()))
+                    tensor.copy_(tensor.flatten()[order].view_as(tensor))
+
+    @override
+    def rounds(self, fed: Federation) -> int:
+        return self.finished
+
+    @override
+    def schedule(self, fed: Federation) -> None:
+        if fed.in_flight or self.mixing:
+            return
+        if self.in_round:  # all clients have trained
+            trained = self.models.clone()
+            for reply in self.replies:
+                trained[reply.client] = reply["model"]
+            self.mix(fed, trained)
+        else:
+            self.train(fed)
+
+    @override
+    def on_reply(self, fed: Federation, reply: Reply) -> None:
+        self.replies.append(reply)
+
+    @override
+    def on_exchange(self, fed: Federation, vectors: Tensor, tag: Any) -> None:
+        self.mixing = False
+        self.complete(fed, vectors)
+
+    def train(self, fed: Federation) -> None:
+        """Give every available client the task to train its model. No model is sent."""
+        clients = fed.idle()
+        self.in_round = len(clients) > 0
+        if self.in_round:
+            fed.dispatch(clients, start=self.models[clients], transfer=False)
+
+    def mix(self, fed: Federation, models: Tensor) -> None:
+        """Start a gossip step with ``models [clients, d]``. :meth:`on_exchange` gets the result."""
+        self.gossip_steps += 1
+        self.mix_again(fed, models)
+
+    def mix_again(self, fed: Federation, models: Tensor) -> None:
+        """Start another gossip step with the last graph, also if the topology draws a new one for every step."""
+        draw = fed.rng("topology", self.gossip_steps - 1)
+        self.exchange(fed, models, self.topology.mixing_matrix(fed.clients, draw, self.finished))
+
+    def exchange(self, fed: Federation, models: Tensor, mixing_matrix: Tensor) -> None:
+        """Start a gossip step with a mixing matrix ``[clients, clients]``."""
+        fed.exchange(models, mixing_matrix, keep_variance=self.keep_variance)
+        self.mixing = True
+
+    def complete(self, fed: Federation, models: Tensor) -> None:
+        """End the round. ``models [clients, d]`` become the clients' models."""
+        self.models = models
+        self.in_round = False
+        self.finished += 1
+        fed.publish(models.mean(dim=0), used=self.replies)
+        self.replies = []
+
+    @override
+    def own_models(self, fed: Federation) -> Mapping[int, Tensor]:
+        return super().own_models(fed) or dict(enumerate(self.models))
+
+    @override
+    def views(self, fed: Federation) -> Mapping[str, Tensor]:
+        return {"global": fed.model, "nodes": self.models}

@@ -1,0 +1,270 @@
+"""Strategies whose server works in rounds, and the settings of a round."""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import ClassVar
+
+import numpy as np
+import torch
+from torch import Tensor
+from typing_extensions import override
+
+from fedsim.aggregation import Mean, PlainStep
+from fedsim.client import LocalSGD
+from fedsim.core.checks import check_choice, check_number, check_optional_seconds
+from fedsim.core.errors import ConfigError
+from fedsim.federation import Federation, Reply, Task, Timer
+from fedsim.strategy.base import Integers, Strategy
+
+
+@dataclass
+class Round:
+    """Settings of a synchronous round: which clients the server asks to train, and when the round ends.
+
+    A client is available if it is online and has no task. Clients without examples are never asked, and do not count in
+    ``clients`` below.
+
+    Args:
+        over_selection: ask ``ceil(over_selection * cohort)`` clients, and end the round after the first ``cohort``
+            updates.
+        deadline: seconds after which a round ends with the updates it has; None waits for every client.
+        sampling: ``"fixed"`` asks ``cohort`` random clients; ``"binomial"`` asks each available client with probability
+            ``cohort / clients``; ``"online"`` asks all available clients; None uses the strategy's default,
+            which is ``"fixed"`` for most.
+        stragglers: what happens to clients that are still training when a round ends: ``"cancel"`` stops them,
+            ``"late"`` lets them finish and rejects their updates.
+        partial_work: probability that a client makes only some of its local steps, a random number from 1 to all.
+    """
+
+    over_selection: float = 1.0
+    deadline: float | None = None
+    sampling: str | None = None
+    stragglers: str = "cancel"
+    partial_work: float = 0.0
+
+    def __post_init__(self) -> None:
+        self.over_selection = check_number("over_selection", self.over_selection, minimum=1)
+        self.deadline = check_optional_seconds("deadline", self.deadline, above=0)
+        if self.sampling is not None:
+            check_choice("sampling", self.sampling, ("fixed", "binomial", "online"))
+        check_choice("stragglers", self.stragglers, ("cancel", "late"))
+        self.partial_work = check_number("partial_work", self.partial_work, minimum=0, maximum=1)
+
+
+class Synchronous(Strategy, ABC):
+    """A server that works in rounds. A subclass defines :meth:`aggregate`.
+
+    In a round, the server asks some clients to train, waits for their updates, and publishes the model that
+    :meth:`aggregate` computes from these. A round counts even if no update arrives. While no client is available, the
+    server waits, and no round begins.
+
+    Args:
+        local: the local rule: what clients compute when they train.
+        round: which clients a round asks, and when it ends.
+        server: the server's optimiser.
+        aggregator: the rule that combines updates.
+
+    Attributes:
+        sampling: how the clients of a round are drawn, see :class:`Round`.
+        job: name of the local rule that clients compute in the next round.
+        rate: learning rate of this round's local steps.
+        draws: how often the server has drawn clients. Draws without any available client count, too.
+        selection_probability: probability with which each available client was asked; computed for binomial sampling
+            only.
+    """
+
+    default_sampling: ClassVar[str] = "fixed"
+    """The sampling that the algorithm was designed for. It is used unless ``round.sampling`` is set."""
+    sends_model: bool = True
+    """False if clients do not need the model, because :meth:`message` contains all that they need."""
+    start_model: Tensor | None = None
+    """The model ``[d]`` from which clients start; None for the current one."""
+
+    def __init__(
+        self,
+        local: LocalSGD | None = None,
+        round: Round | None = None,
+        server: PlainStep | None = None,
+        aggregator: Mean | None = None,
+    ) -> None:
+        super().__init__(local, server, aggregator)
+        if round is not None and not isinstance(round, Round):
+            raise ConfigError(f"round={round!r}: must be a Round object")
+        self.round = round if round is not None else Round()
+        if self.round.partial_work:
+            self.jobs["train"].require_known_duration("round.partial_work")
+        self.sampling = self.round.sampling or self.default_sampling
+        if self.round.over_selection != 1 and self.sampling != "fixed":
+            raise ConfigError(
+                f"round.over_selection={self.round.over_selection:g}: has no effect with sampling={self.sampling}; "
+                "leave it out"
+            )
+        self.rate: float
+        self.job = "train"
+        self.draws = 0
+        self.selection_probability = 1.0
+        self._completed = 0
+        """Number of completed rounds."""
+        self._running = False
+        """True while there is a round, False while the server waits for available clients."""
+        self._awaited: set[int] = set()
+        """Tasks of this round that have not ended, by id."""
+        self._replies: list[Reply] = []
+        """Updates of this round."""
+        self._needed_updates = 0
+        """The round ends as soon as it has this many updates."""
+
+    @override
+    def unused_settings(self) -> dict[str, str]:
+        found = super().unused_settings()
+        if self.sampling != "fixed":
+            found["selection"] = f"with round.sampling={self.sampling}"
+        if self.sampling == "online":
+            found["cohort"] = "with round.sampling=online"
+        if self.round.deadline is None and self.round.over_selection == 1:
+            found["round.stragglers"] = "with round.deadline=null round.over_selection=1.0"
+        return found
+
+    @abstractmethod
+    def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
+        """Return the next model ``[d]``.
+
+        Args:
+            fed: the federation.
+            replies: the updates of this round in order of arrival, at least one.
+        """
+
+    def aggregate_nothing(self, fed: Federation) -> Tensor:
+        """Return the next model ``[d]`` after a round without updates, if :attr:`publishes_noise_alone` is true.
+
+        An unchanged model would reveal that no client has replied. By default, :meth:`aggregate` gets an update of
+        zeros, which the private aggregator ignores.
+        """
+        specs = self.jobs[self.job].payload_spec(fed.layout)
+        zeros = {name: torch.zeros(shape, dtype=dtype) for name, (shape, dtype) in specs.items()}
+        self.aggregator.redrawn = True
+        model = self.aggregate(fed, [Reply(Task(-1, 0, self.job, None, fed.version, 1, fed.now), fed.now, 1, zeros)])
+        self.aggregator.redrawn = False
+        return model
+
+    @property
+    @override
+    def publishes_noise_alone(self) -> bool:
+        return getattr(self.aggregator, "adds_noise", False)
+
+    @property
+    @override
+    def absence_leaves_gap(self) -> bool:
+        return self.sampling != "fixed"
+
+    @property
+    def draws_independently(self) -> bool:
+        """Whether a round uses each client independently of all others and of earlier rounds, if all are online.
+
+        The privacy guarantee is stronger then, because the sampling is random.
+        """
+        # After a deadline, clients may be busy with an earlier round, and a round may end without any update.
+        return self.sampling == "binomial" and self.round.deadline is None
+
+    @override
+    def updates_at_once(self, fed: Federation) -> int:
+        return int(np.count_nonzero(fed.samples)) if self.sampling == "online" else fed.cohort
+
+    def dispatch(self, fed: Federation, clients: Integers) -> list[int]:
+        """Give the clients of this round ``[k]`` their tasks, and return the ids of the tasks.
+
+        Override this method if clients of the same round compute different local rules.
+        """
+        steps = self._steps_of_round(fed, clients)
+        return fed.dispatch(clients, self.start_model, steps, job=self.job, send_start=self.sends_model)
+
+    def local_steps(self, fed: Federation, clients: Integers) -> Integers | None:
+        """Return how many local steps each client of this round makes, ``[k]``; None if the local rule decides it."""
+        return None
+
+    @override
+    def rounds(self, fed: Federation) -> int:
+        return self._completed
+
+    @override
+    def on_reply(self, fed: Federation, reply: Reply) -> None:
+        if reply.task.id in self._awaited and len(self._replies) < self._needed_updates:
+            self._replies.append(reply)
+        else:
+            fed.reject(reply, "late")
+        self._awaited.discard(reply.task.id)
+
+    @override
+    def on_lost(self, fed: Federation, task: Task, why: str) -> None:
+        self._awaited.discard(task.id)
+
+    @override
+    def on_timer(self, fed: Federation, timer: Timer) -> None:
+        if timer.tag == ("round deadline", self.draws):  # otherwise it is the timer of an earlier round
+            self._needed_updates = 0  # so that schedule() ends the round with the updates that have arrived
+
+    @override
+    def schedule(self, fed: Federation) -> None:
+        if not self._awaited or len(self._replies) >= self._needed_updates:  # all tasks have ended, or enough of them
+            self._end_round(fed)
+            self._begin_round(fed)
+
+    def _end_round(self, fed: Federation) -> None:
+        """End the current round, if there is one, and publish the result of :meth:`aggregate` or noise alone."""
+        if self._running:
+            self._completed += 1
+        if self.round.stragglers == "cancel":
+            for task in sorted(self._awaited):
+                fed.cancel(task)
+        replies, self._replies = self._replies, []
+        if replies:
+            fed.publish(self.aggregate(fed, replies), used=replies)
+        elif self._running and self.publishes_noise_alone:
+            fed.publish(self.aggregate_nothing(fed), used=[])
+
+    def _begin_round(self, fed: Federation) -> None:
+        """Draw the clients of the next round and give them their tasks. Without available clients no round begins."""
+        self.rate = self.jobs["train"].rate(fed.round)
+        clients = self._draw_clients(fed)
+        self.draws += 1
+        self._needed_updates = min(fed.cohort, len(clients)) if self.sampling == "fixed" else len(clients)
+        self._awaited = set()
+        if len(clients):
+            self._awaited = set(self.dispatch(fed, clients))
+        self._running = bool(self._awaited)
+        if self._running and self.round.deadline is not None:
+            fed.timer(fed.now + self.round.deadline, ("round deadline", self.draws))
+
+    def _steps_of_round(self, fed: Federation, clients: Integers) -> Integers | None:
+        """Return :meth:`local_steps`, reduced for clients that make only some of them (``round.partial_work``)."""
+        steps = self.local_steps(fed, clients)
+        if not self.round.partial_work:
+            return steps
+        if steps is None:
+            steps = self.jobs["train"].local_steps(clients, fed.samples[clients])
+        uniform = fed.rng("partial work", self.draws, clients).uniform(2)  # [k, 2]
+        is_partial = uniform[:, 0] < self.round.partial_work
+        return np.where(is_partial, np.ceil(uniform[:, 1] * steps), steps).astype(np.int64)
+
+    def _draw_clients(self, fed: Federation) -> Integers:
+        """Return the ids of the clients that the next round asks to train, drawn according to ``sampling``."""
+        if self.sampling == "fixed":
+            # 10 * 1.1 is 11.000000000000002: round the product before taking the ceiling.
+            return fed.pick(math.ceil(round(self.round.over_selection * fed.cohort, 9)))
+        idle = fed.idle()
+        if self.sampling == "online" or not len(idle):
+            return idle
+        # A round needs at least one client, so an empty draw is repeated. This raises the probability of each client.
+        probability = min(1.0, fed.cohort / np.count_nonzero(fed.samples))
+        self.selection_probability = probability / (1.0 - (1.0 - probability) ** len(idle))
+        for attempt in range(100):
+            selected = idle[fed.rng("binomial cohort", self.draws, attempt, idle).uniform() < probability]
+            if len(selected):
+                break
+        # A private aggregator ignores the updates of a repeated draw, because its guarantee assumes a single draw.
+        self.aggregator.redrawn = attempt > 0
+        return selected

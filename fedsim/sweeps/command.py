@@ -1,0 +1,208 @@
+"""The command ``fedsim run -m``: composes a sweep, calls Hydra, and prints the outcome."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from hydra.core.override_parser.types import Glob, Override
+from hydra.types import RunMode
+from omegaconf import DictConfig, OmegaConf
+
+from fedsim.configuration.assemble import new_folder
+from fedsim.configuration.choices import CONFIG_NAME, GROUPS
+from fedsim.configuration.compose import (
+    Composer,
+    check_same_folder,
+    compose,
+    initialized_hydra,
+    out_path,
+    parse,
+    quoted,
+    read_words,
+    swept_values,
+)
+from fedsim.core.checks import suggest
+from fedsim.core.errors import ConfigError
+from fedsim.runs import print_warning
+from fedsim.sweeps.index import check_folder
+from fedsim.sweeps.members import MemberRunner, Objective, Outcome
+from fedsim.sweeps.validation import check_members, plugin_choice, values_by_key
+
+
+def sweep(words: Sequence[str], processes: int | None = None, allow_changes: bool = False) -> int:
+    """Run a sweep and print its outcome.
+
+    Args:
+        words: overrides in Hydra's grammar, with several values for some keys.
+        processes: number of members that run at a time; None for the launcher's default.
+        allow_changes: resume stopped members although code or versions of libraries have changed.
+
+    Returns:
+        0 if all members are complete, else 1.
+
+    Raises:
+        ConfigError: before anything is written, if any member cannot run.
+        Interrupted: after a signal, when all running members have saved their state.
+    """
+    overrides = _prepare_overrides(read_words(words))
+    config = _compose_sweep(overrides)
+    overrides += _plugin_settings(config, overrides, processes)
+    given_folder = _given_folder(config)
+    if given_folder is not None:
+        check_folder(given_folder)
+    # A sweeper may have more overrides in its setting `params`.
+    params = [f"{key}={value}" for key, value in (config.hydra.sweeper.get("params") or {}).items()]
+    varied = values_by_key(parse([*params, *overrides]))
+    # By default, Hydra gives the folders of members numbers as names. `member_name` makes names from varied settings.
+    unresolved: Any = OmegaConf.to_container(config.hydra.sweep)
+    if unresolved["subdir"] == "${hydra.job.num}":
+        keys = ",".join(key for key, values in varied.items() if len(values) > 1)
+        name = "${member_name:" + keys + "}"
+        overrides.append(f"hydra.sweep.subdir={quoted(name)}")
+    objective = check_members(config, [*params, *overrides], varied)
+
+    folder, runner = given_folder or new_folder(), MemberRunner(allow_changes)
+    overrides.append(f"hydra.sweep.dir={quoted(folder, literally=True)}")
+    try:
+        with initialized_hydra() as hydra:
+            hydra.multirun(CONFIG_NAME, runner, overrides, with_log_configuration=False)
+    except ConfigError:
+        if given_folder is None:
+            with contextlib.suppress(OSError):  # only empty folders can be removed
+                folder.rmdir()
+                folder.parent.rmdir()
+        raise
+    return _print_outcome(folder, runner.outcomes, objective, varied)
+
+
+def _prepare_overrides(overrides: Sequence[str]) -> list[str]:
+    """Reject overrides without effect in a sweep, and return the others in a form that all plugins can read."""
+    parsed = {each.key_or_group: each for each in parse(overrides)}
+    if "hydra.run.dir" in parsed:
+        raise ConfigError(f"{parsed['hydra.run.dir'].input_line}: has no effect in a sweep, give hydra.sweep.dir")
+    if "out" in parsed and parsed["out"].is_sweep_override():
+        raise ConfigError(f"{parsed['out'].input_line}: must be one directory, in which each run gets its own")
+    varied_groups = {key for key, each in parsed.items() if key in GROUPS and each.is_sweep_override()}
+    prepared = ["hydra.mode=MULTIRUN"]
+    for each in parse(overrides):
+        key, text = each.key_or_group, str(each.input_line)
+        group, dot, _ = key.partition(".")
+        # Hydra first composes the sweep without all keys that have several values. With strategy=a,b strategy.x=1, it
+        # would look for x in the default strategy, and fail. As choice(1), strategy.x counts as a key with several
+        # values, and is left out, too.
+        if dot and group in varied_groups and not each.is_sweep_override():
+            text = f"{key}=choice({each.get_value_element_as_str()})"
+        elif isinstance(each.value(), Glob):  # Optuna's sweeper cannot read globs
+            text = f"{key}={','.join(swept_values(each))}"
+        prepared.append(text)
+    return prepared
+
+
+def _compose_sweep(overrides: Sequence[str]) -> DictConfig:
+    """Return the configuration of the whole sweep. In it, keys with several values have their defaults.
+
+    Settings of the launcher are left out. :func:`_plugin_settings` checks them, with better messages than Hydra's.
+    """
+    try:
+        return compose([each for each in overrides if not each.startswith("hydra.launcher.")], RunMode.MULTIRUN)
+    except ConfigError:
+        # This call may raise an error with a better message, which suggests the right key.
+        Composer()([str(each.input_line) for each in parse(overrides) if not each.is_sweep_override()])
+        raise
+
+
+def _given_folder(config: DictConfig) -> Path | None:
+    """Return the folder of the sweep, from ``out`` or Hydra's ``hydra.sweep.dir``; None if neither was given."""
+    folder, out = str(config.hydra.sweep.dir), out_path(config.out)
+    if folder == ".":  # the default in conf/config.yaml
+        return None if out is None else Path(out)
+    check_same_folder("hydra.sweep.dir", folder, out)
+    return Path(folder)
+
+
+def _plugin_settings(config: DictConfig, overrides: Sequence[str], processes: int | None) -> list[str]:
+    """Check the settings of the launcher, and return further overrides for launcher and sweeper.
+
+    Args:
+        config: the configuration of the sweep.
+        overrides: the overrides on the command line.
+        processes: value of the flag ``--jobs``; None if it was not given.
+
+    Raises:
+        ConfigError: if the launcher has no such setting.
+    """
+    parsed = {each.key_or_group: each for each in parse(overrides)}
+    launcher = plugin_choice(config, "launcher")
+    known = [str(key) for key in config.hydra.launcher if key != "_target_"]
+    for key, each in parsed.items():
+        if not key.startswith("hydra.launcher.") or each.is_add():
+            continue
+        name = key.removeprefix("hydra.launcher.")
+        if name.partition(".")[0] not in known:
+            what = f"no such setting, {suggest(name, known)}" if known else "no settings, leave it out"
+            raise ConfigError(f"{each.input_line}: hydra/launcher={launcher} has {what}")
+    settings: dict[str, Any] = {}
+    if processes is not None:
+        if launcher != "fedsim":
+            raise ConfigError(
+                f"--jobs={processes}: has no effect with hydra/launcher={launcher}, leave out one of the two"
+            )
+        if "hydra.launcher.processes" in parsed:
+            text = parsed["hydra.launcher.processes"].input_line
+            raise ConfigError(f"--jobs={processes} {text}: are the same setting, give one of them")
+        settings["hydra.launcher.processes"] = processes
+    if plugin_choice(config, "sweeper") == "optuna":
+        settings |= _optuna_settings(parsed, processes)
+    return [f"{key}={value}" for key, value in settings.items() if key not in parsed]
+
+
+def _optuna_settings(parsed: Mapping[str, Override], processes: int | None) -> dict[str, Any]:
+    """Return overrides for Optuna's sweeper: the number of members at a time, and the seed of its random choices."""
+    import optuna
+
+    optuna.logging.set_verbosity(logging.WARNING)
+    settings: dict[str, Any] = {"hydra.sweeper.n_jobs": processes or 1}
+    if "hydra/sweeper/sampler" not in parsed:  # the default sampler; others may have no seed
+        settings["hydra.sweeper.sampler.seed"] = "${seed}"  # so that the same command tries the same values again
+    return settings
+
+
+def _print_outcome(
+    folder: Path, outcomes: Mapping[str, Outcome], objective: Objective | None, varied: Collection[str]
+) -> int:
+    """Print the outcome of a sweep.
+
+    Args:
+        folder: folder of the sweep.
+        outcomes: the outcome of each member, by name; empty with other launchers than fedsim's.
+        objective: the objective of a search; None for other sweeps.
+        varied: keys with several values.
+
+    Returns:
+        The exit status: 1 if a member has failed.
+    """
+    failed = sorted(name for name, each in outcomes.items() if each.status == "failed")
+    if failed:
+        print_warning(f"{len(failed)} of {len(outcomes)} runs failed: {', '.join(failed)}")
+    if objective is None:
+        skipped = sum(each.status == "skipped" for each in outcomes.values())
+        note = f" ({skipped} were complete already)" if skipped else ""
+        count = f"{len(outcomes) - len(failed)} runs" if outcomes else "sweep"
+        print(f"{count} in {folder}{note}; now: fedsim report {folder}")
+    else:
+        count = f"{len(outcomes)} trials" if outcomes else "search"
+        print(f"{count} in {folder}, compared by {objective}; see optimization_results.yaml")
+        scores = {name: each.score for name, each in outcomes.items() if each.score is not None}
+        best = min(scores, key=lambda name: scores[name], default="")
+        if math.isfinite(scores.get(best, math.inf)):
+            values = ", ".join(each for each in outcomes[best].overrides if each.partition("=")[0] in varied)
+            print(f"best: {values}, {objective.sign * scores[best]:.6g} ({folder / best})")  # the metric itself
+        elif outcomes:
+            why = "all diverged or failed" if objective.target is None else "none reached the target"
+            print(f"best: no trial, {why}")
+    return 1 if failed else 0

@@ -1,0 +1,46 @@
+"""The sweeper that creates a member for each combination of the given values."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from hydra.core.plugins import Plugins
+from hydra.plugins.launcher import Launcher
+from hydra.plugins.sweeper import Sweeper
+from hydra.types import HydraContext
+from omegaconf import DictConfig
+from typing_extensions import override
+
+from fedsim.configuration.compose import (
+    expand,
+)
+from fedsim.sweeps.launcher import ProcessLauncher
+
+
+class GridSweeper(Sweeper):
+    """Creates a member for each combination of the given values.
+
+    Hydra's ``basic`` sweeper does the same, but composes each configuration from the beginning, which takes 0.3 s.
+
+    Args:
+        params: more overrides, by key. Overrides on the command line take precedence.
+    """
+
+    def __init__(self, params: Mapping[str, Any] | None = None) -> None:
+        self.params = params or {}
+
+    @override
+    def setup(self, *, hydra_context: HydraContext, task_function: Any, config: DictConfig) -> None:
+        self.launcher: Launcher = Plugins.instance().instantiate_launcher(hydra_context, task_function, config)
+
+    @override
+    def sweep(self, arguments: list[str]) -> None:
+        members = expand([*(f"{key}={value}" for key, value in self.params.items()), *arguments])
+        for result in self.launcher.launch(members, initial_job_idx=0):
+            _ = result.return_value  # raises the exception of a member that has failed
+
+
+for plugin in (GridSweeper, ProcessLauncher):
+    # Hydra only accepts plugins whose names begin with `hydra_plugins`. The files in conf/hydra use these names.
+    Plugins.instance().class_name_to_class[f"hydra_plugins.fedsim.{plugin.__name__}"] = plugin

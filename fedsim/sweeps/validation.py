@@ -1,0 +1,138 @@
+"""Checks the members of a sweep before the first one runs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import product
+from typing import Any
+
+from hydra.core.override_parser.types import Override
+from omegaconf import DictConfig, open_dict
+
+from fedsim.configuration.choices import GROUPS
+from fedsim.configuration.compose import (
+    Composer,
+    expand,
+    parse,
+    resolved,
+    swept_values,
+)
+from fedsim.core.checks import check_int
+from fedsim.core.errors import ConfigError, warn_once
+from fedsim.problems.directions import assume_direction
+from fedsim.sweeps.members import GRID_SWEEPERS, Objective, check_member
+
+ONE_VALUE = ("seed", "out", "overwrite", "target")
+"""Settings that must be equal for all members of a search, because the search compares their results."""
+
+
+def values_by_key(parsed: Iterable[Override]) -> dict[str, Sequence[str]]:
+    """Return the values of each key that has several; for an interval both ends."""
+    return {each.get_key_element(): swept_values(each) for each in parsed if each.is_sweep_override()}
+
+
+def plugin_choice(config: DictConfig, plugin: str) -> str:
+    """Return the name of the chosen ``"sweeper"`` or ``"launcher"``."""
+    return str(config.hydra.runtime.choices[f"hydra/{plugin}"])
+
+
+def check_members(
+    config: DictConfig, overrides: Sequence[str], varied: Mapping[str, Sequence[str]]
+) -> Objective | None:
+    """Check the members of a sweep before the first one starts. Return the objective of a search, else None.
+
+    The members of a search are unknown at this time. Instead, this function checks some members that together have all
+    values that the search can choose.
+
+    Args:
+        config: the configuration of the sweep.
+        overrides: all overrides of the sweep.
+        varied: the values of each key that has several. For an interval, these are both ends.
+
+    Raises:
+        ConfigError: if a member cannot run.
+    """
+    sweeper, launcher = plugin_choice(config, "sweeper"), plugin_choice(config, "launcher")
+    if sweeper == launcher == "fedsim":
+        return None  # fedsim's launcher checks all members before it writes anything
+    is_search = sweeper not in GRID_SWEEPERS
+    if is_search:
+        _check_search(varied, config.hydra.sweeper)
+    hydra_overrides = [each for each in overrides if each.startswith("hydra")]
+    settings = [each for each in overrides if not each.startswith("hydra")]
+    members = probes(settings) if is_search else expand(settings)
+    composer = Composer()
+    configs = [composer([*hydra_overrides, *member]) for member in members]
+    data_cache: dict[str, dict[str, Any]] = {}
+    objective = None
+    for each in configs:
+        assembly = check_member(each, data_cache)
+        if is_search:
+            earlier, objective = objective, Objective.of(assembly)
+            assume_direction(objective.column, assembly.problem.metric_directions, warn_once)
+            if earlier not in (None, objective):
+                raise ConfigError(
+                    f"hydra/sweeper: cannot compare the {earlier} of some runs with the {objective} of others; choose "
+                    "among values with the same validation metric"
+                )
+    if not is_search and launcher != "fedsim":  # fedsim's launcher gives each member a different name
+        _check_names(configs, launcher)
+    return objective
+
+
+def _check_names(configs: Sequence[DictConfig], launcher: str) -> None:
+    """Reject a sweep in which two different members would have the same folder.
+
+    Args:
+        configs: the configuration of each member, including the section ``hydra``.
+        launcher: the name of the chosen launcher.
+
+    Raises:
+        ConfigError: naming the folder, and the settings in which the two members differ.
+    """
+    members: dict[str, DictConfig] = {}
+    for number, config in enumerate(configs):
+        with open_dict(config):
+            config.hydra.job.num = config.hydra.job.id = number
+        name = str(config.hydra.sweep.subdir)
+        earlier = members.setdefault(name, config)
+        if resolved(earlier) != resolved(config):  # without the section `hydra`, which differs between all members
+            pairs = zip(earlier.hydra.overrides.task, config.hydra.overrides.task, strict=True)
+            different = [(text, other_text) for text, other_text in pairs if text != other_text]
+            one, other = (" ".join(texts) for texts in zip(*different, strict=True))
+            raise ConfigError(
+                f"hydra/launcher={launcher}: would run {one} and {other} in the same folder {name}; "
+                "hydra/launcher=fedsim gives each run its own"
+            )
+
+
+def _check_search(varied: Mapping[str, Sequence[str]], sweeper: DictConfig) -> None:
+    """Reject settings of a search whose members could not be compared."""
+    for key in ONE_VALUE:
+        if key in varied:
+            raise ConfigError(f"{key}={','.join(varied[key])}: must be one value, a search would choose among several")
+    direction = sweeper.get("direction", "minimize")
+    if str(getattr(direction, "name", direction)) != "minimize":
+        raise ConfigError(
+            f"hydra.sweeper.direction={direction}: must be minimize; metrics whose larger values are better get a minus"
+        )
+    check_int("hydra.sweeper.n_trials", sweeper.get("n_trials", 1), minimum=1)
+    if not varied:
+        raise ConfigError("hydra/sweeper: nothing to choose; write local.lr=interval(0.01,0.3) or similar")
+
+
+def probes(overrides: Sequence[str]) -> list[list[str]]:
+    """Return the overrides of some members that together have all values of a search.
+
+    There is a member for each combination of choices in groups, and one for each further value of another key. For
+    ``strategy=a,b local.lr=1,2,3``, the members have ``a 1``, ``b 1``, ``a 2`` and ``a 3``.
+    """
+    parsed = parse(overrides)
+    fixed = [str(each.input_line) for each in parsed if not each.is_sweep_override()]
+    varied = values_by_key(parsed)
+    first_values = {key: values[0] for key, values in varied.items()}
+    groups = [key for key in varied if key in GROUPS]
+    # Each member has the first value of every key, except for these changes:
+    changes = [dict(zip(groups, choices, strict=True)) for choices in product(*(varied[key] for key in groups))]
+    changes += [{key: value} for key, values in varied.items() if key not in GROUPS for value in values[1:]]
+    return [[*fixed, *(f"{key}={value}" for key, value in {**first_values, **change}.items())] for change in changes]

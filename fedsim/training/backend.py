@@ -1,0 +1,100 @@
+"""Chooses how the clients of a problem are trained: in C, in stacks by torch, or one at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+import torch
+
+from fedsim.client import LocalSGD
+from fedsim.core.process import keep_freed_memory
+from fedsim.core.randomness import Randomness
+from fedsim.problems import Problem
+from fedsim.training.batches import padded_size
+from fedsim.training.engines import ClosedForm, Vmapped, ZeroGradient
+from fedsim.training.interfaces import Engine, ProblemWithTrainer, Trainer
+from fedsim.training.native import NativeEngine, NativeLinear, kernel_for
+from fedsim.training.trainer import GroupTrainer
+
+
+def trainer_for(
+    problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness, device: torch.device | str = "cpu",
+    kernel: str = "auto",
+) -> Trainer:  # fmt: skip
+    """Return the fastest trainer for a problem.
+
+    ============================  ======  =================================================================
+    problem                       device  how gradients are computed, and why
+    ============================  ======  =================================================================
+    defines a trainer             any     by this trainer
+    rules that change examples    any     task by task, by the problem itself
+    has no training               any     not at all: they are zero. Such problems only simulate times and traffic
+    chain of linear layers        CPU     in stacks by C (``NativeEngine``), which needs no calls of torch for a step;
+                                          by torch (``ClosedForm``) for large batches, where it is faster than C
+    chain of linear layers        GPU     in stacks by torch (``ClosedForm``), without the cost of autograd
+    any other                     CPU     task by task, because a stack of such models would be slower.
+                                          C computes their linear layers (``NativeLinear``)
+    module that vmap can run      GPU     in stacks (``Vmapped``), because one small model cannot keep a GPU busy
+    any other                     GPU     task by task
+    ============================  ======  =================================================================
+
+    Args:
+        problem: the learning problem; its ``prepare`` must have been called.
+        jobs: the local rule of each job of the strategy, by the job's name.
+        randomness: source of the run's random numbers.
+        device: where tasks are trained.
+        kernel: ``native`` for C where the table says so, ``torch`` for torch instead, ``auto`` for C if it is built.
+
+    Raises:
+        ConfigError: if the problem cannot be trained on the device; or if ``kernel`` is ``native``, the model has
+            linear layers, and the C code cannot be used here.
+    """
+    device = torch.device(device)
+    keep_freed_memory()  # getting memory from the system again would take as long as the training of small models
+    if isinstance(problem, ProblemWithTrainer):
+        return problem.trainer(randomness, device)
+    engines: list[Engine] = []  # if it stays empty, the problem itself computes the gradients, task by task
+    computed_by = problem.computed_by
+    chain = problem.chain() if problem.trains else None
+    if any(rule.changes_examples for rule in jobs.values()):
+        if device.type != "cpu":
+            problem = problem.to_device(device)
+    elif not problem.trains:
+        engines = [ZeroGradient()]
+    elif chain is not None:
+        engines = [ClosedForm(chain, device)]
+        if kernel_for(kernel) == "native" and device.type == "cpu" and NativeEngine.can_train(chain):
+            engines.insert(0, NativeEngine(chain))
+    elif device.type == "cpu":
+        with_native = problem.with_linear(NativeLinear)
+        has_linear_layers = with_native is not problem
+        if has_linear_layers and kernel_for(kernel) == "native":
+            problem, computed_by = with_native, "torch, with linear layers in C"
+    else:
+        engines = _vmapped(problem, device)
+        if not engines:
+            problem = problem.to_device(device)
+    trainer = GroupTrainer(problem, jobs, randomness, device, engines)
+    trainer.how_trained = _how_trained(problem, jobs, engines, computed_by)
+    return trainer
+
+
+def _how_trained(problem: Problem, jobs: Mapping[str, LocalSGD], engines: Sequence[Engine], computed_by: str) -> str:
+    """Return a text such as "in stacks, by C". Without engines, ``computed_by`` names what computes the gradients."""
+    names: set[str] = set()
+    if engines:
+        sample_counts = [count for count in np.unique(problem.samples).tolist() if count]
+        batch_sizes = {padded_size(rule.batch_size, count) for rule in jobs.values() for count in sample_counts}
+        names = {next(engine.name for engine in engines if engine.suits(size)) for size in batch_sizes}
+    one_by_one = not engines or any(rule.trains_alone for rule in jobs.values())
+    return f"{'one by one' if one_by_one else 'in stacks'}, by {' and '.join(sorted(names or {computed_by}))}"
+
+
+def _vmapped(problem: Problem, device: torch.device) -> list[Engine]:
+    """Return the engine for a problem that ``vmap`` can run, else an empty list."""
+    module = problem.stackable_module()
+    if module is None:
+        return []
+    engine = Vmapped(module, device)
+    return [engine] if engine.can_stack() else []

@@ -1,0 +1,321 @@
+"""The contexts that give local rules their inputs and gradients, one for each way to compute gradients."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any
+from zlib import crc32
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+from typing_extensions import override
+
+from fedsim.client import Context, StepTerms
+from fedsim.client.context import ConvexBound, ExampleChange, ExampleChoice
+from fedsim.core.randomness import Draw, Randomness
+from fedsim.core.vectors import aligned_stack, is_aligned
+from fedsim.optimizers import LayerInputs
+from fedsim.problems import Problem
+from fedsim.training.batches import Batch, Integers, StackBatches
+from fedsim.training.engines import ClosedForm
+from fedsim.training.interfaces import Engine
+from fedsim.training.native import NativeEngine
+from fedsim.training.stacks import on_device, stacked, start_vectors
+from fedsim.training.tasks import TaskInput
+
+
+class StackContext(Context):
+    """The context of a stack: the inputs of its tasks, and the operations that a local rule needs to train them.
+
+    Subclasses define how gradients are computed.
+
+    Args:
+        tasks: the task of each row, sorted by the number of steps, largest first.
+        batches: the mini-batches of these tasks.
+        randomness: source of the run's random numbers.
+        device: where the tensors are put.
+    """
+
+    finite: list[bool] | None = None
+    """For each row whether the result of :meth:`update` is finite; None if unknown."""
+    statistics: Tensor | None = None
+    """``[n, b]``: the running statistics (of batch normalisation) in each client's model; None if it has none."""
+    full_pass_statistics: Tensor | None = None
+    """``[n, b]``: the statistics after the first gradient over all examples. They count if the rule makes no steps."""
+    losses_of: Callable[[Tensor, int, Tensor | None], Tensor]
+    """:meth:`Problem.example_losses`."""
+    bound_of: Callable[[Tensor, int], ConvexBound]
+    """:meth:`Problem.convex_bound`."""
+
+    # The tasks of a synchronous round share one start vector, and few rules read `start`. Therefore the vector is not
+    # copied for each row before a rule reads `start`. There are two attributes:
+    #
+    # _downloaded      the tasks' vectors, which the training must not change; [d] if all tasks share one, else [n, d]
+    # _writable_start  a copy that the rule may change, [n, d]; None until the rule reads or sets `start`
+
+    def __init__(
+        self, tasks: Sequence[TaskInput], batches: StackBatches, randomness: Randomness, device: torch.device
+    ) -> None:
+        self._downloaded = start_vectors(tasks).to(device)
+        self._writable_start: Tensor | None = None
+        self.message = on_device(stacked([task.message for task in tasks]), device)
+        self.state = on_device(stacked([task.state for task in tasks]), device)
+        self.lr = torch.tensor([[task.lr] for task in tasks], dtype=self._downloaded.dtype, device=device)
+        self.steps = batches.steps.copy()
+        self.running = len(tasks)
+        self.clients, self.samples = batches.clients, batches.samples
+        self._stack_batches = batches
+        self._randomness = randomness
+
+    @property
+    def start(self) -> Tensor:
+        """``[n, d]``: the parameters that each client downloaded, as a copy that the rule may change."""
+        if self._writable_start is None:
+            self._writable_start = self.start_copy()
+        return self._writable_start
+
+    @start.setter
+    def start(self, start: Tensor) -> None:
+        self._writable_start = start
+
+    def _current_start(self) -> Tensor:
+        """Return ``start`` without copying it: ``[n, d]``, or ``[d]`` if all rows are equal."""
+        return self._downloaded if self._writable_start is None else self._writable_start
+
+    @override
+    def start_copy(self) -> Tensor:
+        return aligned_stack(len(self.clients), self._downloaded).copy_(self._current_start())
+
+    @override
+    def change(self, x: Tensor) -> Tensor:
+        return torch.sub(x, self._current_start(), out=aligned_stack(len(x), x))
+
+    @override
+    def step_along(self, x: Tensor, direction: Tensor) -> Tensor:
+        k = self.running
+        new = aligned_stack(len(x), x)
+        torch.addcmul(x[:k], self.lr[:k], direction[:k], value=-1.0, out=new[:k])
+        new[k:].copy_(x[k:])
+        return new
+
+    @override
+    def example_losses(self, x: Tensor) -> list[NDArray[np.float64]]:
+        return [self._losses_in_row(x, row, None) for row in range(len(x))]
+
+    @override
+    def loss(self, x: Tensor, batch: Any = None) -> Tensor:
+        means = np.zeros((len(x), 1))
+        for row in range(len(x)):
+            examples = None if batch is None else torch.from_numpy(self._positions_in(batch, row))
+            if self.samples[row] if examples is None else len(examples):
+                means[row] = self._losses_in_row(x, row, examples).mean()
+        return torch.from_numpy(means).to(x.device)
+
+    def _losses_in_row(self, x: Tensor, row: int, examples: Tensor | None) -> NDArray[np.float64]:
+        """Return the losses of a client's examples, given as positions among them; None stands for all.
+
+        Each client is computed alone, because the order of examples by their losses must not depend on rounding errors
+        that other clients cause.
+        """
+        whole = x[row]
+        if self.statistics is not None and x.shape[1] == self._downloaded.shape[-1]:
+            whole = torch.cat([whole, self.statistics[row]])
+        return self.losses_of(whole, int(self.clients[row]), examples).double().cpu().numpy()
+
+    @abstractmethod
+    def _positions_in(self, batch: Any, row: int) -> Integers:
+        """Return the examples of a client in its mini-batch, as positions among all examples of the client."""
+
+    @override
+    def convex_bound(self, x: Tensor, row: int) -> ConvexBound:
+        return self.bound_of(x, int(self.clients[row]))
+
+    @override
+    def choose_examples(self, choose: ExampleChoice) -> None:
+        self._stack_batches.choose = choose
+
+    @override
+    def rng(self, purpose: str) -> Draw:
+        return self._randomness(purpose, self.clients, self._stack_batches.earlier_tasks)
+
+
+class ProblemContext(StackContext):
+    """The context of a single task whose gradients the problem itself computes."""
+
+    def __init__(
+        self, tasks: Sequence[TaskInput], batches: StackBatches, randomness: Randomness, device: torch.device,
+        problem: Problem,
+    ) -> None:  # fmt: skip
+        super().__init__(tasks, batches, randomness, device)
+        self._task = tasks[0]
+        self._problem = problem
+        self._buffer: Tensor | None = None
+        """Memory for one vector: the parameters, followed by the running statistics."""
+        self._statistics_step = -1
+        """The last step in which the running statistics were updated."""
+
+    @override
+    def batches(self) -> Iterator[Any]:
+        for step, batch in enumerate(self._stack_batches.unpadded()):
+            self.step = step
+            yield batch
+
+    @override
+    def _positions_in(self, batch: Any, row: int) -> Integers:
+        positions: Integers = batch.numpy()
+        return positions
+
+    @override
+    def grad(self, x: Tensor, batch: Any = None) -> Tensor:
+        return self._gradient(x, batch, self._problem.gradient)
+
+    @override
+    def grad_of_part(self, x: Tensor, client: int, begin: int, end: int) -> Tensor:
+        # Clients with the same examples must draw the same numbers, but others in the next round, at another model.
+        model = crc32(x.cpu().contiguous().view(torch.uint8).numpy().data)
+        seed = self._randomness("gradient noise of copies", client, begin, model).torch_seed()
+        part = torch.arange(begin, end)
+        return self._gradient(x, None, lambda x, *_: self._problem.gradient(x, client, part, seed))
+
+    @override
+    def grad_at(self, x: Tensor, batch: Any, change: ExampleChange) -> Tensor:
+        return self._gradient(x, batch, partial(self._problem.gradient_at, change=change))
+
+    def _gradient(self, x: Tensor, batch: Any, compute: Callable[..., Tensor]) -> Tensor:
+        """Return the gradient ``[1, p]`` that ``compute``, a method of the problem, returns for the client's model."""
+        if self.statistics is None:
+            return compute(x[0], self._task.client, batch, self._model_seed()).unsqueeze(0)
+        whole = self._with_statistics(x, self.statistics)
+        gradient = compute(whole, self._task.client, batch, self._model_seed())
+        # The call has updated the statistics in `whole`. They are only stored for the first gradient of a step, because
+        # a rule may compute further gradients at other parameters than those of the model.
+        if batch is not None and self._statistics_step < self.step:
+            self._statistics_step = self.step
+            self.statistics = whole[x.shape[1] :].clone().unsqueeze(0)
+        elif batch is None and self.full_pass_statistics is None:
+            self.full_pass_statistics = whole[x.shape[1] :].clone().unsqueeze(0)
+        return gradient[: x.shape[1]].unsqueeze(0)
+
+    @override
+    def descend(self, x: Tensor, batch: Any) -> None:
+        if self.statistics is None:
+            self._problem.descend(x[0], self._task.client, batch, self._model_seed(), self.lr[0])
+            return
+        whole = self._with_statistics(x, self.statistics)
+        self._problem.descend(whole, self._task.client, batch, self._model_seed(), self.lr[0])
+        x[0], self.statistics = whole[: x.shape[1]], whole[x.shape[1] :].clone().unsqueeze(0)
+
+    def _with_statistics(self, x: Tensor, statistics: Tensor) -> Tensor:
+        """Return a client's parameters ``x [1, p]`` and statistics as one vector, which the next call overwrites."""
+        self._buffer = torch.cat([x[0], statistics[0]], out=self._buffer)
+        return self._buffer
+
+    def _model_seed(self) -> int:
+        """Return the seed of the model's random numbers, for example of dropout. All gradients of a step share it."""
+        key = self._randomness("gradient noise", self._task.client, self._task.earlier_tasks, self.step + 1)
+        return key.torch_seed()
+
+
+class EngineContext(StackContext):
+    """The context of a stack whose gradients an engine computes."""
+
+    closed_form: ClosedForm | None = None
+    """Computes the inputs of all layers, for optimizers that need them. None if not all layers are linear."""
+
+    def __init__(
+        self, tasks: Sequence[TaskInput], batches: StackBatches, randomness: Randomness, device: torch.device,
+        engine: Engine,
+    ) -> None:  # fmt: skip
+        super().__init__(tasks, batches, randomness, device)
+        self._engine = engine
+
+    @override
+    def batches(self) -> Iterator[Batch]:
+        for step, batch in enumerate(self._stack_batches.batches(self._downloaded)):
+            self.step = step
+            self.running = batch.client_count
+            self._batch = batch
+            yield batch
+        self.running = len(self.clients)
+
+    @override
+    def _positions_in(self, batch: Any, row: int) -> Integers:
+        if self._engine.examples_of is None or row >= batch.client_count:
+            return np.empty(0, dtype=np.int64)
+        is_padding = (batch.scale[row, :, 0] == 0).cpu().numpy()
+        used = batch.examples[row].cpu().numpy()[~is_padding]  # positions in the data set
+        all_examples = self._engine.examples_of(self.clients[row : row + 1]).numpy()
+        order = np.argsort(all_examples)
+        positions: Integers = order[np.searchsorted(all_examples, used, sorter=order)]
+        return positions
+
+    @override
+    def grad(self, x: Tensor, batch: Any = None) -> Tensor:
+        if not is_aligned(x):  # engines need rows that are aligned in memory, and a rule may pass any tensor
+            x = aligned_stack(len(x), x).copy_(x)
+        gradient = aligned_stack(len(x), x)
+        if batch is None:
+            self._full_gradient(x, gradient, self.clients, slice(None))
+        else:
+            self._engine.gradient(x, batch, gradient)
+            gradient[batch.client_count :].zero_()
+        return gradient
+
+    @override
+    def grad_of_part(self, x: Tensor, client: int, begin: int, end: int) -> Tensor:
+        x, gradient = aligned_stack(len(x), x).copy_(x), aligned_stack(len(x), x)
+        self._full_gradient(x, gradient, np.full(len(x), client), slice(begin, end))
+        return gradient
+
+    def _full_gradient(self, x: Tensor, out: Tensor, clients: Integers, part: slice) -> None:
+        """Write the gradient over a part of each client's examples into ``out [n, d]``; zero if it has none there."""
+        out.zero_()
+        if self._engine.examples_of is None:
+            return
+        for row in range(len(clients)):
+            examples = self._engine.examples_of(clients[row : row + 1])[part].to(x.device)
+            if len(examples):
+                batch = Batch(examples.unsqueeze(0), x.new_full((1, len(examples), 1), 1.0 / len(examples)))
+                self._engine.gradient(x[row : row + 1], batch, out[row : row + 1])
+
+    @override
+    def layer_inputs(self, x: Tensor) -> Sequence[LayerInputs]:
+        if self.closed_form is None:
+            return super().layer_inputs(x)
+        return self.closed_form.mean_inputs(x, self._batch)
+
+    @override
+    def descend(self, x: Tensor, batch: Batch) -> None:
+        self._engine.descend(x, batch, self.lr)
+
+
+class NativeContext(EngineContext):
+    """The context of a stack for which one call of C makes all steps, unless the local rule changes the steps."""
+
+    _engine: NativeEngine
+
+    @override
+    def descend_all(self, x: Tensor, terms: StepTerms) -> Tensor:
+        # With extra terms, train a copy: other contexts then make the steps one by one, which does not change `x`.
+        if terms or not is_aligned(x):
+            x = aligned_stack(len(x), x).copy_(x)
+        self._engine.descend_all(x, self._stack_batches.blocks(x), self.lr, self._start_like(x), terms)
+        self.step = int(self.steps[0]) - 1  # the first task has the most steps
+        return x
+
+    @override
+    def whole_update(self, terms: StepTerms) -> Tensor | None:
+        if self.private is not None:  # the trainer reads private parameters from `end`, which this method does not set
+            return None
+        new = aligned_stack(len(self.clients), self._downloaded)
+        self.finite = self._engine.update(new, self._stack_batches.blocks(new), self.lr, self._start_like(new), terms)
+        return new
+
+    def _start_like(self, x: Tensor) -> Tensor:
+        """Return ``start`` as C needs it: ``[n, d]``, or ``[d]`` for all rows; contiguous, with the dtype of ``x``."""
+        start = self._current_start().to(x.dtype)
+        return (start if start.shape == x.shape[1:] else start.expand_as(x)).contiguous()

@@ -1,0 +1,75 @@
+"""The inputs and results of tasks."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from torch import Tensor
+
+from fedsim.core.errors import TaskError
+
+
+@dataclass(slots=True)
+class TaskInput:
+    """Everything that the training of one task needs, except the client's data.
+
+    The tensors belong to the simulation, and other tasks may use the same tensors: training must not write to them.
+    """
+
+    id: int
+    client: int
+    """Id of the client."""
+    earlier_tasks: int
+    """How many tasks the client had before this one. With the client's id, it determines the task's random numbers."""
+    job: str
+    """Name of the local rule that trains the task."""
+    start: Tensor
+    """``[d]``: the parameters that the client downloaded, with ``d`` the size of the model."""
+    message: dict[str, Tensor]
+    """Further tensors that the client downloaded."""
+    state: dict[str, Tensor]
+    """The client's state: tensors that it has kept from earlier tasks."""
+    lr: float
+    """Learning rate."""
+    steps: int
+    """Number of local steps."""
+
+
+class Measurements(NamedTuple):
+    """Examples and traffic of a task, for clients that decide during the training, such as those of a Flower app."""
+
+    samples: int
+    """Number of training examples that the client processed."""
+    down_bytes: int
+    up_bytes: int
+    waited: int = 0
+    """Nanoseconds of virtual time that the client waited in addition to its local steps."""
+
+
+@dataclass(slots=True)
+class TaskResult:
+    """What the training of one task produces."""
+
+    payload: dict[str, Tensor]
+    """The tensors to upload."""
+    state: dict[str, Tensor]
+    """The client's state after the task. The simulation stores it if the strategy uses the update."""
+    steps: int
+    """Number of local steps that were made."""
+    group_size: int = 1
+    """How many tasks were trained together, this one included."""
+    finite: bool | None = None
+    """True if the payload has been found to hold finite numbers only; otherwise the payload must still be checked."""
+    error: TaskError | None = None
+    """The exception that client code raised. The simulation raises it at the time at which the update would arrive. If
+    the task is cancelled before, the exception has no effect."""
+    measured: Measurements | None = None
+    """Examples and traffic of the task; None if the simulation has computed them before the training."""
+
+
+def out_of_memory_message(tasks: int) -> str:
+    """Return the error message for memory that ran out while ``tasks`` tasks were trained together."""
+    if tasks == 1:
+        return "out of memory: one task alone does not fit"
+    return f"out of memory training {tasks} tasks together, try pool.group={tasks // 2}"
