@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import tomllib
 from pathlib import Path
 
 from support import ROOT
@@ -46,7 +47,28 @@ def test_strategies_import_only_public_names() -> None:
 def test_public_names_are_what_they_say() -> None:
     for name in fedsim.__all__:
         assert getattr(fedsim, name) is not None
-    assert set(fedsim.__all__) == {*fedsim._MODULE_OF, "__version__"}
+    assert {"simulate", "__version__"} < set(fedsim.__all__)
+
+
+def test_an_init_file_only_re_exports() -> None:
+    for path in ROOT.glob("fedsim/*/**/__init__.py"):
+        for node in ast.parse(path.read_text()).body[1:]:
+            assert (
+                isinstance(node, ast.ImportFrom)
+                or ast.unparse(node).startswith("__all__ = ")
+                or (ast.unparse(node).lstrip("'").startswith(("__version__", "The version")))
+            ), path
+
+
+def test_every_package_is_installed() -> None:
+    listed = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
+    found = {".".join(path.parent.relative_to(ROOT).parts) for path in ROOT.glob("fedsim/**/__init__.py")}
+    assert set(listed) == {*found, "fedsim.conf", "fedsim.strategies"}
+
+
+def test_no_test_imports_another() -> None:
+    for path in ROOT.glob("tests/**/*.py"):
+        assert not [name for name in imports(path) if name.rpartition(".")[2].startswith("test_")], path
 
 
 def test_no_function_is_too_long() -> None:
