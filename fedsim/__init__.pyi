@@ -36,6 +36,7 @@ from .core.randomness import Draw as Draw
 from .core.vectors import Layout as Layout
 from .core.vectors import mean as mean
 from .core.vectors import weighted_sum as weighted_sum
+from .core.vectors import widened as widened
 from .data.dataset import Dataset as Dataset
 from .data.hashing import content_sha256 as content_sha256
 from .devices import System as System

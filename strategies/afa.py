@@ -42,8 +42,8 @@ from fedsim import (
     check_number,
     check_optional_int,
     mean_update,
+    widened,
 )
-from fedsim.core.vectors import widened
 
 
 class AfaCd(Strategy):

@@ -64,8 +64,8 @@ from fedsim import (
     objective_weights,
     reply_weights,
     weighted_sum,
+    widened,
 )
-from fedsim.core.vectors import widened
 
 
 @dataclass

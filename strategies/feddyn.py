@@ -44,8 +44,8 @@ from fedsim import (
     mean_update,
     objective_weights,
     weighted_sum,
+    widened,
 )
-from fedsim.core.vectors import widened
 
 
 @dataclass

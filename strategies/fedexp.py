@@ -25,8 +25,7 @@ from typing import Any
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim import Federation, LocalSGD, Reply, check_number, reply_weights, weighted_sum
-from fedsim.core.vectors import widened
+from fedsim import Federation, LocalSGD, Reply, check_number, reply_weights, weighted_sum, widened
 
 from .fedavg import FedAvg
 

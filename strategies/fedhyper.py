@@ -38,8 +38,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim import Context, Federation, LocalSGD, Reply, Task, check_number, reply_weights
-from fedsim.core.vectors import widened
+from fedsim import Context, Federation, LocalSGD, Reply, Task, check_number, reply_weights, widened
 
 from .fedavg import FedAvg
 

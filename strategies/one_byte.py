@@ -44,8 +44,8 @@ from fedsim import (
     TensorSpec,
     check_int,
     check_number,
+    widened,
 )
-from fedsim.core.vectors import widened
 
 
 def to_bytes(slopes: Tensor) -> Tensor:

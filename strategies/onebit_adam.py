@@ -41,8 +41,8 @@ from fedsim import (
     TensorSpec,
     check_int,
     check_number,
+    widened,
 )
-from fedsim.core.vectors import widened
 
 
 def pack_signs(u: Tensor) -> Tensor:

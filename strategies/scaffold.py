@@ -39,8 +39,8 @@ from fedsim import (
     check_choice,
     objective_weights,
     weighted_sum,
+    widened,
 )
-from fedsim.core.vectors import widened
 
 from .fedavg import FedAvg
 

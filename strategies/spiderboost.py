@@ -45,8 +45,8 @@ from fedsim import (
     TensorSpec,
     check_int,
     check_number,
+    widened,
 )
-from fedsim.core.vectors import widened
 
 
 @dataclass
