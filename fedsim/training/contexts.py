@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.client import Context, StepTerms
+from fedsim.client import Context, LocalSGD, StepTerms
 from fedsim.client.context import ConvexBound, ExampleChange, ExampleChoice
 from fedsim.core.randomness import Draw, Randomness
 from fedsim.core.vectors import aligned_stack, is_aligned
@@ -70,6 +70,10 @@ class StackContext(Context):
         self.clients, self.samples = batches.clients, batches.samples
         self._stack_batches = batches
         self._randomness = randomness
+
+    def run(self, rule: LocalSGD) -> dict[str, Tensor]:
+        """Train the stack by a rule, and return what the clients upload."""
+        return rule.run(self)
 
     @property
     def start(self) -> Tensor:
