@@ -261,6 +261,13 @@ class Problem(Overridable, ABC):
         """The model with parameters ``x [d]`` as named tensors, as runs save it."""
         return {name: each.clone() for name, each in self.layout.split(x).items()}
 
+    def loaded_module(self, x: Tensor) -> nn.Module | None:
+        """The problem's own torch module with parameters ``x [d]``; None if the model is no torch module.
+
+        The module is no copy. It must not be changed, and has these parameters until the next call of the problem.
+        """
+        return None
+
     def read_model(self, path: str | Path, setting: str) -> Tensor:
         """The model in a safetensors file as a vector, including private parameters and running statistics.
 

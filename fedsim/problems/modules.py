@@ -13,9 +13,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.randomness import seeded
 from fedsim.core.vectors import Layout
+from fedsim.problems.frozen import is_huggingface, shared_weights
 from fedsim.problems.losses import CROSS_ENTROPY
 from fedsim.problems.measures import Measure
 
@@ -50,13 +51,56 @@ class StackableModule:
 def train_mode(module: nn.Module) -> nn.Module:
     """Put a module into training mode, except for parts in evaluation mode, such as a body that the user has frozen.
 
-    If the whole module is in evaluation mode, as loaded modules often are, all parts are put into training mode.
+    If the whole module is in evaluation mode, as loaded modules often are, all parts are put into training mode. So
+    are they if peft has put its new layers, which are in training mode, around a loaded model.
     """
-    fixed = [part for part in module.modules() if not part.training] if module.training else []
+    is_loaded = not module.training or _is_around_loaded_model(module)
+    fixed = [] if is_loaded else [part for part in module.modules() if not part.training]
     module.train()
     for part in fixed:
         part.training = False  # eval() would change the modules within it as well
     return module
+
+
+def _is_around_loaded_model(module: nn.Module) -> bool:
+    """Whether a module is a model of peft, whose model of transformers is in evaluation mode."""
+    base_model = getattr(module, "get_base_model", None) if is_huggingface(module) else None
+    return base_model is not None and not base_model().training
+
+
+def parts_in_evaluation_mode(module: nn.Module) -> list[str]:
+    """Return the names of the outermost parts in evaluation mode that have trained parameters.
+
+    Parts are left out if the mode has no effect on them, because they have only plain layers of torch.
+    """
+    names: list[str] = []
+    for name, part in module.named_modules():
+        if part.training or any(name.startswith(f"{outer}.") for outer in names):
+            continue
+        depends_on_mode = any(not each.training and _depends_on_mode(each) for each in part.modules())
+        if depends_on_mode and any(each.requires_grad for each in part.parameters()):
+            names.append(name)
+    return names
+
+
+def _depends_on_mode(part: nn.Module) -> bool:
+    """Whether a layer may compute something else in training than in evaluation; True for unknown classes."""
+    is_random = "Dropout" in type(part).__name__ or isinstance(part, nn.RReLU) or bool(getattr(part, "dropout", 0))
+    return is_random or hasattr(part, "running_mean") or not type(part).__module__.startswith("torch.")
+
+
+def warn_of_evaluation_mode(module: nn.Module) -> tuple[str, ...]:
+    """Warn if trained parts of a module in training mode stay in evaluation mode, and return the line, if any."""
+    names = parts_in_evaluation_mode(module)
+    if not names:
+        return ()
+    shown = ", ".join(f"'{name}'" for name in names[:4]) + (f" and {len(names) - 4} more" if len(names) > 4 else "")
+    line = (
+        f"model: these parts are trained in evaluation mode, without dropout and updates of running statistics: "
+        f"{shown}; call train() on the model unless this is intended"
+    )
+    warn_once(line)
+    return (line,)
 
 
 @contextmanager
@@ -77,14 +121,16 @@ def computing_in(precision: str, device: torch.device) -> AbstractContextManager
     return torch.autocast(device.type, torch.bfloat16) if precision == "bfloat16" else nullcontext()
 
 
-def copy_module(module: nn.Module) -> nn.Module:
+def copy_module(module: nn.Module, share_frozen: bool = False) -> nn.Module:
     """A copy of a module, including the hooks on its parameters, which ``copy.deepcopy`` omits.
+
+    With ``share_frozen``, both modules use the same memory for their frozen weights, which must then not be changed.
 
     Raises:
         ConfigError: if the module cannot be copied.
     """
     try:
-        other = copy.deepcopy(module)
+        other = copy.deepcopy(module, shared_weights(module) if share_frozen else {})
     except Exception as error:  # user code may raise anything, and torch cannot copy computed weights
         reason = error_text(error).partition(". ")[0]
         raise ConfigError(
