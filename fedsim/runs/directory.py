@@ -50,7 +50,7 @@ RUN_FOLDERS = ("metrics.parquet", "events.parquet", "clients.parquet", "links.pa
 RUN_FILES = re.compile(
     rf"{re.escape(MARKER)}|config\.yaml|run\.log|{'|'.join(map(re.escape, LAST_FILES))}"
     rf"|(metrics|events|clients|links)\.parquet/{PART.pattern}"
-    r"|checkpoint/(identity\.json|signature|reserve|checkpoint-\d{6,})"
+    r"|checkpoint/(identity\.json|signature|reserve|checkpoint-\d{6,}|state-[0-9a-f]{32})"
     r"|logs/[^/]+\.log|tensorboard/events\.out\.tfevents\.[^/]+|own_models/\d+\.safetensors"
 )
 """Names of all files in a run directory. Files with other names belong to the user, and are never deleted."""
