@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import prod
 from pathlib import Path
@@ -159,13 +159,21 @@ def all_finite(tensor: Tensor) -> bool:
 # ---- files ---------------------------------------------------------------------------------------------
 
 
-def read_tensors(setting: str, value: str | Path, expected: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def read_tensors(
+    setting: str,
+    value: str | Path,
+    expected: Mapping[str, Tensor],
+    tied: Iterable[Sequence[str]] = (),
+    check_metadata: Callable[[Mapping[str, str]], None] | None = None,
+) -> dict[str, Tensor]:
     """Read the tensors in a safetensors file, which must have the names, shapes and dtypes of ``expected``.
 
     Args:
         setting: name of the setting with the path, for error messages.
         value: the path.
         expected: tensors by name.
+        tied: the names of each tensor that has several names. The file needs only one of them.
+        check_metadata: a function that is called with the metadata of the file.
 
     Raises:
         ConfigError: if the file cannot be read, has other tensors, or has non-finite values that ``expected``
@@ -179,6 +187,11 @@ def read_tensors(setting: str, value: str | Path, expected: Mapping[str, Tensor]
     try:
         with safe_open(path, "pt") as file:
             shapes = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118 - no mapping
+            stored_as = {name: name for name in shapes}
+            for names in tied:
+                if stored := next((name for name in names if name in shapes), None):
+                    stored_as = {name: stored for name in names if name in expected} | stored_as
+            shapes = {name: shapes[stored] for name, stored in stored_as.items()}
             for name in sorted(shapes.keys() ^ expected.keys()):
                 wrong = f"lacks the tensor '{name}'" if name in expected else f"has '{name}', which the model lacks"
                 raise ConfigError(f"{setting}={value}: {wrong}")
@@ -187,7 +200,9 @@ def read_tensors(setting: str, value: str | Path, expected: Mapping[str, Tensor]
                     raise ConfigError(
                         f"{setting}={value}: '{name}' has the shape {shapes[name]}, must be {list(tensor.shape)}"
                     )
-            tensors = {name: file.get_tensor(name) for name in expected}
+            if check_metadata is not None:
+                check_metadata(file.metadata() or {})
+            tensors = {name: file.get_tensor(stored_as[name]) for name in expected}
     except (OSError, SafetensorError) as error:
         raise ConfigError(
             f"{setting}={value}: cannot be read ({error_text(error)}); "
