@@ -23,7 +23,7 @@ from hydra.core.hydra_config import HydraConfig
 from omegaconf import DictConfig
 
 from fedsim.configuration.assemble import Assembly
-from fedsim.configuration.compose import choice_names, resolved
+from fedsim.configuration.compose import Composer, choice_names, resolved
 from fedsim.core.errors import ConfigError
 from fedsim.runs import Run, check_format, is_complete, load, load_unfinished
 from fedsim.runs.directory import InUseError, check_free, in_use
@@ -204,8 +204,14 @@ class MemberRunner:
         """
         hydra = HydraConfig.get()
         path = Path(hydra.sweep.dir, hydra.sweep.subdir)
+        if hydra.runtime.choices["hydra/launcher"] == "fedsim":
+            choices = choice_names(hydra)
+        else:  # Hydra alone has composed the member: without old choices, and defaults that depend on other choices
+            search_path = [each for each in hydra.overrides.hydra if each.startswith("hydra.searchpath")]
+            config = Composer()([*search_path, *hydra.overrides.task])
+            choices = choice_names(config.hydra)
         while True:
-            assembly = Assembly({**resolved(config), "out": str(path)}, choice_names(hydra))
+            assembly = Assembly({**resolved(config), "out": str(path)}, choices)
             action = next_action(assembly, path, self.allow_changes)
             if action is Action.SKIP:
                 break

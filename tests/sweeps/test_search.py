@@ -126,7 +126,7 @@ def test_both_ends_of_an_interval_and_every_value_of_a_list_are_tried() -> None:
         ([], "nothing to choose; write local.lr=interval(0.01,0.3)"),
         (["local.lr=interval(-1,0.5)"], "local.lr=-1.0: must be a number >= 0"),
         (["strategy=fedavg,fedbfuf"], "did you mean 'fedbuff'?"),
-        (["strategy=fedavg,fedadam", "server=adam,plain"], "server=plain: strategy=fedadam means server=adam"),
+        (["strategy=fedavg,fedadam", "server=adam,yogi"], "server=yogi: strategy=fedadam means server=adam"),
         (["problem=none", "local.lr=0.1,0.2"], "this problem has no validation metric"),
         (["eval_every=0", "local.lr=0.1,0.2"], "eval_every=0 makes no evaluations"),
         (["hydra.sweeper.n_trials=0", "local.lr=0.1,0.2"], "hydra.sweeper.n_trials=0: must be a whole number >= 1"),
@@ -139,7 +139,8 @@ def test_both_ends_of_an_interval_and_every_value_of_a_list_are_tried() -> None:
 def test_a_search_that_cannot_be_made_is_one_line_and_leaves_nothing(
     folder: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], said: str
 ) -> None:
-    assert main(["run", "-m", *QUICK, *OPTUNA, *arguments, "out=tried"]) == 2
+    once = {word.partition("=")[0]: word for word in [*QUICK, *OPTUNA, *arguments]}  # a repeated key is warned of
+    assert main(["run", "-m", *once.values(), "out=tried"]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert said in line
     assert list(folder.iterdir()) == []

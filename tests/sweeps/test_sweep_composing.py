@@ -14,6 +14,7 @@ from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 from rich.console import Console
 
+import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration import compose as config
 from fedsim.configuration.choices import GROUPS, choices
@@ -245,6 +246,19 @@ def test_no_member_runs_before_all_are_checked_under_hydras_own_plugins(plugins:
     contradiction = ["strategy=fedavg,fedadam", "server=momentum"]  # only the second one
     assert main(["run", "-m", *basic, "out=sweep", "problem=none", "rounds=1", *contradiction]) == 2
     assert not (folder / "sweep").exists()
+
+
+@pytest.mark.filterwarnings("ignore::fedsim.legacy.table.FedsimDeprecationWarning")
+@pytest.mark.parametrize(
+    "words", ["problem=none strategy=fedadam server=plain", "problem=regression data=temperatures clients=4 cohort=2"]
+)
+def test_a_member_is_the_single_run_under_hydras_own_launcher(words: str, folder: Path) -> None:
+    """Hydra does not translate the choices of the first release, and has no defaults that depend on the problem."""
+    given = [*words.split(), "rounds=1"]
+    assert main(["run", *given, "out=single"]) == 0
+    assert main(["run", "-m", "hydra/launcher=basic", *given, "out=sweep"]) == 0
+    single, member = (fedsim.load(folder / name).manifest for name in ("single", "sweep/0"))
+    assert member["config_sha256"] == single["config_sha256"]
 
 
 def test_hydras_directory_of_a_run_is_ours(folder: Path) -> None:

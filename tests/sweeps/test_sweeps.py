@@ -9,8 +9,7 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from multiprocessing import forkserver
 from pathlib import Path
 from threading import Thread
@@ -19,6 +18,7 @@ from typing import Any
 
 import pandas as pd
 import pytest
+from support import wait_until
 
 from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError
@@ -77,13 +77,6 @@ def command(*arguments: str) -> list[str]:
     return [sys.executable, "-m", "fedsim.cli.main", *arguments]
 
 
-def wait_until(condition: Callable[[], bool], seconds: float = 300.0) -> None:
-    end = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < end, "waited in vain"
-        time.sleep(0.02)
-
-
 def manifest(path: Path) -> dict[str, Any]:
     found: dict[str, Any] = json.loads((path / "manifest.json").read_text())
     return found
@@ -110,7 +103,7 @@ def test_a_member_that_fails_or_dies_takes_no_other_down_and_the_rest_is_not_run
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     faults = ["strategy=faulty", "strategy.how=raises,well,dies", "seed=0,1", "out=sweep"]
-    sweep = ["run", "-m", "-j", "2", *QUICK, *faults]
+    sweep = ["run", "-m", "-j", "2", *QUICK[:4], *faults]
     done = subprocess.run(command(*sweep), capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert "ZeroDivisionError" in done.stderr
@@ -247,7 +240,7 @@ def test_a_folder_that_cannot_be_written_to_is_one_line(folder: Path, capsys: py
 
 
 def test_a_member_whose_code_exits_has_failed(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["run", "-m", *QUICK, "strategy=faulty", "strategy.how=exits", "out=sweep"]) == 1
+    assert main(["run", "-m", *QUICK[:4], "strategy=faulty", "strategy.how=exits", "out=sweep"]) == 1
     assert "0: its process exited before the run ended" in capsys.readouterr().err
     assert pd.read_csv("sweep/index.csv")["status"].tolist() == ["failed"]
 
