@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
+import socket
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from fedsim.core.process.memory import RARE_COLLECTION
 from fedsim.core.process.signals import SIGNALS
 
 if TYPE_CHECKING:
@@ -19,6 +22,13 @@ if TYPE_CHECKING:
 FIRST = ("test_quality.py", "test_wheel.py", "test_docs.py", "test_deploy_real.py", "test_notebooks.py")
 """Two processes share the tests, and what takes longest must not begin last."""
 
+LOCAL_RAY = {
+    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # the loopback interface only, also on Linux
+    "RAY_USAGE_STATS_ENABLED": "0",
+    "RAY_USAGE_STATS_REPORT_URL": "nowhere",  # a cluster would still report that its statistics are disabled
+}
+"""Ray reads these variables when it is imported."""
+
 settings.register_profile("any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("any machine")
 
@@ -27,7 +37,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: item.path.name not in FIRST)
 
 
+def pytest_collection_finish() -> None:
+    gc.freeze()  # otherwise each full collection scans all libraries and all tests, which takes half a second
+
+
 def pytest_configure() -> None:
+    gc.set_threshold(*RARE_COLLECTION)
+    os.environ.update(LOCAL_RAY)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as a shell starts what it runs in the background
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -46,10 +62,12 @@ def signals() -> Iterator[None]:
 def choices_are_composed_once() -> Iterator[None]:
     """Hydra takes a quarter of a second to put choices together, which is longer than many a run."""
     from support.shared_choices import sharing
+    from support.shared_stages import share_stages
 
     from fedsim.configuration import compose as config
 
     with pytest.MonkeyPatch.context() as patch:
+        share_stages(patch)
         patch.setattr(config, "compose", sharing(config.compose))
         yield
 
@@ -80,7 +98,25 @@ def scripts_find_what_lies_beside_them(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[None]:
+def offline_ray(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """For every test that starts a Ray. Without this file, its head queries the metadata services of three clouds."""
+    home = tmp_path_factory.mktemp("home")
+    (home / "ray_bootstrap_config.yaml").write_text("{}")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("HOME", str(home))
+        yield
+
+
+@pytest.fixture
+def closed_address() -> Iterator[str]:
+    """``host:port`` of a socket of the test that refuses all connections."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{reserved.getsockname()[1]}"
+
+
+@pytest.fixture(scope="module")
+def cluster(offline_ray: None) -> Iterator[None]:
     """One Ray with 3 cores for all tests of a file. Pools use it and leave it running."""
     import ray
 
@@ -91,7 +127,7 @@ def cluster() -> Iterator[None]:
 
 
 @pytest.fixture
-def no_task_is_short(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_task_is_short(offline_ray: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray pools send all tasks to workers. They would train tasks as short as those of tests in this process."""
     monkeypatch.setattr("fedsim.pool.ray.SHORT_SECONDS", 0.0)
 
@@ -103,7 +139,7 @@ def far(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def opened() -> Iterator[Callable[..., RayPool]]:
+def opened(offline_ray: None) -> Iterator[Callable[..., RayPool]]:
     """Makes pools that train a small quadratic problem with the job ``main``, and closes them."""
     from support import quadratic
 

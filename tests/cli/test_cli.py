@@ -395,7 +395,6 @@ WRONG = {
     "-m seed=0,1 out=taken": "has a multirun.yaml that Hydra did not write",
     "pool=ray pool.gpus_per_worker=1.5": "pool.gpus_per_worker=1.5: must be a fraction",
     "pool=ray pool.workers=1e12": "must be a whole number from 1 to 4096",
-    "pool=ray pool.address=127.0.0.1:1": "pool.address=127.0.0.1:1: no Ray at",
     f"out={'x' * 300}": "File name too long",
     "time_limit=1e300": "time_limit=1e+300: must be a number > 0 and <= 1e+09",
     "round.deadline=1e300": "round.deadline=1e+300: must be a number",
@@ -517,7 +516,7 @@ def test_wrong_configuration(arguments: str, folder: Path, capsys: pytest.Captur
     assert shown.out == ""
     assert len(shown.err.strip().splitlines()) == 1
     assert WRONG[arguments] in shown.err
-    assert sorted(os.listdir(folder)) == before
+    assert sorted(set(os.listdir(folder)) - {"__pycache__"}) == before
     assert (folder / "taken/precious.txt").read_text() == "keep me"
 
 

@@ -197,7 +197,7 @@ def test_features_of_other_sizes_are_told_of(tmp_path: Path, caplog: pytest.LogC
     for scaling in ("features", "images"):
         assert not caplog.records
         run(TableFile(str(tmp_path / "rows.csv"), "kind", "site", scaling=scaling))
-    (warning,) = caplog.records
+    (warning,) = [each for each in caplog.records if "diverges" not in each.getMessage()]  # with such features, it may
     assert "some features are 100 times larger than others; scaling=features makes them alike" in warning.getMessage()
 
 

@@ -20,6 +20,7 @@ from support.first_release import PROGRAMS, RELEASE, last_numbers
 import fedsim
 from fedsim.devices.compute import Compute, UniformCompute
 from fedsim.devices.network import ConstantNetwork, Network
+from fedsim.legacy.settings import translate
 from fedsim.legacy.table import MEMBERS, TODAY, FedsimDeprecationWarning
 from fedsim.optimizers import ExponentialDecay
 from fedsim.strategies.afa import AfaCd
@@ -47,11 +48,22 @@ def test_every_name_of_the_table_imports_with_one_warning_at_the_users_line() ->
     for dotted, today in TODAY.items():
         module, _, name = dotted.rpartition(".")
         found: dict[str, Any] = {}
-        with pytest.warns(DeprecationWarning, match=f"{dotted} is deprecated; use ") as caught:
+        with warnings.catch_warnings(record=True, action="always") as caught:
             exec(compile(f"from {module} import {name}", "script.py", "exec"), found)
-        assert [each.filename for each in caught if each.category is FedsimDeprecationWarning] == ["script.py"]
+        ours = [each for each in caught if each.category is FedsimDeprecationWarning]
+        said = [(each.filename, str(each.message).partition("; use ")[0]) for each in ours]
+        is_defined_there_again = (found[name].__module__, found[name].__name__) == (module, name)
+        assert said == ([] if is_defined_there_again else [("script.py", f"{dotted} is deprecated")])
         home, _, new = today.rpartition(".")
         assert found[name] is getattr(import_module(home), new)
+
+
+def test_every_name_of_the_table_is_translated_as_a_stored_target() -> None:
+    """Also those whose modules exist again, so that old and new runs of the same class have the same settings."""
+    for dotted, today in TODAY.items():
+        config = {"partition": {"_target_": dotted}}
+        assert translate(config, {}) == [(dotted, today)]
+        assert config["partition"]["_target_"] == today
 
 
 def test_other_names_stay_unknown() -> None:

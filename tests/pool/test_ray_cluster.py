@@ -72,13 +72,6 @@ def run(pool: Pool, strategy: str, rule: fedsim.LocalSGD | None = None, rounds: 
 # ---- starting, joining and leaving ---------------------------------------------------------------
 
 
-@pytest.mark.parametrize("address", ["127.0.0.1:1", "nonsense", "ray://127.0.0.1:1"])
-def test_an_address_where_nobody_answers_is_refused_at_once(address: str) -> None:
-    assert not ray.is_initialized()  # where a Ray runs already, it is used whatever the address
-    with pytest.raises(fedsim.ConfigError, match=rf"^pool.address={address}: .*give auto or host:port"):
-        fedsim.simulate(fedsim.Asynchronous(), fedsim.Quadratic(), pool=RayPool(address=address))
-
-
 @pytest.mark.slow
 @pytest.mark.xdist_group("ray")
 def test_a_pool_stops_the_ray_it_started_even_after_an_error(tmp_path: Path) -> None:
@@ -206,51 +199,34 @@ def test_a_worker_that_ray_kills_for_its_memory_says_what_to_try(tmp_path: Path)
     assert done.stdout.startswith("Ray worker 0: out of memory training 4 tasks together, try pool.group=2 (clients ")
 
 
-# ---- the full matrix -----------------------------------------------------------------------------
+# ---- two nodes -----------------------------------------------------------------------------------
 
 
-@pytest.fixture
-def one_node() -> Iterator[None]:
-    """A Ray of this process, which pools use, whatever their address, and leave running; gone with the test."""
-    ray.init(address="local", num_cpus=3, include_dashboard=False, log_to_driver=False)
-    yield
-    ray.shutdown()
-
-
-@pytest.mark.slow
-@pytest.mark.xdist_group("ray")
-@pytest.mark.usefixtures("one_node")
-@pytest.mark.parametrize("strategy", ["fedavg", "fedbuff"])
-def test_the_number_of_workers_and_the_size_of_groups_do_not_show(strategy: str) -> None:
-    inline = {run(InlinePool(group), strategy) for group in (1, 3, 12)}
-    assert len(inline) == 1
-    for workers in (1, 2):  # three are those of the two nodes below, with the same strategies and groups
-        for group in (1, 3, 12):
-            assert run(AllThere(workers, group=group), strategy) in inline, (workers, group)
-
-
-@pytest.fixture
-def two_nodes() -> Iterator[Cluster]:
-    """A head with one core and a second node with two, which nobody has joined."""
+@pytest.fixture(scope="module")
+def head(offline_ray: None) -> Iterator[Cluster]:
+    """A cluster whose head has one core, and which this process has not joined."""
     cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 1, "include_dashboard": False})
-    cluster.add_node(num_cpus=2)
     yield cluster
     cluster.shutdown()
+
+
+@pytest.fixture
+def two_nodes(head: Cluster) -> Cluster:
+    """The cluster with a second node of two cores."""
+    if not head.worker_nodes:
+        head.add_node(num_cpus=2)
+    return head
 
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("ray")
 @pytest.mark.usefixtures("far")
-def test_two_nodes_do_not_show(two_nodes: Cluster, tmp_path: Path) -> None:
-    for strategy in STRATEGIES:
-        inline = run(InlinePool(), strategy)
-        for group in (1, 3, 12):
-            folder = tmp_path / f"{strategy}-{group}"
-            folder.mkdir()
-            pool = AllThere(address=two_nodes.address, group=group)
-            assert run(pool, strategy, Noting(folder)) == inline, (strategy, group)
-            assert len(list(folder.iterdir())) == (1 if group == 12 else 2)  # a single group has a single worker
-            assert not ray.is_initialized()
+@pytest.mark.parametrize(("strategy", "group"), [("fedavg", 12), ("fedasync", 1)])  # the next test has FedBuff
+def test_two_nodes_do_not_show(strategy: str, group: int, two_nodes: Cluster, tmp_path: Path) -> None:
+    pool = AllThere(address=two_nodes.address, group=group)
+    assert run(pool, strategy, Noting(tmp_path)) == run(InlinePool(), strategy)
+    assert len(list(tmp_path.iterdir())) == (1 if group == 12 else 2)  # a single group has a single worker
+    assert not ray.is_initialized()
 
 
 @pytest.mark.slow

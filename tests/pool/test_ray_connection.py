@@ -6,7 +6,6 @@ import http.server
 import re
 import tempfile
 import threading
-import time
 from pathlib import Path
 
 import pytest
@@ -24,28 +23,40 @@ def test_far_more_workers_than_cores_are_refused(capsys: pytest.CaptureFixture[s
     assert not ray.is_initialized()
 
 
-def test_a_port_where_something_else_answers_is_refused_at_once() -> None:
+@pytest.mark.parametrize(("address", "text"), [("{}", "at"), ("nonsense", "found"), ("ray://{}", "found")])
+def test_an_address_without_a_ray_is_one_line(
+    address: str, text: str, closed_address: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert not ray.is_initialized()  # where a Ray runs already, it is used whatever the address
+    setting = f"pool.address={address.format(closed_address)}"
+    assert main(["run", "problem=quadratic", "pool=ray", setting, f"out={tmp_path}/run"]) == 2
+    assert re.fullmatch(rf"fedsim: {setting}: no Ray {text} .*give auto or host:port.*\n", capsys.readouterr().err)
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_port_where_something_else_answers_is_refused_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fedsim.pool.connection.CONNECT_SECONDS", 120.0)  # the answer ends the attempt, not this limit
     with http.server.HTTPServer(("127.0.0.1", 0), http.server.SimpleHTTPRequestHandler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        began = time.monotonic()
-        with pytest.raises(fedsim.ConfigError, match="no Ray at "):
+        with pytest.raises(fedsim.ConfigError, match="no Ray at ") as caught:
             find_head(f"127.0.0.1:{server.server_port}")
         server.shutdown()
-    assert time.monotonic() - began < 10
+    assert "Deadline Exceeded" not in str(caught.value)
 
 
 @pytest.mark.parametrize(
     ("address", "text"),
     [
-        ("127.0.0.1:1", "no Ray at .*:1 "),
-        ("ray://127.0.0.1:10001", "no Ray found .Invalid address format"),
+        ("{}", "no Ray at {} "),
+        ("ray://{}", "no Ray found .Invalid address format"),
         ("nonsense", "no Ray found .Invalid address format"),
         ("local", "no Ray found on this machine"),
     ],
 )
 def test_an_address_from_the_environment_that_leads_nowhere_is_refused(
-    address: str, text: str, monkeypatch: pytest.MonkeyPatch
+    address: str, text: str, closed_address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    address, text = address.format(closed_address), text.format(closed_address)
     monkeypatch.setenv("RAY_ADDRESS", address)
     with pytest.raises(fedsim.ConfigError, match=rf"^pool.address=auto: {text}.*, give auto or host:port"):
         fedsim.simulate(fedsim.Asynchronous(), fedsim.Quadratic(), pool=RayPool(address="auto"))

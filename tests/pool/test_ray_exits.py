@@ -55,6 +55,7 @@ def test_a_run_is_saved_and_goes_on_without_ray(
 
 
 @pytest.mark.slow
+@pytest.mark.xdist_group("ray")
 def test_a_run_that_writes_nothing_goes_on_in_its_own_process() -> None:
     def kill_once(sim: fedsim.Federation) -> None:
         if sim.version == 10 and ray.is_initialized():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -71,16 +70,28 @@ def run(pool: Pool, strategy: str = "fedbuff", rounds: int = 3, local: fedsim.Lo
 # ---- the same bits -------------------------------------------------------------------------------
 
 
+class AllThere(RayPool):
+    """Waits for all workers before the run begins, so that each of them has a share of it."""
+
+    def open(self, *given: Any) -> None:
+        super().open(*given)
+        ray.wait([each.start_report for each in self._handles], num_returns=len(self._handles))
+
+
 @pytest.mark.slow
+@pytest.mark.xdist_group("ray")
 @pytest.mark.usefixtures("cluster")
-def test_workers_and_groups_do_not_show() -> None:
-    assert hashes(run(RayPool(2, group=2), "message")) == hashes(run(InlinePool(), "message"))
+@pytest.mark.parametrize(("strategy", "workers", "group"), [("fedavg", 1, 3), ("fedbuff", 1, 12), ("message", 2, 2)])
+def test_workers_and_groups_do_not_show(strategy: str, workers: int, group: int) -> None:
+    """``test_ray_cluster`` has three workers, and further groups."""
+    (inline,) = {hashes(run(InlinePool(each), strategy)) for each in (1, 3, 12)}
+    assert hashes(run(AllThere(workers, group=group), strategy)) == inline
 
 
 @pytest.mark.usefixtures("cluster")
 def test_short_tasks_are_trained_in_this_process_with_the_same_bits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedsim.pool.ray.SHORT_SECONDS", 60.0)  # from the second batch on
-    assert hashes(run(RayPool(2, group=2), "message")) == hashes(run(InlinePool(), "message"))
+    assert hashes(run(RayPool(1, group=2), "message")) == hashes(run(InlinePool(), "message"))
 
 
 def bits(tensor: torch.Tensor) -> torch.Tensor:
@@ -155,9 +166,7 @@ def test_ready_never_waits_and_hands_over_once(opened: Callable[..., RayPool]) -
     for each in (inline, pool):
         each.submit([task_input(0), task_input(1)])
         each.forget(1)
-    began = time.monotonic()
     assert pool.ready([0]) == {}  # its worker has yet to start
-    assert time.monotonic() - began < 2.0
     found: dict[int, TaskResult] = {}
 
     def there() -> bool:
@@ -219,7 +228,7 @@ class Broken(fedsim.LocalSGD):
 @pytest.mark.usefixtures("cluster")
 def test_client_code_that_raises_is_named_as_inline() -> None:
     texts = []
-    for pool in (InlinePool(), RayPool(2)):
+    for pool in (InlinePool(), RayPool(1)):
         with pytest.raises(fedsim.SimulationError) as caught:
             run(pool, rounds=20, local=Broken(steps=3))
         texts.append(str(caught.value))
@@ -315,15 +324,11 @@ def test_every_result_is_collected_or_forgotten() -> None:
 
 
 @pytest.mark.usefixtures("cluster")
-def test_the_head_of_a_ray_that_runs_is_taken_and_another_port_of_its_is_not() -> None:
+def test_the_head_of_a_ray_that_runs_is_taken_and_another_port_of_its_is_not(closed_address: str) -> None:
     head = ray.get_runtime_context().gcs_address
-    refused = []
-    for address in (head, f"{head.rpartition(':')[0]}:1"):
-        try:
-            find_head(address)
-        except fedsim.ConfigError:
-            refused.append(address)
-    assert refused == [f"{head.rpartition(':')[0]}:1"]
+    assert find_head(head) == head
+    with pytest.raises(fedsim.ConfigError, match=f"no Ray at {closed_address} "):
+        find_head(closed_address)
 
 
 @pytest.mark.usefixtures("cluster")

@@ -64,10 +64,12 @@ def asked(user: int, token: str, ports: list[int], path: str) -> tuple[dict[str,
 
 
 @pytest.mark.slow
+@pytest.mark.xdist_group("ray")
 def test_a_private_ray_answers_its_own_processes_only(
     opened: Callable[..., RayPool], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SLURM_CPUS_PER_TASK", "1")
+    monkeypatch.setattr("ray._private.ray_constants.ENABLE_RAY_CLUSTER", True)  # as outside of tests
     pool = opened()
     assert ray.cluster_resources()["CPU"] == 1  # a worker for each core of the job, not of the machine
     pool.submit([task_input(0)])

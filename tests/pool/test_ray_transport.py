@@ -35,7 +35,7 @@ class Holder:
 def test_a_tensor_travels_beside_the_pickle_bit_for_bit(dtype: torch.dtype) -> None:
     sent = torch.randint(0, 2**7, (LARGE, 3, 1)).to(dtype)
     parts = pack_with_code(sent)
-    assert len(parts[0]) < 1000
+    assert len(parts[0]) < len(pack_with_code(None)[0]) + 500  # which has the folders of sys.path
     assert [each.nbytes for each in parts[1:]] == [sent.nbytes]
     got = unpack_with_code(parts)
     assert got.dtype == dtype

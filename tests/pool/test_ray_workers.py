@@ -25,7 +25,7 @@ from fedsim.pool.ray_worker import Worker, WorkerInfo
 from fedsim.pool.transport import Parts, Places, Region, RegionAddress
 from fedsim.strategies.fedbuff import FedBuff
 
-pytestmark = pytest.mark.usefixtures("cluster", "no_task_is_short")
+pytestmark = [pytest.mark.xdist_group("ray"), pytest.mark.usefixtures("cluster", "no_task_is_short")]
 
 
 def hold_cores(count: int) -> Any:

@@ -491,7 +491,7 @@ def test_ray_gives_the_hash_of_the_inline_run() -> None:
 
     hashes = {
         simulate(Scaffold(fedsim.SAM()), problem_of(private="head", loss=pinball), 3, pool).manifest["model_sha256"]
-        for pool in (InlinePool(), RayPool(2, group=2))
+        for pool in (InlinePool(), RayPool(1, group=2))
     }
     assert len(hashes) == 1
 

@@ -7,13 +7,13 @@ import os
 import signal
 import subprocess
 import sys
-import threading
 import time
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pandas as pd
+import pyarrow.parquet
 import pytest
 import torch
 from support import Hooks, Scripted, StopAfter, StoppedError, apply, resumable
@@ -73,10 +73,12 @@ def test_killed_at_random_moments(strategy: str, undisturbed: dict[str, Path], t
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", resumable.STRATEGIES)
-def test_killed_in_the_middle_of_writes(strategy: str, undisturbed: dict[str, Path], tmp_path: Path) -> None:
+@pytest.mark.parametrize(("strategy", "renames"), [("fedavg", "1 2 3 5 7 30"), ("fedbuff", "4 6 11 61")])
+def test_killed_in_the_middle_of_writes(
+    strategy: str, renames: str, undisturbed: dict[str, Path], tmp_path: Path
+) -> None:
     # The first renames are those of identity and configuration, then parts and checkpoints in turn.
-    calls = ("1", "2", "3", "4", "5", "6", "7", "11", "30", "61")
+    calls = renames.split()
     killed(tmp_path, strategy, "write", *calls)
     for call in calls:
         assert_same(tmp_path / call, undisturbed[strategy])
@@ -316,15 +318,18 @@ QUICK = ["problem=quadratic", "clients=8", "cohort=2", "strategy=fedbuff", "chec
 
 def test_resume_on_the_command_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
     monkeypatch.chdir(tmp_path)
-    assert main(["run", *QUICK, "rounds=200", "out=whole"]) == 0
+    assert main(["run", *QUICK, "rounds=60", "out=whole"]) == 0
 
-    def interrupt() -> None:
-        while not (tmp_path / "run/events.parquet/part-000000.parquet").exists():
-            time.sleep(0.005)
-        os.kill(os.getpid(), signal.SIGINT)
+    write, interrupted = pyarrow.parquet.write_table, []
 
-    threading.Thread(target=interrupt).start()
-    assert main(["run", *QUICK, "rounds=200", "checkpoint.events=50", "out=run"]) == 128 + signal.SIGINT
+    def interrupt_once(*arguments: Any, **settings: Any) -> None:
+        if (tmp_path / "run/events.parquet/part-000000.parquet").exists() and not interrupted:
+            interrupted.append(True)
+            os.kill(os.getpid(), signal.SIGINT)
+        write(*arguments, **settings)
+
+    monkeypatch.setattr(pyarrow.parquet, "write_table", interrupt_once)
+    assert main(["run", *QUICK, "rounds=60", "checkpoint.events=50", "out=run"]) == 128 + signal.SIGINT
     said = capsys.readouterr().err
     assert "continue with: fedsim resume run" in said
     assert len(list((tmp_path / "run/checkpoint").glob("checkpoint-*"))) >= 1
@@ -440,8 +445,6 @@ def test_a_run_with_a_damaged_manifest_is_unfinished(tmp_path: Path, monkeypatch
 def test_a_full_disk_is_reported_with_the_command_to_continue(
     whole: tuple[Path, int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    import pyarrow.parquet
-
     write, left = pyarrow.parquet.write_table, [40]
 
     def full(*arguments: Any, **settings: Any) -> None:

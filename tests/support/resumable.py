@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import os
 import random
+import shutil
 import signal
 import sys
 import time
@@ -118,7 +119,11 @@ def main(out: Path, strategy: str, how: str, *numbers: str) -> None:
     if how == "random":
         began = time.monotonic()
         simulate(strategy, None, checkpoint=None)
-        print(killed_at_random(out, strategy, int(numbers[0]), time.monotonic() - began))
+        seconds = time.monotonic() - began
+        while (kills := killed_at_random(out, strategy, int(numbers[0]), seconds)) < 10:
+            shutil.rmtree(out)  # the machine has become faster
+            seconds /= 2
+        print(kills)
         return
     for call in numbers:
         if ended(child(strategy, out / call, int(call))):

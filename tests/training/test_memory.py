@@ -6,6 +6,7 @@ import gc
 import os
 import subprocess
 import sys
+from collections.abc import Iterator
 
 import pytest
 from support import plain_system
@@ -69,6 +70,17 @@ def test_what_the_user_has_set_stays(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not keep_freed_memory()
 
 
+@pytest.fixture
+def usual_collector() -> Iterator[None]:
+    """The garbage collector as Python starts it. For the other tests, ``conftest.py`` has changed it."""
+    before = gc.get_threshold()
+    gc.set_threshold(700, 10, 10)
+    gc.unfreeze()
+    yield
+    gc.freeze()
+    gc.set_threshold(*before)
+
+
 @pytest.mark.parametrize(("own", "within"), [((700, 10, 10), 5000), ((9000, 10, 10), 9000), ((0, 0, 0), 0)])
 def test_a_run_collects_garbage_rarely_and_leaves_the_setting_as_it_was(own: tuple[int, ...], within: int) -> None:
     usual, seen = gc.get_threshold(), []
@@ -84,6 +96,7 @@ def test_a_run_collects_garbage_rarely_and_leaves_the_setting_as_it_was(own: tup
     assert set(seen) == {within}
 
 
+@pytest.mark.usefixtures("usual_collector")
 def test_what_the_last_of_several_runs_leaves_is_what_was_there_before_the_first() -> None:
     before, frozen = gc.get_threshold(), gc.get_freeze_count()
     first, second, third = rare_garbage_collection(), rare_garbage_collection(), rare_garbage_collection()
@@ -98,18 +111,15 @@ def test_what_the_last_of_several_runs_leaves_is_what_was_there_before_the_first
     with third:
         gc.set_threshold(1234)
     assert gc.get_threshold()[0] == 1234  # set by somebody else
-    gc.set_threshold(*before)
 
 
+@pytest.mark.usefixtures("usual_collector")
 def test_what_the_user_has_frozen_stays_frozen() -> None:
     gc.freeze()
     count = gc.get_freeze_count()
-    try:
-        with rare_garbage_collection():
-            pass
-        assert gc.get_freeze_count() >= count - 100  # objects die
-    finally:
-        gc.unfreeze()
+    with rare_garbage_collection():
+        pass
+    assert gc.get_freeze_count() >= count - 100  # objects die
 
 
 class Raises(fedsim.LocalSGD):
