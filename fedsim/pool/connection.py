@@ -90,6 +90,7 @@ def connect(ray: Any, address: str | None, workers: int | None) -> ExitStack:
                 )
             folder = stack.enter_context(private_folder()) + RAY_FOLDER
             stack.enter_context(token_required())
+            stack.enter_context(without_dashboard())
             # Each worker reserves a core. So if there are more workers than cores, Ray must assume more cores.
             settings |= {"address": "local", "num_cpus": max(workers or 0, cores()), "_temp_dir": folder}
         else:
@@ -106,6 +107,22 @@ def connect(ray: Any, address: str | None, workers: int | None) -> ExitStack:
             what = "no Ray can be started here" if address is None else f"no Ray can be joined at address={address}"
             raise ConfigError(f"pool=ray: {what} ({error_text(error)})") from None
         return stack.pop_all()
+
+
+@contextlib.contextmanager
+def without_dashboard() -> Iterator[None]:
+    """Context in which a new Ray head starts no dashboard process.
+
+    With ``include_dashboard=False``, Ray still starts this process for its usage statistics. Even if these are turned
+    off, it sends requests to the metadata addresses of cloud providers.
+    """
+    node = import_module("ray._private.node").Node
+    start = node.start_api_server
+    node.start_api_server = lambda self, **_: setattr(self, "_webui_url", "")
+    try:
+        yield
+    finally:
+        node.start_api_server = start
 
 
 def endpoints(ray: Any) -> list[tuple[str, int]]:
