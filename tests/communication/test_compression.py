@@ -347,6 +347,6 @@ def test_every_strategy_runs_with_compression(name: str, tmp_path: Path) -> None
     more = SMALL_OTHERWISE.get(name, ["local.steps=5"])
     sent = []
     for codec in ("none", "topk"):
-        done = run(name, *SMALL, *more, f"compression={codec}", out=tmp_path / codec)
+        done = run(name, *SMALL, *more, "rounds=4", "eval_every=0", f"compression={codec}", out=tmp_path / codec)
         sent.append(done.links["bytes"].sum() if name in PEERS else done.events.up_bytes.sum())
     assert sent[1] < sent[0] / 5

@@ -52,8 +52,8 @@ def test_every_name_of_the_table_imports_with_one_warning_at_the_users_line() ->
             exec(compile(f"from {module} import {name}", "script.py", "exec"), found)
         ours = [each for each in caught if each.category is FedsimDeprecationWarning]
         said = [(each.filename, str(each.message).partition("; use ")[0]) for each in ours]
-        is_defined_there_again = (found[name].__module__, found[name].__name__) == (module, name)
-        assert said == ([] if is_defined_there_again else [("script.py", f"{dotted} is deprecated")])
+        is_there_again = name in vars(import_module(module))  # such as fedsim.pool.base.Pool
+        assert said == ([] if is_there_again else [("script.py", f"{dotted} is deprecated")])
         home, _, new = today.rpartition(".")
         assert found[name] is getattr(import_module(home), new)
 

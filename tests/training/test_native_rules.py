@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import threading
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -265,11 +264,16 @@ def test_a_long_call_can_be_interrupted() -> None:
     chain = one_layer(1000, 100)
     x, rows = aligned_stack(1, torch.empty(100_100)).zero_(), torch.zeros(20_000, 1, 32, dtype=torch.int64)
     native, lr = NativeEngine(chain), torch.ones(1, 1)
-    began = time.perf_counter()
+    began = time.thread_time()  # only the time in which this thread computes, so other processes have no effect
     native.descend_all(x, [steps_of(rows[:200])], lr, x, StepTerms())
-    whole = 100 * (time.perf_counter() - began)
-    threading.Timer(0.05, signal.raise_signal, [signal.SIGINT]).start()
-    began = time.perf_counter()
-    with pytest.raises(KeyboardInterrupt):  # at the end of the call at the latest
-        native.descend_all(x, [steps_of(rows)], lr, x, StepTerms())
-    assert time.perf_counter() - began < whole / 2
+    whole = 100 * (time.thread_time() - began)
+    steps, before = [steps_of(rows)], signal.signal(signal.SIGVTALRM, signal.default_int_handler)
+    signal.setitimer(signal.ITIMER_VIRTUAL, whole / 50)
+    began = time.thread_time()
+    try:
+        with pytest.raises(KeyboardInterrupt):  # at the end of the call at the latest
+            native.descend_all(x, steps, lr, x, StepTerms())
+    finally:
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+        signal.signal(signal.SIGVTALRM, before)
+    assert time.thread_time() - began < whole / 2
