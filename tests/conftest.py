@@ -25,7 +25,6 @@ FIRST = ("test_quality.py", "test_wheel.py", "test_docs.py", "test_deploy_real.p
 LOCAL_RAY = {
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # the loopback interface only, also on Linux
     "RAY_USAGE_STATS_ENABLED": "0",
-    "RAY_USAGE_STATS_REPORT_URL": "nowhere",  # a cluster would still report that its statistics are disabled
 }
 """Ray reads these variables when it is imported."""
 
@@ -97,16 +96,6 @@ def scripts_find_what_lies_beside_them(monkeypatch: pytest.MonkeyPatch) -> None:
 # ---- Ray, which takes a second to import -------------------------------------------------------------
 
 
-@pytest.fixture(scope="module")
-def offline_ray(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """For every test that starts a Ray. Without this file, its head queries the metadata services of three clouds."""
-    home = tmp_path_factory.mktemp("home")
-    (home / "ray_bootstrap_config.yaml").write_text("{}")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("HOME", str(home))
-        yield
-
-
 @pytest.fixture
 def closed_address() -> Iterator[str]:
     """``host:port`` of a socket of the test that refuses all connections."""
@@ -116,18 +105,21 @@ def closed_address() -> Iterator[str]:
 
 
 @pytest.fixture(scope="module")
-def cluster(offline_ray: None) -> Iterator[None]:
+def cluster() -> Iterator[None]:
     """One Ray with 3 cores for all tests of a file. Pools use it and leave it running."""
     import ray
 
-    ray.init(address="local", num_cpus=3, include_dashboard=False, log_to_driver=False)
+    from fedsim.pool.connection import without_dashboard
+
+    with without_dashboard():
+        ray.init(address="local", num_cpus=3, include_dashboard=False, log_to_driver=False)
     yield
     assert ray.is_initialized()
     ray.shutdown()
 
 
 @pytest.fixture
-def no_task_is_short(offline_ray: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def no_task_is_short(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray pools send all tasks to workers. They would train tasks as short as those of tests in this process."""
     monkeypatch.setattr("fedsim.pool.ray.SHORT_SECONDS", 0.0)
 
@@ -139,7 +131,7 @@ def far(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def opened(offline_ray: None) -> Iterator[Callable[..., RayPool]]:
+def opened() -> Iterator[Callable[..., RayPool]]:
     """Makes pools that train a small quadratic problem with the job ``main``, and closes them."""
     from support import quadratic
 

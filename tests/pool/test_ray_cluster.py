@@ -22,6 +22,7 @@ from fedsim.devices import Faults
 from fedsim.devices.compute import LognormalCompute
 from fedsim.devices.network import ConstantNetwork
 from fedsim.pool import InlinePool, Pool
+from fedsim.pool.connection import without_dashboard
 from fedsim.pool.ray import RayPool
 from fedsim.strategies.fedasync import FedAsync
 from fedsim.strategies.fedavg import FedAvg
@@ -129,6 +130,7 @@ def test_work_that_is_left_over_is_dropped_in_silence_and_the_users_own_ray_goes
         textwrap.dedent("""
         import time
         import ray, fedsim
+        from fedsim.pool.connection import without_dashboard
         from fedsim.pool.ray import RayPool
         from fedsim.strategies.fedavg import FedAvg
         from fedsim.devices.compute import LognormalCompute
@@ -146,7 +148,8 @@ def test_work_that_is_left_over_is_dropped_in_silence_and_the_users_own_ray_goes
                 print("all trained:", set(self.ready(self.submitted)) == set(self.submitted))
                 super().close()
 
-        ray.init(address="local", num_cpus=2, include_dashboard=False)
+        with without_dashboard():
+            ray.init(address="local", num_cpus=2, include_dashboard=False)
         strategy = FedAvg(Slow(steps=3), round=fedsim.Round(over_selection=3.0))
         system = fedsim.System(LognormalCompute(sigma=2.0))
         pool, stop = Watched(2, group=1), fedsim.Stop(rounds=1)
@@ -203,9 +206,10 @@ def test_a_worker_that_ray_kills_for_its_memory_says_what_to_try(tmp_path: Path)
 
 
 @pytest.fixture(scope="module")
-def head(offline_ray: None) -> Iterator[Cluster]:
+def head() -> Iterator[Cluster]:
     """A cluster whose head has one core, and which this process has not joined."""
-    cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 1, "include_dashboard": False})
+    with without_dashboard():
+        cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 1, "include_dashboard": False})
     yield cluster
     cluster.shutdown()
 
