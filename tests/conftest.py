@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
+import socket
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from fedsim.core.process.memory import RARE_COLLECTION
 from fedsim.core.process.signals import SIGNALS
 
 if TYPE_CHECKING:
@@ -19,6 +22,12 @@ if TYPE_CHECKING:
 FIRST = ("test_quality.py", "test_wheel.py", "test_docs.py", "test_deploy_real.py", "test_notebooks.py")
 """Two processes share the tests, and what takes longest must not begin last."""
 
+LOCAL_RAY = {
+    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # the loopback interface only, also on Linux
+    "RAY_USAGE_STATS_ENABLED": "0",
+}
+"""Ray reads these variables when it is imported."""
+
 settings.register_profile("any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("any machine")
 
@@ -27,7 +36,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: item.path.name not in FIRST)
 
 
+def pytest_collection_finish() -> None:
+    gc.freeze()  # otherwise each full collection scans all libraries and all tests, which takes half a second
+
+
 def pytest_configure() -> None:
+    gc.set_threshold(*RARE_COLLECTION)
+    os.environ.update(LOCAL_RAY)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as a shell starts what it runs in the background
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -46,10 +61,12 @@ def signals() -> Iterator[None]:
 def choices_are_composed_once() -> Iterator[None]:
     """Hydra takes a quarter of a second to put choices together, which is longer than many a run."""
     from support.shared_choices import sharing
+    from support.shared_stages import share_stages
 
     from fedsim.configuration import compose as config
 
     with pytest.MonkeyPatch.context() as patch:
+        share_stages(patch)
         patch.setattr(config, "compose", sharing(config.compose))
         yield
 
@@ -79,12 +96,23 @@ def scripts_find_what_lies_beside_them(monkeypatch: pytest.MonkeyPatch) -> None:
 # ---- Ray, which takes a second to import -------------------------------------------------------------
 
 
+@pytest.fixture
+def closed_address() -> Iterator[str]:
+    """``host:port`` of a socket of the test that refuses all connections."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{reserved.getsockname()[1]}"
+
+
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[None]:
     """One Ray with 3 cores for all tests of a file. Pools use it and leave it running."""
     import ray
 
-    ray.init(address="local", num_cpus=3, include_dashboard=False, log_to_driver=False)
+    from fedsim.pool.connection import without_dashboard
+
+    with without_dashboard():
+        ray.init(address="local", num_cpus=3, include_dashboard=False, log_to_driver=False)
     yield
     assert ray.is_initialized()
     ray.shutdown()
