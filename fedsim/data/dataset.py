@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 import numpy as np
@@ -20,10 +20,15 @@ from torch import Tensor
 from fedsim.core.checks import check_choice, check_int, suggest
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.data.arrays import as_inputs, fixed_split
+from fedsim.data.batches import LABEL_COLUMNS as LABEL_COLUMNS
+from fedsim.data.batches import inputs_and_target
+from fedsim.data.examples import READ_TWICE as READ_TWICE
+from fedsim.data.examples import Collate, Examples, as_features, first_sha256, is_indexable
 from fedsim.data.frames import frame_column, frame_features, has_categories
 from fedsim.data.hashing import content_sha256
-from fedsim.data.labels import TARGETS, as_labels, number_classes, number_clients
+from fedsim.data.labels import IGNORED, TARGETS, as_labels, number_classes, number_clients
 from fedsim.data.scaling import standardised, standardised_features, standardised_images
+from fedsim.data.scanning import lazy_fields
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -42,8 +47,9 @@ suits both features."""
 SCALED = ("scaling",)
 """``Dataset.pooled_statistics`` of inputs that are standardised by the mean and deviation of all training examples."""
 
-LABEL_COLUMNS = ("label", "labels", "target", "y")
-"""Default names of the column with the labels in a table, and of the label in an example that is a mapping."""
+
+class _NoTensorError(ConfigError):
+    """The examples of a data set cannot be stored as one tensor, so they must be read in batches."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -52,12 +58,14 @@ class Dataset:
 
     The constructor takes anything that numpy can convert to an array, and stores tensors. :meth:`from_arrays` also
     numbers labels of any kind, standardises images, and splits off test examples if none are given.
+    :meth:`from_examples` makes a *lazy* data set, whose ``train_x`` and ``test_x`` are no tensors, but
+    :class:`~fedsim.data.examples.Examples` that are read when their batch is due.
 
     Attributes:
         train_x: inputs for training, ``[n, ...]``: finite float32 or float64, int64, or uint8 (see :meth:`as_floats`).
         train_y: labels for training. Their type depends on ``targets``: int64 ``[n]`` for ``classes``, float64 ``[n]``
             or ``[n, k]`` for ``numbers``, bool ``[n, labels]`` for ``multilabel``, int64 ``[n, positions]`` for
-            ``sequence``.
+            ``sequence``, with -100 at positions without a label. Masks of images have further axes.
         test_x: inputs for testing, ``[m, ...]``, with the shape and type of ``train_x`` except for the first dimension.
         test_y: labels for testing, in the form of ``train_y``.
         classes: number of classes, which are ``0 .. classes - 1``; None if ``targets`` is ``numbers`` or
@@ -96,12 +104,15 @@ class Dataset:
             object.__setattr__(self, "classes", check_int("classes", self.classes, minimum=2))
         elif self.classes is not None:
             raise ConfigError(f"classes={self.classes}: must be None for targets={self.targets}")
+        if self.is_lazy:  # from_examples has checked the labels, and each batch is checked when it is read
+            return
         for part in ("train", "test"):
             x = as_inputs(f"{self.name}: {part}_x", getattr(self, f"{part}_x"))
             y = as_labels(f"{self.name}: {part}_y", self.targets, getattr(self, f"{part}_y"))
             if len(x) != len(y):
                 raise ConfigError(f"{self.name}: {part}_x holds {len(x)} examples, {part}_y {len(y)} labels")
-            if self.classes is not None and (outside := (y < 0) | (y >= self.classes)).any():
+            known = y.where(y != IGNORED, 0) if self.targets == "sequence" else y
+            if self.classes is not None and (outside := (known < 0) | (known >= self.classes)).any():
                 raise ConfigError(
                     f"{self.name}: {part}_y has {int(outside.sum())} labels out of range, the first is "
                     f"{int(y[outside][0])}; allowed: 0 to {self.classes - 1}"
@@ -217,20 +228,110 @@ class Dataset:
         )
 
     @classmethod
+    def from_examples(
+        cls,
+        train: Any,
+        test: Any = None,
+        *,
+        collate: Collate | None = None,
+        label: str | None = None,
+        features: Sequence[str] | None = None,
+        clients: Any = None,
+        targets: str = "classes",
+        label_names: Iterable[Any] | None = None,
+        classes: int | None = None,
+        labels: Any = None,
+        fingerprint: str | None = None,
+        name: str = "data",
+    ) -> Dataset:
+        """Create a lazy data set, whose examples are read when their batch is due, and are not standardised.
+
+        All examples are read once here, without being kept, for their labels and their hash. Random transformations
+        are allowed, if they use the global generators of torch, NumPy or Python.
+
+        Args:
+            train: examples for training: an object with ``len()`` and an example at each position, such as a list or a
+                data set of torch or Hugging Face. An example is ``(x, y)``, ``(x1, x2, .., y)``, or a mapping of named
+                inputs and a label. With ``collate`` it may be anything.
+            test: examples for testing; None splits off a fifth of each class.
+            collate: makes a batch of a list of examples: a mapping or a tuple, in the forms of an example. Classes may
+                be left out of it. None stacks the examples, and pads inputs with 0 and labels of sequences with -100.
+            label: key of the label in a mapping; None for ``label``, ``labels``, ``target`` or ``y``.
+            features: keys of the inputs in a mapping, without ``collate``; None for all other keys.
+            clients: natural client of each training example, ``[n]``, or its key in a mapping; None if there are none.
+            targets: kind of the labels, see :meth:`from_arrays`.
+            label_names: names of the classes, see :meth:`from_arrays`.
+            classes: number of classes, such as the size of a vocabulary; None finds it in the labels.
+            labels: the class of each training example, ``[n]``, or with ``test`` a pair of such arrays; None reads
+                them from the examples.
+            fingerprint: a text that changes whenever the examples change, in place of their hash. With ``labels`` or
+                ``classes``, it saves reading all examples here.
+            name: name of the data in error messages.
+
+        Raises:
+            ConfigError: if an example cannot be read, has no label, or differs between two reads with the same seed.
+        """
+        check_choice("targets", targets, TARGETS)
+        if isinstance(train, Mapping) and "train" in train:
+            train, test = train["train"], train.get("test") if test is None else test
+        sources = [train] if test is None else [train, test]
+        if not all(is_indexable(each) and len(each) for each in sources):
+            raise ConfigError(f"{name}: must have len() and an example at each position, and must not be empty")
+        if collate is not None and features is not None:
+            raise ConfigError(f"features={features}: has no effect with collate, which chooses the inputs")
+        if labels is not None and (targets != "classes" or (test is not None and len(labels) != 2)):
+            raise ConfigError(f"{name}: labels must be the classes of train, or with test a pair of such arrays")
+        if label_names is None and targets == "classes":
+            label_names = _class_names(train, label)
+        first = Examples(
+            train,
+            np.arange(len(train)),
+            collate=collate,
+            targets=targets,
+            label=label,
+            features=as_features(features),
+            client=clients if isinstance(clients, str) else None,
+            label_names=None if label_names is None else tuple(label_names),
+            classes=None if classes is None else check_int("classes", classes, minimum=2),
+            name=name,
+        )
+        parts = [replace(first, source=each, rows=np.arange(len(each))) for each in sources]
+        given = [labels] * len(parts) if labels is None or test is None else labels
+        return cls(**lazy_fields(parts, given, clients, fingerprint))
+
+    def with_collate(self, collate: Collate | None) -> Dataset:
+        """Return a copy of a lazy data set whose batches are made by another function, see :meth:`from_examples`."""
+        parts: Any = self.train_x, self.test_x
+        if not self.is_lazy:
+            raise ConfigError(f"{self.name}: is one tensor, which needs no collate; use Dataset.from_examples")
+        return replace(self, train_x=parts[0].with_collate(collate), test_x=parts[1].with_collate(collate))
+
+    @classmethod
+    def _lazily(cls, reason: ConfigError, train: Any, test: Any = None, **options: Any) -> Dataset:
+        """Call :meth:`from_examples` for examples that are no tensor, unless an option is only for tensors."""
+        if options.pop("scaling", "none") != "none" or options.pop("shape", None) is not None:
+            raise ConfigError(f"{reason}, so it is read in batches; leave out scaling and shape") from None
+        return cls.from_examples(train, test, **options)
+
+    @classmethod
     def from_torch(cls, train: Any, test: Any = None, **options: Any) -> Dataset:
         """Create a data set from data sets of torch or torchvision, with the names of their classes.
 
         Args:
             train: examples for training: an object with ``len()`` that has a pair ``(x, y)`` at each position. All
-                pairs are read once. Data sets with random transformations are rejected.
+                pairs are read once. With random transformations, several inputs or different lengths, the result is
+                that of :meth:`from_examples`.
             test: examples for testing; None splits off a fifth of each class.
             options: other arguments of :meth:`from_arrays`.
         """
         names = getattr(train, "classes", None)
         if isinstance(names, (list, tuple)) and options.get("targets", "classes") == "classes":
             options = {"label_names": names, **options}
-        test_arrays = () if test is None else _inputs_and_labels(test)
-        return cls.from_arrays(*_inputs_and_labels(train), *test_arrays, **options)
+        try:
+            arrays = [*_inputs_and_labels(train), *(() if test is None else _inputs_and_labels(test))]
+        except _NoTensorError as reason:
+            return cls._lazily(reason, train, test, **options)
+        return cls.from_arrays(*arrays, **options)
 
     @classmethod
     def from_frame(
@@ -300,8 +401,9 @@ class Dataset:
                 ``y``.
             test: examples for testing; None splits off a fifth of each class.
             client: column with the natural client of each example; None if there is none.
-            features: columns with the inputs of the model: one column of images or lists, or any number of columns of
-                numbers and texts. None for all other columns.
+            features: columns with the inputs of the model: images or lists, or numbers and texts. None for all other
+                columns. With several columns of lists, different lengths or random transformations, the result is that
+                of :meth:`from_examples`.
             options: other arguments of :meth:`from_arrays`.
         """
         name = options.get("name", "data")
@@ -329,28 +431,46 @@ class Dataset:
         if not array_columns:
             frames = [part.to_pandas() for part in parts]
             return cls.from_frame(frames[0], label, *frames[1:], client=client, features=features, **options)
-        if len(features) > 1:
-            raise ConfigError(
-                f"{name}: column {array_columns[0]} holds images or lists, which cannot be combined with other "
-                f"columns; give features=['{array_columns[0]}']"
-            )
         arrays = []
-        for part in parts:
-            for column in (features[0], label):
-                arrays.append([np.asarray(each) for each in part[column]])
+        try:
+            if len(features) > 1:
+                raise _NoTensorError(f"{name}: column {array_columns[0]} holds images or lists, beside other columns")
+            for part in parts:
+                _check_repeats(name, part)
+                for column in (features[0], label):
+                    arrays.append(_of_one_shape(name, [np.asarray(each) for each in part[column]]))
+        except _NoTensorError as reason:
+            return cls._lazily(reason, *parts, label=label, features=features, clients=client, **options)
         return cls.from_arrays(*arrays, clients=None if client is None else list(train[client]), **options)
 
     # ---- inputs and outputs of models ----------------------------------------------------------------
 
     @property
+    def is_lazy(self) -> bool:
+        """Whether the examples are read when their batch is due."""
+        examples: object = self.train_x
+        return isinstance(examples, Examples)
+
+    def some_examples(self) -> tuple[Any, Tensor]:
+        """The inputs and targets of a few training examples."""
+        examples: Tensor | Examples = self.train_x
+        if isinstance(examples, Tensor):
+            return examples[:4], self.train_y[:4]
+        return examples.read(examples.some_rows())
+
+    @property
     def shape(self) -> tuple[int, ...]:
-        """The shape of the input of one example."""
-        return tuple(self.train_x.shape[1:])
+        """The shape of the input of one example; empty if an example has several inputs."""
+        inputs = self.some_examples()[0]
+        return tuple(inputs.shape[1:]) if isinstance(inputs, Tensor) else ()
 
     @property
     def outputs(self) -> int:
-        """Number of outputs of a model: one per class, number or label; for ``sequence``, this many per position."""
-        return self.classes if self.classes is not None else self.train_y[:1].numel()
+        """Number of outputs of a model: one per class, number or label; for sequences and masks, per position."""
+        if self.classes is not None:
+            return self.classes
+        targets = self.some_examples()[1]
+        return targets.shape[1] if targets.ndim in (2, 4, 5) else 1  # masks [n, height, width] have no channels
 
     def as_floats(self, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
         """``train_x`` and ``test_x`` converted to ``dtype``, for a model whose inputs are floats.
@@ -362,8 +482,10 @@ class Dataset:
         factor ``MAXIMUM_RATIO``, or if images or series have values above 255.
 
         Raises:
-            ConfigError: if ``dtype`` cannot represent a whole number exactly.
+            ConfigError: if ``dtype`` cannot represent a whole number exactly, or if the data are lazy.
         """
+        if self.is_lazy:
+            raise ConfigError(f"{self.name}: is read in batches, but the problem needs all examples as one tensor")
         if self.train_x.dtype is torch.uint8:
             train, test = standardised(self.train_x, self.test_x)
             return train.to(dtype), test.to(dtype)
@@ -416,6 +538,15 @@ def _label_column(name: str, label: Any, columns: Iterable[Any]) -> Any:
     return label
 
 
+def _class_names(source: Any, label: str | None) -> Any:
+    """The names of the classes in a data set of torchvision or Hugging Face; None if it has none."""
+    if hasattr(source, "column_names"):
+        column = next((each for each in (label, *LABEL_COLUMNS) if each in source.column_names), None)
+        return getattr(source.features.get(column), "names", None) or None
+    names = getattr(source, "classes", None)
+    return names if isinstance(names, (list, tuple)) else None
+
+
 def _shaped_inputs(where: str, x: Any, shape: Sequence[int] | None) -> Tensor:
     """Convert inputs to a tensor with :func:`as_inputs`, of shape ``[n, *shape]`` unless ``shape`` is None."""
     inputs = as_inputs(where, x)
@@ -444,7 +575,7 @@ def _labels_and_classes(
         labels.append(as_labels(f"{name}: y_test", targets, test))
     if targets != "sequence":
         return labels, None, names
-    return labels, max(int(labels[0].max()) + 1, len(names or ()), 2), names
+    return labels, max(*(int(each.max()) + 1 for each in labels), len(names or ()), 2), names
 
 
 def _scaled(name: str, train: Tensor, test: Tensor, scaling: str) -> tuple[Tensor, Tensor]:
@@ -478,10 +609,6 @@ class Source(Protocol):
         ...
 
 
-READ_TWICE = 8
-"""Number of examples that are read a second time, to detect random transformations."""
-
-
 def as_source(data: Any, targets: str = "classes") -> Dataset | Source:
     """Convert ``data`` to a :class:`Dataset`. A source is returned unchanged, so that its data are loaded later.
 
@@ -491,7 +618,8 @@ def as_source(data: Any, targets: str = "classes") -> Dataset | Source:
             - a :class:`Dataset` or a source
             - arrays ``(x, y)`` or ``(x_train, y_train, x_test, y_test)``, or a mapping with the last four names
             - a data set with a pair ``(x, y)`` or a mapping such as ``{"image": x, "label": y}`` at each position, such
-              as those of torch and Hugging Face
+              as those of torch and Hugging Face. With random transformations, several inputs or different lengths, it
+              is read in batches, see :meth:`Dataset.from_examples`.
             - a pair ``(train, test)`` of such data sets, or a mapping with these names
         targets: kind of the labels, see :meth:`Dataset.from_arrays`.
 
@@ -503,7 +631,11 @@ def as_source(data: Any, targets: str = "classes") -> Dataset | Source:
     train = data["train"] if isinstance(data, Mapping) and "train" in data else data
     if hasattr(train, "column_names"):  # only data sets of Hugging Face have this attribute
         return Dataset.from_huggingface(data, targets=targets)
-    arrays = [array for inputs_and_labels in _train_and_test(data) for array in inputs_and_labels]
+    parts = _train_and_test(data)
+    try:
+        arrays = [array for part in parts for array in _inputs_and_labels(part)]
+    except _NoTensorError:
+        return Dataset.from_examples(*parts, targets=targets, name=f"data={type(parts[0]).__name__}")
     return Dataset.from_arrays(*arrays, targets=targets)
 
 
@@ -531,8 +663,8 @@ def load_and_hash(source: Dataset | Source, targets: str = "classes") -> tuple[D
     return data, content_sha256(data)
 
 
-def _train_and_test(data: Any) -> list[tuple[Any, Any]]:
-    """Return the inputs and the labels for training, and those for testing if there are any: one or two pairs.
+def _train_and_test(data: Any) -> list[Any]:
+    """Return the part for training, and that for testing if there is one: a data set or a pair of arrays each.
 
     ``data`` has any of the forms that :func:`as_source` lists, except for a source and data sets of fedsim or Hugging
     Face.
@@ -541,13 +673,13 @@ def _train_and_test(data: Any) -> list[tuple[Any, Any]]:
         if all(name in data for name in ARRAYS):
             data = tuple(data[name] for name in ARRAYS)
         elif "train" in data:
-            return [_inputs_and_labels(data[name]) for name in ("train", "test") if name in data]
+            return [data[name] for name in ("train", "test") if name in data]
     if isinstance(data, (tuple, list)):
         if len(data) == 4 and all(_is_array(each) for each in data):  # x_train, y_train, x_test, y_test
             return [(data[0], data[1]), (data[2], data[3])]
         if len(data) == 2 and not any(_is_array(each) for each in data):  # a data set for training and one for testing
-            return [_inputs_and_labels(each) for each in data]
-    return [_inputs_and_labels(data)]
+            return list(data)
+    return [data]
 
 
 def _is_array(value: Any) -> bool:
@@ -570,38 +702,50 @@ def _inputs_and_labels(part: Any) -> tuple[Any, Any]:
         return arrays[0], arrays[1]
     if _is_array(part) and not isinstance(part, list):
         raise ConfigError(f"data={name}: needs labels, too; give (x, y)")
-    if isinstance(part, (str, Mapping)) or not (hasattr(part, "__len__") and hasattr(part, "__getitem__")):
+    if not is_indexable(part):
         hint = "; give its dataset" if hasattr(part, "dataset") else ""  # a DataLoader
         raise ConfigError(
             f"data={name}: must be a fedsim Dataset, arrays (x, y) or (x_train, y_train, x_test, y_test), or a data "
             f"set of torch or Hugging Face{hint}"
         )
+    _check_repeats(f"data={name}", part)
     try:
         pairs = [_example(part[position]) for position in range(len(part))]
-        read_again = [_example(part[position]) for position in range(min(len(part), READ_TWICE))]
     except ConfigError as error:
-        raise ConfigError(f"data={name}: {error}") from None
+        raise type(error)(f"data={name}: {error}") from None
     except Exception as error:  # the data set is user code
         raise ConfigError(f"data={name}: an example cannot be read ({error_text(error)})") from None
-    if any(not np.array_equal(first[0], second[0]) for first, second in zip(pairs, read_again, strict=False)):
-        raise ConfigError(
-            f"data={name}: an example changed when it was read a second time; examples are read once, so leave out "
-            "random transformations"
-        )
-    return [x for x, _ in pairs], [y for _, y in pairs]
+    return _of_one_shape(f"data={name}", [x for x, _ in pairs]), _of_one_shape(f"data={name}", [y for _, y in pairs])
+
+
+def _check_repeats(name: str, part: Any) -> None:
+    """Raise :class:`_NoTensorError` if a data set has random transformations."""
+    try:
+        is_random = first_sha256(part, 0) != first_sha256(part, 1)
+    except Exception as error:  # the data set is user code
+        raise ConfigError(f"{name}: an example cannot be read ({error_text(error)})") from None
+    if is_random:
+        raise _NoTensorError(f"{name}: has random transformations")
+
+
+def _of_one_shape(name: str, arrays: list[Any]) -> list[Any]:
+    """Return the arrays of all examples, or raise :class:`_NoTensorError` if their shapes differ."""
+    if len({each.shape for each in arrays}) > 1:
+        raise _NoTensorError(f"{name}: has examples of several shapes")
+    return arrays
 
 
 def _example(item: Any) -> tuple[Any, Any]:
     """Return the input and the label of one example, a pair or a mapping with a key of ``LABEL_COLUMNS``."""
-    if isinstance(item, Mapping):
-        label = next((name for name in LABEL_COLUMNS if name in item), None)
-        others = [name for name in item if name != label]
-        if label is None or len(others) != 1:
-            raise ConfigError(
-                f"an example has the parts {', '.join(map(str, item))}; give arrays (x, y) of two of them"
-            )
-        item = item[others[0]], item[label]
-    if not isinstance(item, (tuple, list)) or len(item) != 2:
+    inputs, label = inputs_and_target(item)
+    if label is None and isinstance(item, Mapping):
+        raise ConfigError(f"an example has the parts {', '.join(map(str, item))}; give arrays (x, y) of two of them")
+    if label is None:
         size = f" of {len(item)}" if isinstance(item, (tuple, list)) else ""
         raise ConfigError(f"an example must be a pair (x, y), is a {type(item).__name__}{size}")
-    return np.asarray(item[0]), np.asarray(item[1])
+    values = [*inputs.args, *inputs.kwargs.values()]
+    if len(values) == 1:
+        return np.asarray(values[0]), np.asarray(label)
+    if isinstance(item, Mapping) or len(item) > 2 or inputs.kwargs or len({np.shape(each) for each in values}) > 1:
+        raise _NoTensorError("has several inputs")
+    return np.asarray(item[0]), np.asarray(label)  # a tuple of arrays of one shape is one input

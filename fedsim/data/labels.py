@@ -25,6 +25,9 @@ TARGETS = {
 }
 """The kinds of labels that a model can learn to predict, with their descriptions for error messages."""
 
+IGNORED = -100
+"""The label of a position that has no class, such as padding or a prompt, as in torch's ``cross_entropy``."""
+
 
 def as_labels(where: str, kind: str, y: Any) -> Tensor:
     """Convert labels of one kind to a tensor.
@@ -33,7 +36,7 @@ def as_labels(where: str, kind: str, y: Any) -> Tensor:
         where: name of the array in error messages.
         kind: a key of ``TARGETS``, which decides the type of the result: int64 ``[n]`` for ``classes``, float64 ``[n]``
             or ``[n, k]`` for ``numbers``, bool ``[n, labels]`` for ``multilabel``, int64 ``[n, positions]`` for
-            ``sequence``.
+            ``sequence``. All but ``classes`` may have further axes, as the masks of images have.
         y: a tensor, or anything that numpy can convert to an array.
 
     Raises:
@@ -42,7 +45,7 @@ def as_labels(where: str, kind: str, y: Any) -> Tensor:
     if kind == "classes":
         return _whole_numbers(where, _one_per_example(where, y))
     array = as_array(where, y)
-    if array.ndim != 2 and (kind != "numbers" or array.ndim != 1):
+    if array.ndim < 2 and (kind != "numbers" or array.ndim != 1):
         wanted = {"numbers": "[examples] or [examples, numbers]", "multilabel": "[examples, labels]"}
         raise ConfigError(f"{where} must be {wanted.get(kind, '[examples, positions]')}: its shape is {array.shape}")
     if kind == "sequence":

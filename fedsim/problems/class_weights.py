@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 from torch import nn
 
+from fedsim.data.labels import IGNORED
 from fedsim.problems.labelled import LabelledProblem
 from fedsim.problems.losses import CrossEntropy
 from fedsim.problems.measures import MeasureFunction
@@ -29,7 +30,7 @@ def cancelling_weights(problem: LabelledProblem, loss: MeasureFunction) -> str |
         return None
     clients = np.flatnonzero(problem.samples)[:CHECKED_CLIENTS]
     labels = (problem.labels[problem.training_rows(np.array([client])).numpy()] for client in clients)
-    count = sum(np.ptp(weights[each]) == 0 for each in labels)
+    count = sum(len(np.unique(weights[each[each != IGNORED]])) == 1 for each in labels)
     if not count:
         return None
     return (

@@ -17,6 +17,9 @@ from torch import Tensor, nn
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import torch_seeded
 from fedsim.core.vectors import ALIGNED, Layout
+from fedsim.problems.batch import Batch, Objective
+from fedsim.problems.calls import PLAIN, ModuleCall
+from fedsim.problems.frozen import shared_weights
 from fedsim.problems.losses import CROSS_ENTROPY
 from fedsim.problems.measures import Measure
 from fedsim.problems.modules import add_hooks, computing_in, parameter_hooks, train_mode
@@ -45,6 +48,7 @@ class FlatModule:
         compile: whether ``torch.compile`` compiles the forward pass in training and its gradient.
         loss: the loss of outputs and targets.
         changed_buffers: names of the buffers that a forward pass in training changes.
+        call: how the module is called.
 
     Raises:
         ConfigError: if the module has no trained parameters, or parameters of several dtypes.
@@ -52,11 +56,11 @@ class FlatModule:
 
     def __init__(
         self, module: nn.Module, precision: str = "float32", compile: bool = False, loss: Measure = CROSS_ENTROPY,
-        changed_buffers: Sequence[str] = (),
+        changed_buffers: Sequence[str] = (), call: ModuleCall = PLAIN,
     ) -> None:  # fmt: skip
         self.module = train_mode(module)
         self.precision, self.compile, self.loss = precision, compile, loss
-        self.changed_buffers = tuple(changed_buffers)
+        self.changed_buffers, self.call = tuple(changed_buffers), call
         trained = {name: each for name, each in module.named_parameters() if each.requires_grad}
         if not trained:
             raise ConfigError(f"model: {type(module).__name__} has no trainable parameters")
@@ -72,7 +76,7 @@ class FlatModule:
             raise ConfigError(f"model: {error}") from None
         self.values = self.layout.join(trained | statistics)
         self.parameters, self._statistics = list(trained.values()), list(statistics.values())
-        self._batch_norms = [module.get_submodule(name) for name in {each.rpartition(".")[0] for each in statistics}]
+        self._batch_norms = sorted({each.rpartition(".")[0] for each in statistics})
         self._bound: Tensor | None = None
         """The vector of which the module's parameters are views."""
         self.bind(self.values)
@@ -88,7 +92,13 @@ class FlatModule:
             for counter, initial in self._counters:
                 counter.copy_(initial)
 
-    def gradient(self, x: Tensor, inputs: Tensor, targets: Tensor, seed: int | None) -> Tensor:
+    def batch(self, inputs: Any, targets: Tensor) -> Batch:
+        """Return examples and their targets as a batch for this module and its copies."""
+        return Batch(inputs, targets, self.call, self.loss, self.layout.dtype, self._batch_norms)
+
+    def gradient(
+        self, x: Tensor, inputs: Any, targets: Tensor, seed: int | None, objective: Objective | None = None
+    ) -> Tensor:
         """Compute the gradient ``[p + b]`` of the mean loss, with zeros for running statistics.
 
         Args:
@@ -96,21 +106,24 @@ class FlatModule:
             inputs: examples ``[n, ...]``.
             targets: targets of the examples, ``[n, ...]``.
             seed: a seed for the module's random numbers; None if the module draws no random numbers.
+            objective: what is differentiated in place of the mean loss; it is not compiled.
         """
         self.bind(x)
-        parts = [part.reshape(-1) for part in self._parameter_gradients(inputs, targets, seed)]
+        parts = [part.reshape(-1) for part in self._parameter_gradients(inputs, targets, seed, objective)]
         return torch.cat([*parts, x.new_zeros(self.layout.statistics)] if self.layout.statistics else parts)
 
-    def descend(self, x: Tensor, inputs: Tensor, targets: Tensor, lr: float, seed: int | None) -> None:
+    def descend(self, x: Tensor, inputs: Any, targets: Tensor, lr: float, seed: int | None) -> None:
         """Make the step ``x <- x - lr * gradient`` in place. Arguments are those of :meth:`gradient`."""
         self.bind(x)
         # Not strict, because the last views are running statistics, which have no gradient.
         for view, part in zip(self._views, self._parameter_gradients(inputs, targets, seed), strict=False):
             view.sub_(part, alpha=lr)
 
-    def _parameter_gradients(self, inputs: Tensor, targets: Tensor, seed: int | None) -> tuple[Tensor, ...]:
+    def _parameter_gradients(
+        self, inputs: Any, targets: Tensor, seed: int | None, objective: Objective | None = None
+    ) -> tuple[Tensor, ...]:
         """Compute the gradient of the mean loss for each parameter of the module, at the values that are bound."""
-        if self._must_compile:
+        if self._must_compile and objective is None:
             # Compile with a batch size that differs from all other dimensions, so that the code is for any batch size.
             # Otherwise the code, and the last bits of results, would depend on the sizes of earlier batches.
             self._must_compile = False
@@ -118,37 +131,20 @@ class FlatModule:
             batch_size = next(size for size in count(2) if size not in sizes)
             rows = torch.zeros(batch_size, dtype=torch.int64, device=inputs.device)
             self._parameter_gradients(inputs[rows], targets[rows], seed)
-        device = inputs.device
+        device, batch = targets.device, self.batch(inputs, targets)
         generators: AbstractContextManager[None] = nullcontext() if seed is None else torch_seeded(seed, device)
         with generators, torch.enable_grad():
             with computing_in(self.precision, device):
-                outputs = self._outputs(inputs)
-            loss = self.loss(outputs.to(self.layout.dtype), targets).mean()
+                loss = batch.loss(self._trained_module) if objective is None else objective(self.module, batch)
             return torch.autograd.grad(loss, self.parameters, materialize_grads=True)
-
-    def _outputs(self, inputs: Tensor) -> Any:
-        """Call the module in training mode; for a single example, BatchNorm uses its running statistics."""
-        try:
-            return self._trained_module(inputs)
-        except ValueError:
-            if len(inputs) > 1 or not self._batch_norms:
-                raise
-        # BatchNorm has raised the error, because one example has no variance.
-        training = [part for part in self._batch_norms if part.training]
-        for part in training:
-            part.training = False
-        try:
-            return self._trained_module(inputs)
-        finally:
-            for part in training:
-                part.training = True
 
     def __getstate__(self) -> tuple[nn.Module, list[list[Any]], tuple[Any, ...]]:
         # A pickled view contains the whole vector. In a copied module, each parameter has separate memory.
-        module = copy.deepcopy(self.module)
+        module = copy.deepcopy(self.module, shared_weights(self.module))
         for name in self.changed_buffers:
             module.get_buffer(name).data = module.get_buffer(name).detach().clone()
-        return module, parameter_hooks(self.module), (self.precision, self.compile, self.loss, self.changed_buffers)
+        settings = self.precision, self.compile, self.loss, self.changed_buffers, self.call
+        return module, parameter_hooks(self.module), settings
 
     def __setstate__(self, state: tuple[nn.Module, list[list[Any]], tuple[Any, ...]]) -> None:
         module, hooks, settings = state

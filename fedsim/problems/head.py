@@ -12,6 +12,9 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from typing_extensions import override
 
+from fedsim.data.batches import tensors_in
+from fedsim.problems.batch import Batch
+
 PRODUCTS = ("linear", "bilinear", "matmul", "rmatmul", "mm", "mv", "addmm", "einsum", "conv1d", "conv2d", "conv3d")
 """Operations that make a layer of their weights, also if these have a single row."""
 
@@ -19,7 +22,7 @@ CONVERSIONS = ("to", "type_as", "expand_as", "view_as", "reshape_as")
 """Operations whose result has only the values of the first argument."""
 
 
-def head_names(module: nn.Module, x: Tensor) -> set[str]:
+def head_names(module: nn.Module, x: Tensor | Batch) -> set[str]:
     """Return the names of the parameters of the last layer with a weight matrix, and of all parameters after it.
 
     Parameters after it are, for example, those of a final normalisation, or a temperature. If the output combines
@@ -28,10 +31,10 @@ def head_names(module: nn.Module, x: Tensor) -> set[str]:
 
     Args:
         module: the model. It is called once, in its current mode.
-        x: some examples ``[n, ...]``.
+        x: some examples ``[n, ...]``, or a batch.
     """
-    with _Flow(module, x) as flow:
-        origin = flow.origin(module(x))
+    with _Flow(module, x.inputs if isinstance(x, Batch) else x) as flow:
+        origin = flow.origin(x.outputs(module) if isinstance(x, Batch) else module(x))
     return set(origin.names) if origin.from_examples else set()
 
 
@@ -46,12 +49,14 @@ class _Origin(NamedTuple):
 class _Flow(TorchFunctionMode):
     """A context that records the :class:`_Origin` of every tensor that is computed."""
 
-    def __init__(self, module: nn.Module, x: Tensor) -> None:
+    def __init__(self, module: nn.Module, inputs: Any) -> None:
         super().__init__()
         parameters = dict(module.named_parameters())
         self._matrices = {name for name, each in parameters.items() if sum(size > 1 for size in each.shape) > 1}
         # The tensors are kept, so that no other tensor gets the same id.
-        self._known: dict[int, tuple[Tensor, _Origin]] = {id(x): (x, _Origin(from_examples=True))}
+        self._known: dict[int, tuple[Tensor, _Origin]] = {
+            id(x): (x, _Origin(from_examples=True)) for x in tensors_in(inputs)
+        }
         self._known |= {id(each): (each, _Origin(names=frozenset([name]))) for name, each in parameters.items()}
 
     def origin(self, tensor: Tensor) -> _Origin:

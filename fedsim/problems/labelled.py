@@ -45,6 +45,9 @@ class LabelledProblem(Problem):
     labels: NDArray[np.int64]
     outputs: int
     spread: Spread
+    train_x: Any
+    val_x: Any
+    test_x: Any
 
     def __init__(self, data: Any, partition: Partition | None, targets: str = "classes") -> None:
         self._targets = targets
@@ -91,7 +94,8 @@ class LabelledProblem(Problem):
         natural_ids = None if data.train_ids is None else data.train_ids.numpy()[rows]
         classes = self.outputs if data.targets == "classes" else None
         table = LabelTable(self.labels[rows], classes, natural_ids)
-        table.feature = lambda position: data.train_x.flatten(1)[:, position].double().numpy()[rows]
+        # Lazy examples reject an index with a message.
+        table.feature = lambda position: data.train_x[:].flatten(1)[:, position].double().numpy()[rows]
         spread = self.partition.split(table, self.clients, randomness)
         if natural_ids is not None and isinstance(self.partition, Natural):
             # All examples of a client have the same natural client, so look at the first one.

@@ -15,12 +15,20 @@ from fedsim.problems.directions import FALLING as FALLING
 from fedsim.problems.directions import RISING as RISING
 from fedsim.problems.directions import is_rising as is_rising
 from fedsim.problems.directions import is_unclear as is_unclear
-from fedsim.problems.measures import Measure, MeasureFunction, example_means, measure_by_name, measure_name
+from fedsim.problems.measures import (
+    Measure,
+    MeasureFunction,
+    example_means,
+    has_ignored,
+    label_counts,
+    measure_by_name,
+    measure_name,
+)
 
 
 @dataclass(frozen=True)
 class CrossEntropy:
-    """Cross-entropy after a softmax, as in torch; for sequences the mean over their positions.
+    """Cross-entropy after a softmax, as in torch; for sequences the mean over their positions that have a label.
 
     Args:
         weights: weight of each class, for a weighted mean over the examples; None for equal weights.
@@ -35,6 +43,8 @@ class CrossEntropy:
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return one number for each example, ``[n]``; for a weighted mean, one number for all examples."""
+        if has_ignored(targets):
+            return self._of_labelled(outputs, targets)
         if outputs.ndim > 2:
             outputs = outputs.movedim(-1, 1)  # torch expects the classes before the positions
         weights = None if self.weights is None else outputs.new_tensor(self.weights)
@@ -44,6 +54,11 @@ class CrossEntropy:
             weights = weights / weights.mean()
         losses = functional.cross_entropy(outputs, targets, weights, reduction="none", label_smoothing=self.smoothing)
         return example_means(losses)
+
+    def _of_labelled(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        # For a large vocabulary, flat positions are faster and more exact than classes in the second axis.
+        losses = self(outputs.flatten(0, -2), targets.flatten())
+        return losses.view(len(targets), -1).sum(1) / label_counts(targets).clamp_min(1) if losses.ndim else losses
 
 
 def binary(outputs: Tensor, targets: Tensor) -> Tensor:
@@ -62,6 +77,13 @@ def huber(outputs: Tensor, targets: Tensor) -> Tensor:
     return example_means(functional.huber_loss(outputs, targets, reduction="none"))
 
 
+def _of_model(outputs: Tensor, targets: Tensor) -> Tensor:
+    raise ConfigError("problem.loss=model: is no function of outputs, as this method needs; choose a loss by name")
+
+
+MODEL_LOSS = Measure("model", _of_model)
+"""Stands for the loss that the module returns, see :class:`~fedsim.problems.calls.ModuleCall`."""
+
 CROSS_ENTROPY = Measure("cross_entropy", CrossEntropy(), ("classes", "sequence"))
 
 LOSSES = {
@@ -70,6 +92,7 @@ LOSSES = {
     "binary": Measure("binary", binary, ("classes", "multilabel")),
     "squared": Measure("squared", squared, ("numbers",)),
     "huber": Measure("huber", huber, ("numbers",)),
+    "model": MODEL_LOSS,
 }
 """The losses that can be chosen by name."""
 

@@ -7,6 +7,9 @@ There are four kinds of targets: ``classes`` ``[n]``, a ``sequence`` of classes 
 ``[n, labels]``) and ``numbers`` (``[n]`` or ``[n, k]``), see :class:`~fedsim.data.dataset.Dataset`. The outputs of a
 model have the shape of the targets, followed by the number of classes if the targets are classes. With the loss
 ``binary``, there is only one output for two classes, which is positive for class 1.
+
+Positions of a sequence whose label is -100 do not count. The value of an example is the mean over its other positions,
+and examples are weighted by the number of these, so that means are means over all real tokens.
 """
 
 from __future__ import annotations
@@ -20,13 +23,17 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
+from torch.nn import functional
 
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError, SimulationError, error_text
+from fedsim.data.labels import IGNORED
+from fedsim.problems.calls import PLAIN, ModuleCall
 from fedsim.problems.directions import FALLING as FALLING
 from fedsim.problems.directions import RISING as RISING
 from fedsim.problems.directions import is_rising as is_rising
 from fedsim.problems.directions import is_unclear as is_unclear
+from fedsim.problems.heap import release_after
 from fedsim.problems.predictions import Predictions
 
 MeasureFunction: TypeAlias = Callable[[Tensor, Tensor], Any]
@@ -45,18 +52,36 @@ class Measure:
         target_kinds: the kinds of targets that the function can take; empty for all kinds.
         by_example: whether the function returns one number for each example. The examples may then be divided into any
             batches.
+        summary: if not ``by_example``: reduces the outputs and targets of a batch to two small tensors, so that an
+            evaluation need not keep all outputs; None keeps them.
+        finish: computes the result from the concatenated summaries.
     """
 
+    summary: MeasureFunction | None = None
+    finish: MeasureFunction | None = None
+
     def __init__(
-        self, name: str, function: MeasureFunction, target_kinds: Sequence[str] = (), by_example: bool = True
-    ) -> None:
+        self, name: str, function: MeasureFunction, target_kinds: Sequence[str] = (), by_example: bool = True,
+        summary: MeasureFunction | None = None, finish: MeasureFunction | None = None,
+    ) -> None:  # fmt: skip
         self.name, self.function, self.target_kinds, self.by_example = name, function, tuple(target_kinds), by_example
+        self.summary, self.finish = summary, finish
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Any:
         """Call the function for outputs and targets of ``n`` examples."""
         # Many models return [n, 1] where the function needs [n].
         has_one_output = targets.ndim == 1 and outputs.ndim == 2 and outputs.shape[1] == 1
         return self.function(outputs.squeeze(1) if has_one_output else outputs, targets)
+
+    def mean(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """The mean over a batch; for sequences, over all positions that have a label."""
+        values: Tensor = self(outputs, targets)
+        if not has_ignored(targets):
+            return values.mean()
+        counts = label_counts(targets)
+        if not counts.any():
+            return outputs.sum() * 0  # a mean over no labels would be NaN
+        return (values * counts).sum() / counts.sum() if values.ndim else values
 
     def precisely(self, outputs: Tensor, targets: Tensor) -> Any:
         """Call the function in single precision at least, for evaluations. Half precision rounds and overflows."""
@@ -70,7 +95,9 @@ class Measure:
 
     def of_logits(self, predictions: Predictions) -> Measure:
         """Return this metric of logits as a metric of the outputs that ``predictions`` describes."""
-        return Measure(self.name, partial(_of_logits, self.function, predictions), self.target_kinds, self.by_example)
+        function = partial(_of_logits, self.function, predictions)
+        summary = None if self.summary is None else partial(_of_logits, self.summary, predictions)
+        return Measure(self.name, function, self.target_kinds, self.by_example, summary, self.finish)
 
     def check(self, key: str, target_kind: str) -> None:
         """Check that the loss or metric can be computed for a kind of targets.
@@ -96,6 +123,18 @@ def example_means(values: Tensor) -> Tensor:
     return values if values.ndim == 1 else values.flatten(1).mean(1)
 
 
+def has_ignored(targets: Tensor) -> bool:
+    """Whether the targets are sequences in which some positions have no label."""
+    return targets.ndim > 1 and targets.dtype is torch.int64 and bool((targets == IGNORED).any())
+
+
+def label_counts(targets: Tensor) -> Tensor:
+    """The weight of each example in a mean, ``[n]``: its number of targets, without ignored positions."""
+    if targets.ndim > 1 and targets.dtype is torch.int64:
+        return (targets != IGNORED).flatten(1).sum(1)
+    return torch.full((len(targets),), targets[:1].numel(), device=targets.device)
+
+
 def predictions(outputs: Tensor, targets: Tensor) -> Tensor:
     """The most likely classes or labels, in the shape of ``targets``."""
     return Predictions()(outputs, targets)
@@ -117,8 +156,9 @@ def measure_name(function: Any) -> Any:
 def measure_groups(
     module: nn.Module,
     measures: Mapping[str, Measure],
-    batches: Iterable[tuple[Tensor, Tensor]],
+    batches: Iterable[tuple[Any, Tensor]],
     sizes: list[int],
+    call: ModuleCall = PLAIN,
 ) -> dict[str, NDArray[np.float64]]:
     """Compute losses and metrics for groups of examples, such as the examples of each client, ``[groups]`` each.
 
@@ -128,33 +168,74 @@ def measure_groups(
         batches: examples and targets of all groups, one group after another. A batch may have any size, and may contain
             examples of several groups.
         sizes: number of examples in each group, at least 1.
+        call: how the module is called. If the module computes the loss, no batch may have examples of two groups.
 
     Raises:
         SimulationError: if a loss or metric fails, such as a user's function.
     """
-    # The value of each example, for measures with by_example; and all outputs and targets, for the other measures.
+    # The value of each example, for measures with by_example; and for the others, what is kept of each group.
     values: dict[str, list[Tensor]] = {name: [] for name, each in measures.items() if each.by_example}
-    outputs_and_targets: list[tuple[Tensor, Tensor]] = []
-    for examples, targets in batches:
-        outputs = module(examples)
+    pieces: dict[str, list[list[Any]]] = {name: [[] for _ in sizes] for name in measures if name not in values}
+    summaries = {name: Measure(name, each.summary) for name, each in measures.items() if each.summary is not None}
+    group_of_example, counts, start = np.repeat(np.arange(len(sizes)), sizes), [], 0
+    for examples, given in batches:
+        outputs, targets, own_loss = call(module, examples, given)[:3]
+        counts.append(label_counts(targets))
         for name, values_of_batches in values.items():
             with _naming_errors(name, measures[name], len(targets)):
-                values_of_batches.append(measures[name].precisely(outputs, targets).double())
-        if len(values) < len(measures):
-            outputs_and_targets.append((outputs, targets))
-    groups: list[tuple[Tensor, Tensor]] = []  # outputs and targets of each group
-    if outputs_and_targets:
-        all_outputs, all_targets = (torch.cat(each) for each in zip(*outputs_and_targets, strict=True))
-        groups = list(zip(torch.split(all_outputs, sizes), torch.split(all_targets, sizes), strict=True))
+                if name == "loss" and own_loss is not None:
+                    values_of_batches.append(own_loss.double().expand(len(targets)))
+                else:
+                    values_of_batches.append(measures[name].precisely(outputs, targets).double())
+        groups, lengths = np.unique(group_of_example[start : start + len(targets)], return_counts=True)
+        start += len(targets)
+        for name, of_groups in pieces.items():
+            with _naming_errors(name, measures[name], len(targets)):
+                kept = _pieces(outputs, targets, lengths.tolist(), summaries.get(name))
+            for group, piece in zip(groups, kept, strict=True):
+                of_groups[group].append(piece)
+        size = outputs.nbytes if isinstance(outputs, Tensor) else 0
+        del outputs  # before the next batch's outputs are computed
+        release_after(size)
+    weights = torch.cat(counts).numpy()
     results: dict[str, NDArray[np.float64]] = {}
     for name, each in measures.items():
         if each.by_example:
-            group_of_example = np.repeat(np.arange(len(sizes)), sizes)
-            sums = np.bincount(group_of_example, torch.cat(values[name]).numpy())
-            results[name] = sums / sizes
+            results[name] = _group_means(torch.cat(values[name]).numpy(), weights, group_of_example)
         else:
-            results[name] = np.array([_measure_group(name, each, *group) for group in groups])
+            last = each if each.finish is None else Measure(each.name, each.finish)
+            results[name] = np.array([_measure_group(name, last, *_joined(group)) for group in pieces[name]])
     return results
+
+
+def _pieces(outputs: Tensor, targets: Tensor, lengths: list[int], summary: Measure | None) -> list[Any]:
+    """Divide a batch among groups, and return the outputs and targets of each, or their summary."""
+    pairs = zip(torch.split(outputs, lengths), torch.split(targets, lengths), strict=True)
+    return [pair if summary is None else summary.precisely(*pair) for pair in pairs]
+
+
+def _group_means(values: NDArray[Any], weights: NDArray[Any], groups: NDArray[Any]) -> NDArray[Any]:
+    """The weighted mean of the ``values`` in each group; NaN for a group without any label."""
+    if weights.min() == weights.max() > 0:
+        return np.bincount(groups, values) / np.bincount(groups)
+    with np.errstate(invalid="ignore"):
+        return np.bincount(groups, np.where(weights > 0, values, 0) * weights) / np.bincount(groups, weights)
+
+
+def _joined(pieces: list[Any]) -> list[Tensor]:
+    """Concatenate pairs of outputs and targets. Shorter sequences are padded with positions that have no label."""
+    joined = []
+    for tensors, padding in zip(zip(*pieces, strict=True), (0, IGNORED), strict=True):
+        shape = [max(sizes) for sizes in zip(*(each.shape[1:] for each in tensors), strict=True)]
+        padded = []
+        for each in tensors:
+            missing = [full - size for full, size in zip(shape, each.shape[1:], strict=True)]
+            if any(missing) and pieces[0][1].dtype is not torch.int64:
+                raise SimulationError("problem.metrics: this metric needs targets of one shape in all batches")
+            widths = [width for size in reversed(missing) for width in (0, size)]
+            padded.append(functional.pad(each, widths, value=padding) if any(missing) else each)
+        joined.append(torch.cat(padded))
+    return joined
 
 
 def _measure_group(column: str, measure: Measure, outputs: Tensor, targets: Tensor) -> float:

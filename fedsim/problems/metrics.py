@@ -13,18 +13,29 @@ from torch import Tensor
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.log import METRIC_COLUMNS
+from fedsim.data.labels import IGNORED
 from fedsim.problems.directions import FALLING as FALLING
 from fedsim.problems.directions import RISING as RISING
 from fedsim.problems.directions import is_rising as is_rising
 from fedsim.problems.directions import is_unclear as is_unclear
 from fedsim.problems.losses import CrossEntropy, binary
-from fedsim.problems.measures import Measure, example_means, measure_by_name, measure_name, predictions
+from fedsim.problems.measures import Measure, example_means, label_counts, measure_by_name, measure_name, predictions
 from fedsim.problems.predictions import Predictions
 
 
 def _has_single_outputs(outputs: Tensor, targets: Tensor) -> bool:
     """Whether there is one output for each target: for a label, or for class 1 of two. Else there is one per class."""
     return outputs.shape == targets.shape
+
+
+def _by_position(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+    """Outputs or predictions, and targets, with one row for each position of a sequence or mask that has a label."""
+    if targets.dtype is torch.bool:
+        if targets.ndim == 3:  # masks without channels
+            return values.reshape(-1, 1), targets.reshape(-1, 1)
+        return values.movedim(1, -1).flatten(0, -2), targets.movedim(1, -1).flatten(0, -2)
+    has_label = targets != IGNORED
+    return values[has_label], targets[has_label]
 
 
 def accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
@@ -38,7 +49,16 @@ def macro_f1(outputs: Tensor, targets: Tensor) -> float:
     Classes that neither occur nor are predicted are left out, while such labels count as 0. Same as scikit-learn's
     ``f1_score(average="macro")``.
     """
-    predicted = predictions(outputs, targets)
+    return _f1_of(*_predicted(outputs, targets))
+
+
+def _predicted(outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+    return _by_position(predictions(outputs, targets), targets)
+
+
+def _f1_of(predicted: Tensor, targets: Tensor) -> float:
+    if not len(targets):
+        return np.nan
     # `hits` are TP, and `counts` are 2 TP + FP + FN: how often a class is predicted plus how often it occurs.
     if targets.dtype is torch.bool:
         hits, counts = (predicted & targets).sum(0), predicted.sum(0) + targets.sum(0)
@@ -56,6 +76,7 @@ def auc(outputs: Tensor, targets: Tensor) -> float:
     Same as scikit-learn's ``roc_auc_score(multi_class="ovr")`` of the softmax. A class is left out if no example or
     every example belongs to it. The result is NaN if all classes are left out.
     """
+    outputs, targets = _by_position(outputs, targets)
     if _has_single_outputs(outputs, targets):
         scores, positive = outputs.double().reshape(len(targets), -1), targets.reshape(len(targets), -1) > 0
     else:
@@ -104,15 +125,24 @@ def r2(outputs: Tensor, targets: Tensor) -> float:
 
 def perplexity(outputs: Tensor, targets: Tensor) -> float:
     """``exp`` of the mean cross-entropy, which is binary if there is one output for two classes."""
+    return _perplexity_of(*_losses_and_counts(outputs, targets))
+
+
+def _losses_and_counts(outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
     loss = binary if _has_single_outputs(outputs, targets) else CrossEntropy()
-    return float(loss(outputs, targets).double().mean().exp())
+    return loss(outputs, targets).double(), label_counts(targets)
+
+
+def _perplexity_of(losses: Tensor, counts: Tensor) -> float:
+    are_equal = counts.min() == counts.max() > 0
+    return float((losses.mean() if are_equal else (losses * counts).sum() / counts.sum()).exp())
 
 
 METRICS = {
     "accuracy": Measure("accuracy", accuracy, ("classes", "sequence", "multilabel")),
-    "macro_f1": Measure("macro_f1", macro_f1, ("classes", "sequence", "multilabel"), by_example=False),
+    "macro_f1": Measure("macro_f1", macro_f1, ("classes", "sequence", "multilabel"), False, _predicted, _f1_of),
     "auc": Measure("auc", auc, ("classes", "sequence", "multilabel"), by_example=False),
-    "perplexity": Measure("perplexity", perplexity, ("classes", "sequence"), by_example=False),
+    "perplexity": Measure("perplexity", perplexity, ("classes", "sequence"), False, _losses_and_counts, _perplexity_of),
     "mean_absolute_error": Measure("mean_absolute_error", mean_absolute_error, ("numbers",)),
     "r2": Measure("r2", r2, ("numbers",), by_example=False),
 }

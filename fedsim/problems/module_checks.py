@@ -13,6 +13,7 @@ from torch.nn.parameter import is_lazy
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.randomness import has_drawn, seeded
 from fedsim.core.vectors import same_values
+from fedsim.problems.calls import PLAIN, ModuleCall, described
 from fedsim.problems.modules import evaluation_mode, train_mode
 
 
@@ -25,46 +26,74 @@ class SideEffects(NamedTuple):
     """Names of the buffers that the forward pass changes: running statistics and counters."""
 
 
-def check_module(module: nn.Module, x: Tensor, shape: tuple[int, ...] | None) -> SideEffects:
+class _Trial(NamedTuple):
+    """Some examples, and how a module is called with them."""
+
+    inputs: Any
+    targets: Tensor
+    call: ModuleCall
+
+
+def check_module(
+    module: nn.Module, x: Any, shape: tuple[int, ...] | None, call: ModuleCall = PLAIN, targets: Tensor | None = None,
+    are_rows: bool = True, more_classes: bool = False,
+) -> SideEffects:  # fmt: skip
     """Reject a module that cannot be trained by many clients, and return the side effects of its forward passes.
 
     Args:
         module: the user's module, which is in training mode afterwards.
         x: some examples ``[n, ...]``.
         shape: the required shape of the output for one example; None for any shape.
+        call: how the module is called.
+        targets: the targets of the examples, if the call needs them.
+        are_rows: whether ``x`` is a tensor whose rows can be evaluated alone, and not the result of ``collate``.
+        more_classes: whether the last axis of the outputs may be longer, as a vocabulary has unused tokens.
 
     Raises:
         ConfigError: if the module cannot take the examples or does not return outputs ``[n, *shape]``; if it stores
             anything but buffers from one batch to the next; or if, in evaluation, its output for an example depends on
             the other examples of the batch.
     """
-    name, original_x = type(module).__name__, x.clone()
+    name, original_x = type(module).__name__, x.clone() if are_rows else None
+    trial = _Trial(x, torch.zeros(len(x)) if targets is None else targets, call)
     train_mode(module)
     with torch.no_grad():
-        buffers = _initial_buffers(module, x, shape)
+        in_place = [(each, each.data_ptr()) for each in module.buffers() if not is_lazy(each)]
+        buffers = _initial_buffers(module, trial, shape, more_classes)
+        # Outputs may depend on buffers that are updated in place, as with spectral_norm: these travel with the model.
+        kept = [(each, each.clone()) for each, address in in_place if each.data_ptr() == address]
         with seeded(0):
-            first = _checked_call(module, x)
-            draws = has_drawn(0, x.device)
+            first = _checked_call(module, trial).clone()
+            draws = has_drawn(0, trial.targets.device)
+        for each, before in kept:
+            if not same_values(each, before):
+                each.copy_(before)
         with seeded(0):
-            second = _checked_call(module, x)
+            second = _checked_call(module, trial)
         buffers_after = dict(module.named_buffers())
         if buffers_after.keys() != buffers.keys():
             raise ConfigError(f"model: {name} makes new buffers in a forward pass; make them in its constructor")
         changed_buffers = tuple(key for key, each in buffers_after.items() if not same_values(buffers[key], each))
         for key in changed_buffers:
             buffers_after[key].copy_(buffers[key])  # so that the check leaves no trace
-    if not torch.equal(original_x.nan_to_num(), x.nan_to_num()):
+    if original_x is not None and not torch.equal(original_x.nan_to_num(), x.nan_to_num()):
         raise ConfigError(f"model: {name} changes the examples, which other clients need, too; change a copy instead")
     if not torch.equal(first.nan_to_num(), second.nan_to_num()):
         raise ConfigError(
             f"model: {name} returns different outputs for the same batch and seed: it stores values between batches, "
             "which would leak from client to client; reset them in forward()"
         )
-    _check_evaluation(module, x)
+    if are_rows:
+        _check_evaluation(module, trial)
+    else:
+        with evaluation_mode(module):
+            _checked_call(module, trial)
     return SideEffects(draws, changed_buffers)
 
 
-def _initial_buffers(module: nn.Module, x: Tensor, shape: tuple[int, ...] | None) -> dict[str, Tensor]:
+def _initial_buffers(
+    module: nn.Module, trial: _Trial, shape: tuple[int, ...] | None, more_classes: bool
+) -> dict[str, Tensor]:
     """Call a module for the first time, check the outputs, and return copies of its buffers as they were before.
 
     The call creates the weights and buffers of lazy layers. Arguments are those of :func:`check_module`.
@@ -72,7 +101,10 @@ def _initial_buffers(module: nn.Module, x: Tensor, shape: tuple[int, ...] | None
     before = {key: each.clone() for key, each in module.named_buffers() if not is_lazy(each)}
     statistics = ((part, getattr(part, "running_mean", None)) for part in module.modules())
     lazy_norms: list[Any] = [part for part, mean in statistics if isinstance(mean, Tensor) and is_lazy(mean)]
-    _check_outputs(_checked_call(module, x), type(module).__name__, len(x), shape)
+    outputs = _checked_call(module, trial)
+    if more_classes and shape is not None and isinstance(outputs, Tensor) and outputs.ndim == len(shape) + 1:
+        shape = (*shape[:-1], max(shape[-1], outputs.shape[-1]))
+    _check_outputs(outputs, type(module).__name__, len(trial.targets), shape)
     for part in lazy_norms:
         part.reset_running_stats()  # the call has created the statistics, and already updated them
     # `before` has all buffers except those of lazy layers, which have their initial values again.
@@ -92,14 +124,14 @@ def _check_outputs(outputs: Any, name: str, n: int, shape: tuple[int, ...] | Non
         raise ConfigError(f"model: {name} must make outputs of floats, got {dtype}")
 
 
-def _check_evaluation(module: nn.Module, x: Tensor) -> None:
+def _check_evaluation(module: nn.Module, trial: _Trial) -> None:
     """Reject a module if, in evaluation, its output for an example depends on the other examples of the batch."""
     with evaluation_mode(module):
-        together = _checked_call(module, x)
+        together = _checked_call(module, trial)
     alone = []
-    for each in torch.split(x, 1):
+    for each in zip(torch.split(trial.inputs, 1), torch.split(trial.targets, 1), strict=True):
         with evaluation_mode(module):
-            alone.append(_checked_call(module, each))
+            alone.append(_checked_call(module, _Trial(*each, trial.call)))
     if alone[0].shape != together[:1].shape:
         raise ConfigError(
             f"model: {type(module).__name__} must make outputs {list(together[:1].shape)} of one example, got "
@@ -114,16 +146,19 @@ def _check_evaluation(module: nn.Module, x: Tensor) -> None:
         )
 
 
-def _checked_call(module: nn.Module, x: Tensor) -> Any:
-    """Call the module for examples ``x [n, ...]``, and convert any exception to a :class:`ConfigError`."""
+def _checked_call(module: nn.Module, trial: _Trial) -> Any:
+    """Return the module's outputs, or else its loss for each example; convert errors to a :class:`ConfigError`."""
     try:
-        return module(x)
+        forward = trial.call(module, trial.inputs, trial.targets)
     except Exception as error:  # user code may raise anything
         reason = error_text(error).partition("\n")[0]
-        name, shape, mode = type(module).__name__, list(x.shape[1:]), "training" if module.training else "evaluation"
+        name, mode = type(module).__name__, "training" if module.training else "evaluation"
         raise ConfigError(
-            f"model: {name} cannot take examples of shape {shape}, {len(x)} at once in {mode} ({reason})"
+            f"model: {name} cannot take {described(trial.inputs)}, {len(trial.targets)} at once in {mode} ({reason})"
         ) from error
+    if forward.outputs is not None:
+        return forward.outputs
+    return forward.returned if forward.loss is None else forward.loss.expand(len(trial.targets))
 
 
 def check_compiler() -> None:

@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from fedsim.core.errors import warn_once
+from fedsim.data.labels import IGNORED
 
 
 @dataclass(frozen=True)
@@ -44,8 +45,10 @@ class Predictions:
     def are_right(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return for each example whether its class or all its labels are right; for a sequence the share of these."""
         is_right = self(outputs, targets) == targets
-        if targets.dtype is torch.bool:
+        if targets.dtype is torch.bool and targets.ndim == 2:
             return is_right.all(1)
+        if targets.ndim > 1 and targets.dtype is torch.int64 and (targets == IGNORED).any():
+            return is_right.double().flatten(1).sum(1) / (targets != IGNORED).flatten(1).sum(1).clamp_min(1)
         return is_right.double() if is_right.ndim == 1 else is_right.double().flatten(1).mean(1)
 
     def logits(self, outputs: Tensor, targets: Tensor) -> Tensor:

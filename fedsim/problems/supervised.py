@@ -21,6 +21,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any, ClassVar
 from weakref import WeakSet
 
@@ -34,13 +35,20 @@ from fedsim.client.context import ExampleChange
 from fedsim.core.checks import check_bool, check_choice, check_number
 from fedsim.core.errors import ConfigError, SimulationError, error_text, warn_once
 from fedsim.core.randomness import Randomness, torch_seeded
+from fedsim.data.batches import map_tensors
 from fedsim.data.dataset import Dataset
+from fedsim.data.examples import Examples
+from fedsim.data.labels import IGNORED
 from fedsim.data.partitions import Partition
 from fedsim.problems.base import ModelMetric, Poison
+from fedsim.problems.batch import Batch, Objective
+from fedsim.problems.calls import ModuleCall
 from fedsim.problems.class_weights import cancelling_weights
 from fedsim.problems.client_split import ClientSplit
 from fedsim.problems.directions import assume_direction, check_better, direction_of_target
+from fedsim.problems.evaluation_batches import BatchLimit, read_batches, try_evaluation
 from fedsim.problems.flat_module import FlatModule, aligned_vector
+from fedsim.problems.frozen import saved_state
 from fedsim.problems.labelled import CLIENTS_AT_ONCE, LabelledProblem
 from fedsim.problems.layers import (
     Chain,
@@ -51,18 +59,28 @@ from fedsim.problems.layers import (
     manual_layers,
     sequence,
 )
-from fedsim.problems.losses import DEFAULTS, check_user_loss, loss_of
-from fedsim.problems.measures import HALF_PRECISION, Measure, MeasureFunction, measure_groups
+from fedsim.problems.losses import DEFAULTS, MODEL_LOSS, check_user_loss, loss_of
+from fedsim.problems.measures import HALF_PRECISION, Measure, MeasureFunction, has_ignored, measure_groups
 from fedsim.problems.metrics import METRICS, metrics_of
 from fedsim.problems.models import Mlp, Model
 from fedsim.problems.module_checks import check_compiler, check_module
-from fedsim.problems.modules import PRECISIONS, StackableModule, copy_module, evaluation_mode, has_gradient_hooks
+from fedsim.problems.modules import (
+    PRECISIONS,
+    StackableModule,
+    copy_module,
+    evaluation_mode,
+    has_gradient_hooks,
+    warn_of_evaluation_mode,
+)
 from fedsim.problems.predictions import predictions_for
 from fedsim.problems.sharing import Sharing, private_parameters
+from fedsim.problems.trial_batch import call_for, floating_dtype, inputs_for, trial_batch
 
 EVALUATED_AT_ONCE = 500
-"""Number of examples that are evaluated together: enough to keep a core busy, few enough for the memory that
-convolutions need."""
+"""Maximum number of examples that are evaluated together: enough to keep a core busy. Large models get fewer."""
+
+DATA_KEY = 0x5DEECE66D
+"""Changes the seed of a step, so that transformations of examples do not draw the same numbers as dropout."""
 
 GRADIENT_METHODS = ("gradient", "descend", "examples", "rows")
 """Methods that determine a client's gradients. If a user's subclass overrides one of them, :meth:`Supervised.chain` and
@@ -87,7 +105,9 @@ class Supervised(LabelledProblem):
 
     Attributes:
         train_x, train_y: the whole training set, ``[n, ...]`` each. ``train_x`` is int64 if the model takes whole
-            numbers, and otherwise has the dtype of the model's parameters.
+            numbers, and otherwise has the dtype of the model's parameters. For lazy data, ``train_x``, ``val_x`` and
+            ``test_x`` are :class:`~fedsim.data.examples.Examples`, and only classes and single numbers are in
+            ``train_y``.
         distributed_rows, val_rows: the rows of ``train_x`` that are distributed over the clients, and those with which
             the server's model is validated, both ascending.
         spread: the examples of each client, as positions in ``distributed_rows``, including held-out examples.
@@ -107,9 +127,10 @@ class Supervised(LabelledProblem):
         targets: kind of the labels: ``classes``, a ``sequence`` of classes, ``multilabel`` (yes or no for each of
             several labels) or ``numbers``. Default: ``classes`` in classification, ``numbers`` in regression.
         loss: ``cross_entropy``, ``binary`` (one output for two classes, or one for each label), ``squared`` or
-            ``huber`` (of numbers), ``weighted_cross_entropy`` (see ``class_weights``), or a function of outputs and
-            targets that returns one number, or one number for each example. Default: the first of these names that
-            suits the targets.
+            ``huber`` (of numbers), ``weighted_cross_entropy`` (see ``class_weights``), ``model`` (the ``.loss`` that
+            the module returns), or a function of outputs and targets that returns one number, or one number for each
+            example. Default: ``model`` if the module takes labels and returns a loss, else the first of these names
+            that suits the targets.
         metrics: metrics in addition to the loss: ``accuracy``, ``macro_f1``, ``auc``, ``perplexity``,
             ``mean_absolute_error``, ``r2``, functions of all outputs and targets, a list of names and functions, or a
             mapping from columns to names and functions. The run key ``target`` refers to the first metric. Default:
@@ -145,12 +166,16 @@ class Supervised(LabelledProblem):
     """The initial values of the flat vector."""
     _backend: ManualSequential | FlatModule
     """What computes gradients in training."""
+    _limit: BatchLimit
+    """How many examples fit into a batch of an evaluation."""
+    _returns_outputs: bool
+    """Whether ``module(inputs)`` is the tensor that the loss takes, as the engines for several clients assume."""
     _split: ClientSplit
     """Which examples each client holds out."""
 
     # Caches of the data of one client, with its id. One client suffices, because a task belongs to one client.
     _last_rows: tuple[int, Tensor] | None = None
-    _last_examples: tuple[int, tuple[Tensor, Tensor]] | None = None
+    _last_examples: tuple[int, tuple[Any, Tensor]] | None = None
 
     _exact_y: Tensor | None = None
     """``train_y`` for evaluations, if its numbers are rounded for a model in half precision."""
@@ -188,6 +213,8 @@ class Supervised(LabelledProblem):
         default_loss, default_metric = DEFAULTS[self.targets]
         self.loss: str | MeasureFunction = default_loss if loss is None else loss
         self.metrics = default_metric if metrics is None else metrics
+        self._has_default_loss = loss is None and class_weights is None and not label_smoothing
+        self._has_default_metrics = metrics is None
         self.class_weights, self.label_smoothing = class_weights, label_smoothing
         self._model_metrics: dict[str, ModelMetric] = {}
         self._loss, self._metrics = loss_of(self.loss, class_weights, label_smoothing), metrics_of(self.metrics)
@@ -254,11 +281,15 @@ class Supervised(LabelledProblem):
 
     @override
     def prepare_data(self, data: Dataset, randomness: Randomness) -> None:
+        if hasattr(self.model, "adapt") and not isinstance(self.model, nn.Module):  # a model with its own tokenizer
+            data = self.model.adapt(data)
+            self.labels, self.outputs = data.train_y.numpy(), data.outputs
         self._prepare_model(data, randomness)
         self._prepare_examples(data, randomness)
         self._backend = self._choose_backend()
         self._try_user_metrics()
-        if warning := cancelling_weights(self, self._loss.function):
+        has_labels = not data.is_lazy or data.targets == "classes"
+        if warning := has_labels and cancelling_weights(self, self._loss.function):
             warn_once(warning)
             self.remarks = (*self.remarks, warning)
 
@@ -266,27 +297,55 @@ class Supervised(LabelledProblem):
         """Build and check the module, convert the inputs to its dtype, and determine which parameters clients send."""
         with torch_seeded(randomness("model").torch_seed()):
             module = self._build(data)
-            dtype = _floating_dtype(module)
-            self.train_x, self.test_x = _inputs_for(module, data)
+            dtype = floating_dtype(module)
+            self.train_x, self.test_x = inputs_for(module, data)
             if data.train_x.dtype is torch.uint8 and self.train_x.is_floating_point():  # bytes were standardised
                 self.pooled_statistics += ("scaling",)
-            examples = _some_examples(self.train_x, self.test_x)
+            examples, targets = trial_batch(self.train_x, self.test_x, data.train_y, dtype)
+            call, has_outputs = self._choose_call(module, examples, targets)
             # A user's loss function may take outputs of any shape.
-            effects = check_module(module, examples, None if callable(self.loss) else self._output_shape(data))
+            shape = None if callable(self.loss) or not has_outputs else self._output_shape(data, targets)
+            are_rows, more_classes = has_outputs and not data.is_lazy, data.targets == "sequence"
+            effects = check_module(module, examples, shape, call, targets, are_rows, more_classes)
             self.draws_random_numbers = effects.draws
             if callable(self.loss):
-                targets = data.train_y[torch.arange(len(examples)) % len(data.train_y)]
                 with evaluation_mode(module):
-                    outputs = module(examples)
-                    check_user_loss(self._loss, outputs, targets.to(dtype) if targets.is_floating_point() else targets)
-                    self.to_predictions = predictions_for(self._loss, outputs, targets, data.outputs)
+                    outputs, aligned = call(module, examples, targets)[:2]
+                    check_user_loss(self._loss, outputs, aligned)
+                    self.to_predictions = predictions_for(self._loss, outputs, aligned, data.outputs)
+        self._limit, self._returns_outputs = try_evaluation(module, call, examples, targets)
+        if self.compile and data.is_lazy:
+            raise ConfigError(f"problem.compile=true: needs examples in one tensor, {data.name} is read in batches")
         if self.precision == "bfloat16" and dtype is not torch.float32:
             name = str(dtype).removeprefix("torch.")
             raise ConfigError(f"problem.precision=bfloat16: needs a model of float32 parameters, this one's are {name}")
-        self._flat = FlatModule(module, self.precision, self.compile, self._loss, effects.changed_buffers)
+        self._flat = FlatModule(module, self.precision, self.compile, self._loss, effects.changed_buffers, call)
         self._initial = self._flat.values.clone()
-        self._divide_model(module)
+        self._divide_model(module, self._flat.batch(examples, targets))
         self.layout = self._flat.layout if self.sharing is None else self.sharing.layout
+
+    def _choose_call(self, module: nn.Module, inputs: Any, targets: Tensor) -> tuple[ModuleCall, bool]:
+        """Return how the module is called, and whether it returns outputs. Its own loss replaces the default loss."""
+        own_loss = None if self._has_default_loss else self.loss == "model"
+        call = call_for(module, self.train_x, inputs, targets, own_loss)
+        call = replace(call, aligns_masks=targets.ndim > 2 and not callable(self.loss))
+        if not call.own_loss:
+            return call, True
+        self.loss, self._loss = "model", MODEL_LOSS
+        with evaluation_mode(module):
+            if call(module, inputs, targets).outputs is not None:
+                return call, True
+        if self._metrics and not self._has_default_metrics:
+            raise ConfigError(f"problem.metrics={self.metrics}: {type(module).__name__} returns a loss, but no logits")
+        self.metrics, self._metrics = [], {}
+        if self._derived_target is not None and self.target_metric == self._derived_target:
+            self.target_metric = self._derived_target = ("val_loss", "below")
+        return call, False
+
+    @property
+    def call(self) -> ModuleCall:
+        """Calls the module, or a copy of it, with the inputs and targets of a batch; after :meth:`prepare`."""
+        return self._flat.call
 
     def _prepare_examples(self, data: Dataset, randomness: Randomness) -> None:
         """Select validation examples, and distribute all other training examples over the clients."""
@@ -307,24 +366,31 @@ class Supervised(LabelledProblem):
         self._exact_y = None
         if self.train_y.dtype in HALF_PRECISION:
             self._exact_y, self.test_y = data.train_y.float(), data.test_y.float()
-        self.val_x, self.val_y = self._held_out(torch.from_numpy(self.val_rows))
+        rows = torch.from_numpy(self.val_rows)
+        if isinstance(self.train_x, Examples):
+            self.val_x, self.val_y = self.train_x.subset(rows), self.train_y[rows]
+        else:
+            self.val_x, self.val_y = self._held_out(rows)
 
     def _try_user_metrics(self) -> None:
         """Compute the user's metrics for test examples from all parts of the set, and reject a metric that fails."""
         metrics = {name: each for name, each in self._metrics.items() if each not in METRICS.values()}
         if not metrics:
             return
-        rows = torch.linspace(0, len(self.test_y) - 1, min(len(self.test_y), EVALUATED_AT_ONCE)).long()
+        rows = torch.linspace(0, len(self.test_y) - 1, min(len(self.test_y), self._at_once())).long()
+        inputs = self.test_x.subset(rows) if isinstance(self.test_x, Examples) else self.test_x[rows]
         try:
             with evaluation_mode(self._flat.module):
-                measure_groups(self._flat.module, metrics, [(self.test_x[rows], self.test_y[rows])], [len(rows)])
+                measure_groups(
+                    self._flat.module, metrics, self._batches(inputs, self.test_y[rows]), [len(rows)], self.call
+                )
         except SimulationError as error:
             raise ConfigError(str(error)) from error
 
-    def _divide_model(self, module: nn.Module) -> None:
+    def _divide_model(self, module: nn.Module, examples: Any) -> None:
         """Determine which part of the model clients send. Sets ``sharing``, ``counters`` and ``remarks``."""
         layout, remarks = self._flat.layout, []
-        private_names = private_parameters(module, self.private, _some_examples(self.train_x, self.test_x))
+        private_names = private_parameters(module, self.private, examples)
         statistics = [name for name in self._flat.changed_buffers if name in layout.names]
         self.counters = tuple(name for name in self._flat.changed_buffers if name not in layout.names)
         if statistics and self.buffers == "reject":
@@ -347,18 +413,18 @@ class Supervised(LabelledProblem):
         if self.sharing is not None and private_names:
             items = f"{len(self.sharing.private_positions)} of {layout.size} numbers"
             remarks.append(f"clients do not send {items} of their models: {_first_names(self.sharing.private_names)}")
-        self.remarks = tuple(remarks)
+        self.remarks = (*remarks, *warn_of_evaluation_mode(module))
 
     def _build(self, data: Dataset) -> nn.Module:
         """Return a new module, according to the argument ``model``."""
         if isinstance(self.model, nn.Module):
-            return copy_module(self.model)
+            return copy_module(self.model, share_frozen=True)
         if isinstance(self.model, Model):
             check = getattr(self.model, "check", None)
             if check is not None:
                 check(data)
             try:
-                module = self.model.build(data.shape, self._output_shape(data)[-1])
+                module = self.model.build(data.shape, self._outputs(data))
             except RuntimeError as error:  # torch: not enough memory
                 raise ConfigError(f"model: {type(self.model).__name__} cannot be built: {error_text(error)}") from error
         else:
@@ -374,8 +440,15 @@ class Supervised(LabelledProblem):
         _RETURNED_MODULES.add(module)
         return module
 
-    def _output_shape(self, data: Dataset) -> tuple[int, ...]:
-        """The shape of a model's output for one example.
+    def _output_shape(self, data: Dataset, targets: Tensor) -> tuple[int, ...]:
+        """The shape of a model's output for one example of a batch with these ``targets``."""
+        outputs = self._outputs(data)
+        if data.targets == "sequence":
+            return (*targets.shape[1:], outputs)
+        return tuple(targets.shape[1:]) or (outputs,)
+
+    def _outputs(self, data: Dataset) -> int:
+        """The number of a model's outputs for one example or position.
 
         Raises:
             ConfigError: if the loss or ``class_weights`` are for another number of classes.
@@ -387,8 +460,8 @@ class Supervised(LabelledProblem):
                 raise ConfigError(
                     f"problem.loss=binary: is for two classes, {data.name} has {data.outputs}; use cross_entropy"
                 )
-            return (1,)
-        return (*(data.train_y.shape[1:] if data.targets == "sequence" else ()), data.outputs)
+            return 1
+        return data.outputs
 
     def _named_loss(self) -> str | None:
         """The name of the loss; None for a user's function, and for a loss with weights of classes or smoothing."""
@@ -397,6 +470,8 @@ class Supervised(LabelledProblem):
     def _manual_layers(self) -> list[ManualLayer] | None:
         """The module's layers, with code that computes their gradients; None if autograd must be used."""
         if self.precision != "float32" or self.compile or self._named_loss() is None:
+            return None
+        if isinstance(self.train_x, Examples) or self.train_y.ndim > 2 or has_ignored(self.train_y):
             return None
         return manual_layers(self._flat.module, self._flat.layout, tuple(self.train_x.shape[1:]))
 
@@ -434,6 +509,8 @@ class Supervised(LabelledProblem):
             return None
         if has_gradient_hooks(module) or not self._loss.by_example or self._flat.layout.statistics:
             return None
+        if isinstance(self.train_x, Examples) or has_ignored(self.train_y) or not self._returns_outputs:
+            return None
         return StackableModule(
             module, self._flat.layout, self.train_x, self.train_y, self.training_rows, self.precision, self._loss
         )
@@ -444,7 +521,9 @@ class Supervised(LabelledProblem):
         other._forget_client()
         other.train_x, other.train_y = self.train_x.to(device), self.train_y.to(device)
         module = copy_module(self._flat.module).to(device)
-        other._flat = FlatModule(module, self.precision, self.compile, self._loss, self._flat.changed_buffers)
+        other._flat = FlatModule(
+            module, self.precision, self.compile, self._loss, self._flat.changed_buffers, self.call
+        )
         other._backend = other._choose_backend()
         return other
 
@@ -472,7 +551,7 @@ class Supervised(LabelledProblem):
             self._last_rows = client, self.training_rows(np.array([client])).to(self.train_x.device)
         return self._last_rows[1]
 
-    def examples(self, client: int) -> tuple[Tensor, Tensor]:
+    def examples(self, client: int) -> tuple[Any, Tensor]:
         """The examples and targets ``[samples, ...]`` on which one client trains; must not be changed."""
         if self._last_examples is None or self._last_examples[0] != client:
             self._last_examples = client, self._gather(self.rows(client))
@@ -500,8 +579,12 @@ class Supervised(LabelledProblem):
             ]
         return torch.from_numpy(self.distributed_rows[np.concatenate(positions)])
 
-    def _gather(self, rows: Tensor) -> tuple[Tensor, Tensor]:
-        """Copies of the examples and targets in some rows of the training set."""
+    def _gather(self, rows: Tensor, seed: int = 0) -> tuple[Any, Tensor]:
+        """Copies of the examples and targets in some rows of the training set; lazy ones are read with ``seed``."""
+        if isinstance(self.train_x, Examples):
+            if not len(rows):
+                return torch.empty(0), self.train_y[:0]
+            return self.train_x.read(rows, seed)
         # index_select takes half the time of train_x[rows].
         return self.train_x.index_select(0, rows), self.train_y.index_select(0, rows)
 
@@ -514,6 +597,7 @@ class Supervised(LabelledProblem):
     def change_examples(self, clients: NDArray[np.int64], change: Poison) -> None:
         if self.targets == "numbers":
             super().change_examples(clients, change)  # raises ConfigError
+        self._require_tensor("attack: changes the stored examples")
         rows = [self.training_rows(np.array([client])) for client in clients]
         all_rows = self.training_rows(np.arange(self.clients)).numpy()
         if len(all_rows) != len(np.unique(all_rows)):
@@ -521,33 +605,57 @@ class Supervised(LabelledProblem):
         self.train_x, self.train_y = self.train_x.clone(), self.train_y.clone()  # other runs may use the same data
         for client_rows in rows:
             changed_x, changed_y = change(self.train_x[client_rows], self.train_y[client_rows], self.outputs)
+            if has_ignored(self.train_y[client_rows]):
+                changed_y = changed_y.where(self.train_y[client_rows] != IGNORED, IGNORED)
             self.train_x[client_rows], self.train_y[client_rows] = changed_x, changed_y
         self._forget_client()
 
+    def _require_tensor(self, user: str) -> None:
+        if isinstance(self.train_x, Examples):
+            raise ConfigError(f"{user}, but {self.train_x.name} is read in batches; give the examples as arrays")
+
     @override
     def gradient(self, x: Tensor, client: int, batch: Tensor | None, seed: int) -> Tensor:
-        inputs, targets = self._batch(client, batch)
+        inputs, targets = self._batch(client, batch, seed)
         if not len(targets):
             return torch.zeros_like(x)
         return self._backend.gradient(aligned_vector(x), inputs, targets, seed if self.draws_random_numbers else None)
 
     @override
     def gradient_at(self, x: Tensor, client: int, batch: Tensor | None, seed: int, change: ExampleChange) -> Tensor:
-        inputs, targets = self._batch(client, batch)
+        return self.gradient_of(x, client, batch, seed, None, change)
+
+    def gradient_of(
+        self, x: Tensor, client: int, batch: Tensor | None, seed: int, objective: Objective | None,
+        change: ExampleChange | None = None,
+    ) -> Tensor:  # fmt: skip
+        """As :meth:`gradient`, of ``objective`` unless it is None, and for inputs that ``change`` has changed."""
+        inputs, targets = self._batch(client, batch, seed)
         if not len(targets):
             return torch.zeros_like(x)
         aligned = aligned_vector(x)
-        self._flat.bind(aligned)
-        with evaluation_mode(self._flat.module):  # so that dropout and batch statistics have no effect on the change
-            inputs = change(inputs, lambda changed: self._input_gradient(changed, targets))
-        return self._flat.gradient(aligned, inputs, targets, seed if self.draws_random_numbers else None)
+        if change is not None:
+            if not isinstance(inputs, Tensor):
+                raise ConfigError(
+                    "local: changes the examples, which must be one tensor, but these have several inputs"
+                )
+            self._flat.bind(aligned)
+            # In evaluation mode, so that dropout and batch statistics have no effect on the change.
+            with evaluation_mode(self._flat.module):
+                inputs = change(inputs, lambda changed: self._input_gradient(changed, targets))
+        may_draw = self.draws_random_numbers or objective is not None
+        return self._flat.gradient(aligned, inputs, targets, seed if may_draw else None, objective)
+
+    def batch_of(self, client: int, batch: Tensor | None, seed: int) -> Batch:
+        """The batch that :meth:`gradient` uses for these arguments."""
+        return self._flat.batch(*self._batch(client, batch, seed))
 
     @override
     def descend(self, x: Tensor, client: int, batch: Tensor | None, seed: int, lr: Tensor) -> None:
         if self.redefines(Supervised, "gradient"):
             super().descend(x, client, batch, seed, lr)
             return
-        inputs, targets = self._batch(client, batch)
+        inputs, targets = self._batch(client, batch, seed)
         if not len(targets):
             return
         aligned = aligned_vector(x)
@@ -555,8 +663,14 @@ class Supervised(LabelledProblem):
         if aligned is not x:
             x.copy_(aligned)
 
-    def _batch(self, client: int, batch: Tensor | None) -> tuple[Tensor, Tensor]:
-        """The examples and targets of a client's batch; with ``batch=None``, all of the client's training examples."""
+    def _batch(self, client: int, batch: Tensor | None, seed: int | None = None) -> tuple[Any, Tensor]:
+        """The examples and targets of a client's batch; with ``batch=None``, all of the client's training examples.
+
+        ``seed`` is that of the step, for random transformations; None outside of training.
+        """
+        if isinstance(self.train_x, Examples) and not self.redefines(Supervised, "examples"):
+            rows = self.rows(client) if batch is None else self.rows(client)[batch.to(self.train_x.device)]
+            return self._gather(rows, 0 if seed is None else seed ^ DATA_KEY)
         if batch is None:
             return self.examples(client)
         batch = batch.to(self.train_x.device)
@@ -581,7 +695,7 @@ class Supervised(LabelledProblem):
             test = self._evaluate_examples(module, self.test_x, self.test_y)
             validation = self._evaluate_examples(module, self.val_x, self.val_y) if len(self.val_y) else {}
             added = {
-                name: metric(module, self._input_gradient, self.test_x, self.test_y)
+                name: metric(self._predict, self._input_gradient, self.test_x, self.test_y)
                 for name, metric in self._model_metrics.items()
             }
         return test | {f"val_{name}": value for name, value in validation.items()} | added
@@ -590,22 +704,38 @@ class Supervised(LabelledProblem):
     def example_losses(self, x: Tensor, client: int, batch: Tensor | None = None) -> Tensor:
         if not self._loss.by_example:
             raise ConfigError(f"problem.loss={self._loss.name}: gives no loss of single examples, but one of a batch")
-        batches = zip(*(torch.split(each, EVALUATED_AT_ONCE) for each in self._batch(client, batch)), strict=True)
+        at_once = 1 if self.call.own_loss else self._at_once()  # the module's loss is a mean over its batch
+        if isinstance(self.train_x, Examples):
+            rows = self.rows(client) if batch is None else self.rows(client)[batch]
+            batches = read_batches(self._gather, rows, self._limit._replace(examples=at_once))
+        else:
+            batches = zip(*(torch.split(each, at_once) for each in self._batch(client, batch)), strict=True)
         with self._evaluating(x) as module:
-            losses: list[Tensor] = [self._loss.precisely(module(inputs), targets) for inputs, targets in batches]
+            forwards = (self.call(module, *each) for each in batches)
+            losses: list[Tensor] = [
+                self._loss.precisely(each.outputs, each.targets) if each.loss is None else each.loss.reshape(1)
+                for each in forwards
+            ]
         return torch.cat(losses)
 
     @override
     def add_metric(self, name: str, metric: ModelMetric) -> None:
         if self.targets == "numbers":
             super().add_metric(name, metric)  # raises ConfigError
+        self._require_tensor(f"the metric {name} needs all test examples at once")
         self._model_metrics[name] = metric
+
+    def _predict(self, inputs: Tensor) -> Any:
+        """The outputs of the loaded model for examples ``[n, ...]``, whose targets are not known."""
+        return replace(self.call, own_loss=False)(self._flat.module, inputs, self.train_y[[0] * len(inputs)]).outputs
 
     def _input_gradient(self, inputs: Tensor, targets: Tensor) -> Tensor:
         """The gradient ``[n, ...]`` of the loss with respect to examples ``inputs [n, ...]``."""
         with torch.enable_grad():
             inputs = inputs.detach().requires_grad_()
-            (gradient,) = torch.autograd.grad(self._loss(self._flat.module(inputs), targets).sum(), inputs)
+            outputs, targets, loss, _ = self.call(self._flat.module, inputs, targets)
+            total = self._loss(outputs, targets).sum() if loss is None else loss * len(targets)
+            (gradient,) = torch.autograd.grad(total, inputs)
         return gradient.detach()
 
     def measures(self) -> dict[str, Measure]:
@@ -619,10 +749,29 @@ class Supervised(LabelledProblem):
             for name, each in self.measures().items()
         }
 
-    def _evaluate_examples(self, module: nn.Module, inputs: Tensor, targets: Tensor) -> dict[str, float]:
+    def _at_once(self) -> int:
+        return min(EVALUATED_AT_ONCE, self._limit.examples)
+
+    def _batches(self, inputs: Tensor | Examples, targets: Tensor) -> Iterable[tuple[Any, Tensor]]:
+        """The batches in which examples are evaluated."""
+        if isinstance(inputs, Examples):
+            return read_batches(inputs.read, torch.arange(len(inputs)), self._limit)
+        return zip(torch.split(inputs, self._at_once()), torch.split(targets, self._at_once()), strict=True)
+
+    def _held_out_batches(self, rows: Tensor, sizes: list[int]) -> Iterator[tuple[Any, Tensor]]:
+        """The batches in which rows of the training set are evaluated, which belong to clients with these ``sizes``."""
+        # Padding, random transformations and the module's loss depend on the whole batch, so clients get their own.
+        is_separate = isinstance(self.train_x, Examples) or self.call.own_loss
+        for part in torch.split(rows, sizes) if is_separate else [rows]:
+            if isinstance(self.train_x, Examples):
+                yield from read_batches(self.train_x.read, part, self._limit)
+            else:
+                yield from map(self._held_out, torch.split(part, self._at_once()))
+
+    def _evaluate_examples(self, module: nn.Module, inputs: Tensor | Examples, targets: Tensor) -> dict[str, float]:
         """The loss and the metrics of all these examples together."""
-        batches = zip(torch.split(inputs, EVALUATED_AT_ONCE), torch.split(targets, EVALUATED_AT_ONCE), strict=True)
-        values = measure_groups(module, self._evaluated_measures(), batches, [len(targets)])
+        batches = self._batches(inputs, targets)
+        values = measure_groups(module, self._evaluated_measures(), batches, [len(targets)], self.call)
         return {name: float(value) for name, (value,) in values.items()}
 
     @override
@@ -634,15 +783,17 @@ class Supervised(LabelledProblem):
                 positions = with_examples[start : start + CLIENTS_AT_ONCE]
                 sizes = self._split.held_out[part][clients[positions]].tolist()
                 rows = self.part_rows(clients[positions], part)
-                batches = map(self._held_out, torch.split(rows, EVALUATED_AT_ONCE))
-                for name, values in measure_groups(module, self._evaluated_measures(), batches, sizes).items():
+                batches = self._held_out_batches(rows, sizes)
+                for name, values in measure_groups(
+                    module, self._evaluated_measures(), batches, sizes, self.call
+                ).items():
                     columns[name][positions] = values
             if self._has_personal_models and part == "test":  # otherwise evaluate() computes the added metrics
                 for name, metric in self._model_metrics.items():
                     columns[name] = np.full(len(clients), np.nan)
                     for position in with_examples:
                         examples = self._gather(self.part_rows(clients[[position]], part))
-                        columns[name][position] = metric(module, self._input_gradient, *examples)
+                        columns[name][position] = metric(self._predict, self._input_gradient, *examples)
         return columns
 
     @contextmanager
@@ -666,14 +817,19 @@ class Supervised(LabelledProblem):
 
     @override
     def network(self, x: Tensor) -> tuple[nn.Module, Tensor]:
+        if isinstance(self.train_x, Examples):
+            return self.module_at(x), map_tensors(self._gather(torch.zeros(1, dtype=torch.int64))[0], torch.zeros_like)
         return self.module_at(x), torch.zeros_like(self.train_x[:1])
 
     @override
     def state_dict(self, x: Tensor) -> dict[str, Tensor]:
-        """The module's whole ``state_dict`` with parameters ``x [d]``, including buffers and untrained parameters."""
+        """The module's ``state_dict`` with parameters ``x [d]``, as :func:`saved_state` returns it."""
+        return {name: each.clone() for name, each in saved_state(self.loaded_module(x)).items()}
+
+    @override
+    def loaded_module(self, x: Tensor) -> nn.Module:
         self._load(x)
-        state = self._flat.module.state_dict()
-        return {name: each.clone() for name, each in state.items() if isinstance(each, Tensor)}
+        return self._flat.module
 
     @override
     def client_table(self) -> dict[str, NDArray[Any]]:
@@ -685,52 +841,3 @@ class Supervised(LabelledProblem):
 def _first_names(names: Sequence[str]) -> str:
     """The first four names as a text, with the number of further names."""
     return ", ".join(names[:4]) + (f" and {len(names) - 4} more" if len(names) > 4 else "")
-
-
-def _floating_dtype(module: nn.Module) -> torch.dtype:
-    """The dtype of the module's first floating-point parameter; float32 if there is none."""
-    return next((each.dtype for each in module.parameters() if each.is_floating_point()), torch.float32)
-
-
-def _inputs_for(module: nn.Module, data: Dataset) -> tuple[Tensor, Tensor]:
-    """The data's ``train_x`` and ``test_x`` in the dtype that the module takes.
-
-    Whole numbers become int64 if the module accepts whole numbers, such as a module with an embedding. All other
-    examples become floats of the module's dtype. If the module accepts neither, whole numbers become int64:
-    :func:`check_module` then reports why they fail, for example because an embedding is too small.
-
-    Raises:
-        ConfigError: if a whole number cannot be represented exactly as a float.
-    """
-    dtype = _floating_dtype(module)
-    if not data.train_x.is_floating_point():
-        codes = data.train_x.long(), data.test_x.long()
-        floats = torch.zeros(2, *data.shape, dtype=dtype)
-        if _can_run(module, _some_examples(*codes)) or not _can_run(module, floats):
-            return codes
-    return data.as_floats(dtype)
-
-
-def _some_examples(train: Tensor, test: Tensor) -> Tensor:
-    """Copies of some examples, to test a module.
-
-    If the examples are floats, they come from all parts of the training set, because it may be sorted. If they are
-    whole numbers, they are those with the smallest and the largest number, for which an embedding may be too small.
-    """
-    if train.is_floating_point():
-        return train[:: max(1, len(train) // 4)][:4].clone()
-    extremes = []
-    for part in (train, test):
-        flat = part.flatten(1)
-        extremes += [part[flat.amin(1).argmin()], part[flat.amax(1).argmax()]]
-    return torch.stack(extremes)
-
-
-def _can_run(module: nn.Module, x: Tensor) -> bool:
-    """Whether a forward pass for examples ``x`` raises no exception."""
-    try:
-        with torch.no_grad():
-            copy.deepcopy(module)(x)
-    except Exception:  # user code may raise anything
-        return False
-    return True

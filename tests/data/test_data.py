@@ -460,7 +460,7 @@ def test_other_targets_than_classes(form: str) -> None:
     [
         ("numbers", [0.0, np.nan] * 25, "25 values that are not finite"),
         ("numbers", ["a"] * 50, "text items, not numbers"),
-        ("numbers", np.zeros((50, 2, 2)), "must be [examples] or [examples, numbers]"),
+        ("numbers", np.zeros(()), "must be [examples] or [examples, numbers]"),
         ("multilabel", np.arange(50), "must be [examples, labels]"),
         ("multilabel", np.full((50, 2), 0.5), "must hold 0 and 1 only"),
         ("sequence", np.full((50, 2), 0.5), "100 labels that are not whole"),

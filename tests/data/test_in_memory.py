@@ -75,11 +75,13 @@ def test_logistic_regression_takes_them_too() -> None:
 
 
 class Shaken(torch.utils.data.Dataset):
+    generator = torch.Generator()
+
     def __len__(self) -> int:
         return 20
 
     def __getitem__(self, at: int) -> tuple[torch.Tensor, int]:
-        return torch.rand(3), at % 2
+        return torch.rand(3, generator=self.generator), at % 2
 
 
 class Endless(IterableDataset):
@@ -95,9 +97,7 @@ REFUSED = {
     "path": ("mine.npz", "data=mine.npz: must be a fedsim Dataset"),
     "number": (3, "data=3: must be a fedsim Dataset"),
     "other names": ({"a": X}, "data=dict: must be a fedsim Dataset"),
-    "random transformations": (Shaken(), "data=Shaken: an example changed when it was read a second time"),
-    "more parts": (Named(TRAIN, fine_label=1), "data=Named: an example has the parts x, label, fine_label; give"),
-    "three parts": (TensorDataset(*TENSORS.tensors, TENSORS.tensors[1]), "must be a pair (x, y), is a tuple"),
+    "own generator": (Shaken(), "data=Shaken: an example changed when it was read a second time"),
     "nothing but examples": ([1, 2, 3], "data=list: an example must be a pair (x, y), is a int"),
     "masked": ((np.ma.masked_greater(X, 1), Y), "x_train has masked values; fill them in"),
     "sparse": ((scipy.sparse.csr_matrix(X), Y), "x_train is sparse; give toarray() of it"),

@@ -1,0 +1,132 @@
+"""Reads a lazy data set once, without keeping it, for its labels, its natural clients and its fingerprint."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedsim.core.checks import suggest
+from fedsim.core.errors import ConfigError
+from fedsim.core.randomness import seeded
+from fedsim.data.arrays import as_array, fixed_split
+from fedsim.data.batches import inputs_and_target
+from fedsim.data.examples import Examples, first_sha256, hashable
+from fedsim.data.hashing import content_sha256
+from fedsim.data.labels import as_labels, number_classes, number_clients
+
+
+class Scan(NamedTuple):
+    """What one pass over the examples for training or for testing has found."""
+
+    sha256: str
+    labels: Any
+    """The label of each example, for classes and single numbers; otherwise None."""
+    clients: list[Any]
+    largest: int
+    """The largest class in the targets of sequences."""
+
+
+def lazy_fields(parts: list[Examples], labels: Sequence[Any], clients: Any, fingerprint: str | None) -> dict[str, Any]:
+    """Return the arguments of a lazy :class:`~fedsim.data.dataset.Dataset`.
+
+    Args:
+        parts: the examples for training, and those for testing if there are any.
+        labels: for each part its labels, or None if they must be read.
+        clients: natural client of each training example; None if there are none, or if the examples contain them.
+        fingerprint: a text that identifies the examples; None hashes them.
+    """
+    first = parts[0]
+    name, kind, names, classes = first.name, first.targets, first.label_names, first.classes
+    scans = [_scan(part, given, fingerprint, part is first) for part, given in zip(parts, labels, strict=True)]
+    if kind == "classes":
+        known = range(classes) if names is None and classes else names
+        test_labels = scans[1].labels if len(scans) > 1 else None
+        ys, count, names = number_classes(name, scans[0].labels, test_labels, known)
+        if classes not in (None, count):
+            raise ConfigError(f"{name}: classes={classes}, but there are {count} label_names")
+        classes = count
+    else:
+        ys = [_kept_labels(part, scan) for part, scan in zip(parts, scans, strict=True)]
+        if kind == "sequence" and classes is None:
+            classes = max(*(scan.largest + 1 for scan in scans), len(names or ()), 2)
+    clients = scans[0].clients if first.client else clients
+    ids, client_names = (None, None) if clients is None else number_clients(f"{name}: clients", clients)
+    for key, values, part in (("clients", ids, first), *(("labels", *each) for each in zip(ys, parts, strict=True))):
+        if values is not None and len(values) != len(part):
+            raise ConfigError(f"{name}: there are {len(part)} examples, but {len(values)} {key}")
+    parts = [
+        replace(
+            part,
+            fingerprint=(scan.sha256,),
+            labels=y if kind == "classes" else None,
+            label_names=names,
+            classes=classes,
+        ).with_collate(part.collate)
+        for part, scan, y in zip(parts, scans, ys, strict=True)
+    ]
+    if len(parts) == 1:
+        train, test = fixed_split(ys[0].numpy() if kind == "classes" else np.zeros(len(first), dtype=np.int64))
+        if not len(test):
+            raise ConfigError(f"{name}: every class has fewer than 5 examples, too few for a test set; give test")
+        parts, ys = [parts[0].subset(train), parts[0].subset(test)], [ys[0][train], ys[0][test]]
+        ids = None if ids is None else ids[train]
+    return {
+        "train_x": parts[0], "train_y": ys[0], "test_x": parts[1], "test_y": ys[1], "classes": classes, "name": name,
+        "train_ids": ids, "targets": kind, "label_names": names, "client_names": client_names,
+    }  # fmt: skip
+
+
+def _kept_labels(part: Examples, scan: Scan) -> Tensor:
+    """One number for each example, for partitions: its target if that is a single number, otherwise 0."""
+    if scan.labels is None:
+        return torch.zeros(len(part), dtype=torch.int64)
+    return as_labels(f"{part.name}: labels", part.targets, scan.labels)
+
+
+def _scan(part: Examples, labels: Any, fingerprint: str | None, is_training: bool) -> Scan:
+    """Read all examples, unless the arguments already have everything that the pass would find."""
+    client = part.client if is_training else None
+    with part.naming_errors():
+        if first_sha256(part.source, 0) != first_sha256(part.source, 0):
+            raise ConfigError(
+                "an example changed when it was read a second time with the same seed; draw random numbers from the "
+                "global generators of torch, NumPy or Python, and keep no state in the data set"
+            )
+        with seeded(0):
+            example = part.source[0]
+        for key in (part.label, client, *(part.features or ())):
+            keys = list(example) if isinstance(example, Mapping) else []
+            if key is not None and key not in keys:
+                raise ConfigError(f"an example has no key {key}, {suggest(key, keys) if keys else 'it is no mapping'}")
+    batch_labels = part.first_batch()[1]
+    is_single = part.targets == "classes"
+    if not is_single:
+        with part.naming_errors():
+            is_single = part.as_targets(batch_labels).ndim == 1
+    needs_labels = labels is None and is_single
+    needs_classes = part.targets == "sequence" and part.classes is None
+    total, found, clients, largest = hashlib.sha256(), [], [], 0
+    if fingerprint is None or needs_labels or needs_classes or client:
+        with seeded(0), part.naming_errors():
+            for position in range(len(part)):
+                item = part.source[position]
+                if fingerprint is None:
+                    total.update(content_sha256(hashable(item)).encode())
+                if client:
+                    clients.append(item[client])
+                if needs_classes:
+                    largest = max(largest, int(part.as_targets(part.joined([item])[1]).max()))
+                elif needs_labels:
+                    is_collated = part.collate is not None and batch_labels is not None
+                    label = part.joined([item])[1][0] if is_collated else inputs_and_target(item, part.label)[1]
+                    if label is None:
+                        part.as_targets(None)  # raises ConfigError
+                    found.append(as_array("a label", label).tolist())
+    sha256 = total.hexdigest() if fingerprint is None else str(fingerprint)
+    return Scan(sha256, found if needs_labels else labels, clients, largest)

@@ -1,0 +1,77 @@
+"""A batch together with the way to compute a module's outputs and loss for it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+
+import torch
+from torch import Tensor, nn
+
+from fedsim.data.labels import IGNORED
+from fedsim.problems.calls import Forward, ModuleCall
+from fedsim.problems.measures import Measure
+
+
+@dataclass
+class Batch:
+    """The examples of one local step.
+
+    Attributes:
+        inputs: a tensor ``[n, ...]``, or :class:`~fedsim.data.batches.Inputs` if there are several.
+        targets: the targets ``[n, ...]``.
+    """
+
+    inputs: Any
+    targets: Tensor
+    _call: ModuleCall
+    _loss: Measure
+    _dtype: torch.dtype
+    _norms: Sequence[str] = ()
+    """Names of the layers with running statistics."""
+
+    def __len__(self) -> int:
+        return len(self.targets)
+
+    def forward(self, module: nn.Module) -> Forward:
+        """Call the problem's module, or a copy of it; for a single example, BatchNorm uses its running statistics."""
+        try:
+            return self._call(module, self.inputs, self.targets)
+        except ValueError:
+            if len(self) > 1 or not self._norms:
+                raise
+        # BatchNorm has raised the error, because one example has no variance.
+        training = [part for part in map(module.get_submodule, self._norms) if part.training]
+        for part in training:
+            part.training = False
+        try:
+            return self._call(module, self.inputs, self.targets)
+        finally:
+            for part in training:
+                part.training = True
+
+    def outputs(self, module: nn.Module) -> Tensor:
+        """Return the module's logits or predicted numbers, ``[n, ...]``."""
+        outputs: Tensor = self.forward(module).outputs
+        return outputs.to(self._dtype)
+
+    def loss(self, module: nn.Module) -> Tensor:
+        """Return the problem's mean loss of the module."""
+        return self.loss_of(self.forward(module))
+
+    def loss_of(self, forward: Forward) -> Tensor:
+        """Return the problem's mean loss of a forward pass: ``forward.loss``, or if that is None, of its outputs."""
+        if forward.loss is not None:
+            # The mean over no labels is NaN, while torch's cross-entropy gives it the gradient 0.
+            is_empty = forward.targets.dtype is torch.int64 and bool((forward.targets == IGNORED).all())
+            return forward.loss.nan_to_num() * 0 if is_empty else forward.loss
+        outputs = forward.outputs.to(self._dtype)
+        if outputs.is_meta or not torch.is_autocast_enabled(outputs.device.type):
+            return self._loss.mean(outputs, forward.targets)
+        with torch.autocast(outputs.device.type, enabled=False):
+            return self._loss.mean(outputs, forward.targets)
+
+
+Objective: TypeAlias = Callable[[nn.Module, Batch], Tensor]
+"""Returns the number that a local step reduces, for the module in training mode and a batch."""

@@ -1,0 +1,191 @@
+"""Calls a user's module with a batch, and finds its logits and its loss in what it returns.
+
+A module takes one tensor, or several or named inputs. It returns a tensor, or an object or mapping with ``logits``,
+``loss`` or both, as the models of Hugging Face do. :func:`find_call` tries the module once, and returns the
+:class:`ModuleCall` that training and evaluation use. The module is not wrapped, so its parameters keep their names.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from fedsim.core.errors import ConfigError, error_text, warn_once
+from fedsim.data.batches import Inputs
+from fedsim.data.labels import IGNORED
+
+LABEL_ARGUMENTS = ("labels", "label", "targets", "target", "y")
+"""Names of the argument by which a module may take the targets, to compute its own loss."""
+
+
+class Forward(NamedTuple):
+    """The result of a forward pass."""
+
+    outputs: Any
+    """The logits or predicted numbers, a tensor ``[n, ...]``; None if the module returns only a loss."""
+    targets: Tensor
+    """The targets of ``outputs``. For a causal model, they are shifted by one position."""
+    loss: Tensor | None
+    """The module's own mean loss; None if the problem's loss is a function of outputs and targets."""
+    returned: Any
+    """What the module has returned."""
+
+
+@dataclass(frozen=True)
+class ModuleCall:
+    """Calls a module, or any copy of it. The defaults are for a module from one tensor to its outputs.
+
+    Attributes:
+        keyword: the name by which a single input is passed; None passes it by position.
+        unused: names of inputs that the module does not take.
+        labels: the name by which the targets are passed; None if they are not passed.
+        own_loss: whether the loss that the module returns is trained.
+        shift: whether the output at a position predicts the label of the next position.
+        aligns_masks: whether outputs ``[n, channels, height, width]`` for targets ``[n, height, width]`` are given the
+            form that fedsim's losses take.
+    """
+
+    keyword: str | None = None
+    unused: tuple[str, ...] = ()
+    labels: str | None = None
+    own_loss: bool = False
+    shift: bool = False
+    aligns_masks: bool = False
+
+    def __call__(self, module: Any, inputs: Any, targets: Tensor) -> Forward:
+        """Return the result of a forward pass for a batch."""
+        returned = self.returned(module, inputs, targets)
+        outputs = returned if isinstance(returned, Tensor) else part_of(returned, "logits")
+        if self.shift:  # the targets are shifted, because a slice of the logits would be copied
+            targets = functional.pad(targets[:, 1:], (0, 1), value=IGNORED)
+        if self.aligns_masks and isinstance(outputs, Tensor) and outputs.shape[2:] == targets.shape[1:]:
+            outputs = outputs.movedim(1, -1) if targets.dtype is torch.int64 else outputs.squeeze(1)
+        return Forward(outputs, targets, part_of(returned, "loss").mean() if self.own_loss else None, returned)
+
+    def returned(self, module: Any, inputs: Any, targets: Tensor) -> Any:
+        """Call the module, and return what it returns."""
+        named = {}
+        if self.labels is not None:
+            named[self.labels] = targets.float() if targets.dtype is torch.bool else targets
+        if isinstance(inputs, Inputs):
+            named |= {name: each for name, each in inputs.kwargs.items() if name not in self.unused}
+            return module(*inputs.args, **named)
+        return module(inputs, **named) if self.keyword is None else module(**{self.keyword: inputs}, **named)
+
+
+PLAIN = ModuleCall()
+
+
+def part_of(returned: Any, name: str) -> Any:
+    """The item or attribute ``name`` of what a module has returned; None if there is none."""
+    return returned.get(name) if isinstance(returned, Mapping) else getattr(returned, name, None)
+
+
+def call_by_signature(module: nn.Module, names: list[str]) -> ModuleCall:
+    """Return the call of a module that takes no targets, for inputs with these ``names``."""
+    arguments, takes_any = _arguments(module)
+    if len(names) == 1:
+        return ModuleCall(keyword=names[0] if names[0] in arguments else None)
+    unused = tuple(name for name in names if name not in arguments)
+    if takes_any or not unused or len(unused) == len(names):  # without any of the names, the first call fails
+        return PLAIN
+    warn_once(f"model: {type(module).__name__} has no argument {', '.join(unused)}, so this part of the data is unused")
+    return ModuleCall(unused=unused)
+
+
+def label_argument(module: nn.Module) -> str | None:
+    """The name by which the module may take targets; None if it cannot take them."""
+    arguments, takes_any = _arguments(module)
+    return next((name for name in LABEL_ARGUMENTS if name in arguments[1:]), "labels" if takes_any else None)
+
+
+def _arguments(module: nn.Module) -> tuple[list[str], bool]:
+    """The names of the arguments of ``forward``, and whether it takes any other name, too."""
+    try:
+        parameters = inspect.signature(module.forward).parameters
+    except (TypeError, ValueError):  # TorchScript
+        return [], False
+    return list(parameters), any(each.kind is each.VAR_KEYWORD for each in parameters.values())
+
+
+def find_call(module: nn.Module, call: ModuleCall, inputs: Any, targets: Tensor, own_loss: bool | None) -> ModuleCall:
+    """Try whether a module in evaluation mode computes a loss of the targets, and return how to call it.
+
+    Args:
+        module: the module.
+        call: the result of :func:`call_by_signature`.
+        inputs: inputs of some examples.
+        targets: their targets.
+        own_loss: whether the module's loss is to be trained; None if it is trained provided that there is one.
+
+    Raises:
+        ConfigError: if ``own_loss`` is True, and the module returns no loss.
+    """
+    with_labels = replace(call, labels=label_argument(module))
+    without = _attempt(call, module, inputs, targets)
+    if isinstance(without, Tensor) and not own_loss:
+        return call
+    returned = _attempt(with_labels, module, inputs, targets)
+    if not isinstance(part_of(returned, "loss"), Tensor):
+        # Without its loss, a shift of the labels would go unnoticed; so an error is not passed over.
+        is_broken = isinstance(returned, Exception) and with_labels.labels in _arguments(module)[0]
+        if not own_loss and not (is_broken and own_loss is None):
+            return call
+        if isinstance(returned, Exception):
+            reason = error_text(returned).partition("\n")[0]
+            raise ConfigError(
+                f"model: {type(module).__name__} cannot take {described(inputs)} with targets of shape "
+                f"{list(targets.shape[1:])} ({reason})"
+            ) from returned
+        raise ConfigError(f"problem.loss=model: {type(module).__name__} returns no loss; choose another loss")
+    shift = with_labels.labels is not None and _is_causal(with_labels, module, inputs, targets)
+    if own_loss is False:
+        return replace(with_labels if isinstance(without, Exception) else call, shift=shift)
+    return replace(with_labels, own_loss=True, shift=shift)
+
+
+def _attempt(call: ModuleCall, module: nn.Module, inputs: Any, targets: Tensor) -> Any:
+    """What the module returns, or the exception that it raises."""
+    try:
+        with torch.random.fork_rng(devices=[]):  # so that all attempts draw the same numbers
+            return call.returned(module, inputs, targets)
+    except Exception as error:  # user code may raise anything
+        return error
+
+
+def _is_causal(call: ModuleCall, module: nn.Module, inputs: Any, targets: Tensor) -> bool:
+    """Whether the module's loss depends on the label of the second position, but not on that of the first."""
+    if targets.ndim != 2 or targets.dtype is not torch.int64 or targets.shape[1] < 2:
+        return False
+
+    # Without other labels than two, the change of one is not lost in the rounding of a mean.
+    others = torch.full_like(targets, IGNORED)
+    if isinstance(_attempt(call, module, inputs, others), Exception):  # the module has another mark for padding
+        others = targets
+
+    def depends_on(position: int) -> bool:
+        labels = others.clone()
+        labels[0, :2] = 0
+        before = part_of(_attempt(call, module, inputs, labels.clone()), "loss")
+        labels[0, position] = 1
+        after = part_of(_attempt(call, module, inputs, labels), "loss")
+        return before is None or after is None or not torch.equal(before, after)
+
+    return not depends_on(0) and depends_on(1)
+
+
+def described(inputs: Any) -> str:
+    """The shapes of the inputs of one example, for error messages."""
+    if not isinstance(inputs, Inputs):
+        return f"examples of shape {list(inputs.shape[1:])}"
+    named = [*(("", each) for each in inputs.args), *((f"{name}=", each) for name, each in inputs.kwargs.items())]
+    parts = [
+        f"{name}{list(each.shape[1:]) if isinstance(each, Tensor) else type(each).__name__}" for name, each in named
+    ]
+    return f"the inputs ({', '.join(parts)})"
