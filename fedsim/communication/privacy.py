@@ -314,7 +314,8 @@ class Accountant:
         low, high = NOISE_RANGE
         smallest = self._epsilon_after(releases, high)
         if smallest > target:
-            raise ConfigError(f"privacy.epsilon={target:g}: must be above {smallest:.2g}, or raise privacy.delta")
+            key = "epsilon" if target == self.privacy.epsilon else "budget"
+            raise ConfigError(f"privacy.{key}={target:g}: must be above {smallest:.2g}, or raise privacy.delta")
         # Rounded, so that machines whose logarithms differ in the last bits choose the same noise.
         while low < (middle := float(f"{math.sqrt(low * high):.4g}")) < high:
             low, high = (middle, high) if self._epsilon_after(releases, middle) > target else (low, middle)

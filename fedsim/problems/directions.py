@@ -27,7 +27,8 @@ _WEAK = {"score", "top1", "top5"}
 
 _MODIFIERS = {
     "neg", "negated", "negative", "minus", "inv", "inverse", "not", "drop", "gap", "diff", "difference", "decrease",
-    "reduction", "gain", "improvement", "variance", "deviation", "spread", "disparity", "to",
+    "reduction", "gain", "improvement", "variance", "deviation", "spread", "disparity", "to", "free", "no", "non",
+    "without",
 }  # fmt: skip
 """Words that may reverse the other words of a name, as in ``neg_mse``, ``accuracy_drop`` or ``rounds_to_accuracy``."""
 

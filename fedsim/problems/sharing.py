@@ -93,6 +93,10 @@ class Sharing:
         """The places of the shared and of the private items in the whole vector, ``[d]`` and ``[q]``."""
         self.is_private = is_private[: self.parameter_count]
         """``[p]``: whether each trained parameter is private. Private running statistics are not included."""
+        if self.parameter_count and self.is_private.all():
+            warn_once(
+                "problem.private: all parameters are private, so clients share none; take a model with more layers"
+            )
         starts = accumulate((prod(shape) for shape in whole_layout.shapes), initial=0)
         trained = [name for name, at in zip(whole_layout.names, starts, strict=False) if at < self.parameter_count]
         self.private_parameters = tuple(name for name in trained if name in private_names)

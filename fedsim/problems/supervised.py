@@ -232,7 +232,7 @@ class Supervised(LabelledProblem):
         """Reject shares of held-out examples that do not fit personal models, which ``setting`` has turned on."""
         if not self.client_test:
             raise ConfigError(
-                f"{setting}: personal models are tested on examples of their clients, set client_test=0.2"
+                f"{setting}: personal models are tested on examples of their clients, set problem.client_test=0.2"
             )
         if self.client_validation:
             raise ConfigError(

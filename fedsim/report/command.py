@@ -21,6 +21,7 @@ from fedsim.report.comparison import (
     choose_target,
     compare,
     find_baselines,
+    reversed_metrics,
     unequal_conditions,
 )
 from fedsim.report.formats import as_csv, as_markdown, print_rich, printable
@@ -91,11 +92,20 @@ def main(
     targets = _targets(complete, metric, levels, better, warn)
     for line in unequal_conditions(complete):
         warn(line)
+    for label, runs in groups.items():
+        for run in runs:
+            # Later formats store the directions that a problem has stated.
+            if run.manifest.get("format", 1) in (0, 1) and (names := reversed_metrics(run)):
+                warn(
+                    f"group {label}, seed {run.seed}: an earlier fedsim took the direction of {', '.join(names)} the "
+                    "wrong way round, so the run's target and its columns *_worst are wrong; run it again"
+                )
     baselines = {} if baseline is None else find_baselines(complete, baseline, warn)
     comparison = compare(groups, targets, baselines)
     for label, by_seed in comparison.diverged.items():
         seeds = "; ".join(f"seed {seed}: {how}" for seed, how in by_seed.items())
-        warn(f"group {label}: diverged ({seeds}); lower its learning rate, such as local.lr")
+        noise = "its noise by a smaller privacy.clip, or " if label in comparison.guarantees else ""
+        warn(f"group {label}: diverged ({seeds}); lower {noise}its learning rate, such as local.lr")
     tables = text_tables(comparison)
     texts = {"csv": as_csv(comparison), "md": as_markdown(tables)}
     if format == "rich":

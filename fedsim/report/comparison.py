@@ -305,12 +305,15 @@ SIMILAR_WORK = 1.1
 
 
 def unequal_conditions(groups: Groups) -> list[str]:
-    """Return warnings if groups differ in weighting, batch size or local work.
+    """Return warnings if groups differ in their problem, weighting, batch size or local work.
 
     Such a difference may be the true reason for a result that is attributed to the method.
     """
     firsts = [runs[0] for runs in groups.values()]  # the runs of a group have the same settings
     lines = []
+    problems = sorted({str(run.setting("problem._target_")).rpartition(".")[2] for run in firsts} - {"None"})
+    if len(problems) > 1:
+        lines.append(f"groups learn different problems ({', '.join(problems)}), so their metrics cannot be compared")
     weightings = sorted({str(run.setting("strategy.weighting")) for run in firsts} - {"None"})
     if len(weightings) > 1:
         names = ", ".join(weightings)
@@ -329,6 +332,26 @@ def unequal_conditions(groups: Groups) -> list[str]:
         texts = "; ".join(f"{label}: {examples:.0f}" for label, examples in examples_per_update.items())
         lines.append(f"groups differ in local work (examples per update: {texts})")
     return lines
+
+
+def reversed_metrics(run: Run) -> list[str]:
+    """Return the metrics whose direction a run has taken the wrong way round, as fedsim 0.1.0 did for ``top1_error``.
+
+    Such a run has stopped at a target that it had not reached, or has stored its best clients as the worst.
+    """
+    ends = {str(name): float(run.column(name)[-1]) for name in run.history.columns if run.has_metric(name)}
+    # Pairs of a metric and a bound that its last value must reach.
+    bounds = [(name, ends[f"{name}_worst"]) for name in ends if f"{name}_worst" in ends]
+    level, name = run.setting("target") or run.setting("stop.target"), f"val_{main_metric(ends)}"
+    if run.summary.get("stopped") == "target" and isinstance(level, (int, float)) and name in ends:
+        bounds.append((name, level))
+    signs = {"larger": 1, "smaller": -1, None: 0}
+    return [
+        name
+        for name, bound in bounds
+        if signs[direction(name, _stated_directions(run))] * (bound - ends[name]) > 0
+        and not math.isclose(bound, ends[name], rel_tol=1e-6)
+    ]
 
 
 def find_baselines(groups: Groups, name: str, warn: Warn = print_warning) -> dict[str, str]:

@@ -16,6 +16,7 @@ import sys
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from importlib import metadata
+from itertools import islice
 from pathlib import Path
 from types import FunctionType, SimpleNamespace
 from typing import Any
@@ -189,8 +190,8 @@ def implied_by(config: Mapping[str, Any], objects: Iterable[Any] = ()) -> dict[s
     return implied_settings(config, _as_yaml, objects)
 
 
-def changed_setting(stored: Run, config: Mapping[str, Any], identity: Mapping[str, Any]) -> str:
-    """Return a setting in which a stored run differs from a present one, with both values; empty if there is none.
+def changed_setting(stored: Run, config: Mapping[str, Any], identity: Mapping[str, Any], most: int = 1) -> str:
+    """Return up to ``most`` settings in which a stored run differs from a present one, with both values, as a text.
 
     Settings that were added after the stored run are no difference if they have the values of the old behaviour.
     """
@@ -199,7 +200,8 @@ def changed_setting(stored: Run, config: Mapping[str, Any], identity: Mapping[st
         return ""
     if stored_sha256 != config_sha256(stored.config):
         return "its config.yaml was edited"
-    return next(iter(changed_settings((_hashed(stored.config), stored.manifest), (_hashed(config), identity))), "")
+    changes = changed_settings((_hashed(stored.config), stored.manifest), (_hashed(config), identity))
+    return "; ".join(islice(changes, most))
 
 
 def _hashed(config: Mapping[str, Any]) -> Any:

@@ -43,7 +43,11 @@ def prepare_privacy(sim: Simulation) -> None:
         chosen = None if privacy.epsilon is None else accountant.privacy.noise_multiplier
         sim.strategy.aggregator = PrivateMean(privacy, planned, sim.channel.noise_source, chosen)
     if accountant.is_spent():
-        raise ConfigError(f"privacy.budget={privacy.budget}: the first update would exceed it, use more noise")
+        least = accountant.noise_for(1, privacy.budget or 0)
+        raise ConfigError(
+            f"privacy.budget={privacy.budget}: the first update would exceed it; it needs privacy.noise_multiplier="
+            f"{least:g}, and k updates of one client need about sqrt(k) times as much"
+        )
 
 
 def _sampling_rate(sim: Simulation) -> float | None:

@@ -59,8 +59,9 @@ def redirect(path: Path, config: Mapping[str, Any], identity: Mapping[str, Any])
         config: the settings of the new run.
         identity: the identity of the new run.
     """
-    setting = changed_setting(load_unfinished(path), config, identity)
+    setting = changed_setting(load_unfinished(path), config, identity, most=10)
     folder = announce(path)
     if setting:
-        print_warning(f"{path}: has other settings than {folder} ({setting}); for the same run, pass them explicitly")
+        remedy = f"for the same run, delete {folder} and pass them explicitly"
+        print_warning(f"{path}: has other settings than {folder} ({setting}); {remedy}")
     return folder, (folder / MARKER).exists()

@@ -175,6 +175,8 @@ class Run:
         if name is not None:
             value = summary["metrics"][name]
             parts.append(f"{name} not finite" if value is None else f"{name} {value:.4g}")
+        if summary.get("diverged"):
+            parts.append("DIVERGED")
         if self.guarantee is not None:
             parts.append(self.guarantee.describe())
         for outcome in ("rejected", "failed"):

@@ -33,6 +33,7 @@ def summarise(sim: Simulation) -> dict[str, Any]:
         "outcomes": dict(sorted(sim.tasks.outcomes.items())),
         # Clients do not send these parameters, so the saved model has their initial values.
         **({"initial_in_model": private_names} if private_names else {}),
+        **({"diverged": True} if sim.warnings["divergence"] else {}),
         **({"privacy": guarantee.as_json()} if guarantee else {}),
         **({"better": directions} if (directions := sim.problem.metric_directions) else {}),
         "metrics": {name: value if np.isfinite(value) else None for name, value in sim.evaluation.latest.items()},

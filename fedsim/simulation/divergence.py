@@ -101,9 +101,8 @@ def remedy(strategy: Strategy, channel: Channel) -> str:
         for key, value in rates.items()
         if value is not None
     ]
-    advice = f"lower {' or '.join(settings) or 'the step size of the strategy'}"
-    if channel.privacy.active:
-        advice += ", or the noise by a smaller privacy.clip"
+    noise = "the noise by a smaller privacy.clip, or " if channel.privacy.active else ""
+    advice = f"lower {noise}{' or '.join(settings) or 'the step size of the strategy'}"
     if channel.attackers:
         advice += "; against attackers, use a robust rule such as aggregator=median"
     return advice

@@ -31,7 +31,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.runs import print_warning
 from fedsim.sweeps.index import check_folder
 from fedsim.sweeps.members import MemberRunner, Objective, Outcome
-from fedsim.sweeps.validation import check_members, plugin_choice, values_by_key
+from fedsim.sweeps.validation import check_members, plugin_choice, values_by_key, warn_of_own_defaults
 
 
 def sweep(words: Sequence[str], processes: int | None = None, allow_changes: bool = False) -> int:
@@ -65,6 +65,7 @@ def sweep(words: Sequence[str], processes: int | None = None, allow_changes: boo
         name = "${member_name:" + keys + "}"
         overrides.append(f"hydra.sweep.subdir={quoted(name)}")
     objective = check_members(config, [*params, *overrides], varied)
+    warn_of_own_defaults([*params, *overrides], varied)
 
     folder, runner = given_folder or new_folder(), MemberRunner(allow_changes)
     overrides.append(f"hydra.sweep.dir={quoted(folder, literally=True)}")

@@ -130,7 +130,8 @@ def next_action(
     old_manifest = stored.manifest
     if setting := changed_setting(stored, assembly.config, identity):
         raise ConfigError(
-            f"out={path}: has a run with other settings ({setting}); give another directory or overwrite=true"
+            f"out={path}: has a run with other settings ({setting}); give another directory or overwrite=true, or "
+            "the stored value to keep the run"
         )
     # Members with different seeds share an entry. If the data depend on the seed, there is nothing to compare.
     if data is not None and not data["data_depends_on_seed"] and not same_data(old_manifest, data):

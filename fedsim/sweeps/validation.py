@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import product
+from pathlib import Path
 from typing import Any
 
 from hydra.core.override_parser.types import Override
@@ -17,6 +18,7 @@ from fedsim.configuration.compose import (
     resolved,
     swept_values,
 )
+from fedsim.configuration.own_defaults import own_default_overrides
 from fedsim.core.checks import check_int
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.problems.directions import assume_direction
@@ -78,6 +80,14 @@ def check_members(
     if not is_search and launcher != "fedsim":  # fedsim's launcher gives each member a different name
         _check_names(configs, launcher)
     return objective
+
+
+def warn_of_own_defaults(overrides: Sequence[str], varied: Mapping[str, Sequence[str]]) -> None:
+    """Warn if some strategies of a sweep bring settings of their own, which would decide the comparison."""
+    given = {each.key_or_group: each.value() for each in parse(overrides)}
+    for name in varied.get("strategy", ()):
+        if own := own_default_overrides({**given, "strategy": name}, Path.cwd()):
+            warn_once(f"strategy={name}: brings {' '.join(own)}; for equal settings in all runs, give problem=")
 
 
 def _check_names(configs: Sequence[DictConfig], launcher: str) -> None:
