@@ -214,7 +214,7 @@ class GroupTrainer(Trainer):
         try:
             with self._seeded(info, tasks):
                 rule = copy.copy(info.rule)  # if the rule changes its attributes, other tasks must not get them
-                payload = on_device(rule.run(context), "cpu")
+                payload = on_device(context.run(rule), "cpu")
                 drawn = len(tasks) > 1 and info.runs_user_code and has_drawn(STACK_SEED, self.device)
             if not drawn:
                 return self._make_results(tasks, payload, context)
@@ -414,7 +414,7 @@ class GroupTrainer(Trainer):
         """Train a stack, and return the tensors in the payload and in the state of its last task."""
         context = self._make_context(tasks, self._make_batches(tasks))
         with seeded(STACK_SEED, self.device):
-            payload = on_device(copy.copy(rule).run(context), "cpu")
+            payload = on_device(context.run(copy.copy(rule)), "cpu")
         result = self._make_results(tasks, payload, context)[-1]
         return [*result.payload.values(), *result.state.values()]
 
