@@ -122,6 +122,8 @@ class Inversion:
         has_statistics = sharing is not None and len(sharing.initial) > sharing.parameter_count
         if not isinstance(sim.problem, Classification) or has_statistics:
             raise ConfigError("inversion: needs classification with a model without running statistics")
+        if not isinstance(sim.problem.train_x, Tensor):
+            raise ConfigError("inversion: needs examples in one tensor, not data that are read in batches")
         self.problem, self._sim = sim.problem, sim
         sim.channel.listener = self._store
 

@@ -20,6 +20,7 @@ from torch import Tensor
 from fedsim.core.checks import check_choice, check_int, suggest
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.data.arrays import as_inputs, fixed_split
+from fedsim.data.augmentation import check_augment
 from fedsim.data.batches import LABEL_COLUMNS as LABEL_COLUMNS
 from fedsim.data.batches import inputs_and_target
 from fedsim.data.examples import READ_TWICE as READ_TWICE
@@ -27,7 +28,15 @@ from fedsim.data.examples import Collate, Examples, as_features, first_sha256, i
 from fedsim.data.frames import frame_column, frame_features, has_categories
 from fedsim.data.hashing import content_sha256
 from fedsim.data.labels import IGNORED, TARGETS, as_labels, number_classes, number_clients
-from fedsim.data.scaling import standardised, standardised_features, standardised_images
+from fedsim.data.scaling import (
+    Moments,
+    as_pixels,
+    channel_moments,
+    given_moments,
+    rescaled,
+    standardised,
+    standardised_features,
+)
 from fedsim.data.scanning import lazy_fields
 
 if TYPE_CHECKING:
@@ -81,6 +90,9 @@ class Dataset:
             them in ``clients.parquet``.
         pooled_statistics: what was computed from the examples of all clients to make the inputs: ``scaling``,
             ``categories``. A private run warns that its epsilon does not cover them.
+        augment: random changes of the images in each training batch, ``crop`` and ``flip``; None for none.
+        moments: mean and standard deviation by which each channel of images in 0 to 1 was standardised; None if the
+            inputs are no such images.
 
     Raises:
         ConfigError: for empty, mismatched or non-finite arrays, and for labels outside the classes.
@@ -98,14 +110,25 @@ class Dataset:
     label_names: tuple[Any, ...] | None = field(default=None, compare=False)
     client_names: tuple[Any, ...] | None = field(default=None, compare=False)
     pooled_statistics: tuple[str, ...] = field(default=(), compare=False)
+    augment: tuple[str, ...] | None = None
+    moments: Moments | None = field(default=None, compare=False)
 
     def __post_init__(self) -> None:
         if check_choice("targets", self.targets, TARGETS) in ("classes", "sequence"):
             object.__setattr__(self, "classes", check_int("classes", self.classes, minimum=2))
         elif self.classes is not None:
             raise ConfigError(f"classes={self.classes}: must be None for targets={self.targets}")
-        if self.is_lazy:  # from_examples has checked the labels, and each batch is checked when it is read
-            return
+        if not self.is_lazy:  # otherwise from_examples has checked the labels, and a batch is checked when it is read
+            self._check_tensors()
+        object.__setattr__(self, "augment", check_augment(self.augment))
+        if self.augment and len(self.shape) != 3:
+            raise ConfigError(
+                f"data.augment={list(self.augment)}: needs images [channels, height, width], an example of {self.name} "
+                f"is {list(self.shape) or 'several inputs'}"
+            )
+
+    def _check_tensors(self) -> None:
+        """Convert all arrays to tensors, and check that they match."""
         for part in ("train", "test"):
             x = as_inputs(f"{self.name}: {part}_x", getattr(self, f"{part}_x"))
             y = as_labels(f"{self.name}: {part}_y", self.targets, getattr(self, f"{part}_y"))
@@ -156,6 +179,9 @@ class Dataset:
         shape: Sequence[int] | None = None,
         scaling: str = "images",
         name: str = "data",
+        augment: Sequence[str] | None = None,
+        mean: Sequence[float] | float | None = None,
+        std: Sequence[float] | float | None = None,
     ) -> Dataset:
         """Create a data set from arrays.
 
@@ -196,6 +222,10 @@ class Dataset:
                 - ``all``: all values together, or of arrays ``[n, channels, height, width]`` each channel
                 - ``none``: no values
             name: name of the data in error messages.
+            augment: random changes of the images in each training batch: ``crop``, ``flip`` or both.
+            mean: mean by which images in 0 to 1 are standardised, one number or one for each channel; None for that
+                of ``x_train``.
+            std: standard deviation, in the form of ``mean``.
 
         Raises:
             ConfigError: if the arrays do not match, or contain values that a model cannot be trained on.
@@ -221,11 +251,10 @@ class Dataset:
             inputs = [inputs[0][train], inputs[0][test]]
             labels = [labels[0][train], labels[0][test]]
             ids = None if ids is None else ids[train]
-        scaled_train, scaled_test = _scaled(name, inputs[0], inputs[1], scaling)
-        pooled = SCALED if scaling != "none" and scaled_train is not inputs[0] else ()
-        return cls(
-            scaled_train, labels[0], scaled_test, labels[1], classes, name, ids, targets, names, client_names, pooled
-        )
+        x, moments = _scaled(name, inputs[0], inputs[1], scaling, mean, std)
+        pooled = SCALED if scaling != "none" and x[0] is not inputs[0] and mean is None else ()
+        fields = classes, name, ids, targets, names, client_names, pooled, check_augment(augment), moments
+        return cls(x[0], labels[0], x[1], labels[1], *fields)
 
     @classmethod
     def from_examples(
@@ -243,8 +272,11 @@ class Dataset:
         labels: Any = None,
         fingerprint: str | None = None,
         name: str = "data",
+        augment: Sequence[str] | None = None,
+        mean: Sequence[float] | float | None = None,
+        std: Sequence[float] | float | None = None,
     ) -> Dataset:
-        """Create a lazy data set, whose examples are read when their batch is due, and are not standardised.
+        """Create a lazy data set, whose examples are read when their batch is due.
 
         All examples are read once here, without being kept, for their labels and their hash. Random transformations
         are allowed, if they use the global generators of torch, NumPy or Python.
@@ -267,6 +299,9 @@ class Dataset:
             fingerprint: a text that changes whenever the examples change, in place of their hash. With ``labels`` or
                 ``classes``, it saves reading all examples here.
             name: name of the data in error messages.
+            augment: random changes of images, see :meth:`from_arrays`.
+            mean: mean by which images in 0 to 1 are standardised, see :meth:`from_arrays`; None leaves them unchanged.
+            std: standard deviation, in the form of ``mean``.
 
         Raises:
             ConfigError: if an example cannot be read, has no label, or differs between two reads with the same seed.
@@ -297,7 +332,28 @@ class Dataset:
         )
         parts = [replace(first, source=each, rows=np.arange(len(each))) for each in sources]
         given = [labels] * len(parts) if labels is None or test is None else labels
-        return cls(**lazy_fields(parts, given, clients, fingerprint))
+        data = cls(**lazy_fields(parts, given, clients, fingerprint), augment=check_augment(augment))
+        return data if mean is None and std is None else data.with_scaling(mean, std)
+
+    def with_scaling(self, mean: Any, std: Any) -> Dataset:
+        """Return a copy whose images are standardised by this mean and deviation, such as a pretrained model's.
+
+        Raises:
+            ConfigError: if the inputs are no images, or if it is not known how they were standardised.
+        """
+        if len(self.shape) != 3 or (self.moments is None and not self.is_lazy):
+            raise ConfigError(f"data.mean={mean}: needs images of pixels, which {self.name} does not have")
+        moments = given_moments(mean, std, self.shape[0])
+        return self if moments is None else self.with_moments(moments)
+
+    def with_moments(self, moments: Moments, pooled: bool = False) -> Dataset:
+        """As :meth:`with_scaling`; ``pooled`` says whether the moments were computed from the training examples."""
+        parts: Any = self.train_x, self.test_x
+        x = [
+            replace(each, moments=moments) if self.is_lazy else rescaled(each, self.moments, moments) for each in parts
+        ]
+        statistics = tuple(each for each in self.pooled_statistics if each not in SCALED) + (SCALED if pooled else ())
+        return replace(self, train_x=x[0], test_x=x[1], moments=moments, pooled_statistics=statistics)
 
     def with_collate(self, collate: Collate | None) -> Dataset:
         """Return a copy of a lazy data set whose batches are made by another function, see :meth:`from_examples`."""
@@ -418,6 +474,7 @@ class Dataset:
         names = getattr(train.features.get(label), "names", None)
         if names and options.get("targets", "classes") == "classes":
             options = {"label_names": names, **options}
+        are_chosen = features is not None
         if features is None:
             features = [each for each in train.column_names if each not in (label, client)]
         features = [features] if isinstance(features, str) else features
@@ -431,6 +488,11 @@ class Dataset:
         if not array_columns:
             frames = [part.to_pandas() for part in parts]
             return cls.from_frame(frames[0], label, *frames[1:], client=client, features=features, **options)
+        if len(array_columns) == 1 < len(features) and not are_chosen:  # the others are usually ids or texts
+            raise ConfigError(
+                f"{name}: column {array_columns[0]} holds images or lists; to pass other columns to the model, too, "
+                f"list them in features, or else give features=['{array_columns[0]}']"
+            )
         arrays = []
         try:
             if len(features) > 1:
@@ -578,10 +640,22 @@ def _labels_and_classes(
     return labels, max(*(int(each.max()) + 1 for each in labels), len(names or ()), 2), names
 
 
-def _scaled(name: str, train: Tensor, test: Tensor, scaling: str) -> tuple[Tensor, Tensor]:
-    """Standardise the inputs for training and for testing according to ``scaling``, one of ``SCALINGS``."""
-    if scaling == "images":
-        return standardised_images(name, train, test)
+def _scaled(
+    name: str, train: Tensor, test: Tensor, scaling: str, mean: Any, std: Any
+) -> tuple[tuple[Tensor, Tensor], Moments | None]:
+    """Standardise the inputs for training and for testing, and return them with the moments if they are images."""
+    pixels = as_pixels(name, train, test) if scaling == "images" else None
+    if pixels is not None:
+        channels = pixels[0].shape[1] if pixels[0].ndim > 2 else 1
+        moments = given_moments(mean, std, channels) or channel_moments(pixels[0])
+        return standardised(*pixels, moments), moments
+    if mean is not None or std is not None:
+        raise ConfigError(f"data.mean={mean}: needs scaling=images, and images with values in 0 to 1 or 0 to 255")
+    return (train, test) if scaling == "images" else _scaled_values(train, test, scaling), None
+
+
+def _scaled_values(train: Tensor, test: Tensor, scaling: str) -> tuple[Tensor, Tensor]:
+    """Standardise inputs according to ``scaling``: ``features``, ``all`` or ``none``."""
     if scaling == "features":
         return standardised_features(train, test)
     if scaling == "all":

@@ -18,6 +18,7 @@ from fedsim.core.randomness import seeded
 from fedsim.data.batches import Inputs, inputs_and_target, map_tensors, stacked, stacked_inputs
 from fedsim.data.hashing import content_sha256
 from fedsim.data.labels import IGNORED, as_labels, number_classes
+from fedsim.data.scaling import Moments, rescaled
 
 Collate = Callable[[list[Any]], Any]
 """Joins a list of examples to a batch: a mapping, or a tuple of inputs and targets."""
@@ -45,6 +46,7 @@ class Examples:
         dtype: the dtype of floats in batches.
         device: the device of batches.
         name: name of the data in error messages.
+        moments: by which images in 0 to 1 are standardised; None leaves them as they are.
     """
 
     source: Any = field(compare=False, repr=False)
@@ -61,6 +63,7 @@ class Examples:
     dtype: torch.dtype = field(default=torch.float32, compare=False)
     device: torch.device = field(default=torch.device("cpu"), compare=False)
     name: str = "data"
+    moments: Moments | None = None
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -95,6 +98,8 @@ class Examples:
             if len(targets) != len(positions):
                 raise ConfigError(f"collate must return one target for each of {len(positions)} examples")
         values = (*inputs.args, *inputs.kwargs.values())
+        if self.moments is not None:
+            values = (rescaled(values[0], None, self.moments),)
         is_one_tensor = len(values) == 1 and isinstance(values[0], Tensor)
         return map_tensors(values[0] if is_one_tensor else inputs, self._placed), self._placed(targets)
 

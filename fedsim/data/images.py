@@ -2,8 +2,8 @@
 
 Each class, except the base class :class:`IdxImages`, is a choice of the configuration group ``data``. Its constructor
 searches for the files, and ``load()`` reads the files when a run is prepared. Each channel is standardised by its mean
-and standard deviation in the training images. :class:`Embedded`, the default of all problems with images, is part of
-fedsim and needs no other files.
+and standard deviation in the training images, unless others are given. :class:`Embedded`, the default of all problems
+with images, is part of fedsim and needs no other files.
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ from typing_extensions import override
 from fedsim.core.checks import check_choice, check_path
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.safe_pickle import unpickled
-from fedsim.data.dataset import SCALED, Dataset
+from fedsim.data.dataset import Dataset
 from fedsim.data.files import unreadable
-from fedsim.data.scaling import Bytes, standardise_pixels, standardised
+from fedsim.data.image_source import ImageSource
+from fedsim.data.scaling import Bytes, standardise_pixels
 
 EMBEDDED_MEAN = 0.2869149360
 EMBEDDED_STD = 0.3537792666
@@ -34,7 +35,7 @@ EMBEDDED_STD = 0.3537792666
 that loading the images does not compute them."""
 
 
-class Embedded:
+class Embedded(ImageSource):
     """6,000 training and 1,000 test images of Fashion-MNIST that are part of fedsim, ``[n, 1, 28, 28]`` in 10 classes.
 
     Source: Xiao, Rasul and Vollgraf 2017, MIT licence (``embedded/NOTICE``).
@@ -43,7 +44,9 @@ class Embedded:
     def load(self) -> Dataset:
         """Return the images and their labels."""
         train_x, train_y, test_x, test_y = (each.clone() for each in _embedded_tensors())
-        return Dataset(train_x, train_y, test_x, test_y, 10, "embedded")
+        moments = ((EMBEDDED_MEAN, EMBEDDED_STD),)
+        data = Dataset(train_x, train_y, test_x, test_y, 10, "embedded", augment=self.augment, moments=moments)
+        return data if self.mean is None else data.with_scaling(self.mean, self.std)
 
 
 @cache  # decompressing the file takes longer than a short run
@@ -57,7 +60,7 @@ def _embedded_tensors() -> tuple[Tensor, Tensor, Tensor, Tensor]:
     return train_x, train_y, test_x, test_y
 
 
-class IdxImages:
+class IdxImages(ImageSource):
     """Base class for grey images ``[n, 1, height, width]`` of ten classes, in four IDX files (see :func:`read_idx`).
 
     Attributes:
@@ -81,7 +84,12 @@ class IdxImages:
     instructions: str
     prefixes: tuple[str, str] = ("train", "t10k")
 
-    def __init__(self, path: str | None = None) -> None:
+    def __init__(
+        self, path: str | None = None,
+        augment: list[str] | str | None = None, mean: list[float] | float | None = None,
+        std: list[float] | float | None = None,
+    ) -> None:  # fmt: skip
+        super().__init__(augment, mean, std)
         files = [f"{self.prefixes[0]}-images-idx3-ubyte{end}" for end in ("", ".gz")]
         folder = _find_folder(path, files, (self.subfolder,), self.default_folders, self.title, self.instructions)
         self.path = str(folder)
@@ -89,8 +97,7 @@ class IdxImages:
     def load(self) -> Dataset:
         """Read the images and their labels."""
         train, train_y, test, test_y = self._arrays()
-        train_x, test_x = standardised(train[:, None], test[:, None])
-        return self._dataset(train_x, train_y, test_x, test_y)
+        return self._from_pixels(train[:, None], train_y, test[:, None], test_y, 10, f"data.path={self.path}")
 
     def _arrays(self) -> list[Bytes]:
         """Read training images, training labels, test images and test labels."""
@@ -106,11 +113,6 @@ class IdxImages:
         if not plain.is_file() and not compressed.is_file():
             raise ConfigError(f"data.path={self.path}: there is neither {name} nor {name}.gz in it")
         return plain if plain.is_file() else compressed
-
-    def _dataset(self, train_x: Tensor, train_y: Bytes, test_x: Tensor, test_y: Bytes) -> Dataset:
-        """Create the data set from standardised images and the labels in the files."""
-        labels, test_labels = torch.from_numpy(train_y), torch.from_numpy(test_y)
-        return Dataset(train_x, labels, test_x, test_labels, 10, f"data.path={self.path}", pooled_statistics=SCALED)
 
 
 class FashionMnist(IdxImages):
@@ -173,30 +175,25 @@ class Emnist(IdxImages):
     default_folders = ("./data",)
     instructions = "fedsim data emnist --download, or data.path=FOLDER"
 
-    def __init__(self, path: str | None = None, division: str = "balanced") -> None:
+    def __init__(
+        self, path: str | None = None, division: str = "balanced",
+        augment: list[str] | str | None = None, mean: list[float] | float | None = None,
+        std: list[float] | float | None = None,
+    ) -> None:  # fmt: skip
         self.division = check_choice("division", division, EMNIST_CLASSES)
         self.prefixes = (f"emnist-{division}-train", f"emnist-{division}-test")
-        super().__init__(path)
+        super().__init__(path, augment, mean, std)
 
     @override
     def load(self) -> Dataset:
         train, train_y, test, test_y = self._arrays()
         # The files store the pixels of an image column by column.
-        train_x, test_x = standardised(*(np.swapaxes(images, 1, 2)[:, None] for images in (train, test)))
+        train, test = (np.swapaxes(images, 1, 2)[:, None] for images in (train, test))
         classes = EMNIST_CLASSES[self.division]
         first_class = int(self.division == "letters")  # in the files of this division, classes are numbered from 1
         labels = [torch.from_numpy(each.astype(np.int64) - first_class) for each in (train_y, test_y)]
         name = f"data.path={self.path}"
-        return Dataset(
-            train_x,
-            labels[0],
-            test_x,
-            labels[1],
-            len(classes),
-            name,
-            label_names=tuple(classes),
-            pooled_statistics=SCALED,
-        )
+        return self._from_pixels(train, labels[0], test, labels[1], len(classes), name, label_names=tuple(classes))
 
 
 class FashionMnistRgb(FashionMnist):
@@ -209,8 +206,8 @@ class FashionMnistRgb(FashionMnist):
     def load(self) -> Dataset:
         train, train_y, test, test_y = self._arrays()
         padded = [np.pad(each, ((0, 0), (2, 2), (2, 2)))[:, None] for each in (train, test)]
-        train_x, test_x = (x.expand(-1, 3, -1, -1) for x in standardised(*padded))
-        return self._dataset(train_x, train_y, test_x, test_y)
+        train, test = (np.repeat(each, 3, axis=1) for each in padded)
+        return self._from_pixels(train, train_y, test, test_y, 10, f"data.path={self.path}")
 
 
 def read_idx(path: Path, dimensions: int) -> Bytes:
@@ -279,7 +276,7 @@ def _find_folder(
 CIFAR_SHAPE = (3, 32, 32)
 
 
-class Cifar10:
+class Cifar10(ImageSource):
     """CIFAR-10: 50,000 training and 10,000 test images in colour, ``[n, 3, 32, 32]`` in ten classes.
 
     Source: Krizhevsky 2009, in the Python or the binary version. The files of the Python version are pickles, which are
@@ -313,7 +310,12 @@ class Cifar10:
     target_label = "labels"
     classes = 10
 
-    def __init__(self, path: str | None = None) -> None:
+    def __init__(
+        self, path: str | None = None,
+        augment: list[str] | str | None = None, mean: list[float] | float | None = None,
+        std: list[float] | float | None = None,
+    ) -> None:  # fmt: skip
+        super().__init__(augment, mean, std)
         files = (self.files[0], f"{self.files[0]}.bin")
         folder = _find_folder(path, files, self.subfolders, ("./data",), self.title, self.instructions)
         self.path = str(folder)
@@ -334,10 +336,8 @@ class Cifar10:
         else:
             parts = [read_cifar_pickle(file, self.target_label) for file in pickles]
         *training, (test, test_y) = parts
-        train_x, test_x = standardised(np.concatenate([images for images, _ in training]), test)
-        train_y = torch.from_numpy(np.concatenate([labels for _, labels in training]))
-        name = f"data.path={self.path}"
-        return Dataset(train_x, train_y, test_x, torch.from_numpy(test_y), self.classes, name, pooled_statistics=SCALED)
+        train, train_y = (np.concatenate(each) for each in zip(*training, strict=True))
+        return self._from_pixels(train, train_y, test, test_y, self.classes, f"data.path={self.path}")
 
 
 class Cifar100(Cifar10):
@@ -360,10 +360,14 @@ class Cifar100(Cifar10):
     files = ("train", "test")
     label_kinds = ("coarse_labels", "fine_labels")
 
-    def __init__(self, path: str | None = None, labels: str = "fine") -> None:
+    def __init__(
+        self, path: str | None = None, labels: str = "fine",
+        augment: list[str] | str | None = None, mean: list[float] | float | None = None,
+        std: list[float] | float | None = None,
+    ) -> None:  # fmt: skip
         self.target_label = f"{check_choice('labels', labels, ('fine', 'coarse'))}_labels"
         self.classes = 100 if labels == "fine" else 20
-        super().__init__(path)
+        super().__init__(path, augment, mean, std)
 
 
 def read_cifar_pickle(path: Path, target_label: str = "labels") -> tuple[Bytes, Bytes]:

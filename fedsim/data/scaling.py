@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fedsim.core.checks import check_number
 from fedsim.core.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -16,6 +17,9 @@ if TYPE_CHECKING:
 
 Bytes = NDArray[np.uint8]
 """Arrays of bytes, such as the pixels of images."""
+
+Moments = tuple[tuple[float, float], ...]
+"""Mean and standard deviation of each channel."""
 
 MINIMUM_PIXEL_VALUES = 32
 """Flat rows of floats are treated as images if all values are among the 256 numbers 0, 1/255, .. 1, and at least this
@@ -25,8 +29,38 @@ CHUNK = 1000
 """Number of examples that are converted at a time, to keep temporary copies small."""
 
 
+def check_moments(mean: Any, std: Any) -> tuple[list[float] | None, list[float] | None]:
+    """Check the settings ``mean`` and ``std``, a number or a list each, and return them as lists."""
+    if mean is None and std is None:
+        return None, None
+    if mean is None or std is None:
+        raise ConfigError(f"{'mean' if mean is None else 'std'}=null: mean and std belong together, give both or none")
+    means, deviations = (np.ravel(np.asarray(each, dtype=object)).tolist() for each in (mean, std))
+    return (
+        [check_number("mean", each, minimum=0, maximum=1) for each in means],
+        [check_number("std", each, above=0, maximum=1) for each in deviations],
+    )
+
+
+def given_moments(mean: Any, std: Any, channels: int) -> Moments | None:
+    """Return the settings ``mean`` and ``std`` for each channel; None if they are None."""
+    means, deviations = check_moments(mean, std)
+    if means is None or deviations is None:
+        return None
+    for key, values in (("mean", means), ("std", deviations)):
+        if len(values) not in (1, channels):
+            raise ConfigError(f"data.{key}={values}: must be one number, or one for each of {channels} channels")
+    return tuple(zip(means * (channels // len(means)), deviations * (channels // len(deviations)), strict=True))
+
+
 def standardised_images(name: str, train: Tensor, test: Tensor) -> tuple[Tensor, Tensor]:
-    """Standardise the inputs for training and for testing if they are images, and return other inputs unchanged.
+    """Standardise the inputs for training and for testing if they are images, and return other inputs unchanged."""
+    pixels = as_pixels(name, train, test)
+    return (train, test) if pixels is None else standardised(*pixels)
+
+
+def as_pixels(name: str, train: Tensor, test: Tensor) -> tuple[Tensor, Tensor] | None:
+    """Return images for training and for testing as bytes, or else as floats in 0 to 1; None for other inputs.
 
     :meth:`fedsim.Dataset.from_arrays` has a table of the inputs that are images. Images ``[n, height, width]`` are
     returned with one channel, ``[n, 1, height, width]``.
@@ -36,7 +70,7 @@ def standardised_images(name: str, train: Tensor, test: Tensor) -> tuple[Tensor,
     """
     maximum = _white_value(train)
     if maximum is None:
-        return train, test
+        return None
     low, high = (float(each) for each in torch.aminmax(test))
     if low < 0 or high > maximum or (train.dtype is torch.uint8) != (test.dtype is torch.uint8):
         kinds = [str(each.dtype).removeprefix("torch.") for each in (train, test)]
@@ -52,7 +86,7 @@ def standardised_images(name: str, train: Tensor, test: Tensor) -> tuple[Tensor,
         train, test = train_bytes, test_bytes
     if train.ndim == 3:
         train, test = train.unsqueeze(1), test.unsqueeze(1)
-    return standardised(train, test)
+    return train, test
 
 
 def _white_value(x: Tensor) -> int | None:
@@ -94,25 +128,20 @@ def standardised_features(train: Tensor, test: Tensor) -> tuple[Tensor, Tensor]:
     return new_train.reshape(train.shape), new_test.reshape(test.shape)
 
 
-def standardised(train: Tensor | Bytes, test: Tensor | Bytes) -> tuple[Tensor, Tensor]:
+def standardised(train: Tensor | Bytes, test: Tensor | Bytes, moments: Moments | None = None) -> tuple[Tensor, Tensor]:
     """Standardise each channel of ``train`` and ``test`` by its mean and standard deviation in ``train``, as float32.
 
     Args:
         train: floats, or bytes, which are first scaled to [0, 1]: ``[n, channels, ...]``, or ``[n, pixels]`` with one
             channel.
         test: ``[m, ...]``, with the shape and type of ``train`` except for the first dimension.
+        moments: mean and standard deviation of each channel, in place of those in ``train``.
     """
     train, test = torch.as_tensor(train), torch.as_tensor(test)
     if train.ndim == 2:
-        train, test = standardised(train.unsqueeze(1), test.unsqueeze(1))
+        train, test = standardised(train.unsqueeze(1), test.unsqueeze(1), moments)
         return train.squeeze(1), test.squeeze(1)
-    moments = []  # mean and standard deviation of each channel
-    for channel in train.unbind(1):
-        if channel.dtype is torch.uint8:
-            moments.append(byte_moments(channel.numpy()))
-        else:
-            deviation, mean = torch.std_mean(channel.double(), correction=0)
-            moments.append((mean.item(), deviation.item()))
+    moments = moments or channel_moments(train)
 
     def apply(part: Tensor) -> Tensor:
         x = part.to(torch.float32, copy=True)
@@ -126,14 +155,41 @@ def standardised(train: Tensor | Bytes, test: Tensor | Bytes) -> tuple[Tensor, T
     return apply(train), apply(test)
 
 
+def channel_moments(images: Tensor) -> Moments:
+    """Return the moments of ``[n, channels, ...]``, or of ``[n, pixels]`` as one channel. Bytes count as 0 to 1."""
+    moments = []
+    for channel in (images.unsqueeze(1) if images.ndim == 2 else images).unbind(1):
+        if channel.dtype is torch.uint8:
+            moments.append(byte_moments(channel.numpy()))
+        else:
+            deviation, mean = torch.std_mean(channel.double(), correction=0)
+            moments.append((mean.item(), deviation.item()))
+    return tuple(moments)
+
+
+def rescaled(images: Tensor, before: Moments | None, after: Moments) -> Tensor:
+    """Standardise images ``[n, channels, ...]`` by ``after``, which are in 0 to 1, or standardised by ``before``."""
+    x = images.clone()
+    for channel, (mean, deviation) in enumerate(after):
+        if before is not None:
+            x[:, channel].mul_(before[channel][1] or 1.0).add_(before[channel][0])
+        x[:, channel].sub_(mean).div_(deviation or 1.0)
+    return x
+
+
 def byte_moments(images: Bytes) -> tuple[float, float]:
     """Return mean and standard deviation of bytes scaled to [0, 1], computed exactly from the count of each value."""
     counts = np.zeros(256, dtype=np.int64)
     for start in range(0, len(images), CHUNK):  # in chunks, because bincount makes an int64 copy of its input
         counts += np.bincount(images[start : start + CHUNK].reshape(-1), minlength=256)
-    levels = np.arange(256) / 255.0
-    mean = float(counts @ levels / images.size)
-    return mean, float(np.sqrt(counts @ (levels - mean) ** 2 / images.size))
+    return moments_of_counts(counts)
+
+
+def moments_of_counts(counts: NDArray[np.int64]) -> tuple[float, float]:
+    """Return mean and standard deviation of bytes scaled to [0, 1], given the count ``[256]`` of each value."""
+    levels, total = np.arange(256) / 255.0, int(counts.sum())
+    mean = float(counts @ levels / total)
+    return mean, float(np.sqrt(counts @ (levels - mean) ** 2 / total))
 
 
 def standardise_pixels(x: Tensor, mean: float, std: float) -> None:

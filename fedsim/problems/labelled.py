@@ -40,6 +40,7 @@ class LabelledProblem(Problem):
     """
 
     data_depends_on_seed = False
+    _can_augment = False
     _label_names: tuple[Any, ...] | None = None
     _natural_clients: NDArray[Any] | None = None
     labels: NDArray[np.int64]
@@ -73,6 +74,10 @@ class LabelledProblem(Problem):
     @override
     def prepare(self, clients: int, randomness: Randomness) -> None:
         data, self._data_sha256 = load_and_hash(self.data, self._targets)
+        if data.augment and not self._can_augment:
+            raise ConfigError(
+                f"data.augment={list(data.augment)}: has no effect with {type(self).__name__}; leave it out"
+            )
         self._label_names, self.run_randomness = data.label_names, randomness
         self.clients, self.labels, self.outputs = clients, data.train_y.numpy(), data.outputs
         self.pooled_statistics = data.pooled_statistics

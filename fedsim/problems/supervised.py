@@ -35,6 +35,7 @@ from fedsim.client.context import ExampleChange
 from fedsim.core.checks import check_bool, check_choice, check_number
 from fedsim.core.errors import ConfigError, SimulationError, error_text, warn_once
 from fedsim.core.randomness import Randomness, torch_seeded
+from fedsim.data.augmentation import augmented
 from fedsim.data.batches import map_tensors
 from fedsim.data.dataset import Dataset
 from fedsim.data.examples import Examples
@@ -79,8 +80,8 @@ from fedsim.problems.trial_batch import call_for, floating_dtype, inputs_for, tr
 EVALUATED_AT_ONCE = 500
 """Maximum number of examples that are evaluated together: enough to keep a core busy. Large models get fewer."""
 
-DATA_KEY = 0x5DEECE66D
-"""Changes the seed of a step, so that transformations of examples do not draw the same numbers as dropout."""
+DATA_KEY, AUGMENT_KEY = 0x5DEECE66D, 0x9E3779B9
+"""Change the seed of a step, so that a data set's transformations, augmentation and dropout draw different numbers."""
 
 GRADIENT_METHODS = ("gradient", "descend", "examples", "rows")
 """Methods that determine a client's gradients. If a user's subclass overrides one of them, :meth:`Supervised.chain` and
@@ -182,7 +183,11 @@ class Supervised(LabelledProblem):
     _derived_target: tuple[str, str] | None = None
     """The ``target_metric`` that the constructor has chosen."""
 
+    _augment: tuple[str, ...] | None = None
+    """The data's random changes of training batches."""
+
     computed_by = "torch"
+    _can_augment = True
     allowed_targets: ClassVar[tuple[str, ...]]
     """The values that ``targets`` may have; the first is the default."""
 
@@ -281,6 +286,7 @@ class Supervised(LabelledProblem):
 
     @override
     def prepare_data(self, data: Dataset, randomness: Randomness) -> None:
+        self._augment = data.augment
         if hasattr(self.model, "adapt") and not isinstance(self.model, nn.Module):  # a model with its own tokenizer
             data = self.model.adapt(data)
             self.labels, self.outputs = data.train_y.numpy(), data.outputs
@@ -493,7 +499,7 @@ class Supervised(LabelledProblem):
 
     @override
     def chain(self) -> Chain | None:
-        layers = None if self.redefines(Supervised, *GRADIENT_METHODS) else self._manual_layers()
+        layers = None if self._augment or self.redefines(Supervised, *GRADIENT_METHODS) else self._manual_layers()
         linear_layers = None if layers is None else chain_layers(layers, self._flat.layout)
         loss = self._named_loss()
         if linear_layers is None or loss not in ("cross_entropy", "binary", "squared") or self.train_y.ndim > 1:
@@ -507,7 +513,7 @@ class Supervised(LabelledProblem):
         module = self._flat.module
         if self.redefines(Supervised, *GRADIENT_METHODS) or self.draws_random_numbers or self.compile:
             return None
-        if has_gradient_hooks(module) or not self._loss.by_example or self._flat.layout.statistics:
+        if self._augment or has_gradient_hooks(module) or not self._loss.by_example or self._flat.layout.statistics:
             return None
         if isinstance(self.train_x, Examples) or has_ignored(self.train_y) or not self._returns_outputs:
             return None
@@ -668,9 +674,15 @@ class Supervised(LabelledProblem):
 
         ``seed`` is that of the step, for random transformations; None outside of training.
         """
+        inputs, targets = self._stored_batch(client, batch, 0 if seed is None else seed ^ DATA_KEY)
+        if self._augment is None or seed is None or not len(targets):
+            return inputs, targets
+        return augmented(inputs, targets, self._augment, seed ^ AUGMENT_KEY)
+
+    def _stored_batch(self, client: int, batch: Tensor | None, seed: int) -> tuple[Any, Tensor]:
         if isinstance(self.train_x, Examples) and not self.redefines(Supervised, "examples"):
             rows = self.rows(client) if batch is None else self.rows(client)[batch.to(self.train_x.device)]
-            return self._gather(rows, 0 if seed is None else seed ^ DATA_KEY)
+            return self._gather(rows, seed)
         if batch is None:
             return self.examples(client)
         batch = batch.to(self.train_x.device)

@@ -14,12 +14,13 @@ from fedsim.core.checks import check_choice, check_path
 from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import ARRAYS, SCALINGS, Dataset
 from fedsim.data.files.reading import unreadable
+from fedsim.data.image_source import ImageSource
 
 if TYPE_CHECKING:
     pass
 
 
-class NpzFile:
+class NpzFile(ImageSource):
     """Arrays in one npz file: ``x_train, y_train``, and optionally ``x_test, y_test`` and ``client_train``.
 
     ``client_train`` contains the natural client of each training example, such as its writer, as numbers or texts. If
@@ -35,7 +36,12 @@ class NpzFile:
         ConfigError: if there is no such file; from :meth:`load` if the file does not contain these arrays.
     """
 
-    def __init__(self, path: str | None = None, scaling: str = "images", shape: list[int] | None = None) -> None:
+    def __init__(
+        self, path: str | None = None, scaling: str = "images", shape: list[int] | None = None,
+        augment: list[str] | str | None = None, mean: list[float] | float | None = None,
+        std: list[float] | float | None = None,
+    ) -> None:  # fmt: skip
+        super().__init__(augment, mean, std)
         if path is None:
             raise ConfigError("path=null: give the npz file that holds " + ", ".join(ARRAYS))
         self.path = str(check_path("path", path))
@@ -54,7 +60,7 @@ class NpzFile:
             hint = f"; it has {', '.join(others)}" if others else ""
             raise ConfigError(f"{where}: no array {missing[0]} in it; it needs {', '.join(needed)}{hint}")
         clients = arrays.pop("client_train", None)
-        return Dataset.from_arrays(
+        return self._from_arrays(
             *arrays.values(), clients=clients, targets=targets, shape=self.shape, scaling=self.scaling, name=where
         )
 

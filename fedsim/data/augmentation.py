@@ -1,0 +1,68 @@
+"""Changes the images of each training batch at random."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from fedsim.core.checks import check_choice
+from fedsim.core.errors import ConfigError
+from fedsim.data.labels import IGNORED
+
+AUGMENTATIONS = ("crop", "flip")
+
+BORDER = 8
+"""``crop`` moves an image by up to this fraction of its size: 4 pixels of 32, as is usual for CIFAR."""
+
+
+def check_augment(augment: Any) -> tuple[str, ...] | None:
+    """Check the setting ``augment``, one name or a list, and return the names; None if there are none."""
+    if augment is None:
+        return None
+    names = augment if isinstance(augment, Sequence) and not isinstance(augment, str) else [augment]
+    checked = tuple(check_choice("augment", each, AUGMENTATIONS) for each in names)
+    if len(set(checked)) < len(checked):
+        raise ConfigError(f"augment={list(checked)}: has a name twice")
+    return checked or None
+
+
+def augmented(images: Tensor, targets: Tensor, names: Sequence[str], seed: int) -> tuple[Tensor, Tensor]:
+    """Return a changed copy of a batch. Each image gets its own random numbers, which depend only on ``seed``.
+
+    ``crop`` pads an image with zeros, the mean colour of standardised images, and cuts out a part of the old size.
+    ``flip`` mirrors half of the images from left to right.
+
+    Args:
+        images: ``[n, channels, height, width]``.
+        targets: ``[n, ...]``. Masks ``[n, ..., height, width]`` are moved and mirrored with their images.
+        names: some of ``AUGMENTATIONS``.
+        seed: seed of the random numbers, which are drawn on the CPU, so that they are the same for all devices.
+    """
+    generator = torch.Generator().manual_seed(seed)
+    n, size = len(images), images.shape[-2:]
+    borders = [max(1, each // BORDER) if "crop" in names else 0 for each in size]
+    # The rows [n, height] and columns [n, width] of the padded image that each result has.
+    rows, columns = (
+        torch.arange(length) + torch.randint(2 * border + 1, (n, 1), generator=generator)
+        for length, border in zip(size, borders, strict=True)
+    )
+    if "flip" in names:
+        columns = columns.where(torch.rand(n, 1, generator=generator) < 0.5, columns.flip(1))
+    pixels = (rows[:, :, None] * (size[1] + 2 * borders[1]) + columns[:, None, :]).view(n, 1, -1).to(images.device)
+
+    def moved(batch: Tensor, padding: int) -> Tensor:
+        padded = functional.pad(batch, (borders[1], borders[1], borders[0], borders[0]), value=padding)
+        channels = padded.reshape(n, -1, padded.shape[-2] * padded.shape[-1])
+        return channels.gather(2, pixels.expand(-1, channels.shape[1], -1)).view(batch.shape)
+
+    if targets.ndim < 3:
+        return moved(images, 0), targets
+    if targets.shape[-2:] != size:
+        raise ConfigError(
+            f"data.augment: masks {list(targets.shape[1:])} must have the size of their images, {list(size)}"
+        )
+    return moved(images, 0), moved(targets, IGNORED if targets.dtype is torch.int64 else 0)
