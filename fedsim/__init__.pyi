@@ -13,6 +13,7 @@ from .aggregation import only_uniform as only_uniform
 from .aggregation import reply_weights as reply_weights
 from .client import Context as Context
 from .client import LocalSGD as LocalSGD
+from .client import LossContext as LossContext
 from .client import TensorSpec as TensorSpec
 from .communication.compression import Compression as Compression
 from .communication.compression import Quantiser as Quantiser
@@ -54,6 +55,7 @@ from .problems.classification import Regression as Regression
 from .problems.convex import LeastSquares as LeastSquares
 from .problems.convex import LogisticRegression as LogisticRegression
 from .problems.convex import Quadratic as Quadratic
+from .problems.features import check_features as check_features
 from .runs import Run as Run
 from .runs import load as load
 from .runs.checkpoint import CheckpointSchedule as CheckpointSchedule

@@ -2,7 +2,7 @@
 
 :class:`LocalSGD` is mini-batch SGD and the base class of all local rules. To write a new rule, derive a class from it
 and override some of its methods, most often :meth:`LocalSGD.direction`. They get a :class:`Context`, which has the
-inputs of the training and computes gradients.
+inputs of the training and computes gradients. For another loss, override :meth:`LocalSGD.client_loss`.
 
 Clients are trained in groups. A vector is therefore a stack ``[n, d]`` with one row for each of ``n`` clients. Sums and
 norms may run over ``dim=-1`` only, so that a client's result does not depend on the other clients. Clients may make
@@ -11,6 +11,7 @@ training are always the first ``ctx.running`` rows.
 """
 
 from fedsim.client.context import Context, StepTerms, TensorSpec
+from fedsim.client.loss import LossContext, ModelOnBatch
 from fedsim.client.sgd import LocalSGD
 
-__all__ = ["Context", "LocalSGD", "StepTerms", "TensorSpec"]
+__all__ = ["Context", "LocalSGD", "LossContext", "ModelOnBatch", "StepTerms", "TensorSpec"]

@@ -82,7 +82,10 @@ class Context(ABC):
 
     @cached_property
     def end(self) -> Tensor:
-        """``[n, d]``: the parameters after the last step, if :meth:`LocalSGD.run` has made steps; else ``start``."""
+        """``[n, d]``: the parameters after the last step, if :meth:`LocalSGD.run` has made steps; else ``start``.
+
+        A rule whose steps train other vectors than models, such as adapters, assigns the model in ``finish``.
+        """
         return self.start
 
     @property

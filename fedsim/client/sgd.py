@@ -11,10 +11,11 @@ from typing import Any, ClassVar, TypeGuard, TypeVar
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor
+from torch import Tensor, nn
 from typing_extensions import override
 
 from fedsim.client.context import Context, StepTerms, TensorSpec
+from fedsim.client.loss import LossContext
 from fedsim.core.checks import (
     check_bool,
     check_choice,
@@ -38,7 +39,9 @@ PLANNING_METHODS = (
 )  # fmt: skip
 """Methods of a local rule that determine, before the training, how long a task takes."""
 
-TRAINING_METHODS = ("run", "origin", "begin", "make_steps", "one_step", "direction", "apply_gradient", "finish")
+TRAINING_METHODS = (
+    "run", "origin", "begin", "make_steps", "one_step", "direction", "client_loss", "apply_gradient", "finish"
+)  # fmt: skip
 """Methods of a local rule that compute with parameters and gradients."""
 
 OPTIMIZER_PREFIX = "optimizer_"
@@ -60,7 +63,7 @@ class LocalSGD(Overridable):
         v <- momentum * v + g                          (v = g in the first step of a task)
         x <- x - lr * schedule(round) * v
 
-    Another ``optimizer`` than SGD replaces the formula for ``v``.
+    Another ``optimizer`` than SGD replaces the formula for ``v``. All gradients are those of :meth:`client_loss`.
 
     Args:
         lr: learning rate.
@@ -100,6 +103,8 @@ class LocalSGD(Overridable):
     """True if the rule calls :meth:`Context.grad_at`. Clients are then trained one by one, by the problem itself."""
     uses_copies: ClassVar[bool] = False
     """True if the rule calls :meth:`Context.grad_of_part`, so that updates depend on other clients' examples, too."""
+    keeps_previous_model: ClassVar[bool] = False
+    """True if :meth:`client_loss` uses ``client.previous``. Each client that has taken part then keeps a model."""
     write_only_state: ClassVar[tuple[str, ...]] = ("own",)
     """Names in a client's state that the rule writes and never reads. They are not sent to workers, the processes that
     train tasks."""
@@ -247,7 +252,8 @@ class LocalSGD(Overridable):
 
     @override
     def unused_settings(self) -> dict[str, str]:
-        return {} if self.steps is None else {"local.epochs": f"with local.steps={self.steps}"}
+        unused = {} if self.steps is None else {"local.epochs": f"with local.steps={self.steps}"}
+        return unused | ({"problem.compile": "with a local rule that has its own loss"} if self.has_own_loss else {})
 
     def payload_spec(self, layout: Layout) -> dict[str, TensorSpec]:
         """Return shape and dtype of each tensor that :meth:`finish` uploads for one client, by name.
@@ -351,6 +357,23 @@ class LocalSGD(Overridable):
         """Return the direction ``[n, d]`` in which one step descends from ``x``: the gradient over the batch."""
         return ctx.grad(x, batch)
 
+    def client_loss(self, module: nn.Module, batch: Any, client: LossContext) -> Tensor:
+        """Return the loss of one client over a mini-batch, in torch operations: the problem's loss.
+
+        If a rule overrides this method, :meth:`Context.grad` and :meth:`Context.loss` compute with it, and so do all
+        optimizers and strategies. Clients are then trained one by one, by autograd. Evaluations and
+        :meth:`Context.example_losses` keep the problem's loss.
+
+        Args:
+            module: the client's model, in training mode.
+            batch: the examples, with ``inputs`` and ``targets``; see :class:`fedsim.problems.batch.Batch`.
+            client: the server's message, the client's state, and the outputs and features of its models.
+
+        Returns:
+            One number, or one for each example, of which the mean is taken.
+        """
+        return client.current.loss
+
     def finish(self, ctx: Context, x: Tensor) -> dict[str, Tensor]:
         """Return what the clients upload after the last step, which ended at ``x [n, d]``."""
         if self.uploads == "model":
@@ -441,9 +464,14 @@ class LocalSGD(Overridable):
                 raise ConfigError(f"local.{name}={getattr(self, name)}: must be 0, {because}")
 
     @property
+    def has_own_loss(self) -> bool:
+        """True if the rule overrides :meth:`client_loss`."""
+        return self.redefines(LocalSGD, "client_loss")
+
+    @property
     def trains_alone(self) -> bool:
         """True if clients are trained one by one, not in stacks of several."""
-        return self.trains_at_dispatch or self.changes_examples or self.optimizer.trains_alone
+        return self.trains_at_dispatch or self.changes_examples or self.has_own_loss or self.optimizer.trains_alone
 
     @property
     def uses_sgd(self) -> bool:

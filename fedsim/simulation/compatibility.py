@@ -22,6 +22,7 @@ from fedsim.devices import System
 from fedsim.local_rules import FedRep, PersonalModel
 from fedsim.problems import Problem, ScheduleOnly
 from fedsim.problems.sharing import Sharing
+from fedsim.problems.supervised import Supervised
 from fedsim.simulation.selection import Selection
 from fedsim.simulation.state import RunState
 from fedsim.strategy import Peers, Strategy
@@ -174,6 +175,19 @@ RULES: dict[str, tuple[Conflict, ...]] = {
         Conflict(
             lambda run: run.has_private_parameters and run.local.keep_optimizer,
             "local.keep_optimizer=true: must be false, clients have private parameters",
+        ),
+        Conflict(
+            lambda run: run.local.has_own_loss and run.problem.trains and not isinstance(run.problem, Supervised),
+            "problem: {problem} has no torch module, which the loss of {local} needs; take classification or "
+            "regression",
+        ),
+        Conflict(
+            lambda run: (
+                run.local.has_own_loss
+                and isinstance(run.problem, Supervised)
+                and run.problem.redefines(Supervised, "gradient", "gradient_at", "descend")
+            ),
+            "problem: {problem} computes its own gradients, and {local} has its own loss; keep one of the two",
         ),
     ),
     "optimizers": (  # of the optimizers in fedsim, only MKOR reads layers

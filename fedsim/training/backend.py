@@ -29,6 +29,7 @@ def trainer_for(
     ============================  ======  =================================================================
     defines a trainer             any     by this trainer
     rules that change examples    any     task by task, by the problem itself
+    rules with their own loss     any     task by task, by autograd
     has no training               any     not at all: they are zero. Such problems only simulate times and traffic
     chain of linear layers        CPU     in stacks by C (``NativeEngine``), which needs no calls of torch for a step;
                                           by torch (``ClosedForm``) for large batches, where it is faster than C
@@ -57,7 +58,9 @@ def trainer_for(
     engines: list[Engine] = []  # if it stays empty, the problem itself computes the gradients, task by task
     computed_by = problem.computed_by
     chain = problem.chain() if problem.trains else None
-    if any(rule.changes_examples for rule in jobs.values()):
+    has_own_loss = problem.trains and any(rule.has_own_loss for rule in jobs.values())
+    if has_own_loss or any(rule.changes_examples for rule in jobs.values()):
+        computed_by = "torch, with the loss of the local rule" if has_own_loss else computed_by
         if device.type != "cpu":
             problem = problem.to_device(device)
     elif not problem.trains:

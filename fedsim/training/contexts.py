@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 from zlib import crc32
 
@@ -20,6 +20,7 @@ from fedsim.core.randomness import Draw, Randomness
 from fedsim.core.vectors import aligned_stack, is_aligned
 from fedsim.optimizers import LayerInputs
 from fedsim.problems import Problem
+from fedsim.problems.client_loss import TaskLoss
 from fedsim.training.batches import Batch, Integers, StackBatches
 from fedsim.training.engines import ClosedForm
 from fedsim.training.interfaces import Engine
@@ -125,10 +126,13 @@ class StackContext(Context):
         Each client is computed alone, because the order of examples by their losses must not depend on rounding errors
         that other clients cause.
         """
-        whole = x[row]
+        return self.losses_of(self._whole(x, row), int(self.clients[row]), examples).double().cpu().numpy()
+
+    def _whole(self, x: Tensor, row: int) -> Tensor:
+        """Return a row of ``x [n, p]``, followed by the running statistics of its client."""
         if self.statistics is not None and x.shape[1] == self._downloaded.shape[-1]:
-            whole = torch.cat([whole, self.statistics[row]])
-        return self.losses_of(whole, int(self.clients[row]), examples).double().cpu().numpy()
+            return torch.cat([x[row], self.statistics[row]])
+        return x[row]
 
     @abstractmethod
     def _positions_in(self, batch: Any, row: int) -> Integers:
@@ -161,11 +165,26 @@ class ProblemContext(StackContext):
         """Memory for one vector: the parameters, followed by the running statistics."""
         self._statistics_step = -1
         """The last step in which the running statistics were updated."""
+        self._own_loss: TaskLoss | None = None
+        """Computes gradients in place of the problem, while a rule with its own loss runs."""
+
+    @override
+    def run(self, rule: LocalSGD) -> dict[str, Tensor]:
+        if not rule.has_own_loss:
+            return super().run(rule)
+        self._own_loss = TaskLoss(self._problem, rule, self, self._whole(self._downloaded.view(1, -1), 0))
+        try:
+            payload = super().run(rule)
+            if rule.keeps_previous_model:
+                self._own_loss.keep_previous(self._whole(self.end, 0))
+        finally:
+            self._own_loss = None  # it refers to this context, and such a cycle would keep their vectors in memory
+        return payload
 
     @override
     def batches(self) -> Iterator[Any]:
         for step, batch in enumerate(self._stack_batches.unpadded()):
-            self.step = step
+            self.step, self._batch = step, batch
             yield batch
 
     @override
@@ -175,7 +194,13 @@ class ProblemContext(StackContext):
 
     @override
     def grad(self, x: Tensor, batch: Any = None) -> Tensor:
-        return self._gradient(x, batch, self._problem.gradient)
+        return self._gradient(x, batch, (self._own_loss or self._problem).gradient)
+
+    @override
+    def loss(self, x: Tensor, batch: Any = None) -> Tensor:
+        if self._own_loss is None or not self.samples[0]:
+            return super().loss(x, batch)
+        return self._own_loss.value(self._whole(x, 0), self._task.client, batch, self._model_seed()).double().view(1, 1)
 
     @override
     def grad_of_part(self, x: Tensor, client: int, begin: int, end: int) -> Tensor:
@@ -183,11 +208,26 @@ class ProblemContext(StackContext):
         model = crc32(x.cpu().contiguous().view(torch.uint8).numpy().data)
         seed = self._randomness("gradient noise of copies", client, begin, model).torch_seed()
         part = torch.arange(begin, end)
-        return self._gradient(x, None, lambda x, *_: self._problem.gradient(x, client, part, seed))
+        return self._gradient(x, None, lambda x, *_: (self._own_loss or self._problem).gradient(x, client, part, seed))
 
     @override
     def grad_at(self, x: Tensor, batch: Any, change: ExampleChange) -> Tensor:
-        return self._gradient(x, batch, partial(self._problem.gradient_at, change=change))
+        compute = self._problem.gradient_at if self._own_loss is None else self._own_loss.gradient
+        return self._gradient(x, batch, partial(compute, change=change))
+
+    @override
+    def layer_inputs(self, x: Tensor) -> Sequence[LayerInputs]:
+        if self._closed_form is None or self._closed_form.examples_of is None:
+            return super().layer_inputs(x)
+        examples = self._closed_form.examples_of(self.clients)[self._batch].to(x.device)
+        scale = x.new_full((1, len(examples), 1), 1.0 / len(examples))
+        return self._closed_form.mean_inputs(x, Batch(examples.unsqueeze(0), scale))
+
+    @cached_property
+    def _closed_form(self) -> ClosedForm | None:
+        """Computes the inputs of all layers, for optimizers that need them. None if not all layers are linear."""
+        chain = self._problem.chain()
+        return None if chain is None else ClosedForm(chain, self.lr.device)
 
     def _gradient(self, x: Tensor, batch: Any, compute: Callable[..., Tensor]) -> Tensor:
         """Return the gradient ``[1, p]`` that ``compute``, a method of the problem, returns for the client's model."""
@@ -206,6 +246,9 @@ class ProblemContext(StackContext):
 
     @override
     def descend(self, x: Tensor, batch: Any) -> None:
+        if self._own_loss is not None:
+            super().descend(x, batch)
+            return
         if self.statistics is None:
             self._problem.descend(x[0], self._task.client, batch, self._model_seed(), self.lr[0])
             return

@@ -207,6 +207,7 @@ FOR_FEW = {
     "convex_bound",
     "example_losses",
     "gradient_at",
+    "loaded_module",
     "network",
     "read_model",
     "require_example_losses",
@@ -255,6 +256,7 @@ NO_HOOKS = {
     "uses_sgd",
     "trains_alone",
     "training_functions",
+    "client_loss",  # needs a torch module, and has tests of its own
 }
 """Public methods of a local rule that are for strategies and trainers to call."""
 

@@ -1,0 +1,139 @@
+"""Reads the features of a torch module: what it computes before its outputs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor, nn
+
+from fedsim.core.errors import ConfigError
+from fedsim.problems.base import Problem
+from fedsim.problems.batch import Batch
+from fedsim.problems.head import head_names
+from fedsim.problems.modules import evaluation_mode
+from fedsim.problems.supervised import Supervised
+
+
+class FeatureLayer(NamedTuple):
+    """The submodule whose input or output the features are."""
+
+    name: str
+    is_input: bool = False
+
+
+_HEADS: WeakKeyDictionary[nn.Module, FeatureLayer | None] = WeakKeyDictionary()
+"""Results of :func:`before_head`, because following a forward pass takes longer than a local step."""
+
+
+def before_head(problem: Supervised) -> FeatureLayer | None:
+    """Return where the input of the head can be read; None if the head is not found."""
+    module = problem._flat.module
+    if module not in _HEADS:
+        with evaluation_mode(module):
+            _HEADS[module] = _find_head(module, _trial_batch(problem))
+    return _HEADS[module]
+
+
+def _find_head(module: nn.Module, batch: Batch) -> FeatureLayer | None:
+    names = head_names(module, batch)
+    if not names:
+        return None
+    head = {id(each) for name, each in module.named_parameters() if name in names}
+    calls: list[tuple[str, nn.Module]] = []  # the submodules with parameters, the last call first
+
+    def record(name: str, part: nn.Module, *_: Any) -> None:
+        calls.insert(0, (name, part))
+
+    with ExitStack() as hooks:
+        for name, part in module.named_modules():
+            if next(part.parameters(), None) is not None and not isinstance(part, torch.jit.ScriptModule):
+                hooks.enter_context(part.register_forward_hook(partial(record, name)))
+        batch.outputs(module)
+    for name, part in calls:
+        has_matrix = any(id(each) in head and each.ndim > 1 for each in part.parameters(recurse=False))
+        is_layer = next(part.children(), None) is None
+        if has_matrix and is_layer and not isinstance(part, nn.Embedding):
+            return FeatureLayer(name, is_input=True)
+    # The head is no submodule, for example a product with the embeddings: take the last submodule before it.
+    return next((FeatureLayer(name) for name, part in calls if head.isdisjoint(map(id, part.parameters()))), None)
+
+
+def _trial_batch(problem: Supervised) -> Batch:
+    client = int(problem.samples.argmax())
+    return problem.batch_of(client, torch.arange(min(2, int(problem.samples[client]))), 0)
+
+
+def feature_layer(problem: Supervised, layer: str | None, setting: str = "layer") -> FeatureLayer:
+    """Return where to read the output of the submodule ``layer``, or for None the input of the head.
+
+    Raises:
+        ConfigError: if there is no such submodule, or the head is not found; the message names ``setting``.
+    """
+    module = problem._flat.module
+    if layer is None:
+        if (found := before_head(problem)) is not None:
+            return found
+        reason = f"{setting}=null: cannot find the input of the head of {type(module).__name__}"
+    else:
+        part = next((part for name, part in module.named_modules(remove_duplicate=False) if name == layer), None)
+        if isinstance(part, torch.jit.ScriptModule):
+            raise ConfigError(f"{setting}={layer}: features cannot be read in TorchScript; pass the plain module")
+        if part is not None:
+            return FeatureLayer(layer)
+        reason = f"{setting}={layer}: the model has no such layer"
+    names = [name for name, _ in module.named_modules() if name]
+    raise ConfigError(
+        f"{reason}; take one of {'..., ' * (len(names) > 12)}{', '.join(names[-12:]) or 'its submodules'}"
+    )
+
+
+@contextmanager
+def reading(module: nn.Module, layers: set[FeatureLayer]) -> Iterator[dict[FeatureLayer, Tensor]]:
+    """A context with a dict, into which forward passes write the features of ``layers``, each from its last call."""
+    found: dict[FeatureLayer, Tensor] = {}
+
+    def store(layer: FeatureLayer, _: nn.Module, args: Any, kwargs: Any, output: Any) -> None:
+        value = (*args, *kwargs.values()) if layer.is_input else output
+        while isinstance(value, (tuple, list, dict)) and value:  # such as the outputs and states of an LSTM
+            value = next(iter(value.values() if isinstance(value, dict) else value))
+        if isinstance(value, Tensor):
+            found[layer] = value if layer.is_input else value.clone()  # the next layer may work in place
+
+    with ExitStack() as hooks:
+        for layer in layers:
+            hook: Callable[..., None] = partial(store, layer)
+            hooks.enter_context(module.get_submodule(layer.name).register_forward_hook(hook, with_kwargs=True))
+        yield found
+
+
+def check_features(problem: Problem, layer: str | None, setting: str) -> None:
+    """Check that a loss of the features of a layer can train the model; for :meth:`LocalSGD.prepare`.
+
+    Args:
+        problem: the prepared problem.
+        layer: the argument of :meth:`ModelOnBatch.features`.
+        setting: name of the setting with ``layer``, for error messages.
+
+    Raises:
+        ConfigError: if the model has no such features, or no trained parameters before them.
+    """
+    if not problem.trains:
+        return
+    if not isinstance(problem, Supervised):
+        raise ConfigError(f"problem: {type(problem).__name__} has no torch module with features; take classification")
+    module, place = problem._flat.module, feature_layer(problem, layer, setting)
+    given = f"{setting}={'null' if layer is None else layer}"
+    with evaluation_mode(module), torch.enable_grad(), reading(module, {place}) as found:
+        _trial_batch(problem).outputs(module)
+    if place not in found:
+        raise ConfigError(f"{given}: the model does not call this layer, or it returns no tensor; take another one")
+    if not found[place].requires_grad:
+        raise ConfigError(
+            f"{given}: no trained parameter comes before these features, so their loss has no effect; take a later "
+            "layer, or a model that trains hidden layers, such as model=mlp"
+        )
