@@ -339,6 +339,8 @@ def test_every_special_method_is_here() -> None:
     } | {
         "fedzo",
         "fzoos",
+        "moon",
+        "fedlc",
     }
     assert {"masha1", "masha2", "svrs", "accsvrs", *SETTINGS} | in_other_files == SPECIAL
 
