@@ -3,7 +3,8 @@
 Symbols     p_i: weight of client i, n_i / sum_j n_j (``samples``) or 1 / |S| (``uniform``); S: clients whose updates
             have arrived in this round; W: the weights of a linear layer, ``[out, in]``; r: ``rank``; s = alpha / r;
             B ``[out, r]`` and A ``[r, in]``: the adapters of this layer
-Objective   min_{B, A} sum_i p_i F_i(W + s B A) over the adapters of all linear layers. Other parameters do not change.
+Objective   min_{B, A} sum_i p_i F_i(W + s B A) over the adapters of the linear layers. A ``head`` is trained in full
+            and averaged. Other parameters do not change.
 Client i    K local steps on B and A, from the server's adapters, or for FLoRA from B = 0 and a random A
 Server      M = sum_i p_i B_i A_i is the mean of the clients' changes; B' = sum_i p_i B_i;  A' = sum_i p_i A_i
             FedIT      ``naive``     B, A <- B', A'                                 the mean of factors, which is not M
@@ -19,7 +20,8 @@ Defaults    r = 8, alpha = 16, sample weights
 Departures  All clients have the initial model, which is not counted. The adapters are merged into the server's model
             after each round, and the gradients of B and A are computed from the gradient of W: the results are those of
             separate adapters. Except for FLoRA, the initial A is the same in all runs, so that clients of FFA-LoRA need
-            not download it. All clients have the same rank.
+            not download it. All clients have the same rank. A model of peft has adapters already: FedIT and FFA-LoRA
+            train these, and its other trainable parameters.
 
 FedIT is arXiv 2305.05644, FFA-LoRA 2403.12313, FLoRA 2409.05976 and FedEx-LoRA 2410.09432.
 """
@@ -28,6 +30,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from itertools import accumulate
 from math import prod
 from typing import Any
 
@@ -60,24 +64,48 @@ from fedsim import (
 Factors = Sequence[tuple[Tensor, Tensor]]
 """The matrices B ``[..., out, r]`` and A ``[..., r, in]`` of each linear layer."""
 
+HEADS = ("classifier", "pre_classifier", "score", "pooler")
+"""Names of the layers that transformers puts on top of a model for classification."""
+
+
+def _matches(name: str, patterns: Sequence[str]) -> bool:
+    """Return whether a pattern matches a parameter's name or a part of it between dots, such as ``attention.query``."""
+    return any(fnmatchcase(f".{name}.", f"*.{pattern}.*") for pattern in patterns)
+
+
+def _matrices(module: nn.Module, convolutions: bool) -> dict[str, bool]:
+    """Return the names of the weights of linear maps, each with whether it is stored as ``[in, out]``."""
+    found: dict[str, bool] = {}
+    for layer, part in module.named_modules():
+        is_transposed = type(part).__name__ == "Conv1D"  # the linear layer of GPT-2
+        is_convolution = convolutions and isinstance(part, nn.Conv2d) and part.groups == 1
+        if is_transposed or is_convolution or isinstance(part, (nn.Linear, nn.MultiheadAttention)):
+            names = [name for name, _ in part.named_parameters(layer, recurse=False) if name.endswith("weight")]
+            found |= dict.fromkeys(names, is_transposed)
+    return found
+
 
 @dataclass
 class LowRankSteps(LocalSGD):
-    """Trains the adapters of all linear layers, vectors with all B followed by all A.
+    """Trains the adapters of linear layers: vectors with all B, then the parameters of the head, then all A.
 
     Args:
         merge: how the server merges adapters: naive, frozen_a, stacked or exact.
         rank: r.
         alpha: B A is multiplied by s = alpha / rank.
+        adapted_layers: names of the layers with adapters; None for all.
+        head_layers: names of the layers that are trained in full; None for the head of a model of transformers.
     """
 
     merge: str = "naive"
     rank: int = 8
     alpha: float = 16.0
+    adapted_layers: list[str] | None = None
+    head_layers: list[str] | None = None
     # In these methods, x are the adapters and not the model, so a user's rule must not override them.
     replaced_methods = ("run", "origin", "make_steps", "one_step", "finish", "payload_spec")
     sent_numbers = 0
-    """How many numbers of the adapters clients send: those of B for ``frozen_a``, else all."""
+    """How many numbers of the adapters clients send: all but those of A for ``frozen_a``, else all."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -91,28 +119,77 @@ class LowRankSteps(LocalSGD):
     def prepare(self, problem: Any) -> None:
         """Find the linear layers of the model."""
         super().prepare(problem)
-        weights = set()
-        if isinstance(problem, (Classification, Regression)):
-            module = problem.module_at(problem.initial())
-            layers = [name for name, part in module.named_modules() if isinstance(part, nn.Linear)]
-            weights = {f"{name}.weight".lstrip(".") for name in layers} & set(problem.layout.names)  # not frozen ones
+        module = problem.loaded_module(problem.initial()) if isinstance(problem, (Classification, Regression)) else None
+        layout = problem.layout
+        ends = accumulate(prod(shape) for shape in layout.shapes)
+        shapes = dict(zip(layout.names, layout.shapes, strict=True))
+        place = {name: slice(end - prod(shapes[name]), end) for name, end in zip(shapes, ends, strict=True)}
+        trained = [name for name in shapes if place[name].start < layout.size - layout.statistics]  # not frozen ones
+        if getattr(module, "peft_config", None) and any(".lora_" in name for name in trained):
+            self._check_own_adapters(module)
+            weights: dict[str, bool] = {}
+            head = [name for name in trained if self.merge != "frozen_a" or ".lora_A." not in name]
+        else:
+            weights, head = self._choose_layers(module, trained)
+        self.places = [place[name] for name in weights]  # of each W in the model's vector
+        self.is_transposed = list(weights.values())
+        self.head_places = [place[name] for name in head]
+        sides = [(shapes[name][0], prod(shapes[name][1:]))[:: -1 if weights[name] else 1] for name in weights]
+        self.b_sizes, self.a_sizes = ([self.rank * each[side] for each in sides] for side in (0, 1))
+        self.head_sizes = [prod(shapes[name]) for name in head]
+        self.sent_numbers = sum(self.b_sizes + self.head_sizes + ([] if self.merge == "frozen_a" else self.a_sizes))
+
+    def _choose_layers(self, module: nn.Module | None, trained: list[str]) -> tuple[dict[str, bool], list[str]]:
+        """Return the weights that get adapters, as :func:`_matrices` does, and the parameters of the head."""
+        default_head = HEADS if hasattr(module, "save_pretrained") else ()
+        head_layers = default_head if self.head_layers is None else self.head_layers
+        head = [name for name in trained if _matches(name, head_layers)]
+        others = [name for name in trained if name not in head]
+        matrices = {} if module is None else _matrices(module, convolutions=self.adapted_layers is not None)
+        if module is not None and default_head and not matrices.keys() & others:
+            matrices = _matrices(module, convolutions=True)  # a ResNet has no other linear layer than its head
+        weights = {name: matrices[name] for name in others if name in matrices}
         if not weights:
             raise ConfigError("strategy: LoRA needs a torch model with linear layers, such as model=transformer")
-        end, shapes = 0, []
-        self.places: list[slice] = []  # of each W in the model's vector
-        for name, shape in zip(problem.layout.names, problem.layout.shapes, strict=True):
-            end += prod(shape)
-            if name in weights:
-                shapes.append(shape)
-                self.places.append(slice(end - prod(shape), end))
-        self.b_sizes, self.a_sizes = ([self.rank * shape[side] for shape in shapes] for side in (0, 1))
-        self.sent_numbers = sum(self.b_sizes) + (0 if self.merge == "frozen_a" else sum(self.a_sizes))
+        for key, patterns, names in (("layers", self.adapted_layers, [*weights]), ("head", self.head_layers, trained)):
+            for pattern in patterns or ():
+                if not any(_matches(name, [pattern]) for name in names):
+                    layers = ", ".join(dict.fromkeys(name.rpartition(".")[0].rpartition(".")[2] for name in names))
+                    raise ConfigError(f"strategy.{key}={pattern}: matches no layer that is trained; there are {layers}")
+        return {name: each for name, each in weights.items() if _matches(name, self.adapted_layers or ["*"])}, head
+
+    def _check_own_adapters(self, module: Any) -> None:
+        """Reject settings that cannot take effect with the adapters of a model of peft."""
+        remedy = "leave out model.lora, or give the model without peft"
+        if self.merge in ("stacked", "exact"):
+            raise ConfigError(f"strategy.merge={self.merge}: changes the weights that peft has frozen; {remedy}")
+        config = next(iter(module.peft_config.values()))
+        for key, value, allowed in (
+            ("rank", self.rank, (LowRankSteps.rank, config.r)),
+            ("alpha", self.alpha, (LowRankSteps.alpha, config.lora_alpha)),
+            ("layers", self.adapted_layers, (None,)),
+            ("head", self.head_layers, (None,)),
+        ):
+            if value not in allowed:
+                raise ConfigError(f"strategy.{key}={value}: has no effect, the model has its own adapters; {remedy}")
 
     def new_adapters(self, draw: Draw) -> Tensor:
         """Return adapters for each key of ``draw``: B is 0, and A uniform up to +- 1 / sqrt(in)."""
         limits = np.repeat([(self.rank / size) ** 0.5 for size in self.a_sizes], self.a_sizes)
         a = limits * (2 * draw.uniform(sum(self.a_sizes)) - 1)
-        return torch.from_numpy(np.concatenate([np.zeros((*a.shape[:-1], sum(self.b_sizes))), a], axis=-1))
+        zeros = np.zeros((*a.shape[:-1], sum(self.b_sizes + self.head_sizes)))
+        return torch.from_numpy(np.concatenate([zeros, a], axis=-1))
+
+    def first_adapters(self, draw: Draw, x: Tensor) -> Tensor:
+        """Return new adapters with the head of the models ``x [..., d]``, which they therefore do not change."""
+        adapters = self.new_adapters(draw).to(x)
+        for part, place in zip(self.head(adapters), self.head_places, strict=True):
+            part.copy_(x[..., place])
+        return adapters
+
+    def head(self, adapters: Tensor) -> Sequence[Tensor]:
+        """Return views of the parameters that are trained in full."""
+        return torch.split(adapters, [sum(self.b_sizes), *self.head_sizes, sum(self.a_sizes)], dim=-1)[1:-1]
 
     def with_frozen_a(self, sent: Tensor) -> Tensor:
         """Return all adapters, given those that were sent: for ``frozen_a`` only B, which belongs to the initial A."""
@@ -121,16 +198,23 @@ class LowRankSteps(LocalSGD):
 
     def factors(self, adapters: Tensor) -> Factors:
         """Return B and A of each layer."""
-        parts = torch.split(adapters, [*self.b_sizes, *self.a_sizes], dim=-1)
-        all_b, all_a = parts[: len(self.places)], parts[len(self.places) :]
+        parts = torch.split(adapters, [*self.b_sizes, sum(self.head_sizes), *self.a_sizes], dim=-1)
+        all_b, all_a = parts[: len(self.places)], parts[len(self.places) + 1 :]
         n = adapters.shape[:-1]
         return [(b.view(*n, -1, self.rank), a.view(*n, self.rank, -1)) for b, a in zip(all_b, all_a, strict=True)]
 
     def add(self, x: Tensor, factors: Factors, sign: int = 1) -> Tensor:
         """Return the models ``x [..., d]`` with W + s B A in place of each W, or W - s B A for ``sign = -1``."""
         x = x.clone()
-        for place, (b, a) in zip(self.places, factors, strict=True):
-            x[..., place] += sign * self.alpha / self.rank * (b @ a).flatten(-2)
+        for place, is_transposed, (b, a) in zip(self.places, self.is_transposed, factors, strict=True):
+            x[..., place] += sign * self.alpha / self.rank * (a.mT @ b.mT if is_transposed else b @ a).flatten(-2)
+        return x
+
+    def merged(self, base: Tensor, adapters: Tensor, factors: Factors | None = None) -> Tensor:
+        """Return the models ``base [..., d]`` with the head of the adapters, and their factors or the given ones."""
+        x = self.add(base, self.factors(adapters) if factors is None else factors)
+        for place, part in zip(self.head_places, self.head(adapters), strict=True):
+            x[..., place] = part
         return x
 
     @override
@@ -141,7 +225,7 @@ class LowRankSteps(LocalSGD):
         """Return the first adapters, and compute the W to which they belong."""
         if self.merge == "stacked":
             self.base = ctx.start
-            return self.new_adapters(ctx.rng("adapters")).to(ctx.start)
+            return self.first_adapters(ctx.rng("adapters"), ctx.start)
         adapters = self.with_frozen_a(ctx.message["adapters"])
         self.base = self.add(ctx.start, self.factors(adapters), -1)
         return adapters
@@ -149,13 +233,14 @@ class LowRankSteps(LocalSGD):
     def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
         """Return the gradients s G A^T and s B^T G of B and A, with G the gradient of W + s B A."""
         factors, s = self.factors(x), self.alpha / self.rank
-        gradient = super().direction(ctx, self.add(self.base, factors), batch)
+        gradient = super().direction(ctx, self.merged(self.base, x), batch)
         of_b, of_a = [], []
-        for place, (b, a) in zip(self.places, factors, strict=True):
-            g = s * gradient[:, place].view(len(x), b.shape[1], a.shape[2])
+        for place, is_transposed, (b, a) in zip(self.places, self.is_transposed, factors, strict=True):
+            g = s * gradient[:, place]
+            g = g.view(len(x), -1, b.shape[1]).mT if is_transposed else g.view(len(x), b.shape[1], -1)
             of_b.append((g @ a.mT).flatten(1))
             of_a.append((b.mT @ g).flatten(1))
-        return torch.cat(of_b + of_a, dim=1)
+        return torch.cat([*of_b, *(gradient[:, place] for place in self.head_places), *of_a], dim=1)
 
     def apply_gradient(self, ctx: Context, x: Tensor, g: Tensor, memory: dict[str, Tensor]) -> Tensor:
         """Change the adapters, but not a frozen A."""
@@ -167,15 +252,25 @@ class LowRankSteps(LocalSGD):
     def finish(self, ctx: Context, x: Tensor) -> dict[str, Tensor]:
         """Return the adapters, without a frozen A."""
         if self.keep_model:  # the adapters are not a whole model
-            ctx.state["own"] = self.add(self.base, self.factors(x))
+            ctx.state["own"] = self.merged(self.base, x)
         return {"adapters": x[:, : self.sent_numbers]}
 
     def untrained_payload(
         self, start: Tensor, message: Mapping[str, Tensor], state: Mapping[str, Tensor], rng: Callable[[str], Draw]
     ) -> dict[str, Tensor]:
         """Return the first adapters, so that privacy clips their change."""
-        first = self.new_adapters(rng("adapters")).to(start) if self.merge == "stacked" else message["adapters"]
+        first = self.first_adapters(rng("adapters"), start) if self.merge == "stacked" else message["adapters"]
         return {"adapters": first}
+
+
+def _names(key: str, value: Any) -> list[str] | None:
+    """Return a setting with one or several names of layers as a list. Layers of a sequence have numbers as names."""
+    if value is None:
+        return None
+    names = list(value) if isinstance(value, (list, tuple)) else [value]
+    if not all(type(name) in (str, int) for name in names):
+        raise ConfigError(f"{key}={value}: must be a list of names of layers, such as [query,value]")
+    return [str(name) for name in names]
 
 
 class LoRA(Synchronous):
@@ -186,6 +281,10 @@ class LoRA(Synchronous):
         rank: r, the rank of a client's change of each matrix.
         alpha: changes are multiplied by s = alpha / rank.
         weighting: weights of updates: samples or uniform.
+        layers: names of the linear layers or convolutions that get adapters, such as ``[query, value]`` or
+            ``[h.5.*.c_attn]``; None for all linear layers that are not frozen, including those of attention.
+        head: names of the layers that are trained in full and averaged; None for the head of a Hugging Face model for
+            classification, and no layer of other models.
     """
 
     sends_model = False
@@ -199,11 +298,16 @@ class LoRA(Synchronous):
         alpha: float = 16.0,
         weighting: str = "samples",
         round: Round | None = None,
+        layers: list[str] | None = None,
+        head: list[str] | None = None,
     ) -> None:
         self.merge = check_choice("merge", merge, ("naive", "frozen_a", "stacked", "exact"))
         rank = check_int("rank", rank, minimum=1, maximum=10_000)
         alpha = check_number("alpha", alpha, above=0)
-        super().__init__(LowRankSteps.wrapping(local, merge=merge, rank=rank, alpha=alpha), round)
+        chosen = {"adapted_layers": _names("layers", layers), "head_layers": _names("head", head)}
+        if chosen["adapted_layers"] == []:
+            raise ConfigError("layers=[]: must name a layer, or be null for all linear layers")
+        super().__init__(LowRankSteps.wrapping(local, merge=merge, rank=rank, alpha=alpha, **chosen), round)
         self.weighting = check_choice("weighting", weighting, ("samples", "uniform"))
 
     @classmethod
@@ -212,6 +316,10 @@ class LoRA(Synchronous):
         # Steps on B and on the A that stays between rounds enlarge each other, and diverge with the usual rate.
         is_stable = given.get("strategy.merge") in ("frozen_a", "stacked")
         is_tuned = any(key.startswith(("local.", "schedule", "strategy.alpha", "strategy.rank")) for key in given)
+        if given.get("model") == "huggingface":  # its other weights are frozen, so that they need no gradients
+            layers = {"model.layers": given["strategy.layers"]} if given.get("strategy.layers") else {}
+            freezes = given.get("model.lora") is None and given.get("model.train", "layers") == "layers"
+            return {"model.train": "layers", **layers} if freezes else {}
         return {} if is_stable or is_tuned else {"local.lr": 0.03}
 
     @property
@@ -223,7 +331,7 @@ class LoRA(Synchronous):
 
     def start(self, fed: Federation) -> None:
         """Set B = 0 and a random A."""
-        self.adapters = self.rule.new_adapters(Draw(0)).to(fed.model)
+        self.adapters = self.rule.first_adapters(Draw(0), fed.model)
         self.missed = np.zeros((fed.clients, len(self.rule.places)), dtype=np.int64)
         """How many numbers each client must download to know each W."""
 
@@ -233,6 +341,8 @@ class LoRA(Synchronous):
         The run gives it the current model, so that only the size of these factors matters.
         """
         missed = int(self.missed[task.client].sum())
+        if missed and self.merge == "stacked":  # other methods send the head with the adapters
+            missed += sum(self.rule.head_sizes)
         self.missed[task.client] = 0
         message = {} if self.merge == "stacked" else {"adapters": self.adapters[: self.rule.sent_numbers]}
         return {**message, "missed": fed.model.new_zeros(missed)} if missed else message
@@ -242,10 +352,11 @@ class LoRA(Synchronous):
         rule, p = self.rule, reply_weights(replies, self.weighting)
         adapters = [rule.with_frozen_a(reply["adapters"]) for reply in replies]
         base = rule.add(fed.model, rule.factors(self.adapters), -1)
+        mean = weighted_sum(adapters, p)
         if self.merge != "stacked":
-            self.adapters = weighted_sum(adapters, p)
+            self.adapters = mean
         if self.merge in ("naive", "frozen_a"):
-            return rule.add(base, rule.factors(self.adapters))
+            return rule.merged(base, mean)
         by_layer = zip(*map(rule.factors, adapters), strict=True)
         # All B_i side by side, times all p_i A_i one below the other, are M.
         stacked = [
@@ -255,4 +366,4 @@ class LoRA(Synchronous):
         # M - B' A' = sum_i p_i (B_i - B') (A_i - A') needs one pair of factors less.
         sent = (len(replies) - (self.merge == "exact")) * np.add(rule.b_sizes, rule.a_sizes)
         self.missed = np.minimum(self.missed + sent, [place.stop - place.start for place in rule.places])
-        return rule.add(base, stacked)
+        return rule.merged(base, mean, stacked)

@@ -75,8 +75,8 @@ def is_user_code(file: str) -> bool:
     return not (file.startswith(tuple(f"{folder}{os.sep}" for folder in LIBRARY_FOLDERS)) or INSTALLED.search(file))
 
 
-LIBRARIES = ("torch", "numpy")
-"""Packages that :func:`modules_of` omits, in addition to the standard library."""
+LIBRARIES = ("torch", "numpy", "transformers", "peft")
+"""Packages that :func:`modules_of` omits, in addition to the standard library. Runs record their versions."""
 
 
 def modules_of(objects: Iterable[Any]) -> set[str]:
@@ -84,7 +84,7 @@ def modules_of(objects: Iterable[Any]) -> set[str]:
 
     These are the modules in which the classes of the objects, their base classes, and functions among the objects are
     defined. If such a module is outside fedsim, it may import others, so all loaded modules of its package and of its
-    folder are included, too. The standard library, torch and NumPy are omitted.
+    folder are included, too. The standard library and ``LIBRARIES`` are omitted.
     """
     definitions = [each for value in objects for each in (value, *type(value).__mro__)]
     defining = {getattr(each, "__module__", None) or "builtins" for each in definitions}

@@ -20,6 +20,7 @@ from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import Layout, read_tensors, same_values
 from fedsim.data.hashing import content_sha256
 from fedsim.problems.directions import check_better, direction_of_target
+from fedsim.problems.frozen import FROZEN_HASH, frozen_sha256, saved_state, tied_names
 from fedsim.problems.layers import Chain, ManualLayer
 from fedsim.problems.modules import StackableModule
 from fedsim.problems.predictions import Predictions
@@ -268,6 +269,12 @@ class Problem(Overridable, ABC):
         """
         return None
 
+    def saved_tensors(self, x: Tensor) -> dict[str, Tensor]:
+        """The :meth:`state_dict`, if possible without copies, and then valid until the next call of the problem."""
+        module = self.loaded_module(x)
+        is_own = str(getattr(self.state_dict, "__module__", "")).startswith("fedsim.")  # else a user has overridden it
+        return saved_state(module) if module is not None and is_own else self.state_dict(x)
+
     def read_model(self, path: str | Path, setting: str) -> Tensor:
         """The model in a safetensors file as a vector, including private parameters and running statistics.
 
@@ -278,9 +285,16 @@ class Problem(Overridable, ABC):
         Raises:
             ConfigError: if the file cannot be read, or does not have the tensors of the model.
         """
-        tensors = read_tensors(setting, path, self.state_dict(self.initial()))
+        module = self.loaded_module(self.initial())
+
+        def check_frozen(metadata: Mapping[str, str]) -> None:
+            if FROZEN_HASH in metadata and module is not None and metadata[FROZEN_HASH] != frozen_sha256(module):
+                raise ConfigError(f"{setting}={path}: was trained with other frozen weights; use the same model")
+
+        tied = [] if module is None else tied_names(module)
+        tensors = read_tensors(setting, path, self.saved_tensors(self.initial()), tied, check_frozen)
         model = (self.layout if self.sharing is None else self.sharing).join(tensors)
-        for name, tensor in self.state_dict(model).items():
+        for name, tensor in self.saved_tensors(model).items():
             if name not in self.counters and not same_values(tensor, tensors[name]):
                 raise ConfigError(
                     f"{setting}={path}: '{name}' is not trained, so its values must be those of the problem's own model"

@@ -15,6 +15,9 @@ from fedsim.data.hashing import content_sha256
 HUGGINGFACE_CLASSES = {"PreTrainedModel": "transformers", "PeftModel": "peft", "PeftMixedModel": "peft"}
 """The base classes of Hugging Face's models, with their packages."""
 
+FROZEN_HASH = "frozen_sha256"
+"""Key of the hash of the frozen weights, in a run's identity and in the metadata of a file that lacks them."""
+
 
 def huggingface_packages(module: nn.Module) -> set[str]:
     """Return the packages of Hugging Face whose models ``module`` is or contains, without importing them."""
@@ -40,7 +43,9 @@ def frozen_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
 
 def frozen_sha256(module: nn.Module) -> str | None:
     """Return the hash of a module's frozen weights; None if it has none."""
-    frozen = [each for each in module.parameters() if not each.requires_grad]
+    # peft keeps a frozen original of each layer that it trains in full. It is not used, and random for a new head.
+    used = (each for name, each in module.named_parameters() if ".original_module." not in name)
+    frozen = [each.to_dense() for each in used if not each.requires_grad]
     return content_sha256(frozen) if frozen else None
 
 
@@ -54,11 +59,21 @@ def shared_weights(module: nn.Module) -> dict[int, Any]:
     memo = {}
     for each in module.parameters():
         if type(each) is nn.Parameter and not each.requires_grad and id(each) not in changing and _is_dense(each):
-            if each.data_ptr() % ALIGNED:
-                # Weights in a mapped file are not aligned as a worker's are, which may change the last bits of results.
-                each.data = each.data.clone()
+            _align(each)
             memo[id(each)] = nn.Parameter(each.data, requires_grad=False)
     return memo
+
+
+def align_weights(module: nn.Module) -> None:
+    """Move the parameters and buffers of a loaded module out of the file to which they are mapped."""
+    for each in (*module.parameters(), *module.buffers()):
+        _align(each)
+
+
+def _align(tensor: Tensor) -> None:
+    # Weights in a mapped file are not aligned as a worker's are, which may change the last bits of results.
+    if tensor.data_ptr() % ALIGNED:
+        tensor.data = tensor.data.clone()
 
 
 def _is_dense(tensor: Tensor) -> bool:
@@ -70,3 +85,11 @@ def saved_state(module: nn.Module) -> dict[str, Tensor]:
     left_out = frozen_parameters(module) if is_huggingface(module) else {}
     state = module.state_dict()
     return {name: each for name, each in state.items() if isinstance(each, Tensor) and name not in left_out}
+
+
+def tied_names(module: nn.Module) -> list[list[str]]:
+    """Return the names of each parameter or buffer that has several names."""
+    names: dict[int, list[str]] = {}
+    for name, each in module.state_dict(keep_vars=True).items():
+        names.setdefault(id(each), []).append(name)
+    return [each for each in names.values() if len(each) > 1]

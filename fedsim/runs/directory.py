@@ -44,7 +44,7 @@ LAST_FILES = ("model.safetensors", "summary.json", "manifest.json")
 """Files written at the end of a run, in this order."""
 
 RUN_FOLDERS = ("metrics.parquet", "events.parquet", "clients.parquet", "links.parquet", "checkpoint", "logs", "figures",
-           "tensorboard", "own_models")  # fmt: skip
+           "tensorboard", "own_models", "pretrained")  # fmt: skip
 """Names of all folders in a run directory."""
 
 RUN_FILES = re.compile(
@@ -52,6 +52,10 @@ RUN_FILES = re.compile(
     rf"|(metrics|events|clients|links)\.parquet/{PART.pattern}"
     r"|checkpoint/(identity\.json|signature|reserve|checkpoint-\d{6,}|state-[0-9a-f]{32})"
     r"|logs/[^/]+\.log|tensorboard/events\.out\.tfevents\.[^/]+|own_models/\d+\.safetensors"
+    # The files that transformers and peft write for a model and its tokenizer.
+    r"|pretrained/(README\.md|(\w+_)?config\.json|(adapter_)?model(-\d+-of-\d+)?\.safetensors(\.index\.json)?"
+    r"|(tokenizer|vocab|merges|added_tokens|special_tokens_map|spiece|sentencepiece\.bpe)\.(json|txt|model)"
+    r"|chat_template\.jinja|(modeling|configuration|tokenization)_\w+\.py)"
 )
 """Names of all files in a run directory. Files with other names belong to the user, and are never deleted."""
 

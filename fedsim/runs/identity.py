@@ -30,6 +30,7 @@ from fedsim.core.introspection import modules_of
 from fedsim.core.process import arithmetic
 from fedsim.data.dataset import Dataset
 from fedsim.problems import LabelledProblem, Problem
+from fedsim.problems.frozen import FROZEN_HASH, frozen_sha256, huggingface_packages
 from fedsim.runs.added_settings import changed_settings, implied_settings
 from fedsim.runs.migrations import FORMAT
 from fedsim.runs.parts import PARTS, find, objects_of, with_nested
@@ -39,6 +40,10 @@ from fedsim.simulation.engine import Simulation
 
 VERSIONS = ("torch", "numpy", "pandas", "pyarrow", "hydra-core", "omegaconf", "safetensors", "scipy", "matplotlib")
 """Distributions whose versions are part of the identity."""
+
+OF_MODULE = ("the frozen weights", "transformers", "peft", "tokenizers")
+"""Entries that are only compared if both identities have them. Runs of earlier releases lack them, and so do the
+members of a sweep before their modules are built."""
 
 PROCESSOR = ("instruction_set", "matrix_products", "machine")
 """Keys of :func:`arithmetic` that describe the processor."""
@@ -77,6 +82,10 @@ def identify(
     # files, called traces, and have the hash of these files as `sha256`.
     packages = {str(each.package) for each in parts if isinstance(getattr(each, "package", None), str)}
     traces = {type(each).__name__: each.sha256 for each in parts if isinstance(getattr(each, "sha256", None), str)}
+    module = None if problem is None else problem.loaded_module(problem.initial())
+    if module is not None and (of_model := huggingface_packages(module)):
+        packages |= {*of_model, "tokenizers"}
+    frozen = None if module is None else frozen_sha256(module)
     return {
         "format": FORMAT,
         "fedsim": __version__,
@@ -90,6 +99,7 @@ def identify(
         "data_path": data_path(config),
         "traces": traces,
         **({} if problem is None else data_identity(problem)),
+        **({} if frozen is None else {FROZEN_HASH: frozen}),
         "seed": config.get("seed"),
         "choices": dict(choices),
         **({"execution": dict(execution)} if execution else {}),
@@ -129,7 +139,7 @@ def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
     Configuration and data are not compared.
     """
     before, now = _compared_entries(old), _compared_entries(new)
-    names = dict.fromkeys([*before, *now])
+    names = [name for name in before | now if name not in OF_MODULE or (name in before and name in now)]
     changed = [f"{name} {before.get(name)} -> {now.get(name)}" for name in names if before.get(name) != now.get(name)]
     if old.get("code_sha256") != new.get("code_sha256"):
         changed.append(f"the code of {_changed_files(old.get('code'), new.get('code'))}")
@@ -153,6 +163,8 @@ def _compared_entries(identity: Mapping[str, Any]) -> dict[str, Any]:
     """Return versions, properties of the processor, settings of the pool, and short hashes of traces, by name."""
     entries = {key: identity.get(key) for key in ("fedsim", "python", *PROCESSOR, "initial_sha256")}
     traces = {name: sha256[:8] for name, sha256 in identity.get("traces", {}).items()}
+    if FROZEN_HASH in identity:
+        entries["the frozen weights"] = identity[FROZEN_HASH][:8]
     return {**entries, **identity.get("execution", {}), **identity["versions"], **traces}
 
 

@@ -28,11 +28,13 @@ from fedsim.core.files import (
     yaml_text,
 )
 from fedsim.core.process import peak_memory
+from fedsim.problems.frozen import FROZEN_HASH
 from fedsim.runs.added_state import complete_state
 from fedsim.runs.checkpoint import CheckpointFolder, CheckpointSchedule
 from fedsim.runs.directory import RunDirectory
 from fedsim.runs.identity import config_sha256, vector_sha256
 from fedsim.runs.loading import IDENTITY_FILE
+from fedsim.runs.model_files import final_tensors, write_model, write_pretrained
 from fedsim.runs.parts import objects_of, with_nested
 from fedsim.runs.results import Run
 from fedsim.runs.serialization import CheckpointError
@@ -246,18 +248,14 @@ class Recorder:
 
     def _write_model(self, directory: RunDirectory, sim: Simulation) -> None:
         if self._saved_model is not sim.current:
-            from safetensors.torch import save
-
-            write(directory.path / "model.safetensors", [save(_state_dict(sim, sim.current))])
+            write_model(directory.path / "model.safetensors", sim.problem, sim.current, self.identity.get(FROZEN_HASH))
             self._saved_model = sim.current
 
     def _write_own_models(self, directory: RunDirectory, sim: Simulation) -> None:
-        from safetensors.torch import save
-
         folder = directory.path / "own_models"
         folder.mkdir(exist_ok=True)
         for client, model in personal_models(sim):
-            write(folder / f"{client}.safetensors", [save(_state_dict(sim, model))])
+            write_model(folder / f"{client}.safetensors", sim.problem, model, self.identity.get(FROZEN_HASH))
 
     def _write_records(self, directory: RunDirectory, sim: Simulation) -> None:
         """Write the summary and all rows that are not on the disk yet."""
@@ -347,6 +345,7 @@ class Recorder:
                 self._write_records(self.directory, sim)
                 self.directory.write_table("clients", clients)
                 self._write_model(self.directory, sim)
+                write_pretrained(self.directory.path / "pretrained", sim.problem, sim.current)
                 if self.schedule.own_models:
                     self._write_own_models(self.directory, sim)
                 logger.info("run ends: %s at %.6g s of %s time", sim.stopped, sim.now, sim.clock)
@@ -355,8 +354,9 @@ class Recorder:
         self.close()
         logs = {"metrics": sim.evaluation.log, "events": sim.tasks.log, "links": sim.links.log}
         tables = {name: log.table() for name, log in logs.items()}
-        in_memory = {"summary": summary, "model": _state_dict(sim, sim.current), "clients": clients, **tables}
         path = None if self.directory is None else self.directory.path
+        model = final_tensors(sim.problem, sim.current, None if path is None else path / "model.safetensors")
+        in_memory = {"summary": summary, "model": model, "clients": clients, **tables}
         return Run(path, self.config, manifest, in_memory=in_memory)
 
     def close(self) -> None:
@@ -420,7 +420,3 @@ def _checkpoint_folder(directory: RunDirectory, sim: Simulation) -> CheckpointFo
 
 def _resume_command(directory: RunDirectory) -> str:
     return f"fedsim resume {shlex.quote(shown(directory.path))}"
-
-
-def _state_dict(sim: Simulation, model: Tensor) -> dict[str, Tensor]:
-    return {name: each.contiguous() for name, each in sim.problem.state_dict(model).items()}

@@ -1,0 +1,106 @@
+"""Writes the model of a run: as a safetensors file, and for Hugging Face as a folder that its libraries load."""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Iterator, Mapping
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from fedsim.core.errors import error_text
+from fedsim.core.files import write
+from fedsim.problems import Problem
+from fedsim.problems.frozen import FROZEN_HASH, frozen_parameters, is_huggingface
+from fedsim.problems.hub import quietly
+from fedsim.problems.modules import copy_module
+
+logger = logging.getLogger("fedsim")
+
+COPIED_BYTES = 2**24
+"""Size of frozen weights up to which the result of a run has a copy of them. Larger ones are mapped from its file."""
+
+
+def write_model(path: Path, problem: Problem, model: Tensor, frozen_sha256: str | None = None) -> None:
+    """Write a model ``[d]`` as a safetensors file, atomically. A file without frozen weights gets their hash."""
+    module = problem.loaded_module(model)
+    lacks_frozen = frozen_sha256 is not None and module is not None and is_huggingface(module)
+    write(path, _file_parts(problem.saved_tensors(model), {FROZEN_HASH: frozen_sha256} if lacks_frozen else {}))
+
+
+def _file_parts(tensors: Mapping[str, Tensor], metadata: Mapping[str, Any]) -> Iterator[Any]:
+    """Yield the header of a safetensors file, and then the memory of each tensor.
+
+    The library's ``save`` holds two copies of all tensors, and its ``save_file`` rejects tied weights.
+    """
+    names = sorted(tensors, key=lambda name: (-tensors[name].element_size(), name))  # aligns each tensor in the file
+    header: dict[str, Any] = {"__metadata__": metadata} if metadata else {}
+    end = 0
+    for name in names:
+        tensor = tensors[name]
+        start, end = end, end + tensor.nbytes
+        header[name] = {"dtype": _dtype_name(tensor.dtype), "shape": list(tensor.shape), "data_offsets": [start, end]}
+    text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
+    text += b" " * (-len(text) % 8)
+    yield len(text).to_bytes(8, "little") + text
+    for name in names:
+        if tensors[name].numel():
+            yield tensors[name].detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data
+
+
+@cache
+def _dtype_name(dtype: torch.dtype) -> str:
+    """Return the name of a dtype in safetensors files, such as ``F32``."""
+    from safetensors.torch import save
+
+    file = save({"x": torch.zeros(1, dtype=dtype)})
+    return str(json.loads(file[8 : 8 + int.from_bytes(file[:8], "little")])["x"]["dtype"])
+
+
+def final_tensors(problem: Problem, model: Tensor, file: Path | None) -> dict[str, Tensor]:
+    """Return the tensors of a model ``[d]`` for the result of a run, given the file to which it was written, if any."""
+    module = problem.loaded_module(model)
+    frozen = {} if module is None or is_huggingface(module) else frozen_parameters(module)
+    if file is not None and sum(each.nbytes for each in frozen.values()) > COPIED_BYTES:
+        from safetensors.torch import load_file
+
+        mapped = load_file(file)  # takes memory only for the tensors that are used
+        return {name: mapped[name] for name in problem.saved_tensors(model)}
+    return {name: each.contiguous() for name, each in problem.state_dict(model).items()}
+
+
+def write_pretrained(folder: Path, problem: Problem, model: Tensor) -> None:
+    """Write a model ``[d]`` of transformers or peft by its ``save_pretrained``; do nothing for other models.
+
+    Raises:
+        OSError: if the folder cannot be written.
+    """
+    from safetensors import SafetensorError
+
+    module = problem.loaded_module(model)
+    if module is None or not is_huggingface(module):
+        return
+    saved: Any = copy_module(module, share_frozen=True)
+    for buffer in saved.buffers():
+        buffer.data = buffer.data.clone()  # running statistics are views of one vector, like tied weights
+    options = {}
+    if hasattr(type(saved), "get_base_model"):
+        options["save_embedding_layers"] = False  # by default, peft looks on the hub whether their size has changed
+        statistics = [name for name in problem.layout.names if name.endswith("running_mean")]
+        if lost := [name for name in statistics if "modules_to_save" not in name]:
+            logger.warning(
+                "%s lacks running statistics such as %s, which model.safetensors has; name their layers in peft's "
+                "modules_to_save", folder.name, lost[0],
+            )  # fmt: skip
+    try:
+        with quietly():
+            saved.save_pretrained(folder, **options)
+    except SafetensorError as error:
+        raise OSError(error_text(error)) from error
+    save_preprocessor = getattr(getattr(problem, "model", None), "save_preprocessor", None)
+    if save_preprocessor is not None:
+        save_preprocessor(folder)
