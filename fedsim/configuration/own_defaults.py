@@ -11,6 +11,7 @@ from omegaconf import OmegaConf
 
 from fedsim.configuration.choices import CONFIG_FOLDER, GROUPS, choice_file, default_name, load_choice
 from fedsim.configuration.constructors import locate
+from fedsim.runs import preset_values
 from fedsim.runs.own_defaults import choice_class
 
 
@@ -22,6 +23,8 @@ def own_default_overrides(given: Mapping[str, Any], folder: Path) -> list[str]:
         folder: the user's folder, which may contain further choices.
     """
     path = choice_file("strategy", str(given.get("strategy")), folder)
+    if given.get("model") == "huggingface":
+        return [] if {"experiment", "model._target_"} & given.keys() else _pretrained_overrides(given, path)
     if path is None or {"problem", "experiment", "initial", "strategy._target_"} & given.keys():
         return []
     target = load_choice("strategy", path).get("_target_")  # a preset has none: its file states all that it changes
@@ -40,6 +43,22 @@ def own_default_overrides(given: Mapping[str, Any], folder: Path) -> list[str]:
     elif groups - {"partition"}:
         return []
     return [f"{key}={value}" for key, value in own.items() if key not in settings]
+
+
+def _pretrained_overrides(given: Mapping[str, Any], path: Path | None) -> list[str]:
+    """Return the overrides for a pretrained model, given those of the command and the strategy's yaml file, if any."""
+    target = None if path is None or "strategy._target_" in given else load_choice("strategy", path).get("_target_")
+    kind: Any = locate(target, "strategy._target_") if isinstance(target, str) else None
+    own: dict[str, Any] = {}
+    if path is not None and hasattr(kind, "own_defaults"):
+        of_strategy = kind.own_defaults(_given_settings(given, path))
+        own = {key: value for key, value in of_strategy.items() if key.startswith("model.")}
+    preset = preset_values({"strategy": str(given.get("strategy"))})
+    own |= choice_class("model", "huggingface").own_defaults({**preset, **given}, has_adapters=bool(own))
+    has_rate = kind is None or "local" in inspect.signature(kind).parameters
+    if not has_rate or not (CONFIG_FOLDER / "local" / f"{given.get('local', 'sgd')}.yaml").is_file():
+        del own["local.lr"]  # the strategy has no local rule, or the file of a user's rule may state a rate
+    return [f"{key}={value}" for key, value in own.items() if key not in given and key not in preset]
 
 
 def _given_settings(given: Mapping[str, Any], path: Path) -> dict[str, Any]:

@@ -39,6 +39,12 @@ def reject_foreign_code(path: Path, config: Mapping[str, Any]) -> None:
     choices = {group: _classes_of(group) for group in PARTS}
     choices["partition"] |= {f"fedsim.{each}" for each in OLD_CHOICES.values()}
     nested = {f"{module}.{name}" for module in ARITHMETIC for name in RELEASED[module].split()}.union(*choices.values())
+    for key, section in sections(config):
+        if section.get("trust_remote_code", False) is not False:
+            raise ConfigError(
+                f"{path}: was started by another user or in another folder, and its {key}.trust_remote_code runs the "
+                f"code of {section.get('name')}; if you trust this code, add --trust"
+            )
     for key, dotted in named_code(config):
         if dotted not in choices.get(key, nested):
             raise ConfigError(

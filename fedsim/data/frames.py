@@ -97,6 +97,7 @@ def _one_hot(where: str, texts: pd.Series[str]) -> list[NDArray[Any]]:
     if len(values) > MAXIMUM_CATEGORIES:
         raise ConfigError(
             f"{where} holds {len(values)} different texts; up to {MAXIMUM_CATEGORIES} become features, so leave it out"
+            ", or give it to model=huggingface by data.text"
         )
     return list(np.eye(len(values), dtype=np.int64)[codes].T)
 

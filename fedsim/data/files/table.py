@@ -14,6 +14,7 @@ from fedsim.core.checks import check_choice, check_path
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.data.dataset import SCALINGS, Dataset
 from fedsim.data.files.reading import unreadable
+from fedsim.data.texts import text_dataset
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -36,6 +37,8 @@ class TableFile:
         scaling: ``features`` standardises each feature, which most tables need; ``images`` only rows of pixels, ``all``
             all values together, ``none`` nothing: see :meth:`fedsim.Dataset.from_arrays`.
         shape: shape of one example, such as ``[28, 28]``, if the features are pixels; None keeps the rows.
+        text: column with texts, or two columns with pairs of texts, for ``model=huggingface``. They are the only
+            inputs. With ``problem.targets=sequence`` the model learns to continue them, and needs no label.
 
     Raises:
         ConfigError: if there is no such file; from :meth:`load` if the file cannot be read or lacks a column.
@@ -49,6 +52,7 @@ class TableFile:
         features: list[str] | None = None,
         scaling: str = "images",
         shape: list[int] | None = None,
+        text: list[str] | str | None = None,
     ) -> None:
         if path is None:
             raise ConfigError("path=null: give a CSV or parquet file, or a folder with train.csv and test.csv, say")
@@ -57,7 +61,14 @@ class TableFile:
             raise ConfigError(f"path={self.path}: no such file")
         self.label, self.client, self.features = label, client, features
         self.scaling = check_choice("scaling", scaling, SCALINGS)
-        self.shape = shape
+        self.shape, self.text = shape, text
+        if text is not None:
+            if isinstance(text, (list, tuple)) and len(text) not in (1, 2):
+                raise ConfigError(f"text={text}: must be one column, or two for pairs of texts")
+            unused = {"features": features, "shape": shape, "scaling": None if scaling == "images" else scaling}
+            for key, value in unused.items():
+                if value is not None:
+                    raise ConfigError(f"{key}={value}: has no effect with data.text")
 
     def load(self, targets: str = "classes") -> Dataset:
         """Read the table. ``targets`` is the kind of the labels, see :meth:`fedsim.Dataset.from_arrays`."""
@@ -76,6 +87,8 @@ class TableFile:
             for files in (train_files, test_files)
             if files
         )
+        if self.text is not None:
+            return text_dataset([train, *test], self.text, self.label, self.client, targets, f"data.path={path}")
         return Dataset.from_frame(
             train,
             self.label,

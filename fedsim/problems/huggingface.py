@@ -1,0 +1,252 @@
+"""``model=huggingface``: a pretrained model by its name, with a new head and a choice of what is trained.
+
+transformers loads the model and peft adds the adapters. Both are imported when a run is prepared.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+from typing_extensions import override
+
+from fedsim.core.checks import check_bool, check_choice, check_int, check_optional_int, check_optional_number
+from fedsim.core.errors import ConfigError
+from fedsim.data.dataset import Dataset
+from fedsim.data.examples import Examples
+from fedsim.problems.frozen import align_weights
+from fedsim.problems.hub import check_installed, load, quietly
+from fedsim.problems.huggingface_inputs import FitImages, Tokenize, input_kind
+from fedsim.problems.models import Model
+
+PROBLEM_TYPES = {
+    "classes": "single_label_classification",
+    "multilabel": "multi_label_classification",
+    "numbers": "regression",
+}
+"""transformers' name of the loss for each kind of targets."""
+
+CAUSAL, TEXTS, IMAGES = "AutoModelForCausalLM", "AutoModelForSequenceClassification", "AutoModelForImageClassification"
+
+
+class HuggingFace(Model):
+    """A pretrained model of transformers, for classes of texts or images, or as a causal language model.
+
+    The data determine the task: with ``problem.targets=sequence`` the model learns to continue texts, and otherwise it
+    gets a head for the labels. It computes in float32.
+
+    Args:
+        name: a name on the hub, such as ``distilbert/distilgpt2``, or a folder that ``save_pretrained`` has written.
+        lora: rank of LoRA adapters, which are trained with the head; None for no adapters.
+        train: what is trained without adapters: ``all`` weights, only the ``head``, or the head and ``layers``.
+            Default: ``all``.
+        layers: names of the layers for ``lora`` or ``train=layers``, such as ``[query, value]``. Default: peft's choice
+            for the architecture, or else all linear layers and convolutions.
+        alpha: adapters are multiplied by ``alpha / lora``. Default: ``2 * lora``.
+        length: number of tokens after which a text is cut off, if the model takes so many.
+        size: height and width to which images are resized. Default: the size that the model requires, if any.
+        revision: a branch, tag or commit on the hub. Default: the main branch.
+        trust_remote_code: whether to run code from the model's repository.
+
+    Raises:
+        ConfigError: if the extra ``huggingface`` is not installed; when a run is prepared, if the model cannot be
+            loaded or does not suit the data.
+    """
+
+    package = "transformers"
+    """The package that loads the model; runs record its version."""
+
+    def __init__(
+        self,
+        name: str | None = None,
+        lora: int | None = None,
+        train: str | None = None,
+        layers: list[str] | None = None,
+        alpha: float | None = None,
+        length: int = 256,
+        size: int | None = None,
+        revision: str | None = None,
+        trust_remote_code: bool = False,
+    ) -> None:
+        if name is None or name == "":
+            raise ConfigError("name=null: give a model on the hub, such as distilbert/distilgpt2, or a folder")
+        self.name, self.revision = str(name), None if revision is None else str(revision)
+        self.lora = check_optional_int("lora", lora, minimum=1, maximum=10_000)
+        self.train = None if train is None else check_choice("train", train, ("all", "head", "layers"))
+        names = layers if isinstance(layers, (list, tuple)) else [layers]
+        self.layers = None if layers is None else [str(each) for each in names]
+        self.alpha = check_optional_number("alpha", alpha, above=0)
+        self.length = check_int("length", length, minimum=2)
+        self.size = check_optional_int("size", size, minimum=1, maximum=10_000)
+        self.trust_remote_code = check_bool("trust_remote_code", trust_remote_code)
+        if self.lora and train is not None:
+            raise ConfigError(f"train={train}: has no effect with model.lora, which trains adapters and the head")
+        if not self.lora and alpha is not None:
+            raise ConfigError(f"alpha={alpha}: has no effect without model.lora")
+        if layers is not None and not (self.layers and (self.lora or train == "layers")):
+            raise ConfigError(f"layers={layers}: must name layers for model.lora or model.train=layers")
+        check_installed("transformers", *(["peft"] if self.lora or train == "layers" else []))
+        self._tokenizer: Any = None
+
+    @classmethod
+    def own_defaults(cls, given: Mapping[str, Any], has_adapters: bool = False) -> Mapping[str, Any]:
+        """Return the settings of the command line that suit a pretrained model.
+
+        Args:
+            given: the settings that the user has given, by key.
+            has_adapters: whether the strategy trains adapters of its own.
+        """
+        is_small = has_adapters or given.get("model.lora") is not None or given.get("model.train") == "head"
+        if given.get("optimizer", "sgd") in ("sgd", "nesterov"):
+            rate = 0.1 if is_small else 0.01
+        else:
+            rate = 0.001 if is_small else 0.00005
+        return {"local.lr": rate, "eval_every": 10}  # an evaluation takes longer than a round
+
+    def adapt(self, data: Dataset) -> Dataset:
+        """Determine the task, and return the data with a ``collate`` that tokenizes texts."""
+        kind = input_kind(data)
+        if not kind or (kind == "images" and data.targets == "sequence"):
+            raise ConfigError(
+                f"model=huggingface: needs texts, tokens or labelled images, which {data.name} does not have; for a "
+                "table, name the column of the texts by data.text"
+            )
+        if self.size is not None and kind != "images":
+            raise ConfigError(f"model.size={self.size}: has no effect, {data.name} has no images")
+        if (Path(self.name) / "adapter_config.json").is_file():
+            raise ConfigError(
+                f"model.name={self.name}: has only adapters; give the name of their model, and continue a run by "
+                "initial=RUN/model.safetensors"
+            )
+        self._task = CAUSAL if data.targets == "sequence" else IMAGES if kind == "images" else TEXTS
+        self._targets, self._label_names = data.targets, data.label_names
+        self._config = self._load("AutoConfig")
+        self._tokenizer = self._load_tokenizer() if kind == "texts" else None
+        if self._tokenizer is None:
+            return data
+        positions = getattr(self._config, "max_position_embeddings", None) or self.length
+        length = min(self.length, self._tokenizer.model_max_length, positions)
+        classes = len(self._tokenizer) if self._task == CAUSAL else data.classes
+
+        def tokenized(examples: Any) -> Any:
+            assert isinstance(examples, Examples)
+            return replace(examples, classes=classes).with_collate(Tokenize(examples, self._tokenizer, length))
+
+        return replace(data, train_x=tokenized(data.train_x), test_x=tokenized(data.test_x), classes=classes)
+
+    def _load(self, auto_class: str, **options: Any) -> Any:
+        return load(auto_class, self.name, revision=self.revision, trust_remote_code=self.trust_remote_code, **options)
+
+    def _load_tokenizer(self) -> Any:
+        # With padding on the left, the positions of a text's tokens would depend on the other texts of its batch.
+        tokenizer = self._load("AutoTokenizer", padding_side="right")
+        if len(tokenizer) <= len(set(tokenizer.all_special_ids)):  # transformers makes an empty one without files
+            raise ConfigError(f"model.name={self.name}: has no tokenizer; save it there by its save_pretrained")
+        if tokenizer.pad_token is None:
+            tokenizer.pad_token = tokenizer.eos_token
+        if self._task == TEXTS:
+            self._config.pad_token_id = tokenizer.pad_token_id  # GPT-2 classifies the last token before the padding
+        return tokenizer
+
+    @override
+    def build(self, shape: tuple[int, ...], outputs: int) -> nn.Module:
+        config = self._config
+        if self._task != CAUSAL:
+            names = self._label_names if len(self._label_names or ()) == outputs else None
+            config.id2label = {at: str(name) for at, name in enumerate(names or range(outputs))}
+            config.label2id = {name: at for at, name in config.id2label.items()}
+            config.problem_type = PROBLEM_TYPES[self._targets]
+        options = {"dtype": "float32", "ignore_mismatched_sizes": True, "output_loading_info": True}
+        model, report = self._load(self._task, config=config, **options)
+        new = {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}
+        head = _language_head(model) if self._task == CAUSAL else _new_head(model, new)
+        module: nn.Module = self._with_trained_parts(model, head).train()
+        for part in module.modules():
+            if hasattr(part, "running_mean") and not any(each.requires_grad for each in part.parameters()):
+                part.eval()  # a frozen BatchNorm keeps its statistics, too
+        if self._task == IMAGES:
+            size = self.size or getattr(config, "image_size", None)
+            sides = None if size is None else tuple(size) if isinstance(size, Sequence) else (size, size)
+            module.register_forward_pre_hook(FitImages(getattr(config, "num_channels", 3), sides), with_kwargs=True)
+        align_weights(module)
+        return module
+
+    def _with_trained_parts(self, model: Any, head: list[str]) -> Any:
+        """Return the model with adapters, or with the parts frozen that are not trained."""
+        if self.lora:
+            import peft
+
+            layers = self._chosen_layers(model, head)
+            config = peft.LoraConfig(
+                r=self.lora,
+                lora_alpha=self.alpha or 2 * self.lora,
+                target_modules=layers,
+                fan_in_fan_out=type(model.get_submodule(layers[0])).__name__ == "Conv1D",
+                modules_to_save=None if self._task == CAUSAL else head,
+                task_type={CAUSAL: "CAUSAL_LM", TEXTS: "SEQ_CLS"}.get(self._task),
+                revision=self.revision,
+            )
+            return peft.get_peft_model(model, config)
+        if self.train in ("head", "layers"):
+            layers = self._chosen_layers(model, head) if self.train == "layers" else []
+            model.requires_grad_(False)
+            for name in layers if layers and self._task == CAUSAL else (*layers, *head):
+                model.get_submodule(name).requires_grad_(True)
+        return model
+
+    def _chosen_layers(self, model: Any, head: list[str]) -> list[str]:
+        """Return the full names of the layers that ``layers`` selects outside the head."""
+        from peft.utils import TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING
+
+        def matches(name: str, patterns: Sequence[str]) -> bool:
+            return any(fnmatchcase(f".{name}.", f"*.{pattern}.*") for pattern in patterns)
+
+        names = [name for name, part in model.named_modules() if _is_linear(part) and not matches(name, head)]
+        for pattern in self.layers or ():
+            if not any(matches(name, [pattern]) for name in names):
+                kinds = ", ".join(dict.fromkeys(name.rpartition(".")[2] for name in names))
+                raise ConfigError(f"model.layers={pattern}: matches no layer of {self.name}; there are {kinds}")
+        patterns = self.layers or TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING.get(model.config.model_type, ())
+        return [name for name in names if matches(name, patterns)] or names
+
+    def save_preprocessor(self, folder: Path) -> None:
+        """Write the tokenizer, if there is one, beside the trained model."""
+        if self._tokenizer is not None:
+            with quietly():
+                self._tokenizer.save_pretrained(folder)
+
+
+def _is_linear(part: nn.Module) -> bool:
+    is_convolution = isinstance(part, nn.Conv2d) and part.groups == 1
+    return is_convolution or isinstance(part, nn.Linear) or type(part).__name__ == "Conv1D"
+
+
+def _language_head(model: Any) -> list[str]:
+    """Return the name of the layer that computes the logits of tokens."""
+    return [name for name, part in model.named_modules() if part is model.get_output_embeddings()]
+
+
+def _new_head(model: Any, new: set[str]) -> list[str]:
+    """Return the names of the layers of a classifier's head, given the names of the weights that were not loaded.
+
+    The head includes BERT's pooler if this is new or shrinks the features, and the pooler then starts as the identity.
+    Models for sentence embeddings do not use their pooler. That of MiniLM divides the features by six, and a classifier
+    behind it hardly learns with a rate that suits the other layers.
+    """
+    body, prefix = model.base_model, model.base_model_prefix
+    head = [name for name, part in model.named_children() if part is not body and list(part.parameters())]
+    pooler = f"{prefix}.pooler"
+    dense = getattr(getattr(body, "pooler", None), "dense", None)
+    if new and isinstance(dense, nn.Linear) and dense.in_features == dense.out_features:
+        gain = float(dense.weight.detach().norm()) / dense.in_features**0.5  # 1 for the identity
+        if gain < 0.5 or f"{pooler}.dense.weight" in new:
+            nn.init.eye_(dense.weight)
+            nn.init.zeros_(dense.bias)
+            head.append(pooler)
+    # Other weights that the file lacks are random, so they must be trained and saved, too.
+    layers = {name.rpartition(".")[0] for name, _ in model.named_parameters() if name in new} - {prefix, ""}
+    return head + sorted(name for name in layers if not f"{name}.".startswith(tuple(f"{each}." for each in head)))
