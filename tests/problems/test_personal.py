@@ -143,7 +143,7 @@ def test_every_strategy_averages_statistics_or_rejects_them(name: str, tmp_path:
         with pytest.raises(ConfigError, match=f"^problem.buffers=average: {EXTRAPOLATE[name]} .*; take local$"):
             simulate(strategy, problem)
         return
-    run = simulate(strategy, problem, 30)
+    run = simulate(strategy, problem, 30, eval_every=30)
     x = data().train_x
     assert (run.model["0.running_mean"] - x.mean(0)).abs().max() < 0.3
     assert (run.model["0.running_var"] / x.var(0) - 1).abs().max() < 0.35

@@ -158,7 +158,7 @@ class Everything(fedsim.Strategy):
             self.buffer = []
 
 
-def everything(out: Path, **more: Any) -> fedsim.Run:
+def everything(out: Path, events: int = 30, **more: Any) -> fedsim.Run:
     return fedsim.simulate(
         Everything(),
         fedsim.Quadratic(noise=0.1),
@@ -172,16 +172,16 @@ def everything(out: Path, **more: Any) -> fedsim.Run:
         clients=6,
         cohort=3,
         out=out,
-        checkpoint=fedsim.CheckpointSchedule(seconds=None, events=7),
+        checkpoint=fedsim.CheckpointSchedule(seconds=None, events=events),
         **more,
     )
 
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, int]:
-    """An undisturbed run, and how many instants it took."""
+    """An undisturbed run with many checkpoints, and how many instants it took."""
     out, instants = tmp_path_factory.mktemp("whole") / "run", []
-    run = everything(out, observer=instants.append)
+    run = everything(out, events=7, observer=instants.append)
     assert len(run.links) > 50
     assert set(run.events.outcome) >= {"applied", "rejected", "dropped"}
     return out, len(instants)
@@ -445,7 +445,7 @@ def test_a_run_with_a_damaged_manifest_is_unfinished(tmp_path: Path, monkeypatch
 def test_a_full_disk_is_reported_with_the_command_to_continue(
     whole: tuple[Path, int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    write, left = pyarrow.parquet.write_table, [40]
+    write, left = pyarrow.parquet.write_table, [15]
 
     def full(*arguments: Any, **settings: Any) -> None:
         left[0] -= 1

@@ -8,10 +8,11 @@ import json
 import logging
 import os
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import pandas as pd
 import pytest
+from matplotlib.figure import Figure
 from support import hashes
 
 import fedsim
@@ -194,6 +195,10 @@ def test_a_run_that_changes_the_working_directory_keeps_its_records(
 def test_files_of_the_user_are_replaced_with_overwrite_only(
     words: list[str], name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    def savefig(figure: Figure, file: Path | BinaryIO, **options: object) -> None:  # drawing takes seconds
+        (file.write_bytes if isinstance(file, Path) else file.write)(b"a picture")
+
+    monkeypatch.setattr(Figure, "savefig", savefig)
     monkeypatch.chdir(tmp_path)
     simulate(tmp_path / "runs/one", rounds=2)
     path = tmp_path / name if "mine" in name else tmp_path / "runs" / name

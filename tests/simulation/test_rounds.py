@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support import ONE_STEP, Scripted, simulate
-from support.every_strategy import PEERS, QUADRATIC, QUICK, assembled, run
+from support.every_strategy import LIVELY, PEERS, QUICK, assembled, run
 
 import fedsim
 from fedsim import Stop
@@ -33,7 +33,7 @@ class Sparse(fedsim.Quadratic):
 @pytest.mark.parametrize("name", QUICK)
 def test_nine_rounds_are_nine_server_steps_or_exchanges_or_cohorts(name: str, tmp_path: Path) -> None:
     """Clients come and go, drop out and differ in speed, and those without examples are never asked."""
-    assembly = assembled(name, *QUADRATIC, out=tmp_path / "run")
+    assembly = assembled(name, *LIVELY, "problem=quadratic", out=tmp_path / "run")
     assembly.problem = Sparse()
     done = assembly.run()
     assert set(done.events.client % 3) == {0, 2}
