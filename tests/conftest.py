@@ -36,12 +36,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: item.path.name not in FIRST)
 
 
-def pytest_collection_finish() -> None:
-    gc.freeze()  # otherwise each full collection scans all libraries and all tests, which takes half a second
-
-
 def pytest_configure() -> None:
-    gc.set_threshold(*RARE_COLLECTION)
+    gc.set_threshold(*RARE_COLLECTION)  # as during a run: a full collection scans all libraries and all tests
     os.environ.update(LOCAL_RAY)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as a shell starts what it runs in the background
         signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -75,9 +75,8 @@ def usual_collector() -> Iterator[None]:
     """The garbage collector as Python starts it. For the other tests, ``conftest.py`` has changed it."""
     before = gc.get_threshold()
     gc.set_threshold(700, 10, 10)
-    gc.unfreeze()
     yield
-    gc.freeze()
+    gc.unfreeze()
     gc.set_threshold(*before)
 
 
