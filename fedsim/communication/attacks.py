@@ -30,7 +30,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.aggregation.robust import distances
-from fedsim.core.checks import check_choice, check_int, check_number
+from fedsim.core.checks import check_choice, check_int, check_number, check_optional_number
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import Draw, Randomness
@@ -336,6 +336,10 @@ class Alie(_Collusion):
     """
 
     z: float | None = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_optional_number("z", self.z)
 
     @override
     def attackers(self, clients: int, randomness: Randomness) -> NDArray[np.int64]:
