@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from support import TESTS, hashes
-from support.every_strategy import PEERS, improvement, run
+from support.every_strategy import LONG_WITH_DEFAULTS, PEERS, improvement, run
 
 import fedsim
 from fedsim import LocalSGD
@@ -30,7 +30,8 @@ CHEAPER = {
     **dict.fromkeys(("fzoos", "slim_kl"), ("rounds=2",)),
     **dict.fromkeys(("diloco", "async_diloco"), ("cohort=2",)),
     **dict.fromkeys(("masha1", "masha2", "gc", "m_sgc", "sr_sgc", "rerce_clu"), ("clients=20",)),
-    **dict.fromkeys((*PEERS, "single_merge"), ("clients=10",)),
+    # With ten clients an epoch has ten times as many steps, which is too many at the rate and momentum of DFedAvgM.
+    **dict.fromkeys((*(PEERS - {"dfedavgm"}), "single_merge"), ("clients=10",)),
     **dict.fromkeys(("fedpe", "fedpg"), ("rounds=10",)),
     "one_byte": ("clients=10", "rounds=2"),
 }
@@ -38,9 +39,12 @@ CHEAPER = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", sorted(choices("strategy", TESTS).keys() - {"flower"}))
+@pytest.mark.parametrize("name", sorted(choices("strategy", TESTS).keys() - {"flower"} - LONG_WITH_DEFAULTS))
 def test_a_strategy_learns_by_its_name(name: str, tmp_path: Path) -> None:
-    """Strategies with defaults of their own diverge without them, some late. The others stop once they have learnt."""
+    """Strategies with defaults of their own diverge without them, some late. The others stop once they have learnt.
+
+    ``test_every_strategy`` makes the same run, and a longer one, of those that are left out here.
+    """
     runs_to_the_end = name == "one_byte" or own_default_overrides({"strategy": name}, TESTS)
     end = "eval_every=20" if runs_to_the_end else "target=0.35"
     done = run(name, "rounds=20", end, *CHEAPER.get(name, ()), out=tmp_path / "run")

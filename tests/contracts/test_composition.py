@@ -160,8 +160,8 @@ TAKERS: dict[str, Make] = {
 }
 
 
-def trajectory(strategy: fedsim.Strategy, problem: fedsim.Problem | None = None, until: float = 8.0) -> Vector:
-    """The models published, ``[versions + 1, 4]``."""
+def trajectory(strategy: fedsim.Strategy, problem: fedsim.Problem | None = None, until: float | None = None) -> Vector:
+    """The models published, ``[versions + 1, 4]``, in so many seconds or else from 48 updates."""
     models: list[Vector] = []
 
     def look(sim: Any) -> None:
@@ -169,7 +169,7 @@ def trajectory(strategy: fedsim.Strategy, problem: fedsim.Problem | None = None,
             assert sim.version == len(models)
             models.append(sim.model.numpy())
 
-    system, stop = plain_system(Given(*SPEEDS)), fedsim.Stop(time_limit=until)
+    system, stop = plain_system(Given(*SPEEDS)), fedsim.Stop(time_limit=until) if until else fedsim.Stop(updates=48)
     cohort = 4 if getattr(strategy, "sampling", "") == "online" else 2
     more = {"clients": 4, "cohort": cohort, "eval_every": 0, "observer": look}
     fedsim.simulate(strategy, problem or fedsim.Quadratic(4), system, stop=stop, **more)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -10,16 +9,17 @@ import pytest
 from support import TESTS, Scripted, StopAfter, StoppedError, hashes
 from support.every_strategy import (
     LIVELY,
+    LONG_OTHERWISE,
+    LONG_WITH_DEFAULTS,
     NAMES,
-    ONLINE,
     PEERS,
-    PRESETS,
     QUADRATIC,
     QUICK,
     SMALL,
     SMALL_OTHERWISE,
     SMALLEST,
     VARIANTS,
+    WAITING,
     WALKING,
     assembled,
     improvement,
@@ -31,35 +31,9 @@ from fedsim.configuration.choices import choices
 from fedsim.devices import Faults
 from fedsim.devices.compute import ConstantCompute
 
-CORRECTED = {"scaffold", "fedavg_m", "scaffold_m", "fedavg_m_vr", "scaffold_m_vr", "feddyn", "fedspeed", "fedamd"}
-ADMM = {"fedadmm", "fedadmm_released", "rerce", "rerce_clu"}
-RATED = {"fedexp", "fedhyper", "fedhyper_cl", "fednova"}
-WAITING = {"fedavg", "fedvarp", "single_merge", *PRESETS, *PEERS, *WALKING, *ONLINE, *CORRECTED, *ADMM, *RATED}
-"""Those that use no stale update."""
-
 OWN_RULES = {"dfedsam_mgs", "fedadmm", "fedavg_m", "fedavg_m_vr", "rerce", "rerce_clu", "scaffold"}
 OWN_RULES |= {"fedamd", "feddyn", "scaffold_m", "scaffold_m_vr"}
 """Strategies with local rules of their own. All others run the same code on their clients as FedAvg."""
-
-OTHERWISE = {
-    # All work all the time, so every update is as stale as there are clients, and slow ones weigh much: small steps.
-    "async_fedavg": ["clients=20", "compute=uniform", "strategy.server_lr=0.05"],
-    "dfedavgm": ["local.lr=0.02"],  # momentum of 0.9 makes steps ten times as long
-    "diloco": ["local.steps=20", "local.lr=0.003"],
-    "dylu": ["clients=20", "compute=uniform", "local.steps=50"],  # slow clients make few steps
-    "async_diloco": ["clients=20", "compute=uniform", "local.steps=50", "local.lr=0.003"],
-    "dpsgd": ["local.batch_size=20", "rounds=700", "eval_every=50"],  # one gradient per round
-    **{name: ["round.sampling=binomial"] for name in ONLINE},  # all are there, and so would all be in every round
-    "average_all": ["round.sampling=binomial", "strategy.server_lr=5"],  # a tenth of all makes a tenth of a step
-    "fedamd": ["clients=20", "local.steps=10", "local.lr=0.05", "strategy.period=2"],
-    "fedat": ["compute=uniform", "strategy.tiers=3", "rounds=100"],  # each tier has the weight of its opposite's rounds
-    "fedcompass": ["clients=20"],  # a client's first update counts 1 / clients at once, so it is slow off the mark
-    # Their server's model is the mean of those it asks.
-    "rerce": ["clients=20", "cohort=20"],
-    "rerce_clu": ["clients=20", "strategy.selected=20"],
-    "sa_srrw": ["topology=exponential", "clients=20", "local.steps=5", "strategy.step_decay=0.6"],
-    "single_merge": ["clients=20"],
-}
 
 
 def test_every_name_is_tested_once() -> None:
@@ -100,11 +74,14 @@ def test_a_few_steps_on_the_images_teach_much(name: str, tmp_path: Path) -> None
 @pytest.mark.parametrize("name", [name for name in NAMES if name != "async_diloco"])  # DyLU and DiLoCo take a minute
 def test_seventy_percent_of_the_test_images_are_right(name: str, tmp_path: Path) -> None:
     """On the embedded images, an MLP, Dirichlet(0.3) labels, unequal speeds: no error of sign or unit survives this."""
-    population = ["clients=20", "topology=exponential"] if name in PEERS else ["clients=100"]
+    population = ["clients=20", "topology=exponential"] if name in PEERS else []
+    network = [] if name in WAITING else ["network=none"]
     # The run ends early, by validation data alone.
-    usual = ["network=none", "target=0.75", "rounds=60", "eval_every=5"]
-    done = run(name, *population, *usual, *OTHERWISE.get(name, []), out=tmp_path / "run")
-    assert done.metrics.accuracy.iloc[0] < 0.3
+    usual = ["target=0.75", "rounds=60", "eval_every=5"]
+    done = run(name, *population, *network, *usual, *LONG_OTHERWISE.get(name, []), out=tmp_path / "run")
+    assert done.metrics.accuracy.iloc[0] < 0.15
+    if name in LONG_WITH_DEFAULTS:
+        assert done.metrics.accuracy[done.metrics["round"] <= 20].iloc[-1] > 0.25
     assert done.metrics.accuracy.iloc[-1] >= 0.7
     assert (done.summary["mean_staleness"] == 0) == (name in WAITING)
 
@@ -122,7 +99,7 @@ TRAFFIC = {
 }
 """Vectors down and up for each result that was used, and numbers down; of the others one vector each way."""
 ASKED = {"fedamd", "rerce", "rerce_clu"}
-"""In which tasks of several kinds differ: of each kind in ``test_momentum`` and ``test_rerce``."""
+"""In which tasks of several kinds differ: of each kind in ``test_fedamd`` and ``test_rerce``."""
 
 
 @pytest.mark.parametrize("name", [name for name in NAMES if name not in ASKED])
@@ -154,7 +131,7 @@ def test_a_run_that_is_stopped_three_times_ends_with_the_same_bits(name: str, tm
         with pytest.raises(StoppedError):
             run(name, *QUADRATIC, out=parts, observer=stop, resume=parts.exists())
         began.append(stop.instants[0])
-    assert hashes(run(name, *QUADRATIC, out=parts, resume=True)) == hashes(done)
+    assert hashes(run(name, *QUADRATIC, "checkpoint.events=null", out=parts, resume=True)) == hashes(done)
     assert (parts / "summary.json").read_text() == (whole / "summary.json").read_text()
     assert 0 == began[0] < began[1] < began[2] < done.summary["time"]  # each time it went on, none began anew
 
@@ -172,15 +149,6 @@ def test_a_run_to_which_nobody_comes_says_so(name: str, tmp_path: Path) -> None:
         assembly.system = fedsim.System(ConstantCompute(mean=1.0), assembly.system.network, presence, Faults())
         with pytest.raises(fedsim.SimulationError, match="nothing is left to happen at"):
             assembly.run()
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[None]:
-    import ray
-
-    ray.init(address="local", num_cpus=2, include_dashboard=False, log_to_driver=False)
-    yield
-    ray.shutdown()
 
 
 @pytest.mark.slow

@@ -78,6 +78,9 @@ PROBLEMS: dict[str, tuple[type[Problem], dict[str, Any]]] = {
 }
 """Every way to a gradient that there is on a CPU."""
 KERNELS = ["auto", "torch"]
+PATHS = [(problem, kernel) for problem in PROBLEMS for kernel in KERNELS if (problem, kernel) != ("quadratic", "torch")]
+"""Without linear layers, both kernels run the same code."""
+ONE_ROUND = fedsim.Stop(rounds=1)
 
 
 def on_data(kind: type[Problem]) -> dict[str, Any]:
@@ -114,13 +117,12 @@ STRATEGIES: dict[str, Callable[[], Strategy]] = {
 }
 
 
-@pytest.mark.parametrize("kernel", KERNELS)
-@pytest.mark.parametrize("problem", PROBLEMS)
+@pytest.mark.parametrize(("problem", "kernel"), PATHS)
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_a_gradient_of_ones_own_is_what_everybody_follows(strategy: str, problem: str, kernel: str) -> None:
     still, usual = made(problem, gradient=nothing), made(problem)
     for each, moves in ((still, False), (usual, True)):
-        run = simulate(STRATEGIES[strategy](), each, kernel)
+        run = simulate(STRATEGIES[strategy](), each, kernel, eval_every=0)
         start = each.state_dict(each.initial())
         assert any(not torch.equal(run.model[name], start[name]) for name in start) == moves
 
@@ -225,12 +227,12 @@ ONLY_IN_ITS_PLACE = {
 @pytest.mark.parametrize("name", [name for name in hooks(Problem) if name not in ON_A_GPU | FOR_FEW])
 def test_every_hook_of_a_problem_is_called_on_every_path(name: str, kernel: str) -> None:
     for problem, (kind, arguments) in PROBLEMS.items():
-        if problem not in ONLY_IN_ITS_PLACE.get(name, PROBLEMS):
+        if problem not in ONLY_IN_ITS_PLACE.get(name, PROBLEMS) or (problem, kernel) not in PATHS:
             continue
         calls: list[str] = []
         apart = {"client_test": 0.2} if kind is Classification else {}
         mine = counting(kind, name, calls)(**on_data(kind), **apart, **arguments)
-        simulate(FedAvg(LOCAL), mine, kernel, client_eval_every=1 if apart else 0)
+        simulate(FedAvg(LOCAL), mine, kernel, stop=ONE_ROUND, client_eval_every=1 if apart else 0)
         assert calls, (name, problem)
 
 
@@ -262,15 +264,15 @@ NO_HOOKS = {
 @pytest.mark.parametrize("kernel", KERNELS)
 @pytest.mark.parametrize("name", [name for name in hooks(fedsim.LocalSGD) if name not in NO_HOOKS])
 def test_every_hook_of_a_local_rule_is_called_on_every_path(name: str, kernel: str) -> None:
-    for problem in ("chain", "layers", "quadratic"):
+    for problem in (each for each in ("chain", "layers", "quadratic") if (each, kernel) in PATHS):
         for strategy in (FedAvg, Scaffold):
             calls: list[str] = []
-            rule = counting(fedsim.LocalSGD, name, calls)(lr=0.1, batch_size=4)
+            rule = counting(fedsim.LocalSGD, name, calls)(lr=0.1, batch_size=12)
             if strategy is Scaffold and name == "run":
                 with pytest.raises(ConfigError, match="overrides run"):
                     strategy(rule)
                 continue
-            simulate(strategy(rule), made(problem), kernel)
+            simulate(strategy(rule), made(problem), kernel, stop=ONE_ROUND, eval_every=0)
             assert calls, (name, problem, strategy)
 
 

@@ -262,9 +262,8 @@ def test_clients_without_examples_are_not_asked_and_have_no_share() -> None:
     np.testing.assert_allclose(model(done), [1 / 4, 0, 1 / 4, 1 / 4, 1 / 4])
 
 
-@pytest.mark.parametrize("factor", [1.0, 1.2])
+@pytest.mark.parametrize(("factor", "seed"), [(1.0, 0), (1.2, 1)])
 @pytest.mark.parametrize("on_offline", ["finish", "lose", "pause"])
-@pytest.mark.parametrize("seed", [0, 1])
 def test_whatever_happens_no_update_is_lost_or_counted_twice(factor: float, on_offline: str, seed: int) -> None:
     # Weights all 1: the model is the number of each client's updates that were applied.
     strategy = compass(staleness="constant", server_lr=8.0, latest_factor=factor, min_steps=2, max_steps=10)

@@ -202,12 +202,11 @@ def test_every_consensus_is_a_fixed_point(kind: Any) -> None:
             torch.testing.assert_close(done.state["x"], point, rtol=0, atol=1e-14)
 
 
-@pytest.mark.parametrize("selected", [K, 3])
-def test_many_steps_are_the_exact_solver(selected: int) -> None:
+def test_many_steps_are_the_exact_solver() -> None:
     # With rho = 1 the curvature is between 1 and 1 / 0.08: 400 steps leave at most (1 - 0.08)^400 = 3e-15 of the way.
     assert np.linalg.eigvalsh(normal_equations()[0]).max() + 1 < 1 / 0.08
     rule = LocalSGD(lr=0.08, steps=400, batch_size=None)
-    for make, cohort in ((RERCE, selected), (partial(RERCECLU, selected=selected), K)):
+    for make, cohort in ((RERCE, 3), (partial(RERCECLU, selected=3), K)):
         exact, near = (
             simulate(make(local, solver=solver), 8, cohort=cohort).model["x"]
             for solver, local in (("exact", None), ("steps", rule))

@@ -62,6 +62,11 @@ VARIANTS = {
     "single_merge",
 }
 """Other settings of strategies that are tested, too."""
+CORRECTED = {"scaffold", "fedavg_m", "scaffold_m", "fedavg_m_vr", "scaffold_m_vr", "feddyn", "fedspeed", "fedamd"}
+ADMM = {"fedadmm", "fedadmm_released", "rerce", "rerce_clu"}
+RATED = {"fedexp", "fedhyper", "fedhyper_cl", "fednova"}
+WAITING = {"fedavg", "fedvarp", "single_merge", *PRESETS, *PEERS, *WALKING, *ONLINE, *CORRECTED, *ADMM, *RATED}
+"""Those that use no stale update."""
 QUICK = [pytest.param(name, marks=pytest.mark.slow) if name in VARIANTS else name for name in NAMES]
 
 
@@ -112,6 +117,28 @@ SMALL_OTHERWISE = {
     "rerce_clu": ["local.steps=5", "strategy.selected=10"],
     "sa_srrw": ["local.steps=10", "local.lr=0.5"],  # one client at a time, with shorter and shorter steps
 }
+LONG_OTHERWISE = {
+    # All work all the time, so every update is as stale as there are clients, and slow ones weigh much: small steps.
+    "async_fedavg": ["clients=20", "compute=uniform", "strategy.server_lr=0.05"],
+    "dfedavgm": ["local.lr=0.02"],  # momentum of 0.9 makes steps ten times as long
+    "diloco": ["local.steps=20", "local.lr=0.003"],
+    "dylu": ["clients=20", "compute=uniform", "local.steps=50"],  # slow clients make few steps
+    "async_diloco": ["clients=20", "compute=uniform", "local.steps=50", "local.lr=0.003"],
+    "dpsgd": ["local.batch_size=20", "rounds=700", "eval_every=50"],  # one gradient per round
+    **{name: ["round.sampling=binomial"] for name in ONLINE},  # all are there, and so would all be in every round
+    "average_all": ["round.sampling=binomial", "strategy.server_lr=5"],  # a tenth of all makes a tenth of a step
+    "fedamd": ["clients=20", "local.steps=10", "local.lr=0.05", "strategy.period=2"],
+    "fedat": ["compute=uniform", "strategy.tiers=3", "rounds=100"],  # each tier has the weight of its opposite's rounds
+    "fedcompass": ["clients=20"],  # a client's first update counts 1 / clients at once, so it is slow off the mark
+    # Their server's model is the mean of those it asks.
+    "rerce": ["clients=20", "cohort=20"],
+    "rerce_clu": ["clients=20", "strategy.selected=20"],
+    "sa_srrw": ["topology=exponential", "clients=20", "local.steps=5", "strategy.step_decay=0.6"],
+    "single_merge": ["clients=20"],
+}
+"""Settings with which methods get 70 % of the test images right within 60 rounds, if the defaults do not do."""
+LONG_WITH_DEFAULTS = WAITING - PEERS - LONG_OTHERWISE.keys()
+"""Methods whose run to 70 % changes no default, and so shows that they learn by their name."""
 LIVELY = [
     "clients=12",
     "cohort=4",
