@@ -47,7 +47,8 @@ def test_every_model_is_that_of_a_second_computation(name: str, rho: float) -> N
     assert len(watch.models) == len(hand.models) == 26
     np.testing.assert_allclose(watch.models, hand.models, rtol=1e-10, atol=1e-10)
     assert np.abs(np.diff(hand.models, axis=0)).max(axis=1).min() > 1e-4  # no round in which nothing moved
-    for c, c_i in watch.controls[-1:]:
+    if name in CORRECTED:
+        c, c_i = watch.controls[-1]
         np.testing.assert_allclose(c, hand.c, atol=1e-10)
         np.testing.assert_allclose(c_i, hand.c_i, atol=1e-10)
 

@@ -124,14 +124,16 @@ def test_results_that_were_used_cost_the_vectors_that_the_file_says(name: str, t
 @pytest.mark.parametrize("name", QUICK)
 def test_a_run_that_is_stopped_three_times_ends_with_the_same_bits(name: str, tmp_path: Path) -> None:
     whole, parts = tmp_path / "whole", tmp_path / "parts"
-    done = run(name, *QUADRATIC, "checkpoint.events=null", out=whole)
-    began: list[float] = []
+    settings = [*QUADRATIC, "checkpoint.events=null"]
+    done = run(name, *settings, out=whole)
+    instants, began = 5 + len(set(done.events.dispatched)) // 6, list[float]()
     for _ in range(3):
-        stop = StopAfter(5 + len(set(done.events.dispatched)) // 6)
+        stop, assembly = StopAfter(instants), assembled(name, *settings, out=parts)
+        assembly.checkpoint = fedsim.CheckpointSchedule(events=instants - 2)
         with pytest.raises(StoppedError):
-            run(name, *QUADRATIC, out=parts, observer=stop, resume=parts.exists())
+            assembly.run(stop, resume=parts.exists())
         began.append(stop.instants[0])
-    assert hashes(run(name, *QUADRATIC, "checkpoint.events=null", out=parts, resume=True)) == hashes(done)
+    assert hashes(run(name, *settings, out=parts, resume=True)) == hashes(done)
     assert (parts / "summary.json").read_text() == (whole / "summary.json").read_text()
     assert 0 == began[0] < began[1] < began[2] < done.summary["time"]  # each time it went on, none began anew
 
@@ -145,7 +147,7 @@ SCRIPTED_OTHERWISE = {"known_probability": ["strategy.probability=0.5"]}  # no s
 def test_a_run_to_which_nobody_comes_says_so(name: str, tmp_path: Path) -> None:
     leaving = [(2.5, client, False) for client in range(12)]
     for number, presence in enumerate((Scripted(absent=tuple(range(12))), Scripted(*leaving))):
-        assembly = assembled(name, *QUADRATIC, *SCRIPTED_OTHERWISE.get(name, []), out=tmp_path / str(number))
+        assembly = assembled(name, *QUADRATIC, "checkpoint.events=null", *SCRIPTED_OTHERWISE.get(name, []), out=tmp_path / str(number))
         assembly.system = fedsim.System(ConstantCompute(mean=1.0), assembly.system.network, presence, Faults())
         with pytest.raises(fedsim.SimulationError, match="nothing is left to happen at"):
             assembly.run()

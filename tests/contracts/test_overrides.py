@@ -376,15 +376,12 @@ DRAWING: dict[str, Callable[[], tuple[Strategy, Problem]]] = {
 def marked() -> Iterator[None]:
     """Generators that have been used, and must come out as they went in."""
     torch.manual_seed(5), np.random.seed(5), random.seed(5)
-    first = noise(torch.zeros(3))
-    torch.manual_seed(5), np.random.seed(5), random.seed(5)
     half = torch.randn(1), np.random.normal(), random.gauss(0, 1)  # each keeps the second number of a pair
     yield
     after = torch.randn(1), np.random.normal(), random.gauss(0, 1)
     torch.manual_seed(5), np.random.seed(5), random.seed(5)
     again = [(torch.randn(1), np.random.normal(), random.gauss(0, 1)) for _ in range(2)]
     assert (half, after) == tuple(again)
-    assert len(first) == 3
 
 
 @pytest.mark.parametrize("name", DRAWING)

@@ -63,9 +63,9 @@ def sent(strategy: LoRA, updates: Sequence[Tensor], samples: Sequence[int]) -> l
 def test_merges_are_the_sums_that_the_papers_write(merge: str) -> None:
     strategy, fed = prepared(merge)
     frozen = weights(fed.layout, fed.model)
-    samples, s = [1, 2, 5], 1.5
+    samples, s, generator = [1, 2, 5], 1.5, torch.Generator().manual_seed(0)
     for _ in range(3):
-        updates = [torch.randn(len(strategy.adapters), dtype=torch.float64) for _ in samples]
+        updates = [torch.randn(len(strategy.adapters), dtype=torch.float64, generator=generator) for _ in samples]
         if merge == "frozen_a":
             updates = [strategy.rule.with_frozen_a(each[: strategy.rule.sent_numbers]) for each in updates]
         factors = [[(b.numpy(), a.numpy()) for b, a in strategy.rule.factors(each)] for each in updates]
