@@ -63,9 +63,10 @@ class Combination:
 
     @property
     def has_personal_models(self) -> bool:
-        """Whether clients have models of their own."""
+        """Whether clients have models of their own, even if these only differ in their running statistics."""
+        has_private_items = self.problem.sharing is not None and len(self.problem.sharing.private_positions) > 0
         of_rules = any(rule.keep_model or isinstance(rule, PersonalModel) for rule in self.strategy.jobs.values())
-        return self.has_private_parameters or of_rules or type(self.strategy).own_models is not Strategy.own_models
+        return has_private_items or of_rules or type(self.strategy).own_models is not Strategy.own_models
 
     @property
     def gossips(self) -> bool:
@@ -138,6 +139,13 @@ class Conflict(NamedTuple):
 _NO_SHARING = "; use private=none, and a model without running statistics"
 _ALL_MESSAGES = "peers that compress their models need all earlier messages of their neighbours"
 _EVERY_ROUND = "the clients of {strategy} compute the model themselves and cannot miss a round"
+
+
+def _require_fixed_graph(run: Combination) -> None:
+    """The strategy decides, because merges and single exchanges change the neighbours on any topology."""
+    if isinstance(run.strategy, Peers):
+        run.strategy.require_fixed_graph(_ALL_MESSAGES)
+
 
 RULES: dict[str, tuple[Conflict, ...]] = {
     "server": (
@@ -256,8 +264,9 @@ RULES: dict[str, tuple[Conflict, ...]] = {
     ),
     "devices": (
         Conflict(
-            lambda run: run.compresses_gossip and isinstance(run.strategy, Peers) and run.strategy.topology.changes,
+            lambda run: run.compresses_gossip,
             "topology={topology}: must be a fixed graph, " + _ALL_MESSAGES,
+            _require_fixed_graph,
         ),
         Conflict(
             lambda run: run.compresses_gossip and run.may_go_offline,

@@ -14,6 +14,7 @@ from support import Scripted
 from support.graphs import DRAW, GRAPHS, NAMES, Bowls, matrix, simulate
 
 import fedsim
+from fedsim.communication.compression import TopK
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.devices.network import LognormalNetwork
@@ -143,6 +144,11 @@ def test_a_merge_after_the_last_round_is_rejected() -> None:
     simulate(DFedAvg(merge_from=3), 4, 3)
     with pytest.raises(ConfigError, match=r"^strategy\.merge_from=4: must be at most rounds=3$"):
         simulate(DFedAvg(merge_from=4), 4, 3)
+
+
+def test_merges_reject_compression_on_a_fixed_graph_too() -> None:
+    with pytest.raises(ConfigError, match=r"^strategy\.merge_from=2: must be 0, peers that compress their models"):
+        simulate(DFedAvg(topology=Ring(), merge_from=2), 4, 3, compression=TopK(share=0.5))
 
 
 def test_a_merge_is_of_the_peers_that_are_there() -> None:
