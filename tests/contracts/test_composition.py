@@ -61,8 +61,9 @@ def part(group: str, name: str) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", [name for name in NAMES if preset(CONF / f"strategy/{name}.yaml") is None])
 def test_every_local_rule_and_server_runs_under_a_strategy_or_is_refused_in_one_line(name: str) -> None:
+    """With another local rule and server, a preset is the strategy that it is made of."""
     small = ["clients=4", "cohort=4", "rounds=2", "problem=quadratic", "problem.dimension=3"]
     config, chosen = compose_run([f"strategy={name}", *small], TESTS)
     takes_server = not_accepted(config["strategy"], ["server"]) == []

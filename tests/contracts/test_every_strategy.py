@@ -147,7 +147,9 @@ SCRIPTED_OTHERWISE = {"known_probability": ["strategy.probability=0.5"]}  # no s
 def test_a_run_to_which_nobody_comes_says_so(name: str, tmp_path: Path) -> None:
     leaving = [(2.5, client, False) for client in range(12)]
     for number, presence in enumerate((Scripted(absent=tuple(range(12))), Scripted(*leaving))):
-        assembly = assembled(name, *QUADRATIC, "checkpoint.events=null", *SCRIPTED_OTHERWISE.get(name, []), out=tmp_path / str(number))
+        assembly = assembled(
+            name, *QUADRATIC, "checkpoint.events=null", *SCRIPTED_OTHERWISE.get(name, []), out=tmp_path / str(number)
+        )
         assembly.system = fedsim.System(ConstantCompute(mean=1.0), assembly.system.network, presence, Faults())
         with pytest.raises(fedsim.SimulationError, match="nothing is left to happen at"):
             assembly.run()
@@ -156,7 +158,8 @@ def test_a_run_to_which_nobody_comes_says_so(name: str, tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.xdist_group("strategies on ray")
 @pytest.mark.parametrize("name", sorted({"fedavg", "fedbuff"} | OWN_RULES))
-def test_ray_gives_the_same_bits(name: str, cluster: None, tmp_path: Path) -> None:
+@pytest.mark.usefixtures("cluster", "no_task_is_short")
+def test_ray_gives_the_same_bits(name: str, tmp_path: Path) -> None:
     """With one worker, whose start takes longer than the run; ``test_ray_cluster`` varies their number."""
     inline = run(name, *LIVELY, "model=logistic", out=tmp_path / "inline")
     remote = run(name, *LIVELY, "model=logistic", "pool=ray", "pool.workers=1", "pool.group=3", out=tmp_path / "ray")
