@@ -239,7 +239,7 @@ def _error_of_run(process: Process) -> ConfigError | SimulationError:
     It is the last error of fedsim in the traceback that the run's server has printed, if there is one.
     """
     output = process.log.read_text(errors="replace")
-    errors = re.findall(r"^fedsim\.core\.checks\.(\w+): (.+)$", output, re.MULTILINE)
+    errors = re.findall(rf"^{re.escape(ConfigError.__module__)}\.(\w+): (.+)$", output, re.MULTILINE)
     if not errors:
         return process.failure("the run has failed")
     name, text = errors[-1]

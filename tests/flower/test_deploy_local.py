@@ -8,12 +8,14 @@ import shlex
 import signal
 import sys
 import tempfile
+import traceback
 from pathlib import Path
 
 import psutil
 import pytest
 
 from fedsim.cli.main import main
+from fedsim.core.errors import ConfigError
 from fedsim.flower import local
 
 QUICK = ["data=digits", "model=logistic", "rounds=2"]
@@ -132,7 +134,8 @@ def test_each_node_has_a_part_of_the_data_and_a_port_of_its_own(monkeypatch: pyt
 def test_what_the_server_refuses_is_bad_input(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], folder: Path
 ) -> None:
-    run = "print('Traceback\\nfedsim.core.checks.ConfigError: seed=5: is no good\\nExit Code: 201')"
+    (last_line,) = traceback.format_exception_only(ConfigError("seed=5: is no good"))
+    run = f"print('Traceback', {last_line.strip()!r}, 'Exit Code: 201', sep='\\n')"
     assert deploy(monkeypatch, run) == 2
     assert capsys.readouterr().err.splitlines()[-1] == "fedsim: seed=5: is no good"
     assert not (folder / "runs").exists()
