@@ -182,10 +182,12 @@ class AppFolder(App):
         # Of the component `package.module:name`, this is `package`. It may also be an installed package.
         named = {reference.partition(":")[0].partition(".")[0] for reference in self._components.values()}
         packages = {each for each in named if (self.path / each).is_dir() or (self.path / f"{each}.py").is_file()}
-        unloaded = {}
+        unloaded, folder_name = {}, self.path.name
         for name, module in list(sys.modules.items()):
             file = getattr(module, "__file__", None)
-            in_folder = isinstance(file, str) and Path(file).is_relative_to(self.path) and is_user_code(file)
+            # Texts are compared first, because making paths for thousands of modules takes longer than a small run.
+            is_near = isinstance(file, str) and folder_name in file
+            in_folder = is_near and Path(str(file)).is_relative_to(self.path) and is_user_code(str(file))
             if name.partition(".")[0] in packages or in_folder:
                 unloaded[name] = sys.modules.pop(name)
         return unloaded
