@@ -28,7 +28,7 @@ PARTS = (*WORKLOADS, "async", "schedule", "million", "start")
 EXAMPLES = """examples:
   python -m experiments.benchmarks                          twenty minutes; fails below 60 % of a target speed
   python -m experiments.benchmarks --only W1a,W3 --repeats 9
-  python -m experiments.benchmarks --short                  four minutes; fails only if the models disagree
+  python -m experiments.benchmarks --short                  two minutes; fails only if the models disagree
   python -m experiments.benchmarks --flwr-python /path/to/venv/bin/python
   python -m experiments.benchmarks --device cuda            the GPU workloads instead
 """
@@ -44,9 +44,11 @@ class Effort:
         asynchronous_rounds: fewest rounds of FedBuff in a repeat.
         schedule_repeats: repeats of each schedule without training.
         seconds: duration of each contestant's training in a repeat, and of each schedule.
+        warm_up: share of the contestants' usual warm-up.
         million_rounds: rounds of the run with a million clients; the complete run has 50.
         ray: workloads that are also measured with Ray workers.
         torch: workloads that are also measured without the C kernel.
+        workers_apart: whether the gain of a second Ray worker is measured again, without other contestants.
     """
 
     repeats: int
@@ -54,9 +56,11 @@ class Effort:
     asynchronous_rounds: int
     schedule_repeats: int
     seconds: float
+    warm_up: float
     million_rounds: int
     ray: tuple[str, ...]
     torch: tuple[str, ...]
+    workers_apart: bool
 
 
 FULL = Effort(
@@ -65,19 +69,23 @@ FULL = Effort(
     asynchronous_rounds=20,
     schedule_repeats=3,
     seconds=2.0,
+    warm_up=1.0,
     million_rounds=50,
     ray=tuple(WORKLOADS),
     torch=("W1a", "W1b", "W3"),
+    workers_apart=True,
 )
 SHORT = Effort(
-    repeats=3,
+    repeats=2,
     asynchronous_repeats=2,
     asynchronous_rounds=10,
     schedule_repeats=1,
-    seconds=0.7,
+    seconds=0.3,
+    warm_up=0.15,
     million_rounds=2,
     ray=("W1a",),
     torch=(),
+    workers_apart=False,
 )
 
 
@@ -92,11 +100,15 @@ def measure_workload(report: Report, name: str, effort: Effort, others: Mapping[
     report.add(f"## {tables.describe(workload)}")
     worst = training.check_agreement(workload, folder, pools, others)
     report.add(f"After one round with full batches, all models agree to {worst:.0e}.")
-    measured = training.run_contest(workload, folder, pools, others, effort.repeats, effort.seconds)
+    measured = training.run_contest(workload, folder, pools, others, effort.repeats, effort.seconds, effort.warm_up)
     report.add(tables.contest_table(workload, measured))
     report.results[name] = measured["fedsim inline"].speed("cpu")
     if f"{name} ray" in targets.KEYS and "ray:2" in pools:
-        one, two = training.run_workers(workload, folder, effort.repeats, effort.seconds)
+        if effort.workers_apart:
+            one, two = training.run_workers(workload, folder, effort.repeats, effort.seconds)
+        else:
+            one = measured["fedsim Ray, 1 worker"]
+            two = replace(measured["fedsim Ray, 2 workers"], reference=one.blocks)
         report.results[f"{name} ray"] = two.speed("wall")
         report.add(tables.workers_line(workload, one, two))
 
@@ -104,7 +116,7 @@ def measure_workload(report: Report, name: str, effort: Effort, others: Mapping[
 def measure_asynchronous(report: Report, effort: Effort, folder: Path) -> None:
     """Measure FedBuff in comparison with FedAvg."""
     measured, group = training.run_asynchronous(
-        folder, effort.asynchronous_repeats, effort.seconds, effort.asynchronous_rounds
+        folder, effort.asynchronous_repeats, effort.seconds, effort.asynchronous_rounds, effort.warm_up
     )
     report.add(f"## {tables.describe(ASYNCHRONOUS)}; for FedBuff log-normal speeds, {IN_FLIGHT} in flight")
     report.add(tables.contest_table(ASYNCHRONOUS, measured), f"FedBuff's mean training group: {group:.1f} tasks.")
@@ -159,9 +171,9 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--only", metavar="PARTS", help=f"some of {','.join(PARTS)}, separated by commas (all)")
     parser.add_argument(
-        "--repeats", type=_positive, metavar="N", help="repeats of each measurement (7; with --short 3)"
+        "--repeats", type=_positive, metavar="N", help="repeats of each measurement (7; with --short 2)"
     )
-    parser.add_argument("--short", action="store_true", help="four minutes; fails only if the models disagree")
+    parser.add_argument("--short", action="store_true", help="two minutes; fails only if the models disagree")
     parser.add_argument("--table", type=Path, metavar="FILE", help="also write the report to this file")
     parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu", help="cuda measures the GPU workloads")
     parser.add_argument(

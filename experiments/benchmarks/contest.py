@@ -190,10 +190,11 @@ class Contestant:
 
 
 @contextmanager
-def contest(contestants: Sequence[Contestant]) -> Iterator[Sequence[Contestant]]:
-    """Start all contestants, one after another, and end them after the block."""
+def contest(contestants: Sequence[Contestant], warm_up: float = 1.0) -> Iterator[Sequence[Contestant]]:
+    """Start all contestants, one after another, with a share of their ``warm_up``, and end them after the block."""
     try:
         for each in contestants:
+            each.warm_up *= warm_up
             each.start()
         yield contestants
     finally:

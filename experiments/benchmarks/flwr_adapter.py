@@ -19,6 +19,7 @@ from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
 from flwr.simulation import run_simulation
 from numpy.typing import NDArray
+from ray._private.node import Node
 from torch import nn
 
 from experiments.benchmarks.commands import Commands
@@ -83,6 +84,9 @@ def server_app(commands: Commands, workload: Workload, tensors: Tensors) -> Serv
 
 def main(tensors_path: str, workload_json: str) -> None:
     commands, workload = Commands(), from_json(workload_json)
+    # As fedsim.pool.connection.without_dashboard, which this environment lacks. Ray's dashboard process would send
+    # requests to the metadata addresses of cloud providers.
+    Node.start_api_server = lambda self, **_: setattr(self, "_webui_url", "")
     run_simulation(
         server_app(commands, workload, Tensors(tensors_path)),
         client_app(tensors_path, workload_json),

@@ -58,6 +58,7 @@ def run_contest(
     others: Mapping[str, str],
     repeats: int,
     seconds: float,
+    warm_up: float = 1.0,
 ) -> Mapping[str, Measured]:
     """Measure all contestants on one workload, in turns.
 
@@ -68,11 +69,12 @@ def run_contest(
         others: the Python of each other simulator, by name.
         repeats: how often each is measured.
         seconds: about how long the naive loop trains in each repeat.
+        warm_up: share of the usual warm-up.
     """
     path = tensors.write(workload, folder)
     contestants = [naive(path, workload), *(ours(path, workload, pool) for pool in pools)]
     contestants += [other_simulator(name, python, path, workload) for name, python in others.items()]
-    with contest(contestants):
+    with contest(contestants, warm_up):
         return measure_in_turns(contestants, repeats, seconds)
 
 
@@ -103,7 +105,9 @@ def run_gpu_contest(workload: Workload, folder: Path, repeats: int, seconds: flo
         return measure_in_turns(contestants, repeats, seconds)
 
 
-def run_asynchronous(folder: Path, repeats: int, seconds: float, rounds: int) -> tuple[Mapping[str, Measured], float]:
+def run_asynchronous(
+    folder: Path, repeats: int, seconds: float, rounds: int, warm_up: float = 1.0
+) -> tuple[Mapping[str, Measured], float]:
     """Measure FedBuff and FedAvg on the same 500 clients.
 
     Args:
@@ -112,6 +116,7 @@ def run_asynchronous(folder: Path, repeats: int, seconds: float, rounds: int) ->
         seconds: about how long each trains in a repeat.
         rounds: fewest rounds in a repeat. A few rounds are too inaccurate, because up to 50 of their updates were
             trained in the repeat before.
+        warm_up: share of the usual warm-up.
 
     Returns:
         The measurements, and how many tasks FedBuff has trained together on average.
@@ -119,7 +124,7 @@ def run_asynchronous(folder: Path, repeats: int, seconds: float, rounds: int) ->
     path = tensors.write(ASYNCHRONOUS, folder)
     fedbuff = ours(path, ASYNCHRONOUS, method="fedbuff")
     contestants = [ours(path, ASYNCHRONOUS), fedbuff]
-    with contest(contestants):
+    with contest(contestants, warm_up):
         # In the first rounds, more tasks are trained than updates received, because all clients start together.
         fedbuff.train(IN_FLIGHT // ASYNCHRONOUS.cohort)
         measured = measure_in_turns(contestants, repeats, seconds, minimum=rounds)
@@ -141,9 +146,7 @@ def check_agreement(workload: Workload, folder: Path, pools: Sequence[str], othe
     path = tensors.write(deterministic, inner)
     contestants = [naive(path, deterministic), *(ours(path, deterministic, pool) for pool in pools)]
     contestants += [other_simulator(name, python, path, deterministic) for name, python in others.items()]
-    for each in contestants:
-        each.warm_up = 0.0
-    with contest(contestants):
+    with contest(contestants, warm_up=0.0):
         models = {each.name: each.model() for each in contestants}
     worst = 0.0
     for name, model in models.items():

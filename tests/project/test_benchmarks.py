@@ -202,9 +202,7 @@ def test_contestants_in_processes_of_their_own_agree_and_leave_nobody_behind(tmp
     workload = TINY.without_randomness()
     path = tensors.write(workload, tmp_path)
     contestants = [training.naive(path, workload), training.ours(path, workload)]
-    for each in contestants:
-        each.warm_up = 0.0  # so that all make equally many rounds
-    with contest(contestants):
+    with contest(contestants, warm_up=0.0):  # so that all make equally many rounds
         blocks = [each.train(3) for each in contestants]
         models = [each.model() for each in contestants]
         ids = [each._process.pid for each in contestants]
