@@ -31,10 +31,11 @@ while not pathlib.Path("begun").exists():
 SUPERNODE = """
 import os, pathlib, sys, time
 print(sys.argv[1:], flush=True)
+pathlib.Path(f"{sys.argv[sys.argv.index('--node-config') + 1].split()[0]}.{os.getpid()}").touch()
 while not pathlib.Path("begun").exists():
     time.sleep(0.02)
 """
-"""Is there until the run begins."""
+"""Leaves a file ``partition-id=NUMBER.PROCESS``, and is there until the run begins."""
 
 GO_ON = "import time; time.sleep(600)"
 
@@ -48,13 +49,24 @@ if words[0] == "run":
     pathlib.Path("begun").touch()
     held = json.loads(tomllib.loads(pathlib.Path(words[words.index("--run-config") + 1]).read_text())["fedsim"])
     out = pathlib.Path(held["config"]["out"])
+    def node(number):
+        while not (found := list(pathlib.Path().glob(f"partition-id={number}.*"))):
+            time.sleep(0.02)
+        return int(found[0].suffix[1:])
+    def until_noticed(process):  # a process that has ended exists until its parent has read its status
+        try:
+            while True:
+                os.kill(process, 0)
+                time.sleep(0.02)
+        except ProcessLookupError:
+            pass
     def start():
         out.mkdir(parents=True)
         (out / ".fedsim-run").touch()
         (out / "run.log").write_text("the run starts with all 2 clients")
         pathlib.Path("started").touch()
     def record():
-        if out.exists() and any(out.iterdir()):
+        if out.exists() and any(out.iterdir()) and not pathlib.Path("started").exists():
             out.rename(out.with_name("before"))
         out.mkdir(exist_ok=True)
         (out / ".fedsim-run").touch()
@@ -122,7 +134,7 @@ def test_a_run_ends_with_its_summary_and_what_it_warned_of(
 
 
 def test_each_node_has_a_part_of_the_data_and_a_port_of_its_own(monkeypatch: pytest.MonkeyPatch, folder: Path) -> None:
-    assert deploy(monkeypatch, "time.sleep(0.2); record()", "out=here") == 0
+    assert deploy(monkeypatch, "node(0); node(1); record()", "out=here") == 0
     logs = [(folder / f"here/logs/supernode-{node}.log").read_text() for node in range(2)]
     given = [ast.literal_eval(log[: log.index("]") + 1]) for log in logs]
     options = [dict(zip(each[:-1:2], each[1::2], strict=True)) for each in given]
@@ -180,7 +192,8 @@ def test_a_supernode_that_is_killed_is_told_of_and_the_run_goes_on(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     fragile = "os.kill(os.getpid(), 9 if 'partition-id=1 num-partitions=2' in sys.argv else 0)\n" + GO_ON
-    assert deploy(monkeypatch, "start(); time.sleep(1); record()", "out=here", supernode=UNTIL_STARTED + fragile) == 0
+    run = "start(); until_noticed(node(1)); record()"
+    assert deploy(monkeypatch, run, "out=here", supernode=UNTIL_STARTED + fragile) == 0
     said = capsys.readouterr().err.splitlines()
     assert [line for line in said if "without it" in line] == [
         "supernode 1 was killed by SIGKILL; the run continues without it"

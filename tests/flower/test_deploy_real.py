@@ -29,6 +29,16 @@ ENCRYPTED = ["--local", "2", "--tls"]
 LONGEST_SECONDS = 400
 """A deployment that takes longer hangs."""
 
+QUICK_HEARTBEAT = """
+import sys
+
+if "supernode" in sys.orig_argv and "--superlink" in sys.orig_argv:
+    from flwr.common import constant
+
+    constant.HEARTBEAT_DEFAULT_INTERVAL = constant.HEARTBEAT_MIN_INTERVAL
+"""
+"""As ``sitecustomize.py``: the superlink misses a supernode after 20 s instead of a minute."""
+
 
 class Deployment:
     """``fedsim deploy`` as a process of its own."""
@@ -97,30 +107,37 @@ def test_two_rounds_of_fedavg_give_the_simulated_model(tmp_path: Path, monkeypat
     assert log.count("[Fleet.ActivateNode] Activated node_id=") == 2
 
 
-def test_fedbuff_goes_on_when_a_supernode_is_killed(tmp_path: Path) -> None:
-    # Flower takes up to a minute to notice.
-    method = ["strategy=fedbuff", "strategy.buffer_size=1", "rounds=1000", "time_limit=120", "eval_every=10"]
+def clients_after_the_loss(events: pd.DataFrame) -> set[int]:
+    """The clients of the applied tasks that were sent after the interrupted one."""
+    lost = events.loc[events["outcome"] == "interrupted", "dispatched"].min()
+    return set(events.loc[(events["outcome"] == "applied") & (events["dispatched"] > lost), "client"])
+
+
+def test_fedbuff_goes_on_when_a_supernode_is_killed_until_ctrl_c_stops_all_of_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site/sitecustomize.py").write_text(QUICK_HEARTBEAT)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "site"), prepend=os.pathsep)
+    method = ["strategy=fedbuff", "strategy.buffer_size=1", "rounds=1000", "eval_every=10"]
     deployment = Deployment(tmp_path, *method, *ENCRYPTED)
-    deployment.until(lambda: deployment.applied() >= 2)
-    victim = deployment.process("supernode 1")
-    assert victim
-    os.kill(victim, signal.SIGKILL)
-    assert deployment.ended() == 0, deployment.said.read_text()
+    try:
+        deployment.until(lambda: deployment.applied() >= 2)
+        victim = deployment.process("supernode 1")
+        assert victim
+        os.kill(victim, signal.SIGKILL)
+        deployment.until(lambda: "interrupted" in set(deployment.events()["outcome"]))
+        before = deployment.applied()
+        deployment.until(lambda: deployment.applied() > before and bool(clients_after_the_loss(deployment.events())))
+    finally:
+        deployment.popen.send_signal(signal.SIGINT)
+    assert deployment.ended() == 130
     said = deployment.said.read_text()
     assert "supernode 1 was killed by SIGKILL; the run continues without it" in said
     assert "client 1 has disconnected" in said
+    assert said.endswith("fedsim: Interrupt: superlink and supernodes have been stopped\n")
     assert "client 1 has disconnected" in (deployment.out / "run.log").read_text()
-    assert "stopped by time_limit at 2.0 min of wall time" in said
     events = deployment.events()
     (lost,) = events[events["outcome"] == "interrupted"].to_dict("records")
     assert lost["client"] == 1
-    after = events[(events["outcome"] == "applied") & (events["dispatched"] > lost["dispatched"] + 20)]
-    assert set(after["client"]) == {0}  # at least one more update; how many depends on the speed of the machine
-
-
-def test_ctrl_c_stops_all_of_it(tmp_path: Path) -> None:
-    deployment = Deployment(tmp_path, "strategy=fedavg", "rounds=1000", "--local", "1")
-    deployment.until(lambda: (deployment.out / "run.log").exists())
-    deployment.popen.send_signal(signal.SIGINT)
-    assert deployment.ended() == 130
-    assert deployment.said.read_text().endswith("fedsim: Interrupt: superlink and supernodes have been stopped\n")
+    assert clients_after_the_loss(events) == {0}

@@ -1,12 +1,13 @@
 from __future__ import annotations
 
-from pathlib import Path
+import re
 
 import numpy as np
 import pytest
 import torch
+from support import ROOT, TESTS
 from support.deployed import assembled, difference, simulated
-from support.every_strategy import ONLINE, SPECIAL
+from support.every_strategy import ONLINE
 from support.grids import IMAGES, deployed, grid_of
 
 import fedsim
@@ -27,7 +28,6 @@ PRIVATE = ["strategy=fedavg", "strategy.weighting=uniform", "rounds=3", "privacy
     [
         "strategy=fedavg",
         "strategy=scaffold_m",
-        pytest.param("strategy=hidenseek", marks=pytest.mark.slow),
         "attack=backdoor",
     ],
 )
@@ -142,29 +142,56 @@ def test_the_fastest_nodes_are_selected(tmp_path):
 UNBIASED = ["strategy=fedbuff", "strategy.unbiased=true", "strategy.staleness=constant"]
 
 
-def unlike_the_simulation(name):
-    """Whether a strategy is refused, or weighs by speeds: predicted ones there, measured ones here."""
-    return (
-        name in SPECIAL
-        or name in ("known_probability", "rerce_clu", "fedat", "fedfix", "async_fedavg", "dpsgd", "sa_srrw", "flower")
-        or name in ("dylu", "async_diloco", "single_merge")
-        or name.startswith("dfed")
-    )
+SPEEDS = (0.25, 0.625, 1.125)
+
+STRATEGIES = sorted(choices("strategy", TESTS).keys() - {"flower"})
+
+REJECTED = re.findall(r"^\| `(\w+)` \|.* no \|$", (ROOT / "docs/reference/compatibility.md").read_text(), re.M)
+"""The strategies that cannot be deployed, from the generated table. All others, new ones too, are tested here."""
+
+DIGITS = ["problem=classification", "data=digits", "model=logistic", "partition=iid"]
+NEEDED = {
+    **dict.fromkeys(ONLINE, ("cohort=3",)),  # they ask all clients that are online
+    **dict.fromkeys(("fedex_lora", "fedit", "ffa_lora", "flora"), DIGITS),
+    **dict.fromkeys(("fedpe", "fedpg"), ("problem=pca", "data=breast_cancer", "partition=iid", "local.steps=5")),
+    **dict.fromkeys(("diloco", "async_diloco", "dylu"), ("local.steps=9",)),
+    "fedat": ["strategy.tiers=2"],
+    "fedcompass": ["strategy.min_steps=4", "strategy.max_steps=20"],
+    "fedfix": ["strategy.period=0.7071"],
+    "fzoos": ["local.steps=2", "strategy.history=20", "strategy.features=20"],
+    "hidenseek": [*DIGITS, "local.lr=1", "strategy.iterations=2"],
+    "known_probability": ["cohort=3", "strategy.probability=0.8"],
+    "slim_kl": ["problem=gaussian_process", "data=temperatures", "problem.frequencies=7", "strategy.steps=1"],
+}
+"""The settings that strategies need in addition to those of a small run."""
+
+BY_SPEED = ("async_diloco", "async_fedavg", "dylu", "fedat", "fedfix")
+"""The strategies that use the speeds of clients before their first tasks."""
+
+
+def report_speeds(asked, reply):
+    """Let a node report its true speed, instead of the one that it has measured on this machine."""
+    if asked.metadata.message_type == DESCRIBE:
+        said = reply.content["description"]
+        said["seconds_per_gradient"] = SPEEDS[said["client"]]
+    return reply
+
+
+def assert_is_its_simulation(grid):
+    run, prediction = deployed(grid), simulated(grid, SPEEDS)
+    assert run.summary["outcomes"] == prediction.summary["outcomes"]
+    assert run.summary["version"] == prediction.summary["version"] > 1
+    assert difference(run.model, prediction.model) <= 1e-6
+    return run, prediction
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", [each for each in sorted(choices("strategy", Path())) if not unlike_the_simulation(each)]
-)
+@pytest.mark.parametrize("name", [each for each in STRATEGIES if each not in REJECTED])
 def test_every_strategy_that_can_be_deployed_is_its_simulation(tmp_path, name):
-    speeds, steps = (0.25, 0.625, 1.125), []
-    if name == "fedcompass":
-        steps = ["strategy.min_steps=4", "strategy.max_steps=20"]
-    cohort = "cohort=3" if name in ONLINE else "cohort=2"  # those ask all clients that are online
-    grid = grid_of(tmp_path, f"strategy={name}", cohort, "rounds=6", *steps, speeds=speeds)
-    run, prediction = deployed(grid), simulated(grid, speeds)
-    assert run.summary["outcomes"] == prediction.summary["outcomes"]
-    assert difference(run.model, prediction.model) <= 1e-6
+    grid = grid_of(tmp_path, f"strategy={name}", "cohort=2", "rounds=6", *NEEDED.get(name, ()), speeds=SPEEDS)
+    if name in BY_SPEED:
+        grid.tamper = report_speeds
+    assert_is_its_simulation(grid)
 
 
 @pytest.mark.parametrize(
@@ -178,19 +205,10 @@ def test_every_strategy_that_can_be_deployed_is_its_simulation(tmp_path, name):
     ids=" ".join,
 )
 def test_weights_by_speed_use_what_the_nodes_have_measured(tmp_path, overrides):
-    speeds = (0.25, 0.625, 1.125)
-    grid = grid_of(tmp_path, *overrides, "cohort=2", "rounds=6", speeds=speeds)
-
-    def measured(asked, reply):
-        if asked.metadata.message_type == DESCRIBE:
-            said = reply.content["description"]
-            said["seconds_per_gradient"] = speeds[said["client"]]
-        return reply
-
-    grid.tamper = measured
-    run, prediction = deployed(grid), simulated(grid, speeds)
+    grid = grid_of(tmp_path, *overrides, "cohort=2", "rounds=6", speeds=SPEEDS)
+    grid.tamper = report_speeds
+    run, prediction = assert_is_its_simulation(grid)
     assert run.events["arrived"].dropna().tolist() == pytest.approx(prediction.events["arrived"].dropna().tolist())
-    assert difference(run.model, prediction.model) <= 1e-6
 
 
 def test_what_clients_keep_at_their_nodes_is_what_they_keep_in_the_simulation(tmp_path):
