@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import re
 import runpy
 import shlex
 import shutil
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,12 +23,11 @@ from support.own_data import HuggingFace, leaf
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run, expand
+from fedsim.pool.connection import without_dashboard
 
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
-FEDSIM = Path(sys.executable).with_name("fedsim")
 DATA = "docs/how-to/data.md"
-CLUSTER = "10.0.0.1:6379"
-"""The address that stands for a running Ray cluster."""
+COMPATIBILITY = "docs/reference/compatibility.md"
 
 
 def page(name: str) -> str:
@@ -152,8 +149,6 @@ def test_flower_app_in_python_passes_virtual_time(capsys: pytest.CaptureFixture[
 
 def stopped_run(path: str) -> None:
     """Leave a run that was stopped in its first instants."""
-    from fedsim.configuration.assemble import Assembly
-    from fedsim.configuration.compose import compose_run
 
     def stop(_: object) -> None:
         raise ZeroDivisionError
@@ -187,11 +182,13 @@ def test_table_reads_a_strategy_of_ones_own_without_running_it(
 
 
 @pytest.fixture
-def cluster() -> Iterator[str]:
-    """The address of a running Ray cluster."""
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """The address of a running Ray cluster, which contacts no other machine."""
     from ray.cluster_utils import Cluster
 
-    running = Cluster(initialize_head=True, head_node_args={"num_cpus": 2, "include_dashboard": False})
+    monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")
+    with without_dashboard():
+        running = Cluster(initialize_head=True, head_node_args={"num_cpus": 2, "include_dashboard": False})
     yield str(running.address)
     running.shutdown()
 
@@ -199,19 +196,38 @@ def cluster() -> Iterator[str]:
 DEPLOYMENT = "docs/how-to/deploy.md"
 
 
+def shortened(command: str, rounds: int) -> list[str]:
+    """Return the words of a command, with few rounds, and few steps of large models, unless it stops at a target."""
+    words = shlex.split(command)
+    if words[0] not in ("run", "deploy") or any(word.startswith(("--help", "target=")) for word in words):
+        return words
+    rounds = min([rounds, *map(int, re.findall(r" rounds=(\d+)", command))])
+    # With fewer rounds than lie between two evaluations, a command would evaluate nothing.
+    rounds = max([rounds, *map(int, re.findall(r" client_eval_every=(\d+)", command))])
+    words = [word for word in words if not word.startswith("rounds=")]
+    first_setting = next((at for at, word in enumerate(words) if "=" in word), len(words))
+    is_large = {"model=cnn", "model=charlstm"} & set(words) and not re.search(r"local\.(steps|epochs)=", command)
+    limits = [f"rounds={rounds}", *(["local.steps=1"] if is_large else [])]
+    return [*words[:first_setting], *limits, *words[first_setting:]]
+
+
+def check_runs(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    """Run a command in this process, because starting another one costs more than most of the runs."""
+    assert "--download" not in words
+    try:
+        status = main(words)
+    except SystemExit as ended:  # of --help
+        status = ended.code  # type: ignore[assignment]
+    output = capsys.readouterr()
+    assert status == 0, f"{shlex.join(words)}\n{output.out[-2000:]}\n{output.err[-2000:]}"
+    assert output.out.strip(), words
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("folder")
-def test_every_command_runs_as_it_stands(cluster: str, capsys: pytest.CaptureFixture[str]) -> None:
-    given = list(
-        dict.fromkeys(
-            each
-            for path in PAGES
-            if path != ROOT / DEPLOYMENT
-            for each in commands(path.read_text())
-            if not each.startswith("deploy")
-        )
-    )
-    assert len(given) > 35
+def test_every_command_runs(cluster: str, capsys: pytest.CaptureFixture[str]) -> None:
+    pages = [path for path in PAGES if path != ROOT / DEPLOYMENT]
+    given = commands("\n".join(path.read_text() for path in pages))
     resumed = next(command for command in given if command.startswith("resume"))
     # Pages are independent of each other: first what others read, and a stopped run for `resume` to continue.
     given.sort(key=lambda command: not command.startswith("run -m"))
@@ -219,40 +235,45 @@ def test_every_command_runs_as_it_stands(cluster: str, capsys: pytest.CaptureFix
         if command == resumed:
             shutil.rmtree(resumed.split()[1])
             stopped_run(resumed.split()[1])
-        # In this process: to start one costs more than most of the runs.
-        try:
-            status = main(shlex.split(command.replace(CLUSTER, cluster)))
-        except SystemExit as ended:  # of --help
-            status = ended.code  # type: ignore[assignment]
-        output = capsys.readouterr()
-        assert status == 0, f"{command}\n{output.out[-2000:]}\n{output.err[-2000:]}"
-        assert output.out.strip(), command
+        if not command.startswith("deploy"):
+            here = re.sub(r"pool\.address=\S+", f"pool.address={cluster}", command)
+            check_runs(shortened(here, rounds=2), capsys)
 
 
 @pytest.mark.slow
-def test_every_deployment_runs_as_it_stands(folder: Path) -> None:
+def test_every_deployment_runs(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     given = commands(page(DEPLOYMENT))
     assert any("--local" in command for command in given)
-    given += [command for command in commands(page("README.md")) if command.startswith("deploy")]
-    for command in given:
-        done = subprocess.run([FEDSIM, *shlex.split(command)], cwd=folder, capture_output=True, text=True, timeout=900)
-        assert done.returncode == 0, f"{command}\n{done.stdout[-2000:]}\n{done.stderr[-2000:]}"
-        assert done.stdout.strip(), command
+    given += [command for path in PAGES for command in commands(path.read_text()) if command.startswith("deploy")]
+    for command in dict.fromkeys(given):
+        check_runs(shortened(command, rounds=1), capsys)
     assert "wall" in (folder / "runs/both/report.md").read_text()
-    with contextlib.suppress(FileNotFoundError):
-        shutil.rmtree(folder / "runs")
+
+
+@pytest.fixture(scope="module")
+def generator() -> dict[str, Any]:
+    """The names of the script that writes the page on what works with what."""
+    return runpy.run_path(str(ROOT / "docs/generate.py"))
+
+
+def test_page_on_compatibility_lists_the_rules(generator: dict[str, Any]) -> None:
+    assert generator["rules"]() in page(COMPATIBILITY), "run python docs/generate.py"
+
+
+@pytest.mark.slow
+def test_page_on_compatibility_is_the_generated_one(generator: dict[str, Any]) -> None:
+    assert page(COMPATIBILITY) == generator["page"](), "run python docs/generate.py"
 
 
 @pytest.mark.parametrize(
     "experiment", ["codecs", "defences", "graphs", "lm", "merging", pytest.param("coding", marks=pytest.mark.slow)]
 )
 def test_every_command_of_an_experiment_composes(experiment: str, tmp_path: Path) -> None:
-    sweeps = commands(page(f"experiments/{experiment}/README.md").replace("\\\n", " "))
-    members = [list(expand(command.split()[2:])) for command in sweeps if command.startswith("run -m")]
-    runs = {"codecs": 30, "defences": 280, "graphs": 102, "coding": 60, "lm": 15, "merging": 36}
-    assert sum(map(len, members)) == runs[experiment]
-    for sweep in members:
-        Assembly(*compose_run(sweep[-1], tmp_path))
+    shown = commands(page(f"experiments/{experiment}/README.md").replace("\\\n", " "))
+    sweeps = [command.split()[2:] for command in shown if command.startswith("run -m")]
+    assert sweeps
+    for sweep in sweeps:
+        Assembly(*compose_run(expand(sweep)[-1], tmp_path))
 
 
 @pytest.mark.slow

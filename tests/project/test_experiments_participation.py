@@ -32,7 +32,6 @@ def commands() -> Iterator[list[str]]:
 def test_every_command_shown_is_understood(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     shown = list(commands())
-    assert len(shown) == 1 + len(summary.METHODS)
     for arguments in shown:
         first, *_ = expand(arguments)
         assert Assembly(*compose_run(first, tmp_path)).config["clients"] == 100

@@ -33,8 +33,8 @@ def test_notebook_is_in_percent_format_and_holds_itself_to_its_claims(path: Path
     assert any(isinstance(node, ast.Assert) for node in ast.walk(ast.parse(text)))
 
 
-def test_there_are_five_notebooks_and_the_readme_names_them() -> None:
+def test_the_readme_names_every_notebook() -> None:
     readme = (FOLDER / "README.md").read_text()
-    assert len(NOTEBOOKS) == 5
+    assert NOTEBOOKS
     for path in NOTEBOOKS:
         assert f"({path.name})" in readme

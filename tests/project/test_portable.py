@@ -69,14 +69,10 @@ def run_all(folder: Path, *commands: str) -> str:
 
 
 @pytest.mark.slow
-def test_one_run_and_what_is_made_of_it(tmp_path: Path) -> None:
+def test_a_run_what_is_made_of_it_and_a_sweep(tmp_path: Path) -> None:
     run = "run rounds=2 clients=4 cohort=2 model=logistic out=run"
-    text = run_all(tmp_path, run, "report run", "plot time run", "list pool", "doctor")
+    sweep = "run -m problem=quadratic rounds=2 clients=4 seed=0,1 out=sweep"
+    text = run_all(tmp_path, sweep, run, "report run", "plot time run", "list pool", "doctor")
     pieces = "4 updates", "figure: run/figures/time.png", "native kernel: not available", "for any group size: yes"
-    for piece in pieces:
+    for piece in (*pieces, "2 runs in sweep"):
         assert piece in text
-
-
-@pytest.mark.slow
-def test_a_sweep(tmp_path: Path) -> None:
-    assert "2 runs in sweep" in run_all(tmp_path, "run -m problem=quadratic rounds=2 clients=4 seed=0,1 out=sweep")

@@ -6,10 +6,15 @@ import os
 import shutil
 import subprocess
 import sys
+import sysconfig
 import zipfile
+from collections.abc import Iterable
+from importlib import metadata
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 from support import ROOT
 
 STRATEGY = """
@@ -19,6 +24,51 @@ class Halfway(Asynchronous):
     def on_reply(self, fed, reply):
         fed.publish(fed.model + 0.5 * reply["delta"], used=[reply])
 """
+
+IMPORT_ALL = """
+import importlib.util, pkgutil, sys
+import fedsim
+
+assert fedsim.__file__.startswith(sys.prefix)
+assert not any(importlib.util.find_spec(name) for name in ("pytest", "sklearn", "optuna", "tensorboard"))
+for name in fedsim.__all__:
+    getattr(fedsim, name)
+for module in pkgutil.walk_packages(fedsim.__path__, "fedsim."):
+    if not module.name.endswith("__main__"):
+        importlib.import_module(module.name)
+"""
+
+
+def required(requirements: Iterable[str]) -> list[metadata.Distribution]:
+    """Return the installed distributions that pip would install for some requirements."""
+    waiting, seen = [(text, "") for text in requirements], set()
+    while waiting:
+        text, extra = waiting.pop()
+        wanted = Requirement(text)
+        if wanted.marker is None or wanted.marker.evaluate({"extra": extra}):
+            new = {(canonicalize_name(wanted.name), each) for each in ("", *wanted.extras)} - seen
+            seen |= new
+            waiting += [(text, each) for name, each in new for text in metadata.requires(name) or ()]
+    return [metadata.distribution(name) for name, extra in seen if not extra]
+
+
+def link(distribution: metadata.Distribution, target: Path) -> None:
+    """Make the files of an installed distribution appear in another folder of packages."""
+    source = Path(str(distribution.locate_file("")))
+    files = [line.partition(",")[0].split("/") for line in (distribution.read_text("RECORD") or "").splitlines()]
+    linked: set[str] = {"..", "__pycache__"}  # scripts, and a folder that distributions share
+    for parts in files:
+        for depth in range(1, len(parts) + 1):
+            name = "/".join(parts[:depth])
+            if name in linked:
+                break
+            # A package is linked as a whole. A namespace, such as google, also has parts of other distributions.
+            if depth == len(parts) or (source / name / "__init__.py").exists():
+                linked.add(name)
+                if not (target / name).exists():
+                    (target / name).parent.mkdir(parents=True, exist_ok=True)
+                    (target / name).symlink_to(source / name)
+                break
 
 
 def call(*command: str | Path, cwd: Path) -> str:
@@ -35,7 +85,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     source = out / "source"
     aside = shutil.ignore_patterns(".*", "build", "dist", "*.egg-info", "__pycache__")
     shutil.copytree(ROOT, source, ignore=aside)
-    call(sys.executable, "-m", "build", "--wheel", "--outdir", out, source, cwd=out)
+    call(sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", out, source, cwd=out)
     return next(out.glob("*.whl"))
 
 
@@ -47,6 +97,11 @@ def test_wheel_holds_one_package_and_no_tests(wheel: Path) -> None:
     assert {name.split("/")[0].split("-")[0] for name in names} == {"fedsim", "fedsim_ray"}
     for wanted in ("fedsim/conf/config.yaml", "fedsim/conf/strategy/fedbuff.yaml", "fedsim/strategies/fedbuff.py"):
         assert wanted in names
+    sources = {
+        str(path.relative_to(ROOT)) for pattern in ("*.py", "*.pyi") for path in ROOT.glob(f"fedsim/**/{pattern}")
+    }
+    assert "fedsim/__init__.pyi" in sources  # lazy_loader reads it at run time
+    assert sources - set(names) == set()
     assert any(name.endswith("fashion_mnist.npz") for name in names)
     assert any(name.endswith("NOTICE") for name in names)
 
@@ -56,19 +111,15 @@ def test_wheel_holds_one_package_and_no_tests(wheel: Path) -> None:
 def test_wheel_runs_in_an_empty_environment_and_folder(wheel: Path, tmp_path: Path) -> None:
     environment, folder = tmp_path / "environment", tmp_path / "empty"
     folder.mkdir()
-    call(sys.executable, "-m", "venv", environment, cwd=tmp_path)
-    pip = [
-        environment / "bin/python",
-        "-m",
-        "pip",
-        "install",
-        "--quiet",
-        "--no-compile",
-    ]  # most modules are never imported
-    call(*pip, "torch==2.13.0", cwd=tmp_path)
-    call(*pip, "-c", ROOT / "constraints.txt", wheel, cwd=tmp_path)
-    fedsim = environment / "bin/fedsim"
+    call(sys.executable, "-m", "venv", "--without-pip", environment, cwd=tmp_path)
+    python, fedsim = environment / "bin/python", environment / "bin/fedsim"
+    # What the wheel declares, and nothing else, comes from this environment: installing it again would take minutes.
+    (built,) = metadata.distributions(path=[str(wheel)])
+    for each in required(built.requires or ()):
+        link(each, Path(sysconfig.get_path("purelib", "venv", {"base": str(environment)})))
+    call(sys.executable, "-m", "pip", "--python", python, "install", "--no-index", wheel, cwd=tmp_path)
 
+    call(python, "-c", IMPORT_ALL, cwd=folder)
     assert "accuracy" in call(fedsim, "run", "rounds=2", "out=first", cwd=folder)
     (folder / "halfway.py").write_text(STRATEGY)
     (folder / "halfway.yaml").write_text("# Mine\n_target_: halfway.Halfway\n")
