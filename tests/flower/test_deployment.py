@@ -150,6 +150,7 @@ REJECTED = re.findall(r"^\| `(\w+)` \|.* no \|$", (ROOT / "docs/reference/compat
 """The strategies that cannot be deployed, from the generated table. All others, new ones too, are tested here."""
 
 DIGITS = ["problem=classification", "data=digits", "model=logistic", "partition=iid"]
+DEFAULT_RULE = [f"local.{name}={getattr(fedsim.LocalSGD(), name)}" for name in ("lr", "batch_size")]
 NEEDED = {
     **dict.fromkeys(ONLINE, ("cohort=3",)),  # they ask all clients that are online
     **dict.fromkeys(("fedex_lora", "fedit", "ffa_lora", "flora"), DIGITS),
@@ -158,10 +159,16 @@ NEEDED = {
     "fedat": ["strategy.tiers=2"],
     "fedcompass": ["strategy.min_steps=4", "strategy.max_steps=20"],
     "fedfix": ["strategy.period=0.7071"],
-    "fzoos": ["local.steps=2", "strategy.history=20", "strategy.features=20"],
+    "fzoos": [*DEFAULT_RULE, "local.steps=2", "strategy.history=20", "strategy.features=20"],
     "hidenseek": [*DIGITS, "local.lr=1", "strategy.iterations=2"],
     "known_probability": ["cohort=3", "strategy.probability=0.8"],
-    "slim_kl": ["problem=gaussian_process", "data=temperatures", "problem.frequencies=7", "strategy.steps=1"],
+    "slim_kl": [
+        *DEFAULT_RULE,
+        "problem=gaussian_process",
+        "data=temperatures",
+        "problem.frequencies=7",
+        "strategy.steps=1",
+    ],
 }
 """The settings that strategies need in addition to those of a small run."""
 
