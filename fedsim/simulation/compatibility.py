@@ -62,11 +62,15 @@ class Combination:
         return self.problem.sharing is not None and bool(self.problem.sharing.is_private.any())
 
     @property
+    def has_private_items(self) -> bool:
+        """Whether clients keep some parameters or running statistics for themselves."""
+        return self.problem.sharing is not None and len(self.problem.sharing.private_positions) > 0
+
+    @property
     def has_personal_models(self) -> bool:
-        """Whether clients have models of their own, even if these only differ in their running statistics."""
-        has_private_items = self.problem.sharing is not None and len(self.problem.sharing.private_positions) > 0
+        """Whether clients have models of their own."""
         of_rules = any(rule.keep_model or isinstance(rule, PersonalModel) for rule in self.strategy.jobs.values())
-        return has_private_items or of_rules or type(self.strategy).own_models is not Strategy.own_models
+        return self.has_private_items or of_rules or type(self.strategy).own_models is not Strategy.own_models
 
     @property
     def gossips(self) -> bool:
@@ -340,7 +344,7 @@ RULES: dict[str, tuple[Conflict, ...]] = {
             "deploy another strategy with privacy=gaussian",
         ),
         Conflict(
-            lambda run: run.has_private_parameters,
+            lambda run: run.has_private_items,
             "problem.private: clients have private parameters, whose evaluation needs a simulation: fedsim run",
         ),
         Conflict(
