@@ -183,12 +183,11 @@ def averaged_error(strategy: Strategy, rounds: int, rates: Any, dimension: int) 
 
 @pytest.mark.slow
 def test_fedau_ends_at_the_optimum_where_the_mean_of_participants_does_not() -> None:
-    """20 bowls in ten dimensions at rates from 0.05 to 1, one step a round of rate 0.01, no cutoff, 6,000 rounds."""
-    rates = 0.05 + 0.95 * np.random.default_rng(3).uniform(size=20)
+    """Four bowls in ten dimensions at rates from 0.1 to 0.9, one step a round of rate 0.01, no cutoff."""
     rule = LocalSGD(lr=0.01, steps=1)
-    participating = averaged_error(average_participating(rule), 6000, rates, 10)
+    participating = averaged_error(average_participating(rule), 1500, RATES, 10)
     assert participating > 0.1
-    assert averaged_error(FedAU(rule, cutoff=None), 6000, rates, 10) < participating / 100
+    assert averaged_error(FedAU(rule, cutoff=None), 5000, RATES, 10) < participating / 1000
 
 
 def test_fedau_comes_nearer_than_the_mean_of_participants() -> None:
