@@ -63,10 +63,15 @@ class Combination:
         return self.problem.sharing is not None and bool(self.problem.sharing.is_private.any())
 
     @property
+    def has_private_items(self) -> bool:
+        """Whether clients keep some parameters or running statistics for themselves."""
+        return self.problem.sharing is not None and len(self.problem.sharing.private_positions) > 0
+
+    @property
     def has_personal_models(self) -> bool:
         """Whether clients have models of their own."""
         of_rules = any(rule.keep_model or isinstance(rule, PersonalModel) for rule in self.strategy.jobs.values())
-        return self.has_private_parameters or of_rules or type(self.strategy).own_models is not Strategy.own_models
+        return self.has_private_items or of_rules or type(self.strategy).own_models is not Strategy.own_models
 
     @property
     def gossips(self) -> bool:
@@ -139,6 +144,13 @@ class Conflict(NamedTuple):
 _NO_SHARING = "; use private=none, and a model without running statistics"
 _ALL_MESSAGES = "peers that compress their models need all earlier messages of their neighbours"
 _EVERY_ROUND = "the clients of {strategy} compute the model themselves and cannot miss a round"
+
+
+def _require_fixed_graph(run: Combination) -> None:
+    """The strategy decides, because merges and single exchanges change the neighbours on any topology."""
+    if isinstance(run.strategy, Peers):
+        run.strategy.require_fixed_graph(_ALL_MESSAGES)
+
 
 RULES: dict[str, tuple[Conflict, ...]] = {
     "server": (
@@ -270,8 +282,9 @@ RULES: dict[str, tuple[Conflict, ...]] = {
     ),
     "devices": (
         Conflict(
-            lambda run: run.compresses_gossip and isinstance(run.strategy, Peers) and run.strategy.topology.changes,
+            lambda run: run.compresses_gossip,
             "topology={topology}: must be a fixed graph, " + _ALL_MESSAGES,
+            _require_fixed_graph,
         ),
         Conflict(
             lambda run: run.compresses_gossip and run.may_go_offline,
@@ -345,7 +358,7 @@ RULES: dict[str, tuple[Conflict, ...]] = {
             "deploy another strategy with privacy=gaussian",
         ),
         Conflict(
-            lambda run: run.has_private_parameters,
+            lambda run: run.has_private_items,
             "problem.private: clients have private parameters, whose evaluation needs a simulation: fedsim run",
         ),
         Conflict(

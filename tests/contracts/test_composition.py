@@ -61,8 +61,9 @@ def part(group: str, name: str) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", [name for name in NAMES if preset(CONF / f"strategy/{name}.yaml") is None])
 def test_every_local_rule_and_server_runs_under_a_strategy_or_is_refused_in_one_line(name: str) -> None:
+    """With another local rule and server, a preset is the strategy that it is made of."""
     small = ["clients=4", "cohort=4", "rounds=2", "problem=quadratic", "problem.dimension=3"]
     config, chosen = compose_run([f"strategy={name}", *small], TESTS)
     takes_server = not_accepted(config["strategy"], ["server"]) == []
@@ -160,8 +161,8 @@ TAKERS: dict[str, Make] = {
 }
 
 
-def trajectory(strategy: fedsim.Strategy, problem: fedsim.Problem | None = None, until: float = 8.0) -> Vector:
-    """The models published, ``[versions + 1, 4]``."""
+def trajectory(strategy: fedsim.Strategy, problem: fedsim.Problem | None = None, until: float | None = None) -> Vector:
+    """The models published, ``[versions + 1, 4]``, in so many seconds or else from 48 updates."""
     models: list[Vector] = []
 
     def look(sim: Any) -> None:
@@ -169,7 +170,7 @@ def trajectory(strategy: fedsim.Strategy, problem: fedsim.Problem | None = None,
             assert sim.version == len(models)
             models.append(sim.model.numpy())
 
-    system, stop = plain_system(Given(*SPEEDS)), fedsim.Stop(time_limit=until)
+    system, stop = plain_system(Given(*SPEEDS)), fedsim.Stop(time_limit=until) if until else fedsim.Stop(updates=48)
     cohort = 4 if getattr(strategy, "sampling", "") == "online" else 2
     more = {"clients": 4, "cohort": cohort, "eval_every": 0, "observer": look}
     fedsim.simulate(strategy, problem or fedsim.Quadratic(4), system, stop=stop, **more)

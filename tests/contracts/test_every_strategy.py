@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -10,16 +9,17 @@ import pytest
 from support import TESTS, Scripted, StopAfter, StoppedError, hashes
 from support.every_strategy import (
     LIVELY,
+    LONG_OTHERWISE,
+    LONG_WITH_DEFAULTS,
     NAMES,
-    ONLINE,
     PEERS,
-    PRESETS,
     QUADRATIC,
     QUICK,
     SMALL,
     SMALL_OTHERWISE,
     SMALLEST,
     VARIANTS,
+    WAITING,
     WALKING,
     assembled,
     improvement,
@@ -31,35 +31,9 @@ from fedsim.configuration.choices import choices
 from fedsim.devices import Faults
 from fedsim.devices.compute import ConstantCompute
 
-CORRECTED = {"scaffold", "fedavg_m", "scaffold_m", "fedavg_m_vr", "scaffold_m_vr", "feddyn", "fedspeed", "fedamd"}
-ADMM = {"fedadmm", "fedadmm_released", "rerce", "rerce_clu"}
-RATED = {"fedexp", "fedhyper", "fedhyper_cl", "fednova"}
-WAITING = {"fedavg", "fedvarp", "single_merge", *PRESETS, *PEERS, *WALKING, *ONLINE, *CORRECTED, *ADMM, *RATED}
-"""Those that use no stale update."""
-
 OWN_RULES = {"dfedsam_mgs", "fedadmm", "fedavg_m", "fedavg_m_vr", "rerce", "rerce_clu", "scaffold"}
 OWN_RULES |= {"fedamd", "feddyn", "scaffold_m", "scaffold_m_vr"}
 """Strategies with local rules of their own. All others run the same code on their clients as FedAvg."""
-
-OTHERWISE = {
-    # All work all the time, so every update is as stale as there are clients, and slow ones weigh much: small steps.
-    "async_fedavg": ["clients=20", "compute=uniform", "strategy.server_lr=0.05"],
-    "dfedavgm": ["local.lr=0.02"],  # momentum of 0.9 makes steps ten times as long
-    "diloco": ["local.steps=20", "local.lr=0.003"],
-    "dylu": ["clients=20", "compute=uniform", "local.steps=50"],  # slow clients make few steps
-    "async_diloco": ["clients=20", "compute=uniform", "local.steps=50", "local.lr=0.003"],
-    "dpsgd": ["local.batch_size=20", "rounds=700", "eval_every=50"],  # one gradient per round
-    **{name: ["round.sampling=binomial"] for name in ONLINE},  # all are there, and so would all be in every round
-    "average_all": ["round.sampling=binomial", "strategy.server_lr=5"],  # a tenth of all makes a tenth of a step
-    "fedamd": ["clients=20", "local.steps=10", "local.lr=0.05", "strategy.period=2"],
-    "fedat": ["compute=uniform", "strategy.tiers=3", "rounds=100"],  # each tier has the weight of its opposite's rounds
-    "fedcompass": ["clients=20"],  # a client's first update counts 1 / clients at once, so it is slow off the mark
-    # Their server's model is the mean of those it asks.
-    "rerce": ["clients=20", "cohort=20"],
-    "rerce_clu": ["clients=20", "strategy.selected=20"],
-    "sa_srrw": ["topology=exponential", "clients=20", "local.steps=5", "strategy.step_decay=0.6"],
-    "single_merge": ["clients=20"],
-}
 
 
 def test_every_name_is_tested_once() -> None:
@@ -100,11 +74,14 @@ def test_a_few_steps_on_the_images_teach_much(name: str, tmp_path: Path) -> None
 @pytest.mark.parametrize("name", [name for name in NAMES if name != "async_diloco"])  # DyLU and DiLoCo take a minute
 def test_seventy_percent_of_the_test_images_are_right(name: str, tmp_path: Path) -> None:
     """On the embedded images, an MLP, Dirichlet(0.3) labels, unequal speeds: no error of sign or unit survives this."""
-    population = ["clients=20", "topology=exponential"] if name in PEERS else ["clients=100"]
+    population = ["clients=20", "topology=exponential"] if name in PEERS else []
+    network = [] if name in WAITING else ["network=none"]
     # The run ends early, by validation data alone.
-    usual = ["network=none", "target=0.75", "rounds=60", "eval_every=5"]
-    done = run(name, *population, *usual, *OTHERWISE.get(name, []), out=tmp_path / "run")
-    assert done.metrics.accuracy.iloc[0] < 0.3
+    usual = ["target=0.75", "rounds=60", "eval_every=5"]
+    done = run(name, *population, *network, *usual, *LONG_OTHERWISE.get(name, []), out=tmp_path / "run")
+    assert done.metrics.accuracy.iloc[0] < 0.15
+    if name in LONG_WITH_DEFAULTS:
+        assert done.metrics.accuracy[done.metrics["round"] <= 20].iloc[-1] > 0.25
     assert done.metrics.accuracy.iloc[-1] >= 0.7
     assert (done.summary["mean_staleness"] == 0) == (name in WAITING)
 
@@ -122,7 +99,7 @@ TRAFFIC = {
 }
 """Vectors down and up for each result that was used, and numbers down; of the others one vector each way."""
 ASKED = {"fedamd", "rerce", "rerce_clu"}
-"""In which tasks of several kinds differ: of each kind in ``test_momentum`` and ``test_rerce``."""
+"""In which tasks of several kinds differ: of each kind in ``test_fedamd`` and ``test_rerce``."""
 
 
 @pytest.mark.parametrize("name", [name for name in NAMES if name not in ASKED])
@@ -147,14 +124,16 @@ def test_results_that_were_used_cost_the_vectors_that_the_file_says(name: str, t
 @pytest.mark.parametrize("name", QUICK)
 def test_a_run_that_is_stopped_three_times_ends_with_the_same_bits(name: str, tmp_path: Path) -> None:
     whole, parts = tmp_path / "whole", tmp_path / "parts"
-    done = run(name, *QUADRATIC, "checkpoint.events=null", out=whole)
-    began: list[float] = []
+    settings = [*QUADRATIC, "checkpoint.events=null"]
+    done = run(name, *settings, out=whole)
+    instants, began = 5 + len(set(done.events.dispatched)) // 6, list[float]()
     for _ in range(3):
-        stop = StopAfter(5 + len(set(done.events.dispatched)) // 6)
+        stop, assembly = StopAfter(instants), assembled(name, *settings, out=parts)
+        assembly.checkpoint = fedsim.CheckpointSchedule(events=instants - 2)
         with pytest.raises(StoppedError):
-            run(name, *QUADRATIC, out=parts, observer=stop, resume=parts.exists())
+            assembly.run(stop, resume=parts.exists())
         began.append(stop.instants[0])
-    assert hashes(run(name, *QUADRATIC, out=parts, resume=True)) == hashes(done)
+    assert hashes(run(name, *settings, out=parts, resume=True)) == hashes(done)
     assert (parts / "summary.json").read_text() == (whole / "summary.json").read_text()
     assert 0 == began[0] < began[1] < began[2] < done.summary["time"]  # each time it went on, none began anew
 
@@ -168,25 +147,19 @@ SCRIPTED_OTHERWISE = {"known_probability": ["strategy.probability=0.5"]}  # no s
 def test_a_run_to_which_nobody_comes_says_so(name: str, tmp_path: Path) -> None:
     leaving = [(2.5, client, False) for client in range(12)]
     for number, presence in enumerate((Scripted(absent=tuple(range(12))), Scripted(*leaving))):
-        assembly = assembled(name, *QUADRATIC, *SCRIPTED_OTHERWISE.get(name, []), out=tmp_path / str(number))
+        assembly = assembled(
+            name, *QUADRATIC, "checkpoint.events=null", *SCRIPTED_OTHERWISE.get(name, []), out=tmp_path / str(number)
+        )
         assembly.system = fedsim.System(ConstantCompute(mean=1.0), assembly.system.network, presence, Faults())
         with pytest.raises(fedsim.SimulationError, match="nothing is left to happen at"):
             assembly.run()
 
 
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[None]:
-    import ray
-
-    ray.init(address="local", num_cpus=2, include_dashboard=False, log_to_driver=False)
-    yield
-    ray.shutdown()
-
-
 @pytest.mark.slow
 @pytest.mark.xdist_group("strategies on ray")
 @pytest.mark.parametrize("name", sorted({"fedavg", "fedbuff"} | OWN_RULES))
-def test_ray_gives_the_same_bits(name: str, cluster: None, tmp_path: Path) -> None:
+@pytest.mark.usefixtures("cluster", "no_task_is_short")
+def test_ray_gives_the_same_bits(name: str, tmp_path: Path) -> None:
     """With one worker, whose start takes longer than the run; ``test_ray_cluster`` varies their number."""
     inline = run(name, *LIVELY, "model=logistic", out=tmp_path / "inline")
     remote = run(name, *LIVELY, "model=logistic", "pool=ray", "pool.workers=1", "pool.group=3", out=tmp_path / "ray")
