@@ -27,7 +27,7 @@ from typing import Any, TypeAlias
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.introspection import is_user_code
@@ -93,8 +93,12 @@ def _pickler_class() -> Callable[..., Any]:
             if positions:  # otherwise not defined, because pickle would call the function for every object
                 self.persistent_id = lambda value: positions.get(id(value))
             super().__init__(file, protocol=5, buffer_callback=buffers.append)
+            self._frozen: dict[tuple[Any, ...], Tensor] = {}
 
         def reducer_override(self, value: Any) -> Any:
+            if type(value) is nn.Parameter and _is_plain(value) and not vars(value):  # frozen: modules may share it
+                data = self._frozen.setdefault((value.data_ptr(), value.dtype, value.shape), value.data)
+                return nn.Parameter, (data, False)
             if type(value) is Tensor and _is_plain(value):
                 memory = value.detach().reshape(-1).view(torch.uint8).numpy()
                 return _to_tensor, (memory, value.dtype, value.shape)
