@@ -65,5 +65,9 @@ class FedAvg(Synchronous):
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Return x^{t+1} = x^t + eta_g sum_i w_i Delta_i."""
         deltas = [reply["delta"] for reply in replies]
-        step = self.aggregator(deltas, reply_weights(replies, self.weighting))
-        return fed.model + self.server(self.server_lr * step)  # self.server is the server's optimiser
+        step = self.server_lr * self.aggregator(deltas, reply_weights(replies, self.weighting))
+        return fed.model.add_(self.server(step))  # fed.model is a copy; self.server is the server's optimiser
+
+    def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
+        """Return w_i, so that the updates of a large model are added up as they arrive."""
+        return {"delta": self.expected_weight(fed, reply, self.weighting)}

@@ -80,6 +80,7 @@ class FedAvgMomentum(FedAvg):
 
     local_rule: ClassVar[type[MomentumSteps]] = MomentumSteps
     """The rule that wraps the user's ``local``."""
+    weights_on_arrival = FedAvg.weights_on_arrival  # `aggregate` needs only the mean update
 
     def __init__(
         self, local: LocalSGD | None = None, beta: float = 0.1, weighting: str = "uniform", **settings: Any
@@ -172,3 +173,5 @@ class FedAvgMomentumVR(FedAvgMomentum):
         """Set gamma = eta_g eta_l sum_i w_i K_i for x^{t+1}, and continue as FedAvg-M."""
         self.gamma = self.gamma.new_full((1,), self.server_lr * self.rate * mean_steps(replies, self.weighting))
         return super().aggregate(fed, replies)
+
+    weights_on_arrival = FedAvg.weights_on_arrival  # `aggregate` needs only the mean update

@@ -61,6 +61,11 @@ class FedBuff(Asynchronous):
     """
 
     calls_aggregator = True  # allows robust rules, such as the median, in place of the mean
+    # Every method can read the buffer.
+    methods_with_replies = (
+        "on_reply", "on_lost", "on_online", "on_timer", "on_message", "schedule", "local_steps", "message", "rounds",
+        "views", "metrics", "own_models",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -127,6 +132,11 @@ class FedBuff(Asynchronous):
             step = self.aggregator([each["delta"] for each in buffer], w, s)  # sum_i w_i s(u_i) Delta_i
             step = self.server(self.server_lr * step)  # self.server is the server's optimiser
             fed.publish(fed.model + step, used=buffer)
+
+    def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
+        """Return w_i s(u_i) up to a common factor, so that the buffer of a large model is one running sum."""
+        w = (reply.samples if self.weighting == "samples" else reply.samples > 0) / self.K
+        return {"delta": (self.w[reply.client] if self.unbiased else w) * self.staleness_weight(fed.staleness(reply))}
 
     def schedule(self, fed: Federation) -> None:
         """Keep ``concurrency`` clients at work, or for unbiased weights all clients."""

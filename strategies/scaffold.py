@@ -129,3 +129,8 @@ class Scaffold(FedAvg):
         changes = [reply["control_change"] for reply in replies]
         self.control = self.control + weighted_sum(changes, [p[reply.client] for reply in replies])
         return super().aggregate(fed, replies)
+
+    def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
+        """Return w_i and p_i, so that the updates of a large model are added up as they arrive."""
+        p = objective_weights(fed.samples, self.weighting)
+        return {**super().weights_on_arrival(fed, reply), "control_change": p[reply.client]}

@@ -79,6 +79,7 @@ class ScaffoldMomentum(Scaffold):
 
     local_rule: ClassVar[type[ScaffoldMomentumSteps]] = ScaffoldMomentumSteps
     """The rule that wraps the user's ``local``."""
+    weights_on_arrival = Scaffold.weights_on_arrival  # `aggregate` needs only sums of updates
 
     def __init__(
         self,
@@ -182,3 +183,5 @@ class ScaffoldMomentumVR(ScaffoldMomentum):
         """Set gamma = eta_g eta_l sum_i w_i K_i for x^{t+1}, and continue as SCAFFOLD-M."""
         self.gamma = self.gamma.new_full((1,), self.server_lr * self.rate * mean_steps(replies, self.weighting))
         return super().aggregate(fed, replies)
+
+    weights_on_arrival = Scaffold.weights_on_arrival  # `aggregate` needs only sums of updates

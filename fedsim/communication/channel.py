@@ -16,6 +16,7 @@ from fedsim.communication.attacks import Attack, Seen
 from fedsim.communication.compression import Compression, Message
 from fedsim.communication.privacy import Accountant, GaussianNoise, Privacy
 from fedsim.communication.sizes import tensor_bytes
+from fedsim.core.budget import MemoryBudget, tensor_of
 from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.core.randomness import Draw, Randomness
 from fedsim.core.vectors import Layout, all_finite
@@ -107,14 +108,16 @@ class Channel:
         """The clients' feedback vectors, by client id and name of the tensor."""
         self.received_updates: dict[int, dict[str, Tensor]] = {}
         """The server's copy of the feedback vectors, for ``feedback="difference"``: the last update of each client."""
+        self.budget: MemoryBudget | None = None
+        """Moves the vectors of these two attributes to the disk if they do not fit; None keeps all in memory."""
         self.clients_model: Tensor | None = None
         """The clients' model if models are compressed, ``[d]``; None before the first difference."""
         self.client_versions = np.full(clients, -1)
         """The newest model version that each client has, ``[clients]``; -1 for none. The simulation sets it."""
         self.peer_copies: Tensor | None = None
         """``h`` of the gossip steps, ``[clients, d]``; None before the first step."""
-        self.last_step = layout.zeros()
-        """The last change of the server's model, ``[d]``. Free riders send it."""
+        self.last_step = layout.zeros() if self.attackers else torch.zeros(0)
+        """The last change of the server's model, ``[d]``. Free riders send it. Empty without attackers."""
         self.honest_updates: deque[dict[str, Tensor]] = deque(maxlen=remembered_updates)
         """The newest updates of honest clients, if the attackers collude."""
 
@@ -276,8 +279,8 @@ class Channel:
             received = self.received_updates.setdefault(client, {})
             for name in [name for name, x in sent.items() if isinstance(x, Compressed)]:
                 if name in received:
-                    update[name] = received[name] + update[name]
-                received[name] = update[name]
+                    update[name] = tensor_of(received[name]) + update[name]
+                self._keep(received, name, update[name].clone())  # the strategy may change the update
         self.count_upload(client)
         if self.attack.colludes and client not in self.attackers:
             self.honest_updates.append({name: x for name, x in update.items() if x.shape == start.shape})
@@ -309,12 +312,16 @@ class Channel:
     def _with_feedback(self, client: int, earlier_tasks: int, name: str, x: Tensor) -> Compressed:
         """Correct a client's vector ``x [d]`` by its feedback vector, compress it, and update the feedback vector."""
         vectors = self.feedback_vectors.setdefault(client, {})
-        feedback = vectors.get(name, torch.zeros_like(x))
+        feedback = tensor_of(vectors[name]) if name in vectors else torch.zeros_like(x)
         corrected = self.compression.corrected(x, feedback)
         sent = self._compress(corrected, f"compression of {name}", client, earlier_tasks)
         if self.compression.feedback != "none":
-            vectors[name] = self.compression.next_feedback(x, feedback, sent.value)
+            self._keep(vectors, name, self.compression.next_feedback(x, feedback, sent.value))
         return sent
+
+    def _keep(self, vectors: dict[str, Tensor], name: str, x: Tensor) -> None:
+        """Store a vector among those of a client, within the budget if there is one."""
+        vectors.update({name: x} if self.budget is None else self.budget.keep({name: x}))
 
     # ---- updates as bytes, for deployments ---------------------------------------------------------
 

@@ -54,6 +54,7 @@ from fedsim.core.checks import check_choice, check_number, check_optional_number
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import Randomness
+from fedsim.core.vectors import Summand
 
 SHARE_NOISE = 1 / 20
 """For adaptive clipping: standard deviation of the noise on the share of updates that are shorter than ``S``. With few
@@ -240,19 +241,37 @@ class PrivateMean(Mean):
     def __call__(
         self, updates: Sequence[Tensor], weights: Sequence[float], discounts: Sequence[float] | None = None
     ) -> Tensor:
-        total, balance = torch.zeros_like(updates[0], dtype=torch.float64), 0.0
-        for i, (update, weight) in enumerate(zip(updates, weights, strict=True)):
-            if not weight or self.redrawn:  # a client without examples has the weight 0; all other weights are equal
+        # A client without examples has the weight 0; all other weights are equal.
+        is_used = [bool(weight) and not self.redrawn for weight in weights]
+        factors = [(discounts[i] if discounts else 1.0) * used for i, used in enumerate(is_used)]
+        first: Tensor | Summand = updates[0]
+        if isinstance(first, Summand):
+            total, dtype = first.sum.reweighted(updates, factors), first.sum.dtype
+        else:
+            total, dtype = torch.zeros_like(first, dtype=torch.float64), first.dtype
+        balance = 0.0
+        update: Tensor | Summand
+        for update, used, factor in zip(updates, is_used, factors, strict=True):
+            if not used:
                 continue
-            norm = float(update.double().norm())
+            if isinstance(update, Summand):
+                norm = update.norm
+            else:
+                clipped, norm = self.clipped(update)
+                total += clipped * factor
             balance += 0.5 if norm <= self.clip else -0.5
-            total += update.double() * min(1.0, self.clip / max(norm, TINY)) * (discounts[i] if discounts else 1)
         drawn = self.randomness("private mean", self.calls).normal(len(total))
         total += self._noise[0] * self.clip * torch.from_numpy(drawn)
         if self.privacy.quantile is not None:
             self._adapt_clip(balance, self.privacy.quantile)
         self.calls += 1
-        return (total / self.planned_updates).to(updates[0].dtype)
+        return (total / self.planned_updates).to(dtype)
+
+    def clipped(self, update: Tensor) -> tuple[Tensor, float]:
+        """Return an update in float64, shortened to the length ``S``, and its length before."""
+        update = update.double()
+        norm = float(update.norm())
+        return update * min(1.0, self.clip / max(norm, TINY)), norm
 
     def _adapt_clip(self, balance: float, quantile: float) -> None:
         """Change ``S`` by the formulas above, so that in the long run the share of short updates is ``quantile``."""

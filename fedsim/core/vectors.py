@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import prod
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -114,10 +115,60 @@ def widened(tensor: Tensor) -> Tensor:
     return tensor.float() if tensor.dtype in (torch.bfloat16, torch.float16) else tensor
 
 
+class RunningSum:
+    """A weighted sum to which vectors are added one by one, so that they need not be kept.
+
+    Args:
+        total: zeros ``[d]`` in the dtype of the sum.
+        dtype: type of the vectors.
+    """
+
+    def __init__(self, total: Tensor, dtype: torch.dtype) -> None:
+        self.total, self.dtype = total, dtype
+        self.count = 0
+        """Number of vectors in the sum."""
+
+    def add(self, vector: Tensor, weight: float, norm: float = math.nan) -> Summand:
+        """Add ``weight * vector``, and return the object that stands for the vector from now on."""
+        self.total.add_(vector, alpha=weight)
+        self.count += 1
+        return Summand(self, weight, norm)
+
+    def reweighted(self, vectors: Sequence[object], weights: Sequence[float]) -> Tensor:
+        """Return a copy of the sum for other weights. If they are those of :meth:`add`, no bit changes.
+
+        Args:
+            vectors: all results of :meth:`add`, which other vectors may follow. These are ignored.
+            weights: the weight of each vector. They may differ from those of :meth:`add` by a common factor.
+
+        Raises:
+            ValueError: if summands are missing, or the weights differ in another way.
+        """
+        added = [each.weight for each in vectors[: self.count] if isinstance(each, Summand) and each.sum is self]
+        wanted = weights[: self.count]
+        if len(added) == self.count:
+            factor = math.fsum(wanted) / math.fsum(added) if any(added) else 1.0
+            if all(math.isclose(factor * old, new, rel_tol=1e-9) for old, new in zip(added, wanted, strict=True)):
+                return self.total * factor
+        raise ValueError(
+            "a sum of updates must have all waiting updates, and the weights of weights_on_arrival() times one factor"
+        )
+
+
+class Summand(NamedTuple):
+    """Stands for a vector that was added to a :class:`RunningSum`. :func:`weighted_sum` accepts it as a vector."""
+
+    sum: RunningSum
+    weight: float
+    norm: float
+    """The length of the vector before it was clipped; NaN if it was not measured."""
+
+
 def weighted_sum(vectors: Sequence[Tensor], weights: Iterable[float]) -> Tensor:
     """Return ``sum_i weights[i] * vectors[i]``, added from first to last, so that rounding is always the same.
 
-    The sum is computed in float32 or better, and returned in the dtype of the first vector.
+    The sum is computed in float32 or better, and returned in the dtype of the first vector. The first vectors may be
+    the :class:`Summand` objects of one running sum.
 
     Raises:
         ValueError: if there are no vectors, or the number of weights differs from the number of vectors.
@@ -125,13 +176,18 @@ def weighted_sum(vectors: Sequence[Tensor], weights: Iterable[float]) -> Tensor:
     factors = [float(weight) for weight in weights]
     if not vectors or len(vectors) != len(factors):
         raise ValueError(f"weighted_sum needs one weight per vector, got {len(factors)} and {len(vectors)}")
-    total = torch.zeros_like(vectors[0])
-    if not total.numel():  # in runs without training
-        return total
-    total = widened(total)
+    first: Tensor | Summand = vectors[0]
+    if isinstance(first, Summand):
+        total, dtype = first.sum.reweighted(vectors, factors), first.sum.dtype
+        vectors, factors = vectors[first.sum.count :], factors[first.sum.count :]
+    else:
+        total, dtype = torch.zeros_like(first), first.dtype
+        if not total.numel():  # in runs without training
+            return total
+        total = widened(total)
     for vector, factor in zip(vectors, factors, strict=True):
         total.add_(vector, alpha=factor)
-    return total.to(vectors[0].dtype)
+    return total.to(dtype)
 
 
 def mean(vectors: Sequence[Tensor]) -> Tensor:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fedsim.configuration.assemble import Assembly
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.flower.messages import MessageError, check_dtype
 from fedsim.runs.unused import CHANNEL_PARTS
 from fedsim.simulation.compatibility import Combination, check
@@ -18,6 +18,8 @@ def check_deployable(assembly: Assembly) -> None:
     parts = {name: getattr(assembly, name) for name in ("strategy", "problem", "selection", *CHANNEL_PARTS)}
     saves = assembly.checkpoint.own_models
     check(Combination(**parts, saves_personal_models=saves, choices=assembly.choices), "deployments")
+    if assembly.checkpoint.client_gigabytes is not None:
+        warn_once("checkpoint.client_gigabytes has no effect in a deployment, where each node keeps its client's state")
     try:
         check_dtype(assembly.problem.layout.dtype)
     except MessageError as error:

@@ -123,6 +123,10 @@ class Deployment(Simulation):
         return {}
 
     @override
+    def states_on_demand(self, name: str) -> dict[int, Tensor]:
+        return {}
+
+    @override
     def send(self, src: int, dst: int, tag: Any = None, **tensors: Tensor) -> None:
         raise SimulationError("a deployment has no messages between clients: simulate this strategy")
 
@@ -354,7 +358,7 @@ class NoStates(ClientStates):
     """The client states that the server of a deployment has: none, because each node keeps the state of its client."""
 
     @override
-    def of(self, client: int) -> State:
+    def held(self, client: int) -> State:
         return {}
 
 

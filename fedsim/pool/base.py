@@ -17,6 +17,9 @@ from fedsim.training.native.loading import KERNELS
 
 DEVICES = ("cpu", "cuda")
 
+BYTES_AT_ONCE = 2**25
+"""Size of the parameters of all tasks of a large model that one process trains ahead of their arrival."""
+
 
 class Pool(ABC):
     """Trains the tasks of a run. A pool can be used by one run at a time.
@@ -64,6 +67,13 @@ class Pool(ABC):
     def description(self) -> dict[str, Any]:
         """Return a description of this pool for the run's manifest, as plain values."""
         return {"name": self.name, "group": self.group}
+
+    def tasks_at_once(self, model_bytes: int) -> int | None:
+        """Return how many tasks of a large model keep this open pool busy; None to get all tasks that have started.
+
+        The simulation submits the tasks that are due first, and keeps at most this many results that are not due yet.
+        """
+        return None
 
     @abstractmethod
     def open(self, problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness) -> None:

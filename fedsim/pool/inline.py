@@ -12,7 +12,7 @@ from fedsim.client import LocalSGD
 from fedsim.core.errors import ConfigError
 from fedsim.core.process import return_freed_memory
 from fedsim.core.randomness import Randomness
-from fedsim.pool.base import Pool, no_result
+from fedsim.pool.base import BYTES_AT_ONCE, Pool, no_result
 from fedsim.problems import Problem
 from fedsim.training import TaskInput, TaskResult, Trainer
 from fedsim.training.backend import trainer_for
@@ -22,8 +22,8 @@ class InlinePool(Pool):
     """Trains tasks in the process of the simulation, as soon as they are submitted.
 
     Args:
-        group: largest number of tasks to train together; ``"auto"`` trains all submitted tasks together. On a CPU this
-            never changes results.
+        group: largest number of tasks to train together; ``"auto"`` trains all tasks of a small model together, and
+            those of a large one a few at a time. On a CPU this never changes results.
         device: ``cpu`` or ``cuda``.
         kernel: the code for linear layers on a CPU: ``native``, ``torch``, or ``auto`` for native where it is built.
 
@@ -51,6 +51,13 @@ class InlinePool(Pool):
             raise ConfigError(f"a local rule must be plain settings: {error}") from None
         self._trainer = trainer_for(problem, copied_jobs, randomness, self.device, self.kernel)
         self.how_trained = self._trainer.how_trained
+
+    @override
+    def tasks_at_once(self, model_bytes: int) -> int | None:
+        if self.device != "cpu":  # there the groups change the last bits
+            return None
+        # A stack of one task may be computed with a second row, see `SingleAsPair`.
+        return max(2 if getattr(self._trainer, "engines", ()) else 1, BYTES_AT_ONCE // model_bytes)
 
     @override
     def submit(self, tasks: Sequence[TaskInput]) -> None:

@@ -39,7 +39,7 @@ from fedsim.client import LocalSGD
 from fedsim.core.checks import check_bool, check_optional_int, check_optional_number
 from fedsim.core.errors import ConfigError, PoolLostError, SimulationError, error_text
 from fedsim.core.randomness import Randomness
-from fedsim.pool.base import Pool, no_result
+from fedsim.pool.base import BYTES_AT_ONCE, Pool, no_result
 from fedsim.pool.connection import connect, endpoints, import_ray, is_reachable
 from fedsim.pool.inline import InlinePool
 from fedsim.pool.ray_worker import Worker, WorkerInfo, arithmetic_with
@@ -308,6 +308,12 @@ class RayPool(Pool):
         self._connection.close()
 
     # ---- from submitted tasks to groups at the workers -------------------------------------------
+
+    @override
+    def tasks_at_once(self, model_bytes: int) -> int | None:
+        if self.device != "cpu":  # there the groups change the last bits
+            return None
+        return max(len(self._handles), 1) * max(GROUPS_PER_WORKER, BYTES_AT_ONCE // model_bytes)
 
     @override
     def submit(self, tasks: Sequence[TaskInput]) -> None:

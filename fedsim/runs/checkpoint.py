@@ -5,6 +5,9 @@
 Files from untrusted sources are safe to load, because loading never runs code from a file. A file consists of the
 SHA-256 of its content, and of the content in the format of :func:`torch.save`. The content is ``{"format": 2, "state":
 packed state}``, see :mod:`fedsim.runs.serialization`; in format 1 it is the packed state itself.
+
+With a memory budget, the state of clients is in further files of the same folder (:mod:`fedsim.core.budget`). They are
+on the disk before the checkpoint that names them, and are deleted after the last such checkpoint.
 """
 
 from __future__ import annotations
@@ -22,8 +25,9 @@ from typing import Any, NamedTuple
 
 import torch
 
+from fedsim.core.budget import FILE_NAME, KeptTensor
 from fedsim.core.checks import check_bool, check_optional_int, check_optional_number
-from fedsim.core.errors import error_text
+from fedsim.core.errors import SimulationError, error_text
 from fedsim.core.files import open_plain, sync, write
 from fedsim.core.introspection import modules_of
 from fedsim.runs.migrations import FORMAT, FormatError, format_of
@@ -57,7 +61,7 @@ class NextCheckpoint(NamedTuple):
 
 
 class CheckpointSchedule:
-    """The settings of the group ``checkpoint``: how often a run is saved, and whether its personal models are written.
+    """The settings of the group ``checkpoint``: how often a run is saved, and what else is written to the disk.
 
     A run that is interrupted is always saved.
 
@@ -65,12 +69,21 @@ class CheckpointSchedule:
         seconds: real seconds between checkpoints; None for no limit.
         events: handled events (arrived updates, lost tasks, timers, ...) between checkpoints; None for no limit.
         own_models: whether to write the personal model of each client to the folder ``own_models`` at the end.
+        client_gigabytes: memory for the state of all clients, in GB; the rest is kept on the disk, with the same
+            results. None for no limit.
     """
 
-    def __init__(self, seconds: float | None = 60.0, events: int | None = None, own_models: bool = False) -> None:
+    def __init__(
+        self,
+        seconds: float | None = 60.0,
+        events: int | None = None,
+        own_models: bool = False,
+        client_gigabytes: float | None = None,
+    ) -> None:
         self.seconds = check_optional_number("seconds", seconds, above=0)
         self.events = check_optional_int("events", events, minimum=1)
         self.own_models = check_bool("own_models", own_models)
+        self.client_gigabytes = check_optional_number("client_gigabytes", client_gigabytes, minimum=0)
 
     def after(self, seconds: float, events: int) -> NextCheckpoint:
         """Return when to save the next checkpoint, given the time and the number of events at the last checkpoint."""
@@ -99,6 +112,8 @@ class CheckpointFolder:
         self._modules |= set(filter(is_fedsim, stored))
         self._classes: dict[str, type] = {}
         """Classes that :meth:`find_class` has found, by name."""
+        self._named: list[set[str]] = []
+        """For each of the last checkpoints that were written or read, the files of tensors that it names."""
 
     def serialize(self, state: Any) -> memoryview:
         """Return the content of a checkpoint file for ``state``, without the SHA-256.
@@ -106,7 +121,12 @@ class CheckpointFolder:
         Raises:
             CheckpointError: if the state contains a value that could not be restored.
         """
-        packer, file = Packer(self.shared, self.find_class), io.BytesIO()
+        return memoryview(b"".join(self._serialize(state)[0]))
+
+    def _serialize(self, state: Any) -> tuple[list[Any], list[KeptTensor]]:
+        """Return the result of :meth:`serialize` in pieces, and the tensors whose files it names."""
+        packer = Packer(self.shared, self.find_class)
+        file: Any = _Pieces(packer)
         try:
             torch.save({"format": FORMAT, "state": packer.pack(state)}, file)
             packer.check_memory()
@@ -114,18 +134,32 @@ class CheckpointFolder:
             raise
         except Exception as error:  # from attributes of user objects, or from torch
             raise CheckpointError(f"cannot be saved: {error_text(error)}") from None
-        return file.getbuffer()
+        return file.pieces, packer.kept
 
     def write(self, state: Any) -> None:
         """Save ``state`` to a new file, and delete old files; errors are those of :meth:`serialize`."""
-        content = self.serialize(state)
+        content, kept = self._serialize(state)
         self.path.mkdir(exist_ok=True)
+        for each in kept:
+            each.keep_file()
+        known = self._named[-1] if self._named else set()
+        if new := [each.path for each in kept if each.name not in known]:
+            for path in (*new, self.path):
+                sync(path)
         number = max(map(_number, self._files()), default=0) + 1
         path = self.path / f"checkpoint-{number:06d}"
-        write(path, [hashlib.sha256(content).digest(), content], wait=True)
+        digest = hashlib.sha256()
+        for piece in content:
+            digest.update(piece)
+        write(path, [digest.digest(), *content], wait=True)
         sync(self.path)
         for old in self._files()[:-CHECKPOINTS_ON_DISK]:
             old.unlink()
+        self._named = [*self._named, {each.name for each in kept}][-CHECKPOINTS_ON_DISK:]
+        needed = set().union(*self._named)
+        for path in self.path.glob("state-*"):  # also those that a killed run has left
+            if FILE_NAME.fullmatch(path.name) and path.name not in needed:
+                path.unlink(missing_ok=True)
 
     def newest(self) -> Any:
         """Return the state in the newest file that can be read; None if there are no files.
@@ -148,13 +182,17 @@ class CheckpointFolder:
     def reserve(self, size: int) -> None:
         """Reserve ``size`` bytes on the disk for the last rows and the last checkpoint, if there is enough space."""
         with contextlib.suppress(OSError):
-            write(self.path / RESERVE, [os.urandom(size)])  # random, because some file systems use no space for zeros
+            # Random, because some file systems use no space for zeros.
+            write(self.path / RESERVE, (os.urandom(min(size - at, 2**20)) for at in range(0, size, 2**20)))
 
     def make_room(self) -> bool:
         """Delete the reserve, or if there is none, the older of two checkpoints. Return whether a file was deleted."""
         for path in (self.path / RESERVE, *self._files()[:-1]):
             if path.exists():
                 path.unlink()
+                if path.name != RESERVE and len(self._named) > 1:
+                    for name in self._named.pop(0) - self._named[-1]:
+                        (self.path / name).unlink(missing_ok=True)
                 return True
         return False
 
@@ -189,11 +227,33 @@ class CheckpointFolder:
             if isinstance(packed, dict) and KIND not in packed:
                 format_of(packed, path)
                 packed = packed["state"]
-            return Restorer(self.shared, self.find_class).restore(packed)
+            restorer = Restorer(self.shared, self.find_class, str(self.path))
+            state = restorer.restore(packed)
+            for each in restorer.kept:  # one at a time; if one is damaged, the older checkpoint may not need it
+                each.load()
+            self._named = [{each.name for each in restorer.kept}]
+            return state
         except (CheckpointError, FormatError):
             raise
+        except SimulationError as error:
+            raise CheckpointError(f"needs {error}") from None
         except Exception as error:  # a crafted file can cause any error
             raise CheckpointError(f"cannot be read: {type(error).__name__}: {error_text(error)}") from None
+
+
+class _Pieces:
+    """A file for :func:`torch.save` that refers to the memory of the packed tensors instead of copying it."""
+
+    def __init__(self, packer: Packer) -> None:
+        self._packer = packer
+        self.pieces: list[Any] = []
+
+    def write(self, piece: Any) -> int:
+        self.pieces.append(self._packer.storage_at(piece) or bytes(piece))  # other memory is only valid in this call
+        return len(piece)
+
+    def flush(self) -> None:
+        pass
 
 
 def _number(path: Path) -> int:

@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedsim.core.budget import KeptTensor
 from fedsim.core.errors import FedsimError
 from fedsim.core.introspection import attributes_of, slots_of
 from fedsim.runs.stored_names import stored_name
@@ -63,6 +64,8 @@ class Packer:
         can get its id."""
         self._storages: dict[int, Tensor] = {}
         """The first packed tensor of each storage, by the memory address of the storage."""
+        self.kept: list[KeptTensor] = []
+        """Tensors of which only the name of their file was packed."""
 
     def pack(self, value: Any) -> Any:
         """Convert a value to tensors, plain containers and tagged dicts."""
@@ -104,6 +107,9 @@ class Packer:
             return {KIND: cls.__name__, "items": self.pack(list(value))}
         if cls is deque:
             return {KIND: "deque", "items": self.pack(list(value)), "maxlen": value.maxlen}
+        if cls is KeptTensor:
+            self.kept.append(value)
+            return {KIND: "file", "name": value.name, "shape": value.shape, "dtype": value.dtype}
         if cls is range:
             return {KIND: "range", "limits": (value.start, value.stop, value.step)}
         if hasattr(value, "__qualname__"):  # a class or a function
@@ -161,6 +167,16 @@ class Packer:
         view = owner_tensor.detach().as_strided(flipped.shape, strides, owner_tensor.storage_offset() + offset)
         return {KIND: "array", "tensor": self._tensor(view), "flipped": flipped_axes}
 
+    def storage_at(self, buffer: Any) -> memoryview | None:
+        """Return the bytes of the packed storage that begins where ``buffer`` does, as many as ``buffer`` has.
+
+        The result keeps the storage alive. It is None for small buffers, and if there is no such storage.
+        """
+        tensor = self._storages.get(np.frombuffer(buffer, np.uint8).ctypes.data) if len(buffer) >= 2**16 else None
+        if tensor is None or tensor.untyped_storage().nbytes() != len(buffer):
+            return None
+        return torch.empty(0, dtype=torch.uint8).set_(tensor.untyped_storage()).numpy().data
+
     def check_memory(self) -> None:
         """Reject tensors and arrays that overlap in memory but would be restored as separate copies.
 
@@ -173,10 +189,12 @@ class Packer:
 
 
 class Restorer:
-    """Converts the result of :class:`Packer` to the original state."""
+    """Converts the result of :class:`Packer` to the original state. ``folder`` has the files that it names."""
 
-    def __init__(self, shared: Mapping[str, Any], find_class: Callable[[str], type]) -> None:
-        self._shared, self._find_class = shared, find_class
+    def __init__(self, shared: Mapping[str, Any], find_class: Callable[[str], type], folder: str = "") -> None:
+        self._shared, self._find_class, self._folder = shared, find_class, folder
+        self.kept: list[KeptTensor] = []
+        """The restored tensors that are in files. They are not loaded."""
         self._restored: dict[int, Any] = {}
         """Restored values, by the ``id()`` of their packed form."""
 
@@ -200,6 +218,9 @@ class Restorer:
         value: Any
         if kind == "shared":
             return self._shared[packed["name"]]
+        if kind == "file":
+            self.kept.append(KeptTensor(self._folder, packed["name"], packed["shape"], packed["dtype"]))
+            return self.kept[-1]
         if kind == "array":
             return np.flip(packed["tensor"].numpy(), packed["flipped"])
         if kind == "scalar":

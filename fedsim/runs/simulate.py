@@ -21,6 +21,7 @@ from fedsim.communication import Channel
 from fedsim.communication.attacks import Attack
 from fedsim.communication.compression import Compression
 from fedsim.communication.privacy import Privacy
+from fedsim.core.budget import MemoryBudget
 from fedsim.core.checks import check_int, check_path
 from fedsim.core.errors import ConfigError, Interrupted, PoolLostError, SimulationError
 from fedsim.core.process import SignalHandler
@@ -127,7 +128,7 @@ def simulate(
         allow_changes: resume although code or versions of libraries have changed.
         checkpoint: how often the run is saved to ``out``; default every 60 s. A run that receives SIGINT, SIGTERM or
             SIGHUP is saved before it stops; so it is after SIGUSR1, SIGUSR2 and SIGXCPU, unless the program has its own
-            handler.
+            handler. Its ``client_gigabytes`` limits the memory for the state of clients, also without ``out``.
         config: content of ``config.yaml``; default: the settings of all parts.
         choices: names of the parts for the manifest, such as ``{"strategy": "fedavg"}``; default: class names.
         observer: a function that is called with the simulation after each instant, which is all events of the same
@@ -179,7 +180,7 @@ def simulate(
         strategy.check_federation(sim)
         sim.selection.prepare(sim)
         check_devices(sim)
-        check_memory(sim)
+        check_memory(sim, _budget_bytes(checkpoint))
         prepare_privacy(sim)
 
         settings = {**config_of(sim, seed), "initial": initial and str(initial)} if config is None else config
@@ -194,12 +195,29 @@ def simulate(
             check_free(out, overwrite)
 
         pool.open(problem, strategy.jobs, sim.randomness)  # before any file is written, because this may fail
-        try:
+        with contextlib.closing(pool):
             directory = open_directory(out, overwrite, resume)
             recorder = Recorder(directory, settings, identity, checkpoint)
-            return run_recorded(sim, recorder, tracker, observer, resume)
-        finally:
-            pool.close()
+            with _limited_memory(sim, _budget_bytes(checkpoint), directory):
+                return run_recorded(sim, recorder, tracker, observer, resume)
+
+
+def _budget_bytes(checkpoint: CheckpointSchedule | None) -> float | None:
+    """Return the memory for the state of clients; None for no limit."""
+    gigabytes: float | None = getattr(checkpoint, "client_gigabytes", None)
+    return None if gigabytes is None else 1e9 * gigabytes
+
+
+@contextlib.contextmanager
+def _limited_memory(sim: Simulation, limit: float | None, directory: RunDirectory | None) -> Iterator[None]:
+    """Context in which the state of clients beyond ``limit`` bytes is beside the checkpoints, or in temporary files."""
+    if limit is None:
+        yield
+        return
+    folder = None if directory is None else directory.path / "checkpoint"
+    with contextlib.closing(MemoryBudget(limit, folder)) as budget:
+        sim.limit_memory(budget)
+        yield
 
 
 def _check_classes(parts: Mapping[str, Any]) -> None:

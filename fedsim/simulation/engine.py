@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import copy
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -31,6 +31,7 @@ from typing_extensions import override
 from fedsim.aggregation import reply_weights
 from fedsim.aggregation.robust import RobustRule
 from fedsim.communication import Channel
+from fedsim.core.budget import MemoryBudget
 from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.core.event_queue import NS, EventQueue, Phase, to_ns
 from fedsim.core.introspection import attributes_of
@@ -44,6 +45,7 @@ from fedsim.problems import Problem
 from fedsim.problems.sharing import PRIVATE, private_parameters
 from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.evaluation import Evaluation
+from fedsim.simulation.large_models import sums_on_arrival
 from fedsim.simulation.lifecycle import Lifecycle
 from fedsim.simulation.links import Links
 from fedsim.simulation.picking import Candidates
@@ -317,11 +319,15 @@ class Simulation(RunState):
 
     @override
     def state(self, client: int, name: str) -> Tensor:
-        return self.tasks.client_states.of(client)[name].clone()
+        return self.tasks.client_states.copy(client, name)
 
     @override
     def client_states(self, name: str) -> dict[int, Tensor]:
         return self.tasks.client_states.copies(name)
+
+    @override
+    def states_on_demand(self, name: str) -> Mapping[int, Tensor]:
+        return self.tasks.client_states.on_demand(name)
 
     @override
     def expected_seconds(self, clients: NDArray[np.int64], gradients: int | NDArray[np.int64]) -> NDArray[np.float64]:
@@ -395,6 +401,8 @@ class Simulation(RunState):
         self.strategy.start(self)
         aggregator = self.strategy.aggregator
         self._statistics = RunningStatistics(self.layout, aggregator)  # `start` may have set another rule
+        if sums_on_arrival(self.strategy, self.selection, self.layout):
+            self.tasks.sums = {}
         if isinstance(aggregator, RobustRule) and getattr(self.strategy, "weighting", None) == "samples":
             self.announce(
                 f"aggregator={type(aggregator).__name__}: robust rules are made for equal weights; with sample "
@@ -526,6 +534,10 @@ class Simulation(RunState):
 
     # ---- checkpoints -----------------------------------------------------------------------------------
 
+    def limit_memory(self, budget: MemoryBudget) -> None:
+        """Keep the state of clients within a budget from now on; called before the run is started or restored."""
+        self.tasks.client_states.budget = self.channel.budget = budget
+
     def snapshot(self) -> dict[str, Any]:
         """Return the state between two instants for :meth:`restore`. Its objects are shared with the run, not copied.
 
@@ -564,6 +576,11 @@ class Simulation(RunState):
         self.tasks.restore(snapshot["tasks"], events)
         self.links.restore(snapshot["links"], links)
         self.channel.restore(snapshot["channel"])
+        if (budget := self.tasks.client_states.budget) is not None:  # the run may have had none before
+            channel = self.channel
+            for states in (self.tasks.client_states.stored, channel.feedback_vectors, channel.received_updates):
+                for state in states.values():
+                    state.update(budget.keep(state))
         self.evaluation.restore(snapshot["evaluation"])
         if "statistics" in snapshot:  # checkpoints of version 0.1 lack them
             self._statistics.restore(snapshot["statistics"])

@@ -32,6 +32,7 @@ from fedsim.problems.directions import assume_direction, direction, has_known_wo
 from fedsim.problems.sharing import PRIVATE
 from fedsim.simulation import divergence
 from fedsim.simulation.state import RunState
+from fedsim.strategy import Strategy
 
 Columns = dict[str, NDArray[np.float64]]
 """Metrics by name, with one value per client or per model, ``[n]``."""
@@ -331,7 +332,7 @@ def _client_metrics(sim: RunState) -> Columns:
     """
     model = sim.strategy.views(sim).get("global", sim.current)
     model = model if model.ndim == 1 else sim.current
-    return _evaluate_clients(sim, model) | _evaluate_clients(sim, sim.strategy.own_models(sim), "own_")
+    return _evaluate_clients(sim, model) | _evaluate_clients(sim, _own_models(sim), "own_")
 
 
 def _evaluate_clients(sim: RunState, models: Tensor | Mapping[int, Tensor], prefix: str = "") -> Columns:
@@ -356,13 +357,20 @@ def _has_private_parameters(problem: Problem) -> bool:
     return problem.sharing is not None and len(problem.sharing.private_positions) > 0
 
 
+def _own_models(sim: RunState) -> Mapping[int, Tensor]:
+    """Return the strategy's :meth:`~fedsim.Strategy.own_models`; if possible without loading all of them at once."""
+    return (
+        sim.strategy.own_models(sim) if sim.strategy.redefines(Strategy, "own_models") else sim.states_on_demand("own")
+    )
+
+
 def personal_models(sim: RunState) -> Iterator[tuple[int, Tensor]]:
     """Yield each client that has a personal model, and this model ``[d]``.
 
     Personal models are the strategy's :meth:`~fedsim.Strategy.own_models`. If there are none, they are the current
     model, completed with the private parameters of each client that has trained such parameters.
     """
-    models = sim.strategy.own_models(sim) or dict.fromkeys(sim.client_states(PRIVATE), sim.current)
+    models = _own_models(sim) or dict.fromkeys(sim.states_on_demand(PRIVATE), sim.current)
     for clients, model in _clients_and_models(sim, models):
         yield int(clients[0]), model
 
@@ -375,14 +383,15 @@ def _clients_and_models(
     The arguments are those of :func:`_evaluate_clients`.
     """
     sharing = sim.problem.sharing
-    private = {} if sharing is None else sim.client_states(PRIVATE)
+    private = {} if sharing is None else sim.states_on_demand(PRIVATE)
     if isinstance(models, Tensor) and models.ndim == 1:
         # Clients that have not trained private parameters all have the initial ones, so their models are equal.
         same_model = np.setdiff1d(np.arange(sim.clients), list(private))
         if len(same_model):
             yield same_model, models
         models = dict.fromkeys(private, models)
-    for client, model in enumerate(models) if isinstance(models, Tensor) else sorted(models.items()):
+    for client in range(len(models)) if isinstance(models, Tensor) else sorted(models):
+        model = models[client]
         yield np.array([client]), model if sharing is None else sharing.whole(model, private.get(client))
 
 

@@ -27,7 +27,8 @@ any but closed       the run ends                                             cl
 Their inputs are copied then, and the device models give the times at which their updates will arrive.
 
 **Training** is deferred until the first update is due. Then all tasks that are not trained yet go to the worker pool,
-which trains them together. The real duration of training has no effect on virtual time.
+which trains them together. The real duration of training has no effect on virtual time. Tasks of large models go to
+the pool a few at a time, in the order in which they are due (:mod:`fedsim.simulation.large_models`).
 
 **Lost tasks.** A client may drop out, which is a random fault of one task (``faults.dropout``), or go offline. If it
 stops before its update has arrived, the server notices this after a delay. Only then is the task closed and the client
@@ -37,20 +38,25 @@ it is online again.
 
 from __future__ import annotations
 
+import heapq
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.client import TensorSpec
+from fedsim.communication.privacy import PrivateMean
+from fedsim.core.budget import loaded
 from fedsim.core.errors import SimulationError, TaskError
 from fedsim.core.event_queue import NS, Phase, to_ns
 from fedsim.core.log import EVENT_COLUMNS, Log
-from fedsim.core.vectors import all_finite
+from fedsim.core.vectors import RunningSum, all_finite, widened
 from fedsim.federation import Clients, Reply
+from fedsim.simulation.large_models import large_bytes
 from fedsim.simulation.state import ClientStates, RunState
 from fedsim.simulation.tasks import (
     DispatchArguments,
@@ -122,6 +128,9 @@ class Lifecycle:
         self._on_offline = sim.system.faults.on_offline or ("finish" if slotted else "lose")
         """What happens to the task of a client that goes offline: ``finish``, ``lose`` or ``pause``."""
         self._while_training = while_training
+        self._large_bytes = large_bytes(sim.layout)
+        self.sums: dict[str, RunningSum] | None = None
+        """The running sums of the updates that wait at the server, by name of the tensor; None if the run has none."""
 
     # ---- dispatch and start ----------------------------------------------------------------------------
 
@@ -252,19 +261,33 @@ class Lifecycle:
     # only), or is trained (it has a result instead of the input). A task that will be lost has neither.
 
     def _result(self, task: LiveTask) -> TaskResult:
-        """Return the result of a task. If this task is not trained yet, train it together with all other such tasks."""
+        """Return the result of a task. If this task is not trained yet, train it together with other such tasks."""
         if task.result is None and task.id in self._to_train:
-            self._train(list(self._to_train.values()))
+            self._train(self._next_to_train(task))
         if task.result is None:
             self._while_training()
             self._store(task, self.sim.pool.result(task.id))
         assert task.result is not None
         return task.result
 
+    def _next_to_train(self, due: LiveTask | None = None) -> list[LiveTask]:
+        """Return the tasks to give to the pool now, among them ``due``: all of a small model, few of a large one."""
+        limit = self.sim.pool.tasks_at_once(self._large_bytes) if self._large_bytes else None
+        if limit is None:
+            return [] if due is None else list(self._to_train.values())
+        ahead = sum(task.result is not None or self._in_training(task) for task in self.of_client.values())
+        return heapq.nsmallest(
+            max(limit - ahead, int(due is not None)),
+            self._to_train.values(),
+            key=lambda task: (task is not due, task.paused_at is not None, task.arrives_at, task.client),
+        )
+
     def _train(self, tasks: Sequence[LiveTask]) -> None:
         """Give tasks to the pool, and store the results that are ready at once."""
         for task in tasks:
             self._to_train.pop(task.id, None)
+            if task.input is not None and task.input.state:
+                task.input.state = loaded(task.input.state)
         self.sim.pool.submit([task.input for task in tasks if task.input is not None])
         self._fetch_ready(tasks)
 
@@ -281,6 +304,8 @@ class Lifecycle:
         """Store the result of a task and delete its input, which is no longer needed."""
         if task.downloaded is not None and task.input is not None:
             self._untrained[task.id] = self._untrained_payload(task.input)
+        if result.state and self.client_states.budget is not None:
+            result.state = self.client_states.budget.keep(result.state)
         task.result = result
         task.group_size = result.group_size
         task.input = None
@@ -320,7 +345,34 @@ class Lifecycle:
             payload["model"][-len(task.statistics) :] = task.statistics
         if task.arguments.transfer:  # compressed downloads only contain what has changed since this version
             sim.channel.client_versions[task.client] = task.version
-        sim.strategy.on_reply(sim, Reply(task.view(), task.arrives_at / NS, sim.samples.item(task.client), payload))
+        reply = Reply(task.view(), task.arrives_at / NS, sim.samples.item(task.client), payload)
+        if self._large_bytes:
+            self._deliver_large(task, result, reply)
+        else:
+            sim.strategy.on_reply(sim, reply)
+
+    def _deliver_large(self, task: LiveTask, result: TaskResult, reply: Reply) -> None:
+        """Pass the update of a large model to the strategy, and free all vectors that are no longer needed."""
+        sim = self.sim
+        result.payload, task.downloaded = {}, None
+        self._untrained.pop(task.id, None)
+        if sim.pool.trains_in_background and (tasks := self._next_to_train()):  # so that no worker waits
+            self._train(tasks)
+        sim.strategy.on_reply(sim, reply)
+        if self.sums is not None and task.status == Status.ARRIVED:
+            self._add_to_sums(self.sums, reply)
+
+    def _add_to_sums(self, sums: dict[str, RunningSum], reply: Reply) -> None:
+        """Add the tensors of a waiting update to the running sums, and replace them by their summands."""
+        strategy = self.sim.strategy
+        payload: dict[str, Any] = reply.payload
+        for name, weight in strategy.weights_on_arrival(self.sim, reply).items():
+            vector, norm, dtype = payload[name], np.nan, payload[name].dtype
+            if isinstance(strategy.aggregator, PrivateMean):
+                vector, norm = strategy.aggregator.clipped(vector)
+            if name not in sums:
+                sums[name] = RunningSum(widened(torch.zeros_like(vector)), dtype)
+            payload[name] = sums[name].add(vector, float(weight), norm)
 
     def _transmit(self, task: LiveTask, payload: dict[str, Tensor], start: Tensor) -> dict[str, Tensor]:
         """Apply simulated attacks, privacy noise and compression to an update, and return what the server receives.
@@ -467,6 +519,8 @@ class Lifecycle:
             replies: the updates.
             version: version of the model that the updates are applied to.
         """
+        if self.sums:
+            self.sums = {}
         for reply in replies:
             task = self._arrived_task(reply)
             assert task.result is not None
@@ -552,6 +606,7 @@ class Lifecycle:
             "started": self.preparation.started,
             "untrained": self._untrained,
             "next_id": self._next_id,
+            "sums": self.sums,
             "client_states": self.client_states.stored,
             "lost_in_a_row": self._lost_in_a_row,
             "rows": rows_on_disk,
@@ -567,6 +622,7 @@ class Lifecycle:
         self._to_train = {task.id: task for task in snapshot["open"] if task.input is not None}
         self.preparation.started, self._next_id = snapshot["started"], snapshot["next_id"]
         self._untrained = snapshot.get("untrained", {})
+        self.sums = snapshot.get("sums")
         self.client_states.stored = snapshot["client_states"]
         self._lost_in_a_row = snapshot["lost_in_a_row"]
         self.log.load(rows, snapshot["later_rows"])

@@ -17,6 +17,7 @@ from typing_extensions import override
 
 from fedsim.client import LocalSGD
 from fedsim.communication import Channel
+from fedsim.core.budget import MemoryBudget, OnDemand, loaded, tensor_of
 from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import NS, EventQueue
 from fedsim.core.randomness import Randomness
@@ -107,6 +108,10 @@ class RunState(Federation):
         Only a :class:`~fedsim.simulation.selection.Selection` may call this method, and only while it chooses clients.
         """
 
+    def states_on_demand(self, name: str) -> Mapping[int, Tensor]:
+        """Return :meth:`client_states` for immediate use, without loading all tensors at once."""
+        return self.client_states(name)
+
     def warn(self, text: str, kind: str) -> None:
         """Log a warning, unless ``LOGGED_WARNINGS`` warnings of the same kind were logged before."""
         self.warnings[kind] += 1
@@ -137,6 +142,9 @@ class ClientStates:
     The input of a task contains the state of its client, and the result contains a new state. The new state is stored
     here if the strategy uses the update, so that workers keep nothing. Tensors are replaced, and never changed.
 
+    With a :attr:`budget`, stored states, results and the inputs of untrained tasks have
+    :class:`~fedsim.core.budget.KeptTensor` objects in place of tensors.
+
     Args:
         rules: the strategy's local rules by name. All rules share the state of a client.
         layout: names and shapes of the model's parameters.
@@ -146,21 +154,34 @@ class ClientStates:
         self.rules, self.layout = rules, layout
         self.stored: dict[int, State] = {}
         """States by client. Clients without a used update are missing: they have the initial state."""
+        self.budget: MemoryBudget | None = None
+        """Moves new states to the disk if they do not fit; None keeps all in memory."""
 
     def of(self, client: int) -> State:
         """Return the state of a client."""
+        return loaded(self.held(client))
+
+    def held(self, client: int) -> State:
+        """Return the state of a client without loading its tensors."""
         stored = self.stored.get(client)
         return self.initial if stored is None else stored
 
     def store(self, client: int, new: State) -> None:
         """Replace the tensors in a client's state that ``new`` contains; the other tensors stay."""
-        self.stored[client] = {**self.of(client), **new}
+        self.stored[client] = {**self.held(client), **new}
 
     def copies(self, name: str) -> dict[int, Tensor]:
         """Return copies of the tensor ``name`` in all stored states that contain it, by client in ascending order."""
-        return {
-            client: self.stored[client][name].clone() for client in sorted(self.stored) if name in self.stored[client]
-        }
+        return dict(self.on_demand(name))
+
+    def on_demand(self, name: str) -> Mapping[int, Tensor]:
+        """Return :meth:`copies` as a mapping that makes each copy when it is read."""
+        clients = [client for client in sorted(self.stored) if name in self.stored[client]]
+        return OnDemand(clients, lambda client: self.copy(client, name))
+
+    def copy(self, client: int, name: str) -> Tensor:
+        """Return a copy of one tensor in the state of a client."""
+        return tensor_of(self.held(client)[name]).clone()
 
     @cached_property
     def initial(self) -> State:

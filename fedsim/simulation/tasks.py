@@ -333,7 +333,7 @@ class Preparation:
             if known_result is not None:
                 task.result = known_result
             else:
-                state = self.client_states.of(client)
+                state = self.client_states.held(client)
                 state = {name: x for name, x in state.items() if name not in rule.write_only_state}
                 task.input = TaskInput(task.id, client, earlier_tasks, job, start, message, state, rate, task.steps)
             task.start_model = None

@@ -65,6 +65,8 @@ class Strategy(Overridable):
     """Why an aggregator cannot be used: the end of a message that begins with the strategy's name."""
     no_checkpoint_reason: ClassVar[str | None] = None
     """Why a run of this strategy cannot be saved and resumed; None if it can."""
+    methods_with_replies: ClassVar[tuple[str, ...]] = ("on_reply", "aggregate", "schedule")
+    """The methods that may read replies. Overriding one switches off :meth:`weights_on_arrival` of the base classes."""
 
     def __init__(
         self, local: LocalSGD | None = None, server: PlainStep | None = None, aggregator: Mean | None = None
@@ -195,6 +197,19 @@ class Strategy(Overridable):
 
     def message(self, fed: Federation, task: Task) -> Mapping[str, Tensor]:
         """Return the tensors that are sent to the client besides the model, by name; called when a task starts."""
+        return {}
+
+    def weights_on_arrival(self, fed: Federation, reply: Reply) -> Mapping[str, float]:
+        """Return the weight of each tensor of a reply that is only needed in a weighted sum, by name.
+
+        For large models, this is called after ``on_reply`` if the reply still waits. The tensors are added to running
+        sums and freed. ``self.aggregator``, ``weighted_sum`` and ``mean_update`` accept the objects that replace them,
+        if they get all waiting updates in order of arrival, with these weights times any common factor. The next
+        ``fed.publish`` must use all these replies.
+
+        A subclass that overrides one of the :attr:`methods_with_replies` gets all tensors, unless it defines this
+        method again.
+        """
         return {}
 
     def rounds(self, fed: Federation) -> int:

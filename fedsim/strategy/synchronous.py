@@ -83,6 +83,8 @@ class Synchronous(Strategy, ABC):
     """False if clients do not need the model, because :meth:`message` contains all that they need."""
     start_model: Tensor | None = None
     """The model ``[d]`` from which clients start; None for the current one."""
+    _asked: Integers | None = None
+    """The clients of this round, ``[k]``."""
 
     def __init__(
         self,
@@ -186,6 +188,13 @@ class Synchronous(Strategy, ABC):
         """Return how many local steps each client of this round makes, ``[k]``; None if the local rule decides it."""
         return None
 
+    def expected_weight(self, fed: Federation, reply: Reply, weighting: str) -> float:
+        """Return the weight that :func:`fedsim.reply_weights` gives a reply if all clients of this round reply."""
+        counts, count = fed.samples[self._asked], reply.samples
+        if weighting != "samples":
+            counts, count = np.sign(counts), int(count > 0)
+        return count / max(int(counts.sum()), 1)
+
     @override
     def rounds(self, fed: Federation) -> int:
         return self._completed
@@ -229,7 +238,7 @@ class Synchronous(Strategy, ABC):
     def _begin_round(self, fed: Federation) -> None:
         """Draw the clients of the next round and give them their tasks. Without available clients no round begins."""
         self.rate = self.jobs["train"].rate(fed.round)
-        clients = self._draw_clients(fed)
+        self._asked = clients = self._draw_clients(fed)
         self.draws += 1
         self._needed_updates = min(fed.cohort, len(clients)) if self.sampling == "fixed" else len(clients)
         self._awaited = set()

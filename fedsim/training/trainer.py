@@ -36,6 +36,7 @@ from typing_extensions import override
 from fedsim.client import LocalSGD
 from fedsim.client.sgd import TRAINING_METHODS
 from fedsim.core.errors import ConfigError, TaskError, error_text
+from fedsim.core.process import keep_freed_vectors, return_freed_memory
 from fedsim.core.randomness import Randomness, has_drawn, needs_seeding, seeded
 from fedsim.problems import Problem
 from fedsim.problems.sharing import PRIVATE
@@ -52,6 +53,10 @@ STACK_SEED = 0
 
 MAX_TRIAL_STEPS = 3
 """The largest number of local steps in the trial of a user's local rule."""
+
+TASKS_BETWEEN_RETURNS = 8
+"""After this many tasks, freed vectors of a large model go back to the system. Each update that the server keeps may
+leave a gap in the heap, which is just too small for another aligned vector."""
 
 
 @dataclass(slots=True)
@@ -92,6 +97,9 @@ class GroupTrainer(Trainer):
     ) -> None:  # fmt: skip
         self.problem, self.randomness = problem, randomness
         self.device = torch.device(device)
+        self._vector_bytes = problem.layout.size * problem.layout.dtype.itemsize
+        self._reuses_vectors = any(map(_gains_from_reuse, jobs.values())) and keep_freed_vectors(self._vector_bytes)
+        self._tasks_since_return = 0
         self.engines = tuple(engines)
         self._exact = all(engine.exact for engine in engines) and self.device.type == "cpu"
         """Whether a task must get the same result, to the bit, in any stack."""
@@ -115,6 +123,12 @@ class GroupTrainer(Trainer):
 
     @override
     def train(self, group: Sequence[TaskInput]) -> list[TaskResult]:
+        if self._reuses_vectors:
+            self._tasks_since_return += len(group)
+            if self._tasks_since_return > TASKS_BETWEEN_RETURNS:
+                self._tasks_since_return = 0
+                return_freed_memory()
+                keep_freed_vectors(self._vector_bytes)
         self._minimum_group_size = 1 if self.engines else len(group)
         tasks_by_key: dict[Any, list[TaskInput]] = {}
         for task in group:
@@ -438,6 +452,13 @@ def reproducible(device: torch.device) -> Iterator[None]:
             yield
     finally:
         torch.use_deterministic_algorithms(before, warn_only=warned_only)
+
+
+def _gains_from_reuse(rule: LocalSGD) -> bool:
+    """Return whether each step of a rule makes new vectors, while clients keep none that would fragment the heap."""
+    has_terms = rule.momentum or rule.weight_decay or rule.prox or rule.clip is not None
+    makes_vectors = has_terms or not rule.uses_sgd or rule.redefines(LocalSGD, "one_step", "direction")
+    return makes_vectors and not (rule.keep_model or rule.keep_optimizer or rule.redefines(LocalSGD, "initial_state"))
 
 
 def is_memory_error(error: BaseException) -> bool:

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Iterator
 from typing import Any
 
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_MMAP_MAX = -1, -3, -4
 """Option numbers in <malloc.h> of the GNU C library."""
 
 MAXIMUM_HEAP_BLOCK = 2**25
@@ -19,6 +19,12 @@ value."""
 
 KEPT_MEMORY = 2**28
 """Number of freed bytes at the end of the heap that are kept. Further bytes are returned to the system."""
+
+KEPT_VECTORS = 10
+"""The same in vectors of a large model, of which a local step frees several."""
+
+DEFAULT_MMAP_MAX = 65536
+"""The C library's default for the number of blocks that it keeps outside the heap."""
 
 HEAP_VARIABLES = (
     "MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "MALLOC_MMAP_MAX_", "MALLOC_TOP_PAD_", "GLIBC_TUNABLES",
@@ -38,10 +44,22 @@ def keep_freed_memory() -> bool:
     )
 
 
+def keep_freed_vectors(vector_bytes: int) -> bool:
+    """Keep freed blocks above ``MAXIMUM_HEAP_BLOCK``, too, if a model's vectors are that large; True if so.
+
+    Otherwise each local step requests its vectors from the system again. :func:`return_freed_memory` ends this.
+    """
+    mallopt = _heap_function("mallopt")
+    if mallopt is None or vector_bytes < MAXIMUM_HEAP_BLOCK:
+        return False
+    return bool(mallopt(M_MMAP_MAX, 0) and mallopt(M_TRIM_THRESHOLD, min(KEPT_VECTORS * vector_bytes, 2**31 - 1)))
+
+
 def return_freed_memory() -> None:
     """Return freed memory to the system, which :func:`keep_freed_memory` has prevented."""
     trim = _heap_function("malloc_trim")
     if trim is not None:
+        _heap_function("mallopt")(M_MMAP_MAX, DEFAULT_MMAP_MAX)
         trim(0)
 
 

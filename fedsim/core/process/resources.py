@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 JOB_CORES = ("SLURM_CPUS_PER_TASK", "SLURM_CPUS_ON_NODE")
@@ -27,20 +29,23 @@ def cores() -> int:
 
 def _quota() -> float:
     """Return how many cores the control groups of this process allow, such as 1.5; infinity without a limit."""
+    return min(map(_group_quota, _groups("cpu")), default=math.inf)
+
+
+def _groups(controller: str) -> Iterator[Path]:
+    """Yield the folders of all control groups that may limit a resource of this process."""
     try:
         lines = PROCESS_GROUPS.read_text().splitlines()
     except OSError:
-        return math.inf
-    minimum = math.inf
+        return
     for _, controllers, path in (line.split(":", 2) for line in lines):
-        if controllers and "cpu" not in controllers.split(","):
+        if controllers and controller not in controllers.split(","):
             continue
-        top = GROUPS / "cpu" if controllers else GROUPS  # control groups of version 1 have a tree for each controller
+        top = GROUPS / controller if controllers else GROUPS  # version 1 has a tree for each controller
         group = top / path.lstrip("/")
         for folder in (group, *group.parents):
             if folder.is_relative_to(top):
-                minimum = min(minimum, _group_quota(folder))
-    return minimum
+                yield folder
 
 
 def _group_quota(group: Path) -> float:
@@ -62,6 +67,16 @@ def total_memory() -> float:
     except ImportError:
         return math.inf
     return float(psutil.virtual_memory().total)
+
+
+def usable_memory() -> float:
+    """Return how many bytes this process may use. Containers and jobs on a cluster often get a part of the memory."""
+    limits = [total_memory()]
+    for group in _groups("memory"):
+        for name in ("memory.max", "memory.limit_in_bytes"):
+            with suppress(OSError, ValueError):  # no such file, or "max"
+                limits.append(int((group / name).read_text()))
+    return min(limits)
 
 
 def peak_memory() -> int:
