@@ -17,13 +17,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from experiments.benchmarks import tables, targets, training, whole_runs
+from experiments.benchmarks import image_folders, large_model, tables, targets, training, whole_runs
 from experiments.benchmarks.contest import speed
 from experiments.benchmarks.gpu import measure_gpu
 from experiments.benchmarks.tables import Report
 from experiments.benchmarks.workloads import ASYNCHRONOUS, IN_FLIGHT, WORKLOADS
 
-PARTS = (*WORKLOADS, "async", "schedule", "million", "start")
+PARTS = (*WORKLOADS, "async", "schedule", "million", "start", "resnet", "folders")
+
+LONG_ONLY = ("resnet", "folders")
+"""Parts that the short form measures only if ``--only`` names them."""
 
 EXAMPLES = """examples:
   python -m experiments.benchmarks                          twenty minutes; fails below 60 % of a target speed
@@ -181,7 +184,8 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--pfl-python", metavar="PATH", help="Python of an environment with pfl and torch")
     given = parser.parse_args(arguments)
-    given.only = PARTS if given.only is None else tuple(given.only.split(","))
+    usual = tuple(part for part in PARTS if not (given.short and part in LONG_ONLY))
+    given.only = usual if given.only is None else tuple(given.only.split(","))
     for part in given.only:
         if part not in PARTS:
             parser.error(f"--only {part}: must be some of {','.join(PARTS)}")
@@ -238,6 +242,10 @@ def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mappin
         measure_million(report, effort, folder)
     if "start" in parts:
         measure_start(report, effort, folder)
+    if "resnet" in parts:
+        large_model.measure_large_model(report)
+    if "folders" in parts:
+        image_folders.measure_image_folders(report)
 
 
 if __name__ == "__main__":

@@ -65,6 +65,11 @@ TARGETS = (
     ),
     Target("million", "a million clients, peak memory", 2.0, "GB", maximum=True),
     Target("start", "`fedsim run rounds=1`, the whole command", 6.0, "s", maximum=True),
+    Target("resnet fedavg", "ResNet-18, FedAvg, cohorts of 10 and 40", 10.0, "copies", maximum=True),
+    Target("resnet fedbuff", "ResNet-18, FedBuff, with three versions in flight", 13.0, "copies", maximum=True),
+    Target("resnet scaffold", "ResNet-18, SCAFFOLD, 100 clients seen, budget of 1 GB", 2.0, "GB", maximum=True),
+    Target("resnet adamw", "ResNet-18 with AdamW, processor time", 1.3, "x plain", maximum=True),
+    Target("image folder", "lazy folders, memory for 20,000 images against 2,000", 1.2, "x", maximum=True),
 )
 
 KEYS = {target.key for target in TARGETS}
