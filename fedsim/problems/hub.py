@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -51,6 +52,20 @@ def load(auto_class: str, name: str, **options: Any) -> Any:
             return getattr(transformers, auto_class).from_pretrained(name, **options)
     except Exception as error:  # the libraries raise many types of errors
         raise ConfigError(f"model.name={name}: {_reason(auto_class, name, error)}") from error
+
+
+def image_settings(name: str, revision: str | None) -> dict[str, Any]:
+    """Return the content of a model's ``preprocessor_config.json``; empty if it has none.
+
+    The file is read directly, because the image processors of transformers may need torchvision.
+    """
+    from transformers.utils import cached_file
+
+    try:
+        with quietly():
+            return dict(json.loads(Path(cached_file(name, "preprocessor_config.json", revision=revision)).read_text()))
+    except (OSError, TypeError, ValueError):
+        return {}
 
 
 def _reason(auto_class: str, name: str, error: BaseException) -> str:

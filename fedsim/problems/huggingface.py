@@ -11,6 +11,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 from torch import nn
 from typing_extensions import override
 
@@ -19,7 +20,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset
 from fedsim.data.examples import Examples
 from fedsim.problems.frozen import align_weights
-from fedsim.problems.hub import check_installed, load, quietly
+from fedsim.problems.hub import check_installed, image_settings, load, quietly
 from fedsim.problems.huggingface_inputs import FitImages, Tokenize, input_kind
 from fedsim.problems.models import Model
 
@@ -127,7 +128,7 @@ class HuggingFace(Model):
         self._config = self._load("AutoConfig")
         self._tokenizer = self._load_tokenizer() if kind == "texts" else None
         if self._tokenizer is None:
-            return data
+            return self._scaled(data) if kind == "images" else data
         positions = getattr(self._config, "max_position_embeddings", None) or self.length
         length = min(self.length, self._tokenizer.model_max_length, positions)
         classes = len(self._tokenizer) if self._task == CAUSAL else data.classes
@@ -137,6 +138,18 @@ class HuggingFace(Model):
             return replace(examples, classes=classes).with_collate(Tokenize(examples, self._tokenizer, length))
 
         return replace(data, train_x=tokenized(data.train_x), test_x=tokenized(data.test_x), classes=classes)
+
+    def _scaled(self, data: Dataset) -> Dataset:
+        """Standardise images as in the model's training, unless the user has chosen their scaling."""
+        if "scaling" not in data.pooled_statistics or data.moments is None:
+            return data
+        settings = image_settings(self.name, self.revision)
+        moments: list[Any] = [settings.get(key) for key in ("image_mean", "image_std")]
+        if None in moments or not settings.get("do_normalize", True):
+            return data
+        return data.with_scaling(
+            *(each if np.size(each) == data.shape[0] else float(np.mean(each)) for each in moments)
+        )
 
     def _load(self, auto_class: str, **options: Any) -> Any:
         return load(auto_class, self.name, revision=self.revision, trust_remote_code=self.trust_remote_code, **options)

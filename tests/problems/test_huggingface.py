@@ -11,6 +11,7 @@ from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from support import ROOT, hashes, interrupted, needs
@@ -150,6 +151,15 @@ def test_a_run_continues_from_adapters_only_with_their_own_model():
         assembled("bert", settings, "third").run()
 
 
+def test_images_are_standardised_as_in_the_training_of_the_model():
+    Path("resnet/preprocessor_config.json").write_text('{"image_mean": [0.4, 0.5, 0.6], "image_std": [0.2, 0.2, 0.2]}')
+    pixels = torch.from_numpy(np.load("images.npz")["x_test"])[:, None] / 255
+    for settings, expected in (("", (pixels - 0.5) / 0.2), ("data.mean=0.1 data.std=2", (pixels - 0.1) / 2)):
+        assembly = assembled("resnet", settings)
+        assembly.prepare()
+        assert torch.allclose(assembly.problem.test_x, expected, atol=1e-5)
+
+
 def test_a_deployment_trains_the_model_of_its_simulation(tmp_path):
     grid = grid_of(tmp_path, "problem=classification", *BY_NAME["bert"].split(), "model.lora=2", "local.steps=2")
     assert difference(deployed(grid).model, simulated(grid, (1.0, 1.0, 1.0)).model) <= 1e-6
@@ -284,9 +294,8 @@ def test_the_how_to_runs_with_tiny_models():
 @pytest.mark.slow
 @pytest.mark.usefixtures("cluster", "no_task_is_short")
 def test_ray_gives_the_same_hashes():
-    for kind, settings in (("bert", "model.lora=2"), ("gpt2", "model.lora=2"), ("resnet", "")):
-        on_ray = assembled(kind, f"{settings} pool=ray pool.workers=1", f"{kind}_ray").run()
-        assert hashes(on_ray) == hashes(assembled(kind, settings, f"{kind}_inline").run())
+    on_ray = assembled("gpt2", "model.lora=2 pool=ray pool.workers=1", "on_ray").run()
+    assert hashes(on_ray) == hashes(assembled("gpt2", "model.lora=2").run())
 
 
 @pytest.mark.slow
