@@ -251,8 +251,10 @@ class LowRankSteps(LocalSGD):
 
     def finish(self, ctx: Context, x: Tensor) -> dict[str, Tensor]:
         """Return the adapters, without a frozen A."""
-        if self.keep_model:  # the adapters are not a whole model
-            ctx.state["own"] = self.merged(self.base, x)
+        if self.keep_model or self.keeps_previous_model:  # the adapters are not a whole model
+            ctx.end = self.merged(self.base, x)
+        if self.keep_model:
+            ctx.state["own"] = ctx.end
         return {"adapters": x[:, : self.sent_numbers]}
 
     def untrained_payload(

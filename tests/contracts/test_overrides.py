@@ -213,6 +213,7 @@ FOR_FEW = {
     "network",
     "read_model",
     "require_example_losses",
+    "saved_tensors",
 }
 """Hooks that only some attacks, local rules, strategies and starting models call."""
 IMAGES = {"chain", "layers", "autograd"}

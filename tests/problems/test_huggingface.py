@@ -154,7 +154,7 @@ def test_a_run_continues_from_adapters_only_with_their_own_model():
 def test_images_are_standardised_as_in_the_training_of_the_model():
     Path("resnet/preprocessor_config.json").write_text('{"image_mean": [0.4, 0.5, 0.6], "image_std": [0.2, 0.2, 0.2]}')
     pixels = torch.from_numpy(np.load("images.npz")["x_test"])[:, None] / 255
-    for settings, expected in (("", (pixels - 0.5) / 0.2), ("data.mean=0.1 data.std=2", (pixels - 0.1) / 2)):
+    for settings, expected in (("", (pixels - 0.5) / 0.2), ("data.mean=0.1 data.std=0.5", (pixels - 0.1) / 0.5)):
         assembly = assembled("resnet", settings)
         assembly.prepare()
         assert torch.allclose(assembly.problem.test_x, expected, atol=1e-5)
