@@ -145,8 +145,8 @@ def test_it_resumes_to_the_same_bits_while_peers_come_and_go(tmp_path: Path) -> 
         ("server=adam", "server=adam: SAPO has no server; leave it plain"),
         (
             "local=curriculum",
-            "local._target_=fedsim.local_rules.Curriculum: overrides make_steps, which this strategy replaces; take "
-            "local=sgd",
+            "local._target_=fedsim.local_rules.curriculum.Curriculum: overrides make_steps, which this strategy "
+            "replaces; take local=sgd",
         ),
         ("strategy.answers=1", "strategy.answers=1: must be a whole number from 2 to 100000"),
         ("strategy.own=1000000000000", "strategy.own=1000000000000: must be a whole number from 1 to 1000"),
