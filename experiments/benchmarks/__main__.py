@@ -106,11 +106,11 @@ def measure_workload(report: Report, name: str, effort: Effort, others: Mapping[
     if f"{name} ray" in targets.KEYS and "ray:2" in pools:
         if effort.workers_apart:
             one, two = training.run_workers(workload, folder, effort.repeats, effort.seconds)
+            report.add(tables.workers_line(workload, one, two))
         else:
             one = measured["fedsim Ray, 1 worker"]
             two = replace(measured["fedsim Ray, 2 workers"], reference=one.blocks)
         report.results[f"{name} ray"] = two.speed("wall")
-        report.add(tables.workers_line(workload, one, two))
 
 
 def measure_asynchronous(report: Report, effort: Effort, folder: Path) -> None:
