@@ -31,6 +31,7 @@ from fedsim.devices.network import NoNetwork
 from fedsim.problems.models import Cnn, GeneratedMlp, Logistic, ResNet18Gn
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedlc import CalibratedSteps, FedLC
+from fedsim.strategies.lora import LoRA
 from fedsim.strategies.moon import ContrastiveSteps, Moon
 from fedsim.strategies.scaffold import Scaffold
 
@@ -266,6 +267,23 @@ def test_the_state_is_kept_between_steps_and_tasks() -> None:
     assert seen == [[ROUNDS * 7, ROUNDS * 1], [ROUNDS * 9, ROUNDS * 3], [ROUNDS * 12, ROUNDS * 3]]
 
 
+def test_the_previous_model_under_lora_contains_the_adapters() -> None:
+    """The server's model is the last one of the only client."""
+
+    class Comparing(fedsim.LocalSGD):
+        keeps_previous_model = True
+
+        def client_loss(self, module: nn.Module, batch: Any, client: fedsim.LossContext) -> Tensor:
+            torch.testing.assert_close(client.previous.outputs, client.downloaded.outputs)
+            are_stored.append(client.previous is not client.downloaded)
+            return client.current.loss
+
+    are_stored: list[bool] = []
+    problem = fedsim.Classification(fedsim.Dataset(X, Y, X, Y, 3), network(), fedsim.data.Iid(), validation=0.0)
+    fedsim.simulate(LoRA(Comparing(**WHOLE), rank=2), problem, stop=fedsim.Stop(rounds=2), clients=1, cohort=1)
+    assert (are_stored[0], are_stored[-1]) == (False, True)
+
+
 def test_features_of_a_layer_after_the_first_pass_have_its_dropout_and_leave_the_statistics() -> None:
     def loss(module: Any, batch: Any, client: fedsim.LossContext) -> Tensor:
         first = client.current.features()
@@ -349,8 +367,12 @@ def test_other_models_are_not_mixed_up_with_the_current_one_in_bfloat16() -> Non
     assert difference(runs[0].model, runs[1].model) < 1e-6
 
 
+WITH_LOCAL = [each for each in STRATEGIES if "local" in parameters(f"fedsim.strategies.{each}", "")]
+QUICK = ("fedbuff", "dfedavg", "fedadmm", "fzoos", "lora", "scaffold_m")
+
+
 @pytest.mark.parametrize(
-    "name", [each for each in STRATEGIES if "local" in parameters(f"fedsim.strategies.{each}", "")]
+    "name", [each if each.startswith(QUICK) else pytest.param(each, marks=pytest.mark.slow) for each in WITH_LOCAL]
 )
 def test_every_strategy_follows_the_loss(name: str) -> None:
     """Twice the loss by the hook is twice the loss by the problem, also for methods without gradients."""
@@ -460,7 +482,7 @@ def test_a_resumed_run_has_the_previous_models(tmp_path: Path) -> None:
     assert hashes(resumed) == hashes(whole)
 
 
-@pytest.mark.parametrize("name", METHODS)
+@pytest.mark.parametrize("name", ["moon", pytest.param("fedlc", marks=pytest.mark.slow)])
 def test_a_deployment_is_the_simulation(name: str, tmp_path: Path) -> None:
     speeds = (0.25, 0.625, 1.125)
     grid = grid_of(tmp_path, f"strategy={name}", *DIGITS, "cohort=2", "rounds=4", "local.lr=0.1", speeds=speeds)
