@@ -74,6 +74,7 @@ from fedsim.problems.modules import (
     warn_of_evaluation_mode,
 )
 from fedsim.problems.predictions import predictions_for
+from fedsim.problems.relabelling import Relabelling, relabelling_of
 from fedsim.problems.sharing import Sharing, private_parameters
 from fedsim.problems.trial_batch import call_for, floating_dtype, inputs_for, trial_batch
 
@@ -183,6 +184,8 @@ class Supervised(LabelledProblem):
     _derived_target: tuple[str, str] | None = None
     """The ``target_metric`` that the constructor has chosen."""
 
+    _relabelling: Relabelling | None = None
+    """The attack on lazy data, if there is one."""
     _augment: tuple[str, ...] | None = None
     """The data's random changes of training batches."""
 
@@ -286,7 +289,7 @@ class Supervised(LabelledProblem):
 
     @override
     def prepare_data(self, data: Dataset, randomness: Randomness) -> None:
-        self._augment = data.augment
+        self._augment, self._relabelling = data.augment, None
         if hasattr(self.model, "adapt") and not isinstance(self.model, nn.Module):  # a model with its own tokenizer
             data = self.model.adapt(data)
             self.labels, self.outputs = data.train_y.numpy(), data.outputs
@@ -590,7 +593,8 @@ class Supervised(LabelledProblem):
         if isinstance(self.train_x, Examples):
             if not len(rows):
                 return torch.empty(0), self.train_y[:0]
-            return self.train_x.read(rows, seed)
+            inputs, targets = self.train_x.read(rows, seed)
+            return inputs, targets if self._relabelling is None else self._relabelling(rows, targets)
         # index_select takes half the time of train_x[rows].
         return self.train_x.index_select(0, rows), self.train_y.index_select(0, rows)
 
@@ -603,11 +607,14 @@ class Supervised(LabelledProblem):
     def change_examples(self, clients: NDArray[np.int64], change: Poison) -> None:
         if self.targets == "numbers":
             super().change_examples(clients, change)  # raises ConfigError
-        self._require_tensor("attack: changes the stored examples")
         rows = [self.training_rows(np.array([client])) for client in clients]
         all_rows = self.training_rows(np.arange(self.clients)).numpy()
         if len(all_rows) != len(np.unique(all_rows)):
             raise ConfigError("attack: needs a partition in which no two clients have the same example")
+        if isinstance(self.train_x, Examples):
+            self._relabelling = relabelling_of(change, self.train_x, self.train_y, rows)
+            self._forget_client()
+            return
         self.train_x, self.train_y = self.train_x.clone(), self.train_y.clone()  # other runs may use the same data
         for client_rows in rows:
             changed_x, changed_y = change(self.train_x[client_rows], self.train_y[client_rows], self.outputs)
@@ -615,10 +622,6 @@ class Supervised(LabelledProblem):
                 changed_y = changed_y.where(self.train_y[client_rows] != IGNORED, IGNORED)
             self.train_x[client_rows], self.train_y[client_rows] = changed_x, changed_y
         self._forget_client()
-
-    def _require_tensor(self, user: str) -> None:
-        if isinstance(self.train_x, Examples):
-            raise ConfigError(f"{user}, but {self.train_x.name} is read in batches; give the examples as arrays")
 
     @override
     def gradient(self, x: Tensor, client: int, batch: Tensor | None, seed: int) -> Tensor:
@@ -706,9 +709,11 @@ class Supervised(LabelledProblem):
         with self._evaluating(x) as module:
             test = self._evaluate_examples(module, self.test_x, self.test_y)
             validation = self._evaluate_examples(module, self.val_x, self.val_y) if len(self.val_y) else {}
+            examples = self.test_x, self.test_y
+            if self._model_metrics and isinstance(self.test_x, Examples):  # such metrics take all examples at once
+                examples = self.test_x.read(torch.arange(len(self.test_x)))
             added = {
-                name: metric(self._predict, self._input_gradient, self.test_x, self.test_y)
-                for name, metric in self._model_metrics.items()
+                name: each(self._predict, self._input_gradient, *examples) for name, each in self._model_metrics.items()
             }
         return test | {f"val_{name}": value for name, value in validation.items()} | added
 
@@ -734,7 +739,8 @@ class Supervised(LabelledProblem):
     def add_metric(self, name: str, metric: ModelMetric) -> None:
         if self.targets == "numbers":
             super().add_metric(name, metric)  # raises ConfigError
-        self._require_tensor(f"the metric {name} needs all test examples at once")
+        if isinstance(self.test_x, Examples) and not isinstance(self.test_x.read(self.test_x.some_rows())[0], Tensor):
+            raise ConfigError(f"{self.test_x.name}: has several inputs, but the metric {name} needs one tensor")
         self._model_metrics[name] = metric
 
     def _predict(self, inputs: Tensor) -> Any:

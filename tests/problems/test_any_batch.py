@@ -17,6 +17,7 @@ from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy
 from torch.nn.utils.rnn import pad_sequence
 
 import fedsim
+from fedsim.communication.attacks import Backdoor, LabelFlip
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness, torch_seeded
 from fedsim.data import Dataset, Iid
@@ -251,6 +252,24 @@ def test_labels_and_a_fingerprint_save_the_pass_over_all_examples() -> None:
     Dataset.from_examples(sources[0], labels=CLASSES)
     Dataset.from_examples(sources[1], labels=CLASSES, fingerprint="version 1")
     assert sources[0].reads - sources[1].reads == 30
+
+
+def test_attackers_flip_the_labels_of_lazy_data() -> None:
+    problem = prepared(Dataset.from_examples(ROWS, ROWS, collate=sorting_collate), Reader())
+    honest = [problem.batch_of(client, None, 0).targets for client in range(2)]
+    LabelFlip().poison(problem, np.array([1]))
+    assert problem.batch_of(0, None, 0).targets.equal(honest[0])
+    assert problem.batch_of(1, None, 0).targets.equal(1 - honest[1])
+    with pytest.raises(ConfigError, match="can only replace classes"):
+        Backdoor().poison(problem, np.array([1]))
+
+
+def test_added_metrics_get_all_lazy_test_examples() -> None:
+    pairs = list(zip(IMAGES, CLASSES, strict=True))
+    problem = prepared(Dataset.from_examples(pairs, pairs), None)
+    problem.add_metric("right", lambda predict, _, x, y: (predict(x).argmax(1) == y).double().mean().item())
+    metrics = problem.evaluate(problem.initial())
+    assert metrics["right"] == pytest.approx(metrics["accuracy"])
 
 
 def test_natural_clients_from_a_key() -> None:
