@@ -470,6 +470,10 @@ class Dataset:
         parts = [train] if test is None else [train, test]
         if not all(hasattr(part, "__len__") for part in parts):
             raise ConfigError(f"{name}: is a stream; load it with streaming=False")
+        keys = list(train[0]) if len(train) else []
+        if made := [each for each in keys if each not in (*train.column_names, label, *LABEL_COLUMNS)]:
+            reason = ConfigError(f"{name}: has a transform that makes {made[0]}")
+            return cls._lazily(reason, *parts, label=label, features=features or made, clients=client, **options)
         label = _label_column(name, label, train.column_names)
         names = getattr(train.features.get(label), "names", None)
         if names and options.get("targets", "classes") == "classes":

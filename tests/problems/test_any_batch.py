@@ -88,6 +88,14 @@ def huggingface() -> Any:
     return pytest.importorskip("datasets").Dataset.from_list(ROWS)
 
 
+def tokenize(columns: dict[str, Any]) -> dict[str, Any]:
+    return {"ids": columns["a"], "mask": columns["b"], "labels": columns["label"]}
+
+
+def transformed() -> Any:
+    return huggingface().rename_columns({"ids": "a", "mask": "b"}).with_transform(tokenize)
+
+
 FORMS = {
     "named": lambda: (ROWS, ROWS),
     "several": lambda: ([tuple(row.values()) for row in ROWS],) * 2,
@@ -95,6 +103,7 @@ FORMS = {
     "texts as labels": lambda: ([{**row, "label": "ab"[row["label"]]} for row in ROWS],) * 2,
     "collate": lambda: Dataset.from_examples(ROWS, ROWS, collate=sorting_collate),
     "hugging face": lambda: {"train": huggingface(), "test": huggingface()},
+    "transform": lambda: dict.fromkeys(("train", "test"), transformed()),
 }
 
 
