@@ -85,7 +85,7 @@ def _later_state(sim: Simulation) -> int:
     """Return the bytes that the state of a client gains with its first task."""
     layout, rules, sharing = sim.layout, sim.strategy.jobs.values(), sim.problem.sharing
     vectors = int(any(rule.keep_model for rule in rules))
-    vectors += _optimizer_vectors(sim, kept=True)
+    vectors += any(rule.keeps_previous_model for rule in rules) + _optimizer_vectors(sim, kept=True)
     if sim.channel.compresses_updates:
         vectors += {"none": 0, "difference": 2}.get(sim.channel.compression.feedback, 1)
     private = 0 if sharing is None else len(sharing.private_positions)

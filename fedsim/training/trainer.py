@@ -458,7 +458,8 @@ def _gains_from_reuse(rule: LocalSGD) -> bool:
     """Return whether each step of a rule makes new vectors, while clients keep none that would fragment the heap."""
     has_terms = rule.momentum or rule.weight_decay or rule.prox or rule.clip is not None
     makes_vectors = has_terms or not rule.uses_sgd or rule.redefines(LocalSGD, "one_step", "direction")
-    return makes_vectors and not (rule.keep_model or rule.keep_optimizer or rule.redefines(LocalSGD, "initial_state"))
+    keeps_vectors = rule.keep_model or rule.keep_optimizer or rule.keeps_previous_model
+    return makes_vectors and not (keeps_vectors or rule.redefines(LocalSGD, "initial_state"))
 
 
 def is_memory_error(error: BaseException) -> bool:
