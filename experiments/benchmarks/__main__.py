@@ -17,15 +17,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from experiments.benchmarks import image_folders, large_model, tables, targets, training, whole_runs
+from experiments.benchmarks import image_folders, language_model, large_model, tables, targets, training, whole_runs
 from experiments.benchmarks.contest import speed
 from experiments.benchmarks.gpu import measure_gpu
 from experiments.benchmarks.tables import Report
 from experiments.benchmarks.workloads import ASYNCHRONOUS, IN_FLIGHT, WORKLOADS
 
-PARTS = (*WORKLOADS, "async", "schedule", "million", "start", "resnet", "folders")
+PARTS = (*WORKLOADS, "async", "schedule", "million", "start", "resnet", "distilgpt2", "folders")
 
-LONG_ONLY = ("resnet", "folders")
+LONG_ONLY = ("resnet", "distilgpt2", "folders")
 """Parts that the short form measures only if ``--only`` names them."""
 
 EXAMPLES = """examples:
@@ -244,6 +244,8 @@ def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mappin
         measure_start(report, effort, folder)
     if "resnet" in parts:
         large_model.measure_large_model(report)
+    if "distilgpt2" in parts:
+        language_model.measure_language_model(report)
     if "folders" in parts:
         image_folders.measure_image_folders(report)
 

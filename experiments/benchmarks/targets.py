@@ -69,6 +69,8 @@ TARGETS = (
     Target("resnet fedbuff", "ResNet-18, FedBuff, with three versions in flight", 13.0, "copies", maximum=True),
     Target("resnet scaffold", "ResNet-18, SCAFFOLD, 100 clients seen, budget of 1 GB", 2.0, "GB", maximum=True),
     Target("resnet adamw", "ResNet-18 with AdamW, processor time", 1.3, "x plain", maximum=True),
+    Target("distilgpt2 memory", "distilgpt2 with LoRA, growth of the peak", 500.0, "MB", maximum=True),
+    Target("distilgpt2 file", "distilgpt2 with LoRA, size of the model file", 1.01, "x adapter", maximum=True),
     Target("image folder", "lazy folders, memory for 20,000 images against 2,000", 1.2, "x", maximum=True),
 )
 
