@@ -60,7 +60,7 @@ format: setup  ## format the code
 bench: setup  ## the benchmarks, twenty minutes on an idle machine; fails below 60 % of a target
 	$(BIN)/python -m experiments.benchmarks --table experiments/benchmarks/report.md
 
-bench-short: setup  ## the benchmarks in four minutes; fails only if the models disagree
+bench-short: setup  ## the benchmarks in a few minutes; fails only if the models disagree
 	$(BIN)/python -m experiments.benchmarks --short
 
 clean:  ## remove the environment and what tools left behind
