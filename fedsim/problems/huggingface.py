@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
 from torch import nn
 from typing_extensions import override
 
@@ -177,7 +178,12 @@ class HuggingFace(Model):
         model, report = self._load(self._task, config=config, **options)
         new = {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}
         head = _language_head(model) if self._task == CAUSAL else _new_head(model, new)
+        ends = self._tokenizer("").input_ids if self._task == TEXTS and self._tokenizer is not None else []
+        if pooler := ends and _replace_pooler(model, new, ends):
+            head = [*(name for name in head if not name.startswith(pooler)), pooler]  # so that peft saves it
         module: nn.Module = self._with_trained_parts(model, head).train()
+        if pooler:  # steps on its weights would bring the large mean back
+            model.get_submodule(pooler).requires_grad_(False)
         for part in module.modules():
             if hasattr(part, "running_mean") and not any(each.requires_grad for each in part.parameters()):
                 part.eval()  # a frozen BatchNorm keeps its statistics, too
@@ -244,22 +250,34 @@ def _language_head(model: Any) -> list[str]:
 
 
 def _new_head(model: Any, new: set[str]) -> list[str]:
-    """Return the names of the layers of a classifier's head, given the names of the weights that were not loaded.
-
-    The head includes BERT's pooler if this is new or shrinks the features, and the pooler then starts as the identity.
-    Models for sentence embeddings do not use their pooler. That of MiniLM divides the features by six, and a classifier
-    behind it hardly learns with a rate that suits the other layers.
-    """
-    body, prefix = model.base_model, model.base_model_prefix
-    head = [name for name, part in model.named_children() if part is not body and list(part.parameters())]
-    pooler = f"{prefix}.pooler"
-    dense = getattr(getattr(body, "pooler", None), "dense", None)
-    if new and isinstance(dense, nn.Linear) and dense.in_features == dense.out_features:
-        gain = float(dense.weight.detach().norm()) / dense.in_features**0.5  # 1 for the identity
-        if gain < 0.5 or f"{pooler}.dense.weight" in new:
-            nn.init.eye_(dense.weight)
-            nn.init.zeros_(dense.bias)
-            head.append(pooler)
+    """Return the names of the layers of a classifier's head, given the names of the weights that were not loaded."""
+    head = [name for name, part in model.named_children() if part is not model.base_model and list(part.parameters())]
     # Other weights that the file lacks are random, so they must be trained and saved, too.
-    layers = {name.rpartition(".")[0] for name, _ in model.named_parameters() if name in new} - {prefix, ""}
+    layers = {name.rpartition(".")[0] for name, _ in model.named_parameters() if name in new}
+    layers -= {model.base_model_prefix, ""}
     return head + sorted(name for name in layers if not f"{name}.".startswith(tuple(f"{each}." for each in head)))
+
+
+@torch.no_grad()
+def _replace_pooler(model: Any, new: set[str], ends: Sequence[int]) -> str | None:
+    """Let BERT's pooler standardise the features, if it is new or shrinks them; return its name in this case.
+
+    Models for sentence embeddings do not use their pooler. That of MiniLM divides the features by six, and their mean
+    is larger than their spread, so a classifier behind it hardly learns with a rate that suits the other layers.
+    ``new`` has the names of the weights that were not loaded, and ``ends`` the tokens of an empty text.
+    """
+    name, dense = f"{model.base_model_prefix}.pooler", getattr(getattr(model.base_model, "pooler", None), "dense", None)
+    if not new or not isinstance(dense, nn.Linear) or dense.in_features != dense.out_features:
+        return None
+    if dense.weight.norm() > 0.5 * dense.in_features**0.5 and f"{name}.dense.weight" not in new:
+        return None
+    length = min(16, getattr(model.config, "max_position_embeddings", 16))
+    # The features of random tokens, because those of the clients' texts would be statistics of private data.
+    tokens = torch.randint(model.config.vocab_size, (32, length), generator=torch.Generator().manual_seed(0))
+    tokens[:, 0], tokens[:, -1] = ends[0], ends[-1]
+    features = model.base_model(input_ids=tokens)[0][:, 0]
+    # Rounded, so that the hash of the frozen weights does not depend on the last bits, and so on the processor.
+    gain = (3 / features.square().mean().sqrt()).round().clamp_min(1) / 4
+    dense.weight.copy_(gain * torch.eye(dense.in_features))
+    dense.bias.copy_(-gain * (16 * features.mean(0)).round() / 16)
+    return name

@@ -89,9 +89,9 @@ def test_adapters_around_a_loaded_model_train_with_its_dropout():
 @pytest.mark.parametrize(
     ("kind", "settings", "trained"),
     [
-        ("bert", "model.lora=2 strategy=fedbuff", "query.lora_|value.lora_|pooler|classifier"),
-        ("bert", "model.train=head", "pooler|classifier"),
-        ("bert", "strategy=flora strategy.layers=[key]", "key|pooler|classifier"),
+        ("bert", "model.lora=2 strategy=fedbuff", "query.lora_|value.lora_|classifier"),
+        ("bert", "model.train=head", "classifier"),
+        ("bert", "strategy=flora strategy.layers=[key]", "key|classifier"),
         ("gpt2", "model.lora=2 model.layers=[mlp.c_fc]", "c_fc.lora_"),
         ("gpt2", "", ""),
         ("gpt2 for classes", "model.lora=2", "c_attn.lora_|score"),
