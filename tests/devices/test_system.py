@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import pickle
-import time
 
 import numpy as np
 import pytest
@@ -461,17 +460,18 @@ def test_exponential_jitter_above_one_is_refused():
 # Size
 
 
-def test_a_million_clients():
+def test_a_million_clients_are_drawn_as_arrays_and_not_again_for_each_change(monkeypatch):
+    draws, draw = [], Randomness.__call__
+    monkeypatch.setattr(Randomness, "__call__", lambda self, *key: draws.append(key[0]) or draw(self, *key))
     system = System(
         compute.LognormalCompute(jitter=0.1), network.LognormalNetwork(), availability.Markov(), Faults(dropout=0.1)
     )
-    began = time.process_time()
     system.prepare(1_000_000, Randomness(0))
-    assert time.process_time() - began < 2
-    began = time.process_time()
+    assert 0 < len(draws) < 30
+    draws.clear()
     for _ in range(1000):
         system.availability.advance(system.availability.next_change())
-    assert time.process_time() - began < 1
+    assert draws == []
 
 
 def test_default_system():
