@@ -15,8 +15,8 @@ from typing import Any
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import choices
 from fedsim.configuration.compose import compose_run
-from fedsim.core.checks import ConfigError
-from fedsim.flower.server_app import check_deployable
+from fedsim.core.errors import ConfigError
+from fedsim.flower.deployable import check_deployable
 from fedsim.pool import InlinePool
 from fedsim.simulation.compatibility import RULES
 
@@ -45,7 +45,7 @@ deployments use the same rules.
 
 ## Strategies
 
-Each strategy is tried with its defaults and these settings; with noise, `strategy.weighting` is `uniform`. A dash means
+Each strategy is tried with these settings, on `data=digits`; with noise, `strategy.weighting` is `uniform`. A dash means
 that the strategy brings a problem without a torch module.
 
 {features}
@@ -56,7 +56,7 @@ that the strategy brings a problem without a torch module.
 
 ## Rules
 
-Each rule is given by its message.
+Each rule is given by its message. Single methods reject further settings, which the table above includes.
 
 {rules}
 """

@@ -55,7 +55,7 @@ class AfaCd(Strategy):
         buffer_size: m, updates per server step; None for the run's cohort.
         max_steps: a task runs 1 to this many local steps, drawn uniformly, unless ``local.steps`` is set.
         pause: mean seconds that a client pauses before each task, exponentially distributed; 0 for no pauses.
-        server: the server's optimiser.
+        server: the server's optimizer.
         weighting: weights of updates: samples or uniform.
     """
 
@@ -129,7 +129,7 @@ class AfaCd(Strategy):
         """Store the update; after every m updates publish x <- x - eta G."""
         self.arrived.append(reply)
         if len(self.arrived) >= (self.buffer_size or fed.cohort):
-            step = self.server(-self.server_lr * self.gradient(fed))  # self.server is the server's optimiser
+            step = self.server(-self.server_lr * self.gradient(fed))  # self.server is the server's optimizer
             fed.publish(fed.model + step, used=self.arrived)
             self.arrived = []
 

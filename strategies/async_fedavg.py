@@ -75,7 +75,7 @@ class AsyncFedAvg(Strategy):
     def on_reply(self, fed: Federation, reply: Reply) -> None:
         """Publish x <- x + eta_g w_i Delta_i."""
         step = self.server_lr * self.w[reply.client] * reply["delta"]
-        fed.publish(fed.model + self.server(step), used=[reply])  # self.server is the server's optimiser
+        fed.publish(fed.model + self.server(step), used=[reply])  # self.server is the server's optimizer
 
     def schedule(self, fed: Federation) -> None:
         """Give a task with the newest model to all idle clients."""

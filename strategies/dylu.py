@@ -66,5 +66,5 @@ class DyLU(Asynchronous):
 
     def on_reply(self, fed: Federation, reply: Reply) -> None:
         """Publish x <- x + eta_g Delta_i."""
-        step = self.server(self.server_lr * reply["delta"])  # self.server is the server's optimiser
+        step = self.server(self.server_lr * reply["delta"])  # self.server is the server's optimizer
         fed.publish(fed.model + step, used=[reply])

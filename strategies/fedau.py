@@ -108,7 +108,7 @@ class FedAU(FedAvg):
         t = self.draws - 1  # in contrast to fed.round, this also grows when no client is online
         weights = [w[reply.client] * self.estimates.take_part(reply.client, t) for reply in replies]
         step = weighted_sum([reply["delta"] for reply in replies], weights)
-        return fed.model + self.server(self.server_lr * step)  # self.server is the server's optimiser
+        return fed.model + self.server(self.server_lr * step)  # self.server is the server's optimizer
 
 
 class KnownProbability(FedAvg):
@@ -172,4 +172,4 @@ class KnownProbability(FedAvg):
         w = objective_weights(fed.samples, self.weighting)
         weights = [w[reply.client] / (self.p[reply.client] * drawn) for reply in replies]
         step = weighted_sum([reply["delta"] for reply in replies], weights)
-        return fed.model + self.server(self.server_lr * step)  # self.server is the server's optimiser
+        return fed.model + self.server(self.server_lr * step)  # self.server is the server's optimizer

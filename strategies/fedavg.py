@@ -13,7 +13,7 @@ Defaults    eta_g = 1 and sample weights, as in the paper. Many other simulators
             objective to the plain mean over clients.
 Departures  none from the paper
 
-FedAvgM, FedAdam, FedYogi and FedAdagrad are FedAvg with another server optimiser (``server``), which changes the step
+FedAvgM, FedAdam, FedYogi and FedAdagrad are FedAvg with another server optimizer (``server``), which changes the step
 before it is added to x^t. FedProx is FedAvg with a proximal term in the local steps (``local.prox``).
 """
 
@@ -66,4 +66,4 @@ class FedAvg(Synchronous):
         """Return x^{t+1} = x^t + eta_g sum_i w_i Delta_i."""
         deltas = [reply["delta"] for reply in replies]
         step = self.aggregator(deltas, reply_weights(replies, self.weighting))
-        return fed.model + self.server(self.server_lr * step)  # self.server is the server's optimiser
+        return fed.model + self.server(self.server_lr * step)  # self.server is the server's optimizer

@@ -125,7 +125,7 @@ class FedBuff(Asynchronous):
             w = [self.w[each.client] for each in buffer] if self.unbiased else reply_weights(buffer, self.weighting)
             s = [self.staleness_weight(fed.staleness(each)) for each in buffer]
             step = self.aggregator([each["delta"] for each in buffer], w, s)  # sum_i w_i s(u_i) Delta_i
-            step = self.server(self.server_lr * step)  # self.server is the server's optimiser
+            step = self.server(self.server_lr * step)  # self.server is the server's optimizer
             fed.publish(fed.model + step, used=buffer)
 
     def schedule(self, fed: Federation) -> None:

@@ -55,7 +55,7 @@ class FedExP(FedAvg):
         ratio = mean_square / (2 * (float(widened(step).square().sum()) + self.epsilon))
         self.server_rate = max(self.server_lr, ratio)
         self.previous = fed.model
-        return self.previous + self.server(self.server_rate * step)  # self.server is the server's optimiser
+        return self.previous + self.server(self.server_rate * step)  # self.server is the server's optimizer
 
     @override
     def views(self, fed: Federation) -> Mapping[str, Tensor]:

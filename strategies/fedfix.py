@@ -96,7 +96,7 @@ class FedFix(Strategy):
         if self.arrived:
             weights = [self.w[reply.client] for reply in self.arrived]
             step = weighted_sum([reply["delta"] for reply in self.arrived], weights)
-            step = self.server(self.server_lr * step)  # self.server is the server's optimiser
+            step = self.server(self.server_lr * step)  # self.server is the server's optimizer
             fed.publish(fed.model + step, used=self.arrived)
             self.arrived = []
         fed.dispatch(fed.idle())

@@ -148,7 +148,7 @@ class FedHyper(FedAvg):
         self.last_step = step
         self.local_rate.follow(agreement)
         rate = self.server_rate.follow(agreement)
-        return fed.model + self.server(rate * step)  # self.server is the server's optimiser
+        return fed.model + self.server(rate * step)  # self.server is the server's optimizer
 
     @override
     def metrics(self, fed: Federation) -> Mapping[str, float]:

@@ -67,4 +67,4 @@ class FedNova(FedAvg):
         # Clients without examples make no step, and have the weight 0.
         weights = [weight * tau / (taus[count] or 1.0) for weight, count in zip(w, steps, strict=True)]
         step = weighted_sum([reply["delta"] for reply in replies], weights)
-        return fed.model + self.server(self.server_lr * step)  # self.server is the server's optimiser
+        return fed.model + self.server(self.server_lr * step)  # self.server is the server's optimizer

@@ -160,7 +160,7 @@ class GradientCoding(Strategy):
             the run; each further model, if the method needs any, then has half the rate of the one before.
         late: largest number of workers that may be late in a round.
         patience: a round takes at least ``1 + patience`` times as long as its first worker.
-        server: the server's optimiser; each model has its own.
+        server: the server's optimizer; each model has its own.
     """
 
     all_clients_participate = sends_other_models = True

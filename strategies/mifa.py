@@ -72,7 +72,7 @@ class FedVARP(FedAvg):
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Return x^{t+1} = x^t + eta_g eta_l G."""
         step = (self.server_lr * self.rate * self.direction(replies)).to(fed.layout.dtype)
-        return fed.model + self.server(step)  # self.server is the server's optimiser
+        return fed.model + self.server(step)  # self.server is the server's optimizer
 
 
 class MIFA(FedVARP):

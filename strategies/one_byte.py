@@ -1,4 +1,4 @@
-"""Just One Byte (per Gradient): slopes along random directions are all that travels (Zelikman et al. 2023, arXiv
+"""Just One Byte (per Gradient): slopes along random directions are all that is sent (Zelikman et al. 2023, arXiv
 2306.10015).
 
 Symbols     N: machines that have examples, which are clients without a server; F_i: mean loss of machine i;

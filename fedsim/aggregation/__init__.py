@@ -1,7 +1,7 @@
-"""How a server combines updates: weighted means, aggregation rules, discounts of stale updates, server optimisers.
+"""How a server combines updates: weighted means, aggregation rules, discounts of stale updates, server optimizers.
 
 A typical strategy multiplies the weighted mean of the updates by a server rate. Its attribute ``server`` is a server
-optimiser, which changes the result before it is added to the model::
+optimizer, which changes the result before it is added to the model::
 
     step = self.server_lr * mean_update(replies, "samples")
     fed.publish(fed.model + self.server(step), used=replies)

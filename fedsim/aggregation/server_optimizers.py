@@ -11,9 +11,9 @@ from fedsim.core.vectors import widened
 
 
 class PlainStep:
-    """The server optimiser that does not change the strategy's step. Base class of the other server optimisers.
+    """The server optimizer that does not change the strategy's step. Base class of the other server optimizers.
 
-    An optimiser may have state, such as a velocity, so each run needs another object. The state is in float32
+    An optimizer may have state, such as a velocity, so each run needs another object. The state is in float32
     or better, also if the model is not.
     """
 

@@ -8,7 +8,8 @@ A *deployment* is a run on real machines. It consists of processes that exchange
 
 Superlink and supernode are programs of Flower. Server app and client app are code of fedsim, in these modules:
 
-- ``server_app`` runs the strategy; ``node_pool`` sends the strategy's tasks to the nodes and checks the replies;
+- ``server_app`` starts a run that ``deployable`` accepts; ``deployment`` is its event loop, with ``measured_devices``;
+- ``node_pool`` sends the strategy's tasks to the nodes and checks the replies;
 - ``client_app`` trains the tasks of one client;
 - ``messages`` defines what the two apps send each other;
 - ``commands`` writes the files of a deployment, and returns the commands that start it. ``fedsim deploy`` prints these

@@ -19,7 +19,7 @@ class Asynchronous(Strategy):
     Args:
         local: the local rule: what clients compute when they train.
         concurrency: number of clients that train at the same time; None for the run's ``cohort``.
-        server: the server's optimiser.
+        server: the server's optimizer.
         aggregator: the rule that combines updates.
     """
 

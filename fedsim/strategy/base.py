@@ -29,7 +29,7 @@ class Strategy(Overridable):
 
     Args:
         local: the local rule: what clients compute when they train.
-        server: the server's optimiser, for strategies that publish ``fed.model + self.server(step)``.
+        server: the server's optimizer, for strategies that publish ``fed.model + self.server(step)``.
         aggregator: the rule that combines updates, for strategies that call ``self.aggregator(updates, weights)``.
     """
 
@@ -37,7 +37,7 @@ class Strategy(Overridable):
     """The local rules of the strategy, by name. ``"train"`` is the argument ``local``. A strategy may add other rules,
     and choose one for a task by ``fed.dispatch(..., job=name)``."""
     server: PlainStep = PlainStep()
-    """The server's optimiser. It is a copy of the argument, because its state belongs to one run."""
+    """The server's optimizer. It is a copy of the argument, because its state belongs to one run."""
     aggregator: Mean = Mean()
     """The rule that combines updates. It is a copy of the argument, because it may have state, too."""
     calls_aggregator: ClassVar[bool] = False
@@ -59,8 +59,8 @@ class Strategy(Overridable):
     """True if the server itself adds noise for privacy. The noise follows from the run's seed."""
     not_private: ClassVar[tuple[str, ...]] = ()
     """Data that reach the model without the noise of ``privacy``, for the message "epsilon does not cover ..."."""
-    no_server_reason: ClassVar[str] = "adds no step to its model that an optimiser could change"
-    """Why a server optimiser cannot be used: the end of a message that begins with the strategy's name."""
+    no_server_reason: ClassVar[str] = "adds no step to its model that an optimizer could change"
+    """Why a server optimizer cannot be used: the end of a message that begins with the strategy's name."""
     no_aggregator_reason: ClassVar[str] = "needs the weighted mean of all updates"
     """Why an aggregator cannot be used: the end of a message that begins with the strategy's name."""
     no_checkpoint_reason: ClassVar[str | None] = None

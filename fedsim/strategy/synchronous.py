@@ -65,7 +65,7 @@ class Synchronous(Strategy, ABC):
     Args:
         local: the local rule: what clients compute when they train.
         round: which clients a round asks, and when it ends.
-        server: the server's optimiser.
+        server: the server's optimizer.
         aggregator: the rule that combines updates.
 
     Attributes:

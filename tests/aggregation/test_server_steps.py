@@ -1,4 +1,4 @@
-"""Server optimisers against a second computation written here, and the methods they become."""
+"""Server optimizers against a second computation written here, and the methods they become."""
 
 from __future__ import annotations
 

@@ -208,7 +208,7 @@ def test_no_momentum_is_the_plain_step_to_the_bit(name: str) -> None:
     assert (trajectory(make(rule, fedsim.Momentum(0.3)))[2:] != plain[2:]).any()
 
 
-def test_one_server_optimiser_given_to_several_runs_begins_each_afresh() -> None:
+def test_one_server_optimizer_given_to_several_runs_begins_each_afresh() -> None:
     server = fedsim.Momentum(0.6)
     first, second = (trajectory(FedAvg(server=server)) for _ in range(2))
     assert (first == second).all()

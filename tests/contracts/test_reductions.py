@@ -192,10 +192,10 @@ def test_fedavg_with_one_client_and_all_data_is_gradient_descent_by_torch() -> N
     local = LocalSGD(lr=0.1, batch_size=None, steps=3)
     run = simulate(FedAvg(local), problem, stop=Stop(rounds=4), clients=1, cohort=1)
     x = problem.initial().requires_grad_()
-    optimiser = torch.optim.SGD([x], lr=0.1)
+    optimizer = torch.optim.SGD([x], lr=0.1)
     for _ in range(12):
         x.grad = problem.gradient(x.detach(), 0, None, 0)
-        optimiser.step()
+        optimizer.step()
     torch.testing.assert_close(flat(run), x.detach(), rtol=1e-4, atol=1e-6)
 
 

@@ -28,7 +28,7 @@ def test_a_client_by_itself_has_nothing_to_correct(option: str) -> None:
 
 @pytest.mark.parametrize("extra", [{}, {"momentum": 0.6}, {"clip": 0.5}, {"weight_decay": 0.3}, {"prox": 0.4}])
 def test_option_two_is_the_mean_gradient_whatever_else_the_steps_do(extra: dict[str, float]) -> None:
-    """One client; its gradients by hand along the steps that torch's own optimiser would take."""
+    """One client; its gradients by hand along the steps that torch's own optimizer would take."""
     a, b = (getattr(bowls(1), name)[0] for name in ("curvature", "centres"))
     watch = Watch()
     run(Scaffold(LocalSGD(lr=0.2, steps=4, **extra)), 1, clients=1, cohort=1, observer=watch)

@@ -87,13 +87,13 @@ def steps_by_torch(problem: Classification, optimizer: Callable[..., Any], **set
     assert isinstance(problem.model, nn.Module)
     module = nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 3)).double()
     module.load_state_dict(problem.model.state_dict())
-    optimiser = optimizer(module.parameters(), **settings)
+    optimizer = optimizer(module.parameters(), **settings)
     x, y = problem.examples(1)
     assert len(x) == 11
     for batch in batches_of(1, 2, 11, 4, 7):  # over two epochs of 4 + 4 + 3 examples
-        optimiser.zero_grad()
+        optimizer.zero_grad()
         cross_entropy(module(x[batch]), y[batch]).backward()
-        optimiser.step()
+        optimizer.step()
         yield torch.cat([each.detach().reshape(-1) for each in module.parameters()])
 
 

@@ -131,12 +131,12 @@ def test_a_task_is_the_loop_anybody_would_write(model: Model, shape: tuple[int, 
     parameters = dict(module.named_parameters())
     for name, value in problem.layout.split(problem.initial()).items():
         parameters[name].data.copy_(value)
-    optimiser = torch.optim.SGD(module.parameters(), rule.lr, rule.momentum, weight_decay=rule.weight_decay)
+    optimizer = torch.optim.SGD(module.parameters(), rule.lr, rule.momentum, weight_decay=rule.weight_decay)
     images, labels = problem.examples(0)
     for batch in batches(0, 6, 4, 3):
-        optimiser.zero_grad()
+        optimizer.zero_grad()
         cross_entropy(module(images[batch]), labels[batch]).backward()
-        optimiser.step()
+        optimizer.step()
     expected = problem.layout.join(parameters) - problem.initial()
     torch.testing.assert_close(deltas(problem, rule, 3)[0], expected, rtol=1e-4, atol=2e-6)
 

@@ -1,4 +1,4 @@
-"""The client's half: LocalSGD against torch's own optimiser, closed forms and hand-written loops."""
+"""The client's half: LocalSGD against torch's own optimizer, closed forms and hand-written loops."""
 
 from __future__ import annotations
 
@@ -47,10 +47,10 @@ def test_with_settings_that_round_nowhere_the_bits_are_those_of_torch_sgd() -> N
     rule = LocalSGD(lr=0.25, momentum=0.5, weight_decay=0.125, steps=9).replace(uploads="model")
     x = problem.initial().add_(1 / 3).requires_grad_()
     start = x.detach().clone()
-    optimiser = torch.optim.SGD([x], lr=0.25, momentum=0.5, weight_decay=0.125)
+    optimizer = torch.optim.SGD([x], lr=0.25, momentum=0.5, weight_decay=0.125)
     for steps in range(1, 10):
         x.grad = problem.gradient(x.detach(), 1, None, 0)
-        optimiser.step()
+        optimizer.step()
         assert torch.equal(train(rule, problem, 1, steps, start=start).payload["model"], x.detach())
 
 

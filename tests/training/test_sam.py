@@ -34,11 +34,11 @@ def test_both_gradients_are_of_one_batch_and_one_norm_spans_all_parameters(
     module = nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 3)).double()
     assert isinstance(problem.model, nn.Module)
     module.load_state_dict(problem.model.state_dict())
-    optimiser = torch.optim.SGD(module.parameters(), lr=0.3, momentum=momentum, weight_decay=weight_decay)
+    optimizer = torch.optim.SGD(module.parameters(), lr=0.3, momentum=momentum, weight_decay=weight_decay)
     x, y = problem.examples(1)
 
     def slopes(batch: torch.Tensor) -> list[torch.Tensor]:
-        optimiser.zero_grad()
+        optimizer.zero_grad()
         cross_entropy(module(x[batch]), y[batch]).backward()
         return [each.grad.clone() for each in module.parameters() if each.grad is not None]
 
@@ -52,7 +52,7 @@ def test_both_gradients_are_of_one_batch_and_one_norm_spans_all_parameters(
         with torch.no_grad():
             for parameter, each in zip(module.parameters(), up, strict=True):
                 parameter -= rho * each / length
-        optimiser.step()
+        optimizer.step()
         expected = torch.cat([each.detach().reshape(-1) for each in module.parameters()])
         got = problem.initial() + train(rule, problem, 1, step + 1, nth=2).payload["delta"]
         torch.testing.assert_close(got, expected, rtol=1e-10, atol=1e-12)
