@@ -45,8 +45,8 @@ deployments use the same rules.
 
 ## Strategies
 
-Each strategy is tried with these settings, on `data=digits`; with noise, `strategy.weighting` is `uniform`. A dash means
-that the strategy brings a problem without a torch module.
+Each strategy is tried on `data=digits` with these settings; with noise, `strategy.weighting` is `uniform`. A dash
+means that the strategy brings a problem without a torch module.
 
 {features}
 

@@ -14,7 +14,7 @@ State       none on clients, (2 M + 1) d on the server (w, and w_m and w' of eac
 Traffic     1 d down, 1 d up per update
 Defaults    M = 5 and sample weights, as in the paper, but with fewer clients each is a tier; lambda = 0.4, to be tuned.
             In each round a tier asks ``cohort`` clients, so up to M times as many train at the same time.
-Departures  Models are sent uncompressed; the paper rounds them to about four decimals (``compression``). Before its first
+Departures  No model is compressed; the paper rounds them to about four decimals (``compression``). Before its first
             update, the model of a tier is the initial one. Therefore w does not change before a tier has finished whose
             counterpart has finished, too; with odd M this is at the latest the tier in the middle.
 """
