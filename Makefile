@@ -25,6 +25,7 @@ $(VENV)/.installed: pyproject.toml constraints.txt
 	@$(PIP) torch==2.13.0
 	@echo "Installing fedsim and the packages that it needs"
 	@$(PIP) -c constraints.txt -e .
+	@$(BIN)/python -m compileall -q fedsim strategies
 	@echo "Installed. To use the command fedsim: source $(BIN)/activate"
 	@touch $@
 

@@ -31,6 +31,8 @@ def _has_single_outputs(outputs: Tensor, targets: Tensor) -> bool:
 def _by_position(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
     """Outputs or predictions, and targets, with one row for each position of a sequence or mask that has a label."""
     if targets.dtype is torch.bool:
+        if targets.ndim == 1:
+            return values, targets
         if targets.ndim == 3:  # masks without channels
             return values.reshape(-1, 1), targets.reshape(-1, 1)
         return values.movedim(1, -1).flatten(0, -2), targets.movedim(1, -1).flatten(0, -2)

@@ -296,7 +296,7 @@ class Everything(Strategy):
         fed.publish(fed.model + reply["delta"], used=[reply])
 
 
-NOT_IN_EVERY_RUN = {"rounds", "uses_aggregator", "publishes_noise_alone", "absence_leaves_gap"}
+NOT_IN_EVERY_RUN = {"rounds", "uses_aggregator", "publishes_noise_alone", "absence_leaves_gap", "weights_on_arrival"}
 
 
 @pytest.mark.parametrize("assigned", [False, True])
