@@ -37,13 +37,14 @@ from fedsim.configuration.choices import (
     CONFIG_MODULE,
     CONFIG_NAME,
     GROUPS,
+    PROVIDED,
     check_unambiguous,
     choice_file,
     choices,
     preset,
     settings,
 )
-from fedsim.configuration.constructors import convert
+from fedsim.configuration.constructors import convert, parameters
 from fedsim.configuration.own_defaults import own_default_overrides
 from fedsim.core.checks import MAXIMUM_LISTED, check_path, suggest
 from fedsim.core.errors import ConfigError
@@ -330,15 +331,22 @@ def _set_value(config: DictConfig, override: Override) -> None:
         known = [str(each) for each in config if each != "hydra"]
         raise ConfigError(unknown_key(text, known, choice_names(config.hydra)))
     is_old = key in OLD_KEYS and is_old_key(key, section.get("_target_"), config.hydra.runtime.choices.get("strategy"))
-    if isinstance(section, DictConfig) and name not in section.keys() and not is_old:  # noqa: SIM118  `in` is false for "???"
+    is_missing = isinstance(section, DictConfig) and name not in section.keys()  # noqa: SIM118  `in` is false for "???"
+    if is_missing and not is_old and not _is_unlisted(section, parent, name):
         known = [str(each) for each in section if each not in ("_target_", "hydra")]
         raise ConfigError(unknown_key(text, known, choice_names(config.hydra)))
     if not isinstance(section, Container):
         raise ConfigError(f"{text}: {parent} is a single value and has no keys")
     try:
-        OmegaConf.update(config, key, override.value(), merge=True, force_add=is_old)
+        OmegaConf.update(config, key, override.value(), merge=True, force_add=is_old or is_missing)
     except OmegaConfBaseException as error:
         raise ConfigError(f"{text}: {_first_line(error)}") from None
+
+
+def _is_unlisted(section: DictConfig, key: str, name: str) -> bool:
+    """Return whether a user's class has a setting that its section lacks, because yaml cannot write the default."""
+    target = str(section.get("_target_", "fedsim."))
+    return not target.startswith("fedsim.") and name not in PROVIDED.get(key, ()) and name in parameters(target, key)
 
 
 def choice_names(hydra: Any) -> dict[str, str]:

@@ -47,6 +47,8 @@ def build(section: Any, key: str, base: type = object, **objects: Any) -> Any:
     arguments = {name: _build_sections(f"{key}.{name}", value) for name, value in settings.items()}
     arguments |= {name: each for name, each in objects.items() if name in accepted}
     for name, each in accepted.items():
+        if isinstance(each.default, tuple) and isinstance(arguments.get(name), list):  # yaml has no tuples
+            arguments[name] = tuple(arguments[name])
         required = each.default is each.empty and each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)
         if required and name not in arguments:
             raise ConfigError(f"{key}.{name}: must be given")

@@ -5,7 +5,8 @@ from typing import Any, List, Literal  # noqa: UP035
 
 import pytest
 
-from fedsim.configuration.constructors import convert
+from fedsim.configuration.compose import compose_run
+from fedsim.configuration.constructors import build, convert
 from fedsim.core.errors import ConfigError
 
 
@@ -42,3 +43,17 @@ def test_other_values_are_rejected(hint, value, allowed):
     with pytest.raises(ConfigError) as error:
         convert("model.sizes", value, hint)
     assert str(error.value) == f"model.sizes={value}: must be {allowed}"
+
+
+class Sized:
+    def __init__(self, sizes: tuple[int, ...] = (8,)) -> None:
+        self.sizes = sizes
+
+
+def test_a_setting_whose_default_is_a_tuple_can_be_given(tmp_path):
+    (tmp_path / "conf/model").mkdir(parents=True)
+    (tmp_path / "conf/model/sized.yaml").write_text(f"# Sized\n_target_: {__name__}.Sized\n")
+    for words, sizes in (([], (8,)), (["model.sizes=[4,4]"], (4, 4))):
+        assert build(compose_run(["model=sized", *words], tmp_path)[0]["model"], "model").sizes == sizes
+    with pytest.raises(ConfigError, match=r"^model\.size=4: unknown key"):
+        compose_run(["model=sized", "model.size=4"], tmp_path)
