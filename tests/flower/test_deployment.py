@@ -153,7 +153,7 @@ DIGITS = ["problem=classification", "data=digits", "model=logistic", "partition=
 DEFAULT_RULE = [f"local.{name}={getattr(fedsim.LocalSGD(), name)}" for name in ("lr", "batch_size")]
 NEEDED = {
     **dict.fromkeys(ONLINE, ("cohort=3",)),  # they ask all clients that are online
-    **dict.fromkeys(("fedex_lora", "fedit", "ffa_lora", "flora"), DIGITS),
+    **dict.fromkeys(("fedex_lora", "fedit", "ffa_lora", "flora", "fedlc"), DIGITS),
     **dict.fromkeys(("fedpe", "fedpg"), ("problem=pca", "data=breast_cancer", "partition=iid", "local.steps=5")),
     **dict.fromkeys(("diloco", "async_diloco", "dylu"), ("local.steps=9",)),
     "fedat": ["strategy.tiers=2"],
@@ -162,6 +162,7 @@ NEEDED = {
     "fzoos": [*DEFAULT_RULE, "local.steps=2", "strategy.history=20", "strategy.features=20"],
     "hidenseek": [*DIGITS, "local.lr=1", "strategy.iterations=2"],
     "known_probability": ["cohort=3", "strategy.probability=0.8"],
+    "moon": ["problem=classification", "data=digits", "model.hidden=[8]", "partition=iid"],
     "slim_kl": [
         *DEFAULT_RULE,
         "problem=gaussian_process",
