@@ -32,7 +32,14 @@ settings.register_profile("any machine", deadline=None, suppress_health_check=[H
 settings.load_profile("any machine")
 
 
+@pytest.hookimpl(tryfirst=True)  # before the tests are selected and grouped by their marks
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items:
+        # All tests of a file that need Ray run in one suite and one process, so that they share one cluster.
+        if "cluster" in getattr(item, "fixturenames", ()):
+            item.add_marker(pytest.mark.slow)
+            if not item.get_closest_marker("xdist_group"):
+                item.add_marker(pytest.mark.xdist_group("ray" if item.path.parent.name == "pool" else item.path.stem))
     items.sort(key=lambda item: item.path.name not in FIRST)
 
 
