@@ -97,16 +97,23 @@ def modules_of(objects: Iterable[Any]) -> set[str]:
     return defining | {name for name in candidates if _package(name) in packages or _folder(name) in folders}
 
 
+@cache
 def _package(module: str) -> str:
     """Return the top-level package of a module."""
     return module.partition(".")[0]
 
 
+@cache
 def _is_library(module: str) -> bool:
     return _package(module) in sys.stdlib_module_names or _package(module) in LIBRARIES
 
 
 def _folder(module: str) -> str:
     """Return the folder of a loaded module; empty for built-in modules, and for the folder of installed packages."""
-    folder = os.path.dirname(getattr(sys.modules.get(module), "__file__", None) or "")
+    return _folder_of_file(getattr(sys.modules.get(module), "__file__", None) or "")
+
+
+@cache  # each run looks at thousands of modules
+def _folder_of_file(file: str) -> str:
+    folder = os.path.dirname(file)
     return "" if folder.endswith("-packages") else folder

@@ -139,6 +139,6 @@ def test_client_code_that_raises_leaves_no_stacks_behind() -> None:
             stop=fedsim.Stop(updates=9), clients=4, cohort=4,
         )  # fmt: skip
         assert run.summary["outcomes"]["failed"] == 3
-        assert not [each for each in gc.get_objects() if issubclass(type(each), Context)]
+        assert not [each for each in gc.get_objects() if Context in type(each).__mro__]
     finally:
         gc.enable()
