@@ -7,7 +7,7 @@ from typing import Any
 
 from fedsim.core.checks import parse_scalar
 from fedsim.core.errors import ConfigError
-from fedsim.legacy.table import ARGUMENTS, PRESET_CHOICES, PRESETS, TODAY, Preset, warn
+from fedsim.legacy.table import ARGUMENTS, PRESET_CHOICES, PRESETS, TODAY, OldPreset, warn
 
 _GROUP_BY_PACKAGE = {"client": "local", "devices": "availability", "strategies": "strategy"}
 
@@ -100,7 +100,7 @@ def _sections(config: Config) -> dict[str, Config]:
     }
 
 
-def _replace_class(config: Config, choices: dict[str, Any], given: Collection[str]) -> Preset | None:
+def _replace_class(config: Config, choices: dict[str, Any], given: Collection[str]) -> OldPreset | None:
     """If the strategy has the old class of a preset, replace it by today's class and settings; return the preset."""
     section = config["strategy"]
     by_class = {f"fedsim.strategies._retired.{each.old_class}": each for each in PRESETS.values()}

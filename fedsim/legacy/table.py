@@ -206,7 +206,7 @@ NOT_CALLED = {
 """Methods whose overrides have no effect any more, with the replacement."""
 
 
-class Preset(NamedTuple):
+class OldPreset(NamedTuple):
     """A strategy that had a class of its own, and is now another strategy with some settings."""
 
     old_class: str
@@ -224,24 +224,26 @@ _ADAGRAD = {"server_lr": "server.lr", "beta1": "server.beta1", "tau": "server.ta
 _ADAM = {**_ADAGRAD, "beta2": "server.beta2"}
 
 PRESETS = {
-    "average_all": Preset("AverageAll", "strategies.fedau.FedAU", "strategy.cutoff=1", {}),
-    "average_participating": Preset(
+    "average_all": OldPreset("AverageAll", "strategies.fedau.FedAU", "strategy.cutoff=1", {}),
+    "average_participating": OldPreset(
         "AverageParticipating", _FEDAVG, "strategy.weighting=uniform round.sampling=online", {}
     ),
-    "dfedavgm": Preset("DFedAvgM", _DFEDAVG, "local.momentum=0.9", {"momentum": "local.momentum"}),
-    "dfedsam": Preset("DFedSAM", _DFEDAVG, "local=sam local.rho=0.01", {"rho": "local.rho"}),
-    "dfedsam_mgs": Preset("DFedSAMMGS", _DFEDAVG, "local=sam strategy.gossip=4 local.rho=0.01", {"rho": "local.rho"}),
-    "fedadagrad": Preset("FedAdagrad", _FEDAVG, "server=adagrad", _ADAGRAD),
-    "fedadam": Preset("FedAdam", _FEDAVG, "server=adam", _ADAM),
-    "fedadmm_released": Preset(
+    "dfedavgm": OldPreset("DFedAvgM", _DFEDAVG, "local.momentum=0.9", {"momentum": "local.momentum"}),
+    "dfedsam": OldPreset("DFedSAM", _DFEDAVG, "local=sam local.rho=0.01", {"rho": "local.rho"}),
+    "dfedsam_mgs": OldPreset(
+        "DFedSAMMGS", _DFEDAVG, "local=sam strategy.gossip=4 local.rho=0.01", {"rho": "local.rho"}
+    ),
+    "fedadagrad": OldPreset("FedAdagrad", _FEDAVG, "server=adagrad", _ADAGRAD),
+    "fedadam": OldPreset("FedAdam", _FEDAVG, "server=adam", _ADAM),
+    "fedadmm_released": OldPreset(
         "FedADMMReleased",
         "strategies.fedadmm.FedADMM",
         "strategy.released=true strategy.server_lr=1.0 strategy.later_server_lr=0.5",
         {"later": "switch_round"},
     ),
-    "fedavgm": Preset("FedAvgM", _FEDAVG, "server=momentum", {"momentum": "server.momentum"}),
-    "fedprox": Preset("FedProx", _FEDAVG, "local.prox=0.01", {"mu": "local.prox", "partial": "round.partial_work"}),
-    "fedyogi": Preset("FedYogi", _FEDAVG, "server=yogi", _ADAM),
+    "fedavgm": OldPreset("FedAvgM", _FEDAVG, "server=momentum", {"momentum": "server.momentum"}),
+    "fedprox": OldPreset("FedProx", _FEDAVG, "local.prox=0.01", {"mu": "local.prox", "partial": "round.partial_work"}),
+    "fedyogi": OldPreset("FedYogi", _FEDAVG, "server=yogi", _ADAM),
 }
 
 PRESET_CHOICES = {

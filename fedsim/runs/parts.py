@@ -18,7 +18,7 @@ from fedsim.core.introspection import attributes_of, is_user_code
 from fedsim.runs.stored_names import is_fedsim
 
 
-class Part(NamedTuple):
+class PartPlace(NamedTuple):
     """Where the object of a configuration group is, and whether it has a state."""
 
     owner: str | None = None
@@ -28,26 +28,26 @@ class Part(NamedTuple):
 
 
 PARTS = {
-    "problem": Part(saved=False),
-    "data": Part("problem", saved=False),
-    "partition": Part("problem", saved=False),
-    "model": Part("problem", saved=False),
-    "local": Part("strategy"),
-    "optimizer": Part("local"),
-    "schedule": Part("local"),
-    "round": Part("strategy"),
-    "server": Part("strategy"),
-    "aggregator": Part("strategy"),
-    "topology": Part("strategy"),
-    "strategy": Part(),
-    "selection": Part(),
-    "compute": Part("system", saved=False),
-    "network": Part("system", saved=False),
-    "availability": Part("system"),
-    "faults": Part("system", saved=False),
-    "compression": Part("channel"),
-    "attack": Part("channel"),
-    "privacy": Part("channel"),
+    "problem": PartPlace(saved=False),
+    "data": PartPlace("problem", saved=False),
+    "partition": PartPlace("problem", saved=False),
+    "model": PartPlace("problem", saved=False),
+    "local": PartPlace("strategy"),
+    "optimizer": PartPlace("local"),
+    "schedule": PartPlace("local"),
+    "round": PartPlace("strategy"),
+    "server": PartPlace("strategy"),
+    "aggregator": PartPlace("strategy"),
+    "topology": PartPlace("strategy"),
+    "strategy": PartPlace(),
+    "selection": PartPlace(),
+    "compute": PartPlace("system", saved=False),
+    "network": PartPlace("system", saved=False),
+    "availability": PartPlace("system"),
+    "faults": PartPlace("system", saved=False),
+    "compression": PartPlace("channel"),
+    "attack": PartPlace("channel"),
+    "privacy": PartPlace("channel"),
 }
 """All parts, by the name of their configuration group."""
 
@@ -72,7 +72,7 @@ def find(run: Any, name: str | None) -> list[Any]:
     """Return the objects of a part: none if its owner has no use for it, and several for a strategy's local rules."""
     if name is None or (name == "channel" and hasattr(run, "compression")):  # an assembly has no channel yet
         return [run]
-    owners = find(run, PARTS.get(name, Part()).owner)
+    owners = find(run, PARTS.get(name, PartPlace()).owner)
     if name == "local":
         return [rule for strategy in owners for rule in strategy.jobs.values()]
     return [found for owner in owners if (found := getattr(owner, name, None)) is not None]
