@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 
 import psutil
@@ -25,18 +26,24 @@ def simulate(pool: Pool, out: Path | None = None, **more: object) -> fedsim.Run:
 
 
 def kill(name: str) -> None:
-    """End a process of the private Ray as a lack of memory would."""
-    (found,) = [each for each in psutil.Process().children(recursive=True) if each.name() == name]
+    """End a process of the private Ray as a lack of memory would, and then the worker.
+
+    A worker goes on for some seconds without Ray, and the pool only checks Ray when no worker reports. So on a fast
+    machine the run could end first.
+    """
+    children = psutil.Process().children(recursive=True)
+    (found,) = [each for each in children if each.name() == name]
+    (worker,) = [each for each in children if each.name().startswith("ray::Worker")]
     found.kill()
+    found.wait()
+    with contextlib.suppress(psutil.NoSuchProcess):
+        worker.kill()
 
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("ray")
 @pytest.mark.parametrize("name", ["raylet", "gcs_server"])
-def test_a_run_is_saved_and_goes_on_without_ray(
-    name: str, tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("fedsim.pool.ray.CHECK_SECONDS", 0.01)  # or the run might end before it looks at Ray
+def test_a_run_is_saved_and_goes_on_without_ray(name: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     whole, killed = simulate(InlinePool()).manifest, []
 
     def kill_once(sim: fedsim.Federation) -> None:
@@ -57,9 +64,12 @@ def test_a_run_is_saved_and_goes_on_without_ray(
 @pytest.mark.slow
 @pytest.mark.xdist_group("ray")
 def test_a_run_that_writes_nothing_goes_on_in_its_own_process() -> None:
+    killed = []
+
     def kill_once(sim: fedsim.Federation) -> None:
-        if sim.version == 10 and ray.is_initialized():
+        if sim.version == 10 and not killed:
             kill("raylet")
+            killed.append("raylet")
 
     assert (
         simulate(RayPool(1), observer=kill_once).manifest["model_sha256"]
