@@ -317,7 +317,7 @@ def _sets_value(override: Override) -> bool:
     """Return whether an override sets an existing value. Others choose, add or delete something, or are for Hydra."""
     key = override.key_or_group
     # The name of a group may contain a path, or a package after "@".
-    in_hydra_or_group = re.match(r"hydra\b|.*[/@]", key)
+    in_hydra_or_group = re.match(r"hydra\b(?!\.sweep\.subdir$)|.*[/@]", key)
     is_old = override.type is OverrideType.FORCE_ADD and key in OLD_KEYS
     return (override.type is OverrideType.CHANGE or is_old) and key not in GROUPS and not in_hydra_or_group
 
