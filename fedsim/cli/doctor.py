@@ -24,6 +24,7 @@ def main() -> int:
     passed = True
     checks = (
         ("packages", _packages),
+        ("Flower's private names", _flower),
         ("processor", _processor),
         ("native kernel", _native),
         ("embedded images", _data),
@@ -59,6 +60,13 @@ def _packages() -> str:
     if wrong:
         raise FedsimError(f"{'; '.join(wrong)} (found: {', '.join(found)})")
     return ", ".join(found)
+
+
+def _flower() -> str:
+    from fedsim.flower.internals import NAMES, check_names
+
+    check_names()
+    return f"all {len(NAMES)} found"
 
 
 def _processor() -> str:

@@ -14,5 +14,6 @@ Superlink and supernode are programs of Flower. Server app and client app are co
 - ``messages`` defines what the two apps send each other;
 - ``commands`` writes the files of a deployment, and returns the commands that start it. ``fedsim deploy`` prints these
   commands, and ``local`` runs them on this machine;
-- ``guard`` and ``certificates`` restrict who can connect.
+- ``guard`` and ``certificates`` restrict who can connect;
+- ``internals`` has all names of Flower that are not public.
 """

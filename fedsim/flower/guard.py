@@ -9,6 +9,7 @@ each node. Both are HTTP servers. A superlink has three interfaces at one port:
 
 Flower does not check who uses the last two interfaces. Therefore :class:`Guard` accepts requests to them only from
 processes of the same user on the same machine. :class:`ReplyFilter` checks the replies that nodes send to a superlink.
+If either cannot be installed in the Flower of this machine, the program ends before it opens its port.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from types import ModuleType
 from typing import Any
 
 from fedsim.core.checks import check_optional_int
+from fedsim.flower import internals
 
 logger = logging.getLogger("flwr")
 
@@ -71,31 +73,26 @@ def superlink(arguments: Iterable[str]) -> int:
     text = options.largest_reply
     largest_reply = check_optional_int("--largest-reply", int(text) if str(text).isdecimal() else text, minimum=1)
     _prepare("flower-superlink", flower_arguments)
-    from flwr.common.constant import FLWR_PRIVATE_MAX_ARRAY_CHUNK_SIZE
-    from flwr.superlink import main
-    from flwr.superlink.cli import flower_superlink
-    from flwr.superlink.servicer.fleet import fleet_handlers
-    from flwr.superlink.servicer.runtime import runtime_handlers
-
-    ReplyFilter(largest_reply).install(fleet_handlers, runtime_handlers)
+    program = internals.flower_superlink
     # Flower sends arrays in chunks. The guard must forward a whole chunk even if the largest valid reply is smaller,
     # because only the ReplyFilter removes the node that has sent it.
     max_bytes = None
     if largest_reply is not None:
-        max_bytes = max(largest_reply, FLWR_PRIVATE_MAX_ARRAY_CHUNK_SIZE) + REQUEST_BYTES
-    _install_guard(main, SUPERLINK_PATHS, max_bytes)
-    flower_superlink()
+        max_bytes = max(largest_reply, internals.ARRAY_CHUNK_BYTES) + REQUEST_BYTES
+    _install_guard("superlink_app", SUPERLINK_PATHS, max_bytes)  # imports the modules that call the handlers
+    for name in internals.REPLY_HANDLERS:
+        internals.require_replaceable(name)
+    ReplyFilter(largest_reply).install(internals.fleet_handlers, internals.runtime_handlers)
+    program()
     return 0
 
 
 def supernode(arguments: Iterable[str]) -> int:
     """Run ``flower-supernode`` with these arguments and access control, and return the exit status."""
     _prepare("flower-supernode", arguments)
-    from flwr.supernode import main
-    from flwr.supernode.cli import flower_supernode
-
-    _install_guard(main, SUPERNODE_PATHS)
-    flower_supernode()
+    program = internals.flower_supernode
+    _install_guard("supernode_app", SUPERNODE_PATHS)
+    program()
     return 0
 
 
@@ -103,14 +100,31 @@ def _prepare(program: str, arguments: Iterable[str]) -> None:
     """Set the arguments for a program of Flower, and remove variables with which requests could bypass the guard."""
     sys.argv = [program, *arguments]
     os.environ["FORWARDED_ALLOW_IPS"] = ""  # otherwise a request could claim another sender in its header
-    for name in ("FLWR_INTERNAL_GRPC_CONTROL_API", "FLWR_INTERNAL_GRPC_FLEET_API"):  # the interfaces without the guard
+    for name in (internals.GRPC_CONTROL_VARIABLE, internals.GRPC_FLEET_VARIABLE):  # the interfaces without the guard
         os.environ.pop(name, None)
 
 
-def _install_guard(module: ModuleType, public_paths: str, max_bytes: int | None = None) -> None:
-    """Replace ``module.create_app``, which returns the server's application, so that a :class:`Guard` protects it."""
-    create = module.create_app
-    module.create_app = lambda *args, **kwargs: Guard(create(*args, **kwargs), public_paths, max_bytes)  # type: ignore[attr-defined]
+def _install_guard(factory: str, public_paths: str, max_bytes: int | None = None) -> None:
+    """Make sure that this process serves Flower's application within a :class:`Guard`, or not at all.
+
+    Args:
+        factory: the name in :mod:`~fedsim.flower.internals` of the function that returns the application.
+        public_paths: see :class:`Guard`.
+        max_bytes: see :class:`Guard`.
+    """
+    import uvicorn
+
+    internals.wrap(factory, lambda create: lambda *args, **kw: Guard(create(*args, **kw), public_paths, max_bytes))
+    configure = uvicorn.Config.__init__
+
+    # Another release of Flower may create its application in another way. The web server is configured before it opens
+    # its port.
+    def configure_guarded(config: uvicorn.Config, app: Any, *args: Any, **kwargs: Any) -> None:
+        if not isinstance(app, Guard):
+            raise internals.changed("would start its server without fedsim's access control")
+        configure(config, app, *args, **kwargs)
+
+    uvicorn.Config.__init__ = configure_guarded  # type: ignore[assignment, method-assign]
 
 
 class Guard:
@@ -336,12 +350,10 @@ class ReplyFilter:
 
         An incomplete reply that has expired is returned, too. Flower replaces it by an error when the server reads it.
         """
-        from flwr.supercore.constant import OBJECT_PUSH_SESSION_TTL_SECONDS
-
         with self._lock:
             now = time.time()
             for session, reply in list(self._incomplete.items()):
-                if now > min(reply.expires, reply.last_object + OBJECT_PUSH_SESSION_TTL_SECONDS):
+                if now > min(reply.expires, reply.last_object + internals.PUSH_SESSION_SECONDS):
                     del self._incomplete[session]
             incomplete_ids = {reply.message_id for reply in self._incomplete.values()}
             other_ids = [each for each in request.message_ids if each not in incomplete_ids]

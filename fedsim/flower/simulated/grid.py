@@ -31,20 +31,15 @@ from unittest import mock
 
 import numpy as np
 from flwr.app import Context, Error, Message, RecordDict
-from flwr.common.constant import ErrorCode
 from flwr.server import ClientManager, History, LegacyContext, Server, ServerConfig, SimpleClientManager
-from flwr.server.compat import app as start_grid
-from flwr.server.compat.app_utils import _update_client_manager
-from flwr.server.workflow import DefaultWorkflow, default_workflows
+from flwr.server.workflow import DefaultWorkflow
 from flwr.serverapp import Grid
-from flwr.serverapp.strategy import strategy_utils
-from flwr.supercore.run import Run
-from flwr.supercore.task_identity import TaskIdentity
 from typing_extensions import override
 
 from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import NS, Phase, to_ns
 from fedsim.federation import Reply, Task, Timer
+from fedsim.flower.internals import ErrorCode, Run, replaced, set_id, update_client_manager
 from fedsim.flower.simulated.clients import FIRST_NODE, RUN, AppClients, message_bytes
 from fedsim.flower.simulated.models import AppModels
 from fedsim.flower.simulated.virtual_time import Timeline
@@ -363,20 +358,6 @@ def error_reply(why: str, message: Message) -> Message:
     return Message(Error(code=code, reason=f"Error: {reason}"), reply_to=message)
 
 
-# ---- Changes to Flower where it has no public interface ----------------------------------------------------------
-
-
-def set_id(message: Message, id: str) -> None:
-    """Set the id of a message. In a deployment Flower's server does this.
-
-    Raises:
-        SimulationError: if this version of Flower keeps ids elsewhere.
-    """
-    message.metadata.__dict__["_message_id"] = id
-    if message.metadata.message_id != id:
-        raise SimulationError("this version of flwr keeps message ids elsewhere; fedsim is tested with flwr 1.41")
-
-
 @contextmanager
 def flower_server(grid: VirtualGrid) -> Iterator[None]:
     """Within the block, make this process Flower's server, and let the code of Flower wait in virtual time.
@@ -395,7 +376,7 @@ def flower_server(grid: VirtualGrid) -> Iterator[None]:
     def register_without_thread(grid: Grid, manager: ClientManager) -> tuple[Any, threading.Event, threading.Event]:
         ready, stop = threading.Event(), threading.Event()
         stop.set()  # so that the next function returns at once
-        _update_client_manager(grid, manager, stop, ready)  # from now on, the manager's methods register new nodes
+        update_client_manager(grid, manager, stop, ready)  # from now on, the manager's methods register new nodes
         return no_thread, stop, ready
 
     def wait_for(manager: SimpleClientManager, num_clients: int, timeout: int = 86_400) -> bool:
@@ -415,14 +396,16 @@ def flower_server(grid: VirtualGrid) -> Iterator[None]:
         DefaultWorkflow()(grid, legacy_context)
         return legacy_context.history
 
-    # `start_grid` would start the thread, too. It needs none, because the workflow in `run_fl` registers the nodes.
+    # Flower's `start_grid` would start the thread, too. It needs none: the workflow in `run_fl` registers the nodes.
     nothing_started = no_thread, threading.Event(), SimpleNamespace(wait=lambda: None)
     with (
-        mock.patch.multiple(TaskIdentity, _task_id=1, _run_id=RUN, _node_id=SERVER_NODE),
-        mock.patch.object(strategy_utils, "sleep", grid.wait_for_nodes),
-        mock.patch.object(default_workflows, "start_update_client_manager_thread", register_without_thread),
+        replaced("own_task_id", 1),
+        replaced("own_run_id", RUN),
+        replaced("own_node_id", SERVER_NODE),
+        replaced("sleep_for_nodes", grid.wait_for_nodes),
+        replaced("node_thread_of_workflow", register_without_thread),
         mock.patch.object(SimpleClientManager, "wait_for", wait_for),
-        mock.patch.object(start_grid, "run_fl", run_fl),
-        mock.patch.object(start_grid, "start_update_client_manager_thread", return_value=nothing_started),
+        replaced("run_fl", run_fl),
+        replaced("node_thread_of_server", lambda *args, **kwargs: nothing_started),
     ):
         yield

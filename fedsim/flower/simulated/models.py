@@ -25,7 +25,6 @@ import numpy as np
 import torch
 from flwr.app import ArrayRecord, Message
 from flwr.common import Parameters
-from flwr.compat.common.recorddict_compat import parameters_to_arrayrecord
 from flwr.server.strategy import Strategy as OlderStrategy
 from flwr.serverapp.strategy import Result, Strategy
 from torch import Tensor
@@ -34,6 +33,7 @@ from typing_extensions import override
 from fedsim.core.log import METRIC_COLUMNS
 from fedsim.core.vectors import Layout
 from fedsim.federation import Reply
+from fedsim.flower.internals import parameters_to_arrayrecord
 from fedsim.flower.simulated.clients import array_items, first_arrays
 from fedsim.simulation.engine import Simulation
 

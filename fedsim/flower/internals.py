@@ -1,0 +1,140 @@
+"""The names of Flower that are not part of its public interface. Other modules get them only from here.
+
+Flower may move or change these names in any release. A name is imported when it is first used, as in
+``from fedsim.flower.internals import ErrorCode``, because the superlink's modules take seconds to import.
+``fedsim doctor`` calls :func:`check_names`. After an upgrade of flwr, this is the file to revise.
+"""
+
+from __future__ import annotations
+
+import pkgutil
+import sys
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from importlib import metadata
+from typing import TYPE_CHECKING, Any
+from unittest import mock
+
+from fedsim.core.errors import SimulationError
+
+if TYPE_CHECKING:
+    from flwr.app import Message
+
+TESTED = "1.41"
+"""The release of flwr that has these names. ``pyproject.toml`` allows no other."""
+
+NAMES = {
+    "ErrorCode": "flwr.common.constant:ErrorCode",
+    "Run": "flwr.supercore.run:Run",
+    "TaskIdentity": "flwr.supercore.task_identity:TaskIdentity",
+    "aggregate_metricrecords": "flwr.serverapp.strategy.strategy_utils:aggregate_metricrecords",
+    "parameters_to_arrayrecord": "flwr.compat.common.recorddict_compat:parameters_to_arrayrecord",
+    "update_client_manager": "flwr.server.compat.app_utils:_update_client_manager",
+    "ARRAY_CHUNK_BYTES": "flwr.common.constant:FLWR_PRIVATE_MAX_ARRAY_CHUNK_SIZE",
+    "GRPC_CONTROL_VARIABLE": "flwr.common.constant:FLWR_INTERNAL_GRPC_CONTROL_API",
+    "GRPC_FLEET_VARIABLE": "flwr.common.constant:FLWR_INTERNAL_GRPC_FLEET_API",
+    "PUSH_SESSION_SECONDS": "flwr.supercore.constant:OBJECT_PUSH_SESSION_TTL_SECONDS",
+    "flower_superlink": "flwr.superlink.cli:flower_superlink",
+    "flower_supernode": "flwr.supernode.cli:flower_supernode",
+    "fleet_handlers": "flwr.superlink.servicer.fleet.fleet_handlers",
+    "runtime_handlers": "flwr.superlink.servicer.runtime.runtime_handlers",
+    # The following names are replaced, by `wrap` or `replaced`.
+    "superlink_app": "flwr.superlink.main:create_app",
+    "supernode_app": "flwr.supernode.main:create_app",
+    "node_pushes_messages": "flwr.superlink.servicer.fleet.fleet_handlers:push_messages",
+    "node_pushes_object": "flwr.superlink.servicer.fleet.fleet_handlers:push_object",
+    "server_pulls_messages": "flwr.superlink.servicer.runtime.runtime_handlers:pull_messages",
+    "sleep_for_nodes": "flwr.serverapp.strategy.strategy_utils:sleep",
+    "run_fl": "flwr.server.compat.app:run_fl",
+    "node_thread_of_server": "flwr.server.compat.app:start_update_client_manager_thread",
+    "node_thread_of_workflow": "flwr.server.workflow.default_workflows:start_update_client_manager_thread",
+    "own_task_id": "flwr.supercore.task_identity:TaskIdentity._task_id",
+    "own_run_id": "flwr.supercore.task_identity:TaskIdentity._run_id",
+    "own_node_id": "flwr.supercore.task_identity:TaskIdentity._node_id",
+    # The following methods are called on objects that Flower passes to fedsim.
+    "get_nodes": "flwr.superlink.grid.http_grid:HttpGrid.get_nodes",
+    "get_node_info": "flwr.server.superlink.linkstate:LinkState.get_node_info",
+    "delete_node": "flwr.server.superlink.linkstate:LinkState.delete_node",
+}
+"""Where Flower has each object, by its name in this module."""
+
+REPLY_HANDLERS = ("node_pushes_messages", "node_pushes_object", "server_pulls_messages")
+"""The functions of a superlink that the filter of replies replaces."""
+
+
+def __getattr__(name: str) -> Any:
+    """Return the object of Flower with a name in ``NAMES``."""
+    if name not in NAMES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return _find(name)
+
+
+def _find(name: str) -> Any:
+    try:
+        return pkgutil.resolve_name(NAMES[name])
+    except (ImportError, AttributeError) as error:
+        raise changed(f"lacks {NAMES[name]}") from error
+
+
+def _place(name: str) -> tuple[Any, str]:
+    """Return the module or class that has an object of ``NAMES``, and the object's name there."""
+    _find(name)
+    owner, _, attribute = NAMES[name].replace(":", ".").rpartition(".")
+    return pkgutil.resolve_name(owner), attribute
+
+
+def changed(how: str) -> SimulationError:
+    """Return the error for a release of flwr that differs from the tested one; ``how`` is such as ``"lacks x"``."""
+    version = metadata.version("flwr")
+    return SimulationError(f"flwr {version} {how}; fedsim is tested with flwr {TESTED}: pip install 'flwr=={TESTED}.*'")
+
+
+def replaced(name: str, value: Any) -> AbstractContextManager[Any]:
+    """Return a context in which Flower has ``value`` instead of an object of ``NAMES``."""
+    return mock.patch.object(*_place(name), value)
+
+
+def wrap(name: str, wrapper: Callable[[Any], Any]) -> None:
+    """Replace a function of ``NAMES`` by ``wrapper(function)`` for the rest of this process.
+
+    Raises:
+        SimulationError: if Flower would still call the original.
+    """
+    require_replaceable(name)
+    setattr(*_place(name), wrapper(_find(name)))
+
+
+def require_replaceable(name: str) -> None:
+    """Check that no loaded module of Flower has imported a function of ``NAMES``, and would miss its replacement."""
+    function, (owner, _) = _find(name), _place(name)
+    for module_name, module in list(sys.modules.items()):
+        is_other = module_name.startswith("flwr.") and module is not owner
+        if is_other and any(each is function for each in getattr(module, "__dict__", {}).values()):
+            raise changed(f"calls {NAMES[name]} from {module_name}, where fedsim cannot replace it")
+
+
+def set_id(message: Message, id: str) -> None:
+    """Set the id of a message. In a deployment Flower's server does this.
+
+    Raises:
+        SimulationError: if this version of Flower keeps ids elsewhere.
+    """
+    message.metadata.__dict__["_message_id"] = id
+    if message.metadata.message_id != id:
+        raise changed("keeps message ids elsewhere")
+
+
+def check_names() -> None:
+    """Check that the installed Flower has all names, and that those which the guard needs can be replaced.
+
+    Raises:
+        SimulationError: for the first name that differs.
+    """
+    from flwr.app import Message, RecordDict
+
+    for name in NAMES:
+        _find(name)
+    for name in ("superlink_app", "supernode_app", *REPLY_HANDLERS):
+        require_replaceable(name)
+    with replaced("own_task_id", 1), replaced("own_run_id", 1), replaced("own_node_id", 1):
+        set_id(Message(RecordDict(), 2, "query"), "check")
