@@ -6,6 +6,7 @@ class that fits the algorithm:
 - :class:`Synchronous`: the server works in rounds. Define ``aggregate``, which returns the next model.
 - :class:`Asynchronous`: the server keeps a number of clients training. Define ``on_reply``, which gets each update.
 - :class:`Peers`: there is no server. Clients train their own models and average them with their neighbours.
+- :class:`Reference`: nothing is sent, as in centralized training.
 - :class:`Strategy`: anything else. All its event handlers do nothing until a subclass defines them.
 
 Federated averaging is an example::
@@ -28,6 +29,7 @@ may have a different order after it was saved and loaded.
 from fedsim.strategy.asynchronous import Asynchronous
 from fedsim.strategy.base import Strategy
 from fedsim.strategy.peers import Peers
+from fedsim.strategy.reference import Reference
 from fedsim.strategy.synchronous import Round, Synchronous
 
-__all__ = ["Asynchronous", "Peers", "Round", "Strategy", "Synchronous"]
+__all__ = ["Asynchronous", "Peers", "Reference", "Round", "Strategy", "Synchronous"]
