@@ -7,15 +7,11 @@ import shlex
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from fedsim.core.errors import ConfigError, FedsimError, one_line
 from fedsim.core.files import read_json, read_text, read_yaml
 from fedsim.runs.migrations import FormatError, format_of, upgrade
 from fedsim.runs.results import Run, read_mapping
-
-if TYPE_CHECKING:
-    pass
 
 Warn = Callable[[str], None]
 """A function that shows one line of text to the user, such as the reason why a run is left out."""
@@ -25,6 +21,9 @@ MARKER = ".fedsim-run"
 
 IDENTITY_FILE = "checkpoint/identity.json"
 """File with the versions and hashes that identify an unfinished run. Complete runs have them in the manifest."""
+
+DEPLOYMENT_FILE = "checkpoint/deployment.json"
+"""How a deployment was started. Only deployments with this file can be resumed."""
 
 
 def print_warning(line: str) -> None:
@@ -99,7 +98,7 @@ def load_unfinished(path: Path) -> Run:
     versions, choices = identity.get("versions"), identity.get("choices")
     if not (isinstance(versions, Mapping) and isinstance(choices, Mapping) and identity.get("config_sha256")):
         raise ConfigError(f"{path / IDENTITY_FILE}: is damaged; run it again with overwrite=true")
-    if identity.get("clock") == "wall":
+    if identity.get("clock") == "wall" and not (path / DEPLOYMENT_FILE).exists():
         model = shlex.quote(str(path / "model.safetensors"))
         raise ConfigError(f"{path}: a deployment cannot be resumed; start another one from its model: initial={model}")
     return Run(path, *upgrade(contents["config.yaml"], identity, path), finished=False)
