@@ -1,3 +1,5 @@
+from . import plots as plots
+from . import report as report
 from .aggregation import Adagrad as Adagrad
 from .aggregation import Adam as Adam
 from .aggregation import Mean as Mean
@@ -64,6 +66,7 @@ from .runs.tracking import Tracker as Tracker
 from .simulation import Stop as Stop
 from .strategy import Asynchronous as Asynchronous
 from .strategy import Peers as Peers
+from .strategy import Reference as Reference
 from .strategy import Round as Round
 from .strategy import Strategy as Strategy
 from .strategy import Synchronous as Synchronous
