@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from fedsim.core.checks import check_int
 from fedsim.core.errors import ConfigError
+from fedsim.core.shell import override
 from fedsim.devices.converters.devices import Presence
 from fedsim.devices.converters.fedscale import read_behaviour, read_capacity
 from fedsim.devices.converters.flash import read_speeds, read_states
@@ -105,5 +106,5 @@ def _write(out: str, columns: Mapping[str, NDArray[np.float64]], presence: Prese
         print(summary)
     group_of = {"seconds_per_step": "compute", "down": "network", "period": "availability"}
     groups = [group for column, group in group_of.items() if column in devices]
-    print("use it: fedsim run " + " ".join(f"{group}=trace {group}.path={out}" for group in groups))
+    print("use it: fedsim run " + " ".join(f"{group}=trace {override(f'{group}.path', out)}" for group in groups))
     return 0

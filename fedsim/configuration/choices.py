@@ -32,13 +32,15 @@ from hydra.core.plugins import Plugins
 from hydra.plugins.config_source import ConfigLoadError, ConfigResult, ConfigSource
 from hydra.plugins.search_path_plugin import SearchPathPlugin
 from omegaconf import DictConfig, OmegaConf
-from omegaconf.errors import OmegaConfBaseException
 from typing_extensions import override
 
 from fedsim.configuration.constructors import defaults, locate, meanings
-from fedsim.core.errors import ConfigError, error_text
+from fedsim.configuration.experiments import for_hydra
+from fedsim.configuration.yaml_files import SUFFIXES, decode, read_settings, yaml_source
+from fedsim.core.errors import ConfigError
 from fedsim.legacy.table import CHOICES as OLD_CHOICES
 from fedsim.legacy.table import warn
+from fedsim.runs import print_warning
 
 CONFIG_MODULE = "fedsim.conf"
 CONFIG_NAME = "config"
@@ -79,7 +81,10 @@ def choices(group: str, folder: Path) -> dict[str, Path]:
         group: the group.
         folder: the user's folder, which may contain choices in addition to fedsim's.
     """
-    user_files = [path for place in _user_folders(group, folder) for path in sorted(place.glob("*.yaml"))]
+    places = _user_folders(group, folder)
+    user_files = [
+        path for suffix in reversed(SUFFIXES) for place in places for path in sorted(place.glob(f"*{suffix}"))
+    ]
     return {
         **{path.stem: path for path in user_files if _is_choice(group, path)},
         **{path.stem: path for path in sorted((CONFIG_FOLDER / group).glob("*.yaml"))},
@@ -94,7 +99,11 @@ def choice_file(group: str, name: str, folder: Path) -> Path | None:
 
 def _user_choice_file(group: str, name: str, folder: Path) -> Path | None:
     """Return the user's yaml file of a choice; None if there is none."""
-    files = [place / f"{name}.yaml" for place in _user_folders(group, folder)]
+    places = _user_folders(group, folder)
+    files = [place / f"{name}{suffix}" for suffix in SUFFIXES for place in places]
+    if group == "experiment":  # also by its file's name or path; Hydra removes the suffix .yaml
+        files += [place / f"{name}{suffix}" for place in (*places, folder) for suffix in ("", *SUFFIXES)]
+        files = [path for path in files if path.suffix in SUFFIXES]
     return next((path for path in files if _is_choice(group, path)), None)
 
 
@@ -119,7 +128,7 @@ def _is_choice(group: str, path: Path) -> bool:
         return path.is_file()
     try:
         with path.open("rb") as file:
-            return re.search(rb"^([\"']?_target_[\"']?\s*:| *- /strategy/)", file.read(8192), re.M) is not None
+            return re.search(r"^([\"']?_target_[\"']?\s*:| *- /strategy/)", decode(file.read(8192)), re.M) is not None
     except OSError:
         return False
 
@@ -138,9 +147,16 @@ def check_unambiguous(mentioned: set[str], choice_by_group: Mapping[str, str], f
     for group, name in choice_by_group.items():
         if group not in mentioned and name == default_name(group):
             continue
-        theirs, ours = _user_choice_file(group, name, folder), CONFIG_FOLDER / group / f"{name}.yaml"
-        if theirs is not None and ours.exists() and not filecmp.cmp(theirs, ours, shallow=False):
+        theirs, ours = (
+            _user_choice_file(group, name, folder),
+            CONFIG_FOLDER / group / f"{name.removesuffix('.yaml')}.yaml",
+        )
+        if theirs is None or not ours.exists() or filecmp.cmp(theirs, ours, shallow=False):
+            continue
+        if theirs.name == f"{name}.yaml" and theirs.parent in _user_folders(group, folder):
             raise ConfigError(f"{theirs}: fedsim already has a {group}={name}, give yours another name")
+        # Earlier releases did not look for this file, and ran the command.
+        print_warning(f"{theirs}: is not used, because fedsim has a {group}={name}; to use it, give it another name")
 
 
 class Preset(NamedTuple):
@@ -154,7 +170,7 @@ class Preset(NamedTuple):
 
 def preset(path: Path) -> Preset | None:
     """Return the preset in the yaml file of a strategy; None if the file is no preset."""
-    text = path.read_text(encoding="utf-8", errors="replace")
+    text = yaml_source(path)
     base = re.search(r"^ *- /strategy/(\w+)@strategy\b", text, re.M)
     return None if base is None else Preset(base[1], dict(re.findall(r"^ *- override /(\w+): (\w+)", text, re.M)))
 
@@ -165,20 +181,13 @@ def load_choice(group: str, path: Path) -> DictConfig:
     Raises:
         ConfigError: if the file cannot be read, or the class cannot be imported.
     """
-    try:
-        config = OmegaConf.load(path)
-    except (OSError, UnicodeDecodeError, yaml.YAMLError, OmegaConfBaseException) as error:
-        mark = getattr(error, "problem_mark", None)  # errors of yaml have the position and a short description
-        where = f"{path} line {mark.line + 1}" if mark else path
-        what = getattr(error, "problem", None) or error_text(error)
-        raise ConfigError(f"{where}: cannot be read as yaml: {what}") from None
-    if not isinstance(config, DictConfig):
-        raise ConfigError(f"{path}: must contain settings as key: value")
+    config = read_settings(path)
+    if group == "experiment":
+        return OmegaConf.create(for_hydra(config, (*PARTS, *EXECUTION), path))
     # A file with `defaults` changes another choice. The defaults of the class would replace the values of this choice.
     if isinstance(config.get("_target_"), str) and "defaults" not in config:
-        complete = defaults(config["_target_"], f"{group}._target_", PROVIDED.get(group, ()))
-        config = OmegaConf.create({**complete, **OmegaConf.to_container(config)})  # type: ignore[dict-item]
-    return config
+        config = {**defaults(config["_target_"], f"{group}._target_", PROVIDED.get(group, ())), **config}
+    return OmegaConf.create(config)
 
 
 # ---- descriptions --------------------------------------------------------------------------------
@@ -196,7 +205,7 @@ class Setting(NamedTuple):
 
 def summary(path: Path) -> str:
     """Return the summary of a choice, which is the first comment in its yaml file; empty if there is none."""
-    lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
+    lines = yaml_source(path).splitlines()
     comments = [line for line in lines if line.startswith("#") and not line.startswith("# @")]  # "# @" is for Hydra
     return comments[0].lstrip("# ").strip() if comments else ""
 
@@ -211,7 +220,7 @@ def settings(group: str, path: Path) -> list[Setting]:
         group: the group; ``""`` for the settings that belong to no group.
         path: the choice's yaml file.
     """
-    text = path.read_text(encoding="utf-8", errors="replace")
+    text = yaml_source(path)
     if preset(path) is not None:  # it has settings of several groups, each group as a block with indented lines
         blocks = re.findall(r"^(\w+):\n((?:  \w.*\n?)+)", text, re.M)
         return [
@@ -262,9 +271,13 @@ class ChoiceSource(ConfigSource):
             return ConfigResult(self.provider, self.full_path(), section, {"package": None})
         if path is None:
             raise ConfigLoadError(f"{config_path}: not found")
-        config = load_choice(config_path.partition("/")[0], path)
-        header = self._get_header_dict(path.read_text(encoding="utf-8"))
-        return ConfigResult(self.provider, self.full_path(), config, header)
+        group = config_path.partition("/")[0]
+        config = load_choice(group, path)
+        # Hydra's own reader misses the header after "---", and fails on other comments that begin with "@".
+        comments = re.match(r"(\s*(#.*|---|%YAML.*))*", yaml_source(path))
+        package = re.search(r"^\s*#\s*@package:?[ \t]+(\S+)", comments[0] if comments else "", re.M)
+        default = "_global_" if group == "experiment" else None
+        return ConfigResult(self.provider, self.full_path(), config, {"package": package[1] if package else default})
 
     @override
     def is_config(self, config_path: str) -> bool:

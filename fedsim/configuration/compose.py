@@ -45,9 +45,10 @@ from fedsim.configuration.choices import (
     settings,
 )
 from fedsim.configuration.constructors import convert, parameters
-from fedsim.configuration.own_defaults import own_default_overrides
+from fedsim.configuration.own_defaults import own_default_overrides, with_experiment
 from fedsim.core.checks import MAXIMUM_LISTED, check_path, suggest
 from fedsim.core.errors import ConfigError
+from fedsim.core.shell import quoted as quoted
 from fedsim.legacy.settings import OLD_KEYS, is_old_key, todays_overrides, translate
 from fedsim.legacy.table import warn
 from fedsim.runs import print_warning
@@ -126,20 +127,6 @@ def _how_to_quote(words: Sequence[str], index: int) -> str:
             if end - first > 1 and "=" in words[first] and _is_override(joined):
                 return f"; a value with a blank needs quotes: {shlex.quote(joined)}"
     return "" if "=" in words[index] else "; write it without blanks"
-
-
-def quoted(text: str | Path, literally: bool = False) -> str:
-    """Return a text in quotes, so that Hydra reads exactly this text.
-
-    Args:
-        text: the text or path.
-        literally: True if ``${...}`` in the text is plain text; False if it refers to the value of another key.
-    """
-    text = str(text)
-    if literally:  # before each "${", double the backslashes, and add one more
-        text = re.sub(r"(\\*)\$\{", lambda found: f"{found[1] * 2}\\${{", text)
-    # Double the backslashes before each quotation mark and at the end, and add one more before each mark.
-    return '"' + re.sub(r'(\\*)("|\Z)', lambda found: found[1] * 2 + found[2].replace('"', '\\"'), text) + '"'
 
 
 def parse(overrides: Sequence[str]) -> list[Override]:
@@ -258,14 +245,15 @@ class Composer:
             ConfigError: naming the wrong override, and the key that was probably meant.
         """
         given = parse(todays_overrides(overrides))
-        own = own_default_overrides({each.key_or_group: each.value() for each in given}, Path.cwd())
-        parsed = [*parse(own), *given]
+        command = with_experiment({each.key_or_group: each.value() for each in given}, Path.cwd())
+        own = parse(own_default_overrides(command, Path.cwd()))
+        parsed = [*own, *given]
         # Hydra composes all choices before it sets values. So the values can be set here, in a copy.
         last = {each.key_or_group: each for each in parsed}  # a later `++key=value` is set by Hydra, and must stay
         value_overrides = [each for each in parsed if _sets_value(each) and not last[each.key_or_group].is_force_add()]
         value_overrides += [each for each in last.values() if _sets_value(each) and each.is_force_add()]
         other_overrides = tuple(str(each.input_line) for each in parsed if not _sets_value(each))
-        if _needs_iid(parsed):
+        if _needs_iid({each.key_or_group: each.value() for each in own} | command):
             other_overrides += ("partition=iid",)
         if other_overrides not in self._composed:
             composed = self._composed[other_overrides] = compose(other_overrides)
@@ -292,12 +280,11 @@ def _translate_old_names(config: DictConfig, given: Collection[str]) -> None:
                 config[group] = section
 
 
-def _needs_iid(parsed: Sequence[Override]) -> bool:
+def _needs_iid(given: Mapping[str, Any]) -> bool:
     """Return whether the partition must be ``iid``: the default one divides by class, and the examples have no classes.
 
     Overrides of the partition take precedence. So do experiments, which may choose a partition.
     """
-    given = {each.key_or_group: each.value() for each in parsed}
     learns_numbers = given.get("problem") in ("regression", "gaussian_process")
     has_classes = not learns_numbers and given.get("problem.targets") in (None, "classes")
     return not has_classes and not {"partition", "experiment"} & given.keys()
@@ -519,8 +506,10 @@ def unknown_key(override: str, names: Collection[str], choice_by_group: Mapping[
     if meant:
         return f"{override}: unknown key, did you mean {' or '.join(meant)}?"
     hint = suggest(name, names)
+    group = key.partition(".")[0]
+    lists = f"fedsim list {group}" if group in GROUPS else "fedsim run --help"
     many = hint.startswith("allowed") and len(names) > MAXIMUM_LISTED
-    return f"{override}: unknown key, {'`fedsim run --help` lists all' if many else hint}"
+    return f"{override}: unknown key, {f'`{lists}` lists all' if many else hint}"
 
 
 def _settings_named(key: str, choice_by_group: Mapping[str, str]) -> list[str]:

@@ -7,12 +7,31 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from omegaconf import OmegaConf
-
-from fedsim.configuration.choices import CONFIG_FOLDER, GROUPS, choice_file, default_name, load_choice
+from fedsim.configuration.choices import CONFIG_FOLDER, EXECUTION, GROUPS, PARTS, choice_file, default_name, load_choice
 from fedsim.configuration.constructors import locate
+from fedsim.configuration.experiments import as_command, for_hydra
+from fedsim.configuration.yaml_files import read_settings
 from fedsim.runs import preset_values
 from fedsim.runs.own_defaults import choice_class
+
+
+def with_experiment(given: Mapping[str, Any], folder: Path) -> dict[str, Any]:
+    """Return a command's values by key, with those of its experiment in place of the key ``experiment``.
+
+    So an experiment gets the same defaults as the command that it spells out. Files with a list ``defaults`` are not
+    resolved here, because they may include others, and they keep the results of earlier releases. A pretrained model
+    is the exception: it would diverge without its rate.
+    """
+    name = given.get("experiment")
+    path = choice_file("experiment", name.removesuffix(".yaml"), folder) if isinstance(name, str) else None
+    if path is None:
+        return dict(given)
+    written = read_settings(path)
+    experiment = for_hydra(written, (*PARTS, *EXECUTION), path)
+    command = as_command(experiment) | {key: value for key, value in given.items() if key != "experiment"}
+    includes = any(not isinstance(each, dict) and each != "_self_" for each in experiment.get("defaults", ()))
+    is_plain = "defaults" in experiment and "defaults" not in written
+    return command if is_plain or (command.get("model") == "huggingface" and not includes) else dict(given)
 
 
 def own_default_overrides(given: Mapping[str, Any], folder: Path) -> list[str]:
@@ -63,7 +82,7 @@ def _pretrained_overrides(given: Mapping[str, Any], path: Path | None) -> list[s
 
 def _given_settings(given: Mapping[str, Any], path: Path) -> dict[str, Any]:
     """Return the argument of :meth:`Strategy.own_defaults`, given the overrides by key and the strategy's yaml file."""
-    in_file: Any = OmegaConf.to_container(OmegaConf.load(path))
+    in_file = read_settings(path)
     settings = {f"strategy.{name}": value for name, value in in_file.items() if name != "_target_"}
     settings |= {key: value for key, value in given.items() if key not in GROUPS or value != default_name(key)}
     # Another optimizer needs another rate, and the file of a user's rule may state one.

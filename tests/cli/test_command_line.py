@@ -220,11 +220,6 @@ def test_a_strategy_of_another_folder_is_unknown(folder: Path, monkeypatch: pyte
 BROKEN = {
     "strategy=tab": ("tab.yaml", "_target_: x.Y\n\tmean: 1\n", r"tab\.yaml line 2: cannot be read as yaml: found char"),
     "compute=tab": ("conf/compute/tab.yaml", "_target_: x.Y\n\tmean: 1\n", r"compute/tab\.yaml line 2: cannot be read"),
-    "compute=old": (
-        "conf/compute/old.yaml",
-        "_target_: x.Y\nof: Jürgen\n",
-        r"compute/old\.yaml: cannot be read as yaml",
-    ),
     "strategy=notes": ("notes.yaml", "a: 1\n", r"^strategy=notes: .*notes\.yaml has no _target_ at its beginning"),
 }
 

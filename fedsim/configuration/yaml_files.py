@@ -1,0 +1,91 @@
+"""Reads the yaml files that users write, in the encodings in which editors save them."""
+
+from __future__ import annotations
+
+import codecs
+from pathlib import Path
+from typing import Any
+
+import yaml
+from omegaconf import OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+
+from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.files import MAXIMUM_DEPTH, MAXIMUM_TEXT, open_plain
+
+SUFFIXES = (".yaml", ".yml")
+"""The ends of the names of yaml files, the preferred one first."""
+
+MAXIMUM_VALUES = 100_000
+"""The largest number of values that the aliases (``*name``) of a file may stand for."""
+
+
+def decode(content: bytes) -> str:
+    """Return the text of a yaml file: UTF-16 after its byte-order mark, else UTF-8, or if that fails, cp1252."""
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        text = content.decode("utf-16", errors="replace")
+    else:
+        try:
+            text = content.decode("utf-8-sig")
+        except UnicodeDecodeError:
+            text = content.decode("cp1252", errors="replace")
+    return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def yaml_source(path: Path) -> str:
+    """Return the text of a yaml file.
+
+    Raises:
+        ConfigError: if the file cannot be read, or is larger than ``MAXIMUM_TEXT``.
+    """
+    try:
+        with open_plain(path) as file:
+            content = file.read(MAXIMUM_TEXT + 1)
+    except OSError as error:
+        raise ConfigError(f"{path}: cannot be read as yaml: {error.strerror}") from None
+    if len(content) > MAXIMUM_TEXT:
+        raise ConfigError(f"{path}: cannot be read as yaml: is larger than {MAXIMUM_TEXT:,} bytes")
+    return decode(content)
+
+
+def read_settings(path: Path) -> dict[str, Any]:
+    """Return the mapping in a yaml file as plain values. References such as ``${seed}`` stay text.
+
+    Raises:
+        ConfigError: if the file cannot be read; the message names the file and, if possible, the line.
+    """
+    text = yaml_source(path)
+    try:
+        _check_size(text)
+        if not isinstance(yaml.compose(text, yaml.SafeLoader), yaml.MappingNode | None):
+            raise ConfigError(f"{path}: must contain settings as key: value")
+        config = OmegaConf.create(text)  # unlike PyYAML, it reads 1e-3 as a number and rejects a repeated key
+    except ConfigError:
+        raise
+    except (ValueError, yaml.YAMLError, OmegaConfBaseException) as error:
+        mark = getattr(error, "problem_mark", None)  # errors of yaml have the position and a short description
+        where = f"{path} line {mark.line + 1}" if mark else path
+        what = getattr(error, "problem", None) or error_text(error)
+        raise ConfigError(f"{where}: cannot be read as yaml: {what}") from None
+    values: Any = OmegaConf.to_container(config)
+    return dict(values)
+
+
+def _check_size(text: str) -> None:
+    """Raise a ValueError if a text is nested too deeply, or its aliases would not fit into memory when expanded."""
+    values, aliased = 0, 0
+    size_of: dict[str | None, int] = {}
+    opened: list[tuple[str | None, int]] = []  # anchor of each open collection, and the number of values before it
+    for event in yaml.parse(text, yaml.SafeLoader):
+        if isinstance(event, yaml.CollectionStartEvent):
+            opened.append((event.anchor, values))
+            size_of[event.anchor] = MAXIMUM_VALUES + 1  # an alias within its own anchor has no end
+        elif isinstance(event, yaml.CollectionEndEvent):
+            anchor, before = opened.pop()
+            size_of[anchor] = values - before
+        size = size_of.get(event.anchor, 1) if isinstance(event, yaml.AliasEvent) else 1
+        values, aliased = values + size, aliased + size - 1
+        if len(opened) > MAXIMUM_DEPTH:
+            raise ValueError(f"is nested more than {MAXIMUM_DEPTH} levels deep")
+        if aliased >= MAXIMUM_VALUES:
+            raise ValueError(f"its aliases stand for more than {MAXIMUM_VALUES:,} values")
