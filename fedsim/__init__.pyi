@@ -70,5 +70,6 @@ from .strategy import Reference as Reference
 from .strategy import Round as Round
 from .strategy import Strategy as Strategy
 from .strategy import Synchronous as Synchronous
+from .studies import compare as compare
 from .topology import Ring as Ring
 from .topology import Topology as Topology

@@ -26,11 +26,27 @@ examples:
   fedsim run                                        a first run: FedAvg on images that come with fedsim
   fedsim run strategy=fedbuff rounds=60 seed=1      a different strategy and seed
   fedsim run -m strategy=fedavg,fedbuff seed=0,1,2  a sweep
+  fedsim compare study.yaml                         tune several methods, and compare them on new seeds
   fedsim resume runs/2026-01-31_12-00-00            continue a run that was stopped
   fedsim report runs/2026-01-31_12-00-00            table and figure of a sweep
   fedsim plot timeline runs/2026-01-31_12-00-00     one figure: what the clients did when
   fedsim deploy strategy=fedbuff rounds=2 --local 2  a real run on Flower, with processes on this machine
   fedsim run --help                                 all settings, with their choices and units
+"""
+
+COMPARE_EPILOG = """\
+a study:
+  settings: {clients: 20, compute: exponential}  # shared by all methods; keys as for fedsim run
+  budget: {time_limit: 60}                       # or updates, bytes, rounds; there is no other limit
+  seeds: [0, 1, 2]                               # of the final runs
+  tuning: {seeds: [100], by: final}              # by: final, best, mean, or time to the target
+  target: 0.7                                    # also optional: metric, better, baseline
+  methods:
+    FedAvg: {strategy: fedavg, grid: {local.lr: [0.03, 0.1, 0.3]}}
+    FedBuff: {strategy: fedbuff, local.lr: 0.1}
+    Centralized: {strategy: centralized, epochs: 20}
+
+only budget and methods are required; run the same command again to continue
 """
 
 TRACES_EPILOG = """\
@@ -69,7 +85,7 @@ examples:
   fedsim plot timeline runs/mine/fedbuff_seed0 --out timeline.pdf
 """
 
-COMMANDS = ("run", "resume", "deploy", "report", "plot", "list", "data", "traces", "doctor")
+COMMANDS = ("run", "compare", "resume", "deploy", "report", "plot", "list", "data", "traces", "doctor")
 """The subcommands that tab completion suggests. ``superlink`` and ``supernode`` are missing, because users copy these
 commands from the output of ``fedsim deploy``."""
 
@@ -162,6 +178,9 @@ def _run_subcommand(given: list[str]) -> int:
     if name == "resume":  # move the flags to the end, because argparse does not allow them between the overrides
         given = sorted(given, key=lambda word: word in ("--allow-changes", "--trust"))
     options, words = _parser().parse_known_args(given)
+    if name == "compare":  # argparse leaves the overrides that follow a flag
+        options.overrides += [word for word in words if not word.startswith("-")]
+        words = [word for word in words if word.startswith("-")]
     if words and name != "run":
         raise ConfigError(f"unrecognized arguments: {' '.join(words)}")
     if options.command is None:
@@ -169,7 +188,7 @@ def _run_subcommand(given: list[str]) -> int:
         return 0
     if name == "run":
         return _run(options, words)
-    if name in ("report", "plot"):
+    if name in ("report", "plot", "compare"):
         _import_matplotlib()
     # All other options are arguments of the subcommand's function.
     arguments = {key: value for key, value in vars(options).items() if key not in ("command", "source", "function")}
@@ -215,6 +234,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--version", action="version", version=f"fedsim {__version__}")
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", parser_class=_Parser)
     _add_run_and_resume(commands)
+    _add_compare(commands)
     commands.add_parser("deploy", help="run one configuration on Flower, on this machine or on several")
     commands.add_parser("superlink", help="start the server of a deployment; fedsim deploy prints how", add_help=False)
     commands.add_parser("supernode", help="start a client of a deployment; fedsim deploy prints how", add_help=False)
@@ -248,6 +268,30 @@ def _add_run_and_resume(commands: argparse._SubParsersAction[_Parser]) -> None:
     resume.add_argument(
         "--trust", action="store_true", help="run the code that the configuration names, even if another user wrote it"
     )
+
+
+def _add_compare(commands: argparse._SubParsersAction[_Parser]) -> None:
+    compare = commands.add_parser(
+        "compare",
+        help="tune several methods, and compare them on new seeds with one budget",
+        description="Tune the methods of a study on validation data, run them on new seeds, write tables and figure.",
+        epilog=COMPARE_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    compare.set_defaults(function="fedsim.studies:main")
+    compare.add_argument("study", type=_path, metavar="FILE", help="the study, see below")
+    compare.add_argument(
+        "overrides", nargs="*", default=[], metavar="key=value", help="replace shared settings, the budget or the seeds"
+    )
+    compare.add_argument("--out", type=_path, metavar="DIR", help="as out=DIR; default: runs/NAME for NAME.yaml")
+    compare.add_argument("-j", "--jobs", type=int, metavar="N", help="runs at a time; default: one per core")
+    compare.add_argument("--address", metavar="HOST:PORT", help="spread the runs over this Ray cluster; auto finds one")
+    compare.add_argument("--trust", action="store_true", help="run the code that the study names, such as a strategy")
+    compare.add_argument("--allow-changes", action="store_true", help="continue runs although code has changed")
+    compare.add_argument("--format", default="rich", help="of the printed tables, as for fedsim report")
+    compare.add_argument("--html", action="store_true", help="also write report.html, a page with tables and figures")
+    compare.add_argument("--overwrite", action="store_true", help="also replace files that fedsim has not written")
 
 
 def _add_report(commands: argparse._SubParsersAction[_Parser]) -> None:

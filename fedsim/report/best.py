@@ -1,0 +1,91 @@
+"""``fedsim report --best``: finds the groups of a sweep that differ only in tuned settings, and keeps the best."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from fedsim.core.checks import suggest
+from fedsim.core.errors import ConfigError
+from fedsim.report.choice import Candidate, Choice, Criterion, choose
+from fedsim.runs import Run
+from fedsim.runs.groups import Groups, configuration_differences
+from fedsim.runs.loading import Warn
+
+
+def keep_best(
+    groups: Groups, keys: Sequence[str], criterion: Criterion, warn: Warn
+) -> tuple[dict[str, Sequence[Run]], dict[str, Choice]]:
+    """Return the best of all groups that differ only in ``keys``, and how each was chosen; both by label.
+
+    Args:
+        groups: runs by label.
+        keys: the tuned settings, such as ``local.lr`` or ``optimizer``.
+        criterion: what the runs are judged by.
+        warn: receives a line about each doubtful choice.
+
+    Raises:
+        ConfigError: if the runs do not differ in a key, or no group is complete.
+    """
+    differences = configuration_differences(groups)
+    tuned: set[str] = set()
+    for key in keys:
+        found = {name for name in differences for each in _stored_keys(key) if f"{name}.".startswith(f"{each}.")}
+        if not found:
+            hint = suggest(key, [name.removesuffix("._target_") for name in differences])
+            raise ConfigError(f"best={key}: the groups do not differ in this setting, {hint}")
+        tuned |= found
+    # The labels of each candidate, by the other settings and the tuned ones. An unfinished run has a label of its own.
+    methods: dict[tuple[str, ...], dict[tuple[str, ...], list[str]]] = {}
+    for index, label in enumerate(groups):
+        others = tuple(texts[index] for name, texts in differences.items() if name not in tuned)
+        own = tuple(texts[index] for name, texts in differences.items() if name in tuned)
+        methods.setdefault(others, {}).setdefault(own, []).append(label)
+    kept, choices = {}, {}
+    for method in methods.values():
+        labels = [min(each, key=lambda label: not groups[label][0].finished) for each in method.values()]
+        if len(labels) == 1:
+            kept |= {label: groups[label] for each in method.values() for label in each}
+            continue
+        runs = [[run for label in each for run in groups[label]] for each in method.values()]
+        name = ", ".join(part for part in labels[0].split(", ") if all(part in each.split(", ") for each in labels))
+        candidates = _candidates(name or "runs", runs, keys, warn)
+        choice = choose(name or "runs", candidates, criterion, warn)
+        for label, candidate in zip(labels, candidates, strict=True):
+            if candidate is choice.best:
+                kept[label], choices[label] = groups[label], choice
+    if not kept:
+        raise ConfigError(f"best={','.join(keys)}: every value has an unfinished run; complete the sweep first")
+    return kept, choices
+
+
+def _stored_keys(key: str) -> list[str]:
+    """Return the keys under which a run may store a setting. Runs from Python have the local rule in a subsection."""
+    return [key, key.replace("local.", "local.train.", 1)]
+
+
+def _value(run: Run, key: str) -> Any:
+    """Return the value of a setting, or the name of the choice in a group."""
+    value = next((each for each in map(run.setting, _stored_keys(key)) if each is not None), None)
+    if isinstance(value, dict) and "_target_" in value:
+        return (run.manifest.get("choices") or {}).get(key, value["_target_"])
+    return value
+
+
+def _candidates(name: str, runs: Sequence[Sequence[Run]], keys: Sequence[str], warn: Warn) -> list[Candidate]:
+    """Return a candidate for each list of runs, with the seeds that all have, because some seeds are easier."""
+    seeds = [{run.seed for run in each} for each in runs]
+    common = set.intersection(*seeds)
+    if any(each != common for each in seeds):
+        how = f"seeds {', '.join(sorted(map(str, common)))} decide" if common else "luck may decide"
+        warn(f"{name}: the tried settings have different seeds, so {how}")
+    varied = [key for key in keys if len({repr(_value(each[0], key)) for each in runs}) > 1] or keys
+    counted = [[run for run in each if run.seed in common or not common] for each in runs]
+    return [
+        Candidate(
+            {key: _value(each[0], key) for key in varied},
+            [run for run in each if run.finished],
+            failed=sum(not run.finished for run in each),
+        )
+        for each in counted
+    ]

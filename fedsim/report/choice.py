@@ -1,0 +1,224 @@
+"""Chooses the best of several tried settings on validation data, for studies and for ``fedsim report --best``.
+
+A *candidate* is one combination of the tried values, with a run for each seed. Its *score* is the mean over these runs
+of a number that a :class:`Criterion` computes from one column. No column with test data is read.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from fedsim.core.checks import check_choice
+from fedsim.core.errors import ConfigError
+from fedsim.core.log import METRIC_COLUMNS
+from fedsim.report.comparison import choose_target
+from fedsim.report.tables import NONE, TextTable
+from fedsim.runs import Run
+from fedsim.runs.loading import Warn
+from fedsim.runs.reference import is_reference
+from fedsim.simulation.divergence import explosion
+
+CRITERIA = ("final", "best", "mean", "time")
+"""What a run is judged by: the last value, the best one, the mean over virtual time, or the time to the target."""
+
+
+def validation_column(metric: str, columns: Collection[str], config: Mapping[str, Any]) -> str:
+    """Return the column by which a choice for ``metric`` is made, such as ``val_accuracy`` or ``nodes_val_loss``.
+
+    Problems with a known solution hold no examples out, so their metric itself is the result.
+
+    Args:
+        metric: name of the metric.
+        columns: names of the metrics of a run.
+        config: settings of this run.
+
+    Raises:
+        ConfigError: if the metric is only measured on test data.
+    """
+    words = metric.split("_")
+    for position in range(len(words)):
+        if (name := "_".join([*words[:position], "val", *words[position:]])) in columns:
+            return name
+    is_convex = str((config.get("problem") or {}).get("_target_")).startswith("fedsim.problems.convex")
+    if metric in columns and ("val" in words or words[-1] == "distance" or is_convex):
+        return metric
+    others = [name.removeprefix("val_") for name in columns if name.startswith("val_")]
+    remedy = f"take the metric {' or '.join(others)}" if others else "hold some out, as by problem.validation=0.1"
+    raise ConfigError(f"metric={metric}: is not measured on validation data, and test data must not decide; {remedy}")
+
+
+@dataclass(frozen=True)
+class Criterion:
+    """The number by which runs are ranked.
+
+    Attributes:
+        column: the result of :func:`validation_column`.
+        larger_is_better: which values of the column are better.
+        by: one of ``CRITERIA``.
+        level: the target, for ``by="time"``.
+    """
+
+    column: str
+    larger_is_better: bool
+    by: str = "final"
+    level: float | None = None
+
+    def __str__(self) -> str:
+        if self.by == "time":
+            return f"seconds to {self.column} {self.level:g}"
+        return f"{self.by} {self.column}"
+
+    def score(self, run: Run) -> float:
+        """Return the number of a run: NaN if it has no values, and an infinite time if it has missed the target."""
+        if not run.has_metric(self.column):
+            return math.nan
+        is_measured = ~np.isnan(run.column(self.column))
+        values, times = run.column(self.column)[is_measured], run.column("time")[is_measured]
+        if self.by == "time":
+            assert self.level is not None
+            reached = times[values >= self.level if self.larger_is_better else values <= self.level]
+            return float(reached[0]) if reached.size else math.inf
+        if self.by == "best":
+            return float(values.max() if self.larger_is_better else values.min())
+        if self.by == "mean" and times[-1] > times[0]:  # a value holds until the next evaluation
+            return float(np.average(values[:-1], weights=np.diff(times)))
+        return float(run.column(self.column)[-1])
+
+    def loss(self, runs: Sequence[Run]) -> float:
+        """Return the mean score of runs, with a sign such that smaller is better; infinity if it is not finite."""
+        mean = _mean(map(self.score, runs))
+        sign = -1 if self.larger_is_better and self.by != "time" else 1
+        return sign * mean if math.isfinite(mean) else math.inf
+
+    def has_diverged(self, run: Run) -> bool:
+        """Return whether a run has diverged according to its validation data."""
+        names = [str(name) for name in run.history.columns if name not in METRIC_COLUMNS and run.has_metric(str(name))]
+        usable = [name for name in names if "val" in name.split("_") and "client" not in name.split("_")]
+        # `explosion` skips columns with "val" in their names. Other than the last one, NaNs are missing evaluations.
+        metrics = {
+            name.replace("val_", ""): [*run.history[name][:-1].dropna(), run.column(name)[-1]]
+            for name in usable or [name for name in names if name == self.column]
+        }
+        last = replace(self, by="final").score(run)
+        return not math.isfinite(last) or explosion(metrics, run.outcomes, {}) is not None
+
+
+def _mean(values: Iterable[float]) -> float:
+    numbers = list(values)
+    return sum(numbers) / len(numbers) if numbers else math.nan
+
+
+def criterion_for(
+    runs: Sequence[Run], by: str, metric: str | None, better: str | None, level: float | None, warn: Warn
+) -> Criterion:
+    """Return the criterion for complete runs. ``metric`` and ``better`` have the defaults of a report.
+
+    Raises:
+        ConfigError: if the runs have no validation data for the metric, or ``by="time"`` has no ``level``.
+    """
+    check_choice("by", by, CRITERIA)
+    if by == "time" and level is None:
+        raise ConfigError("by=time: needs a target, such as 0.7")
+    target = choose_target({"": runs}, metric=metric, level=level, better=better, warn=warn)
+    columns = {str(name): None for run in runs for name in run.history.columns}
+    return Criterion(validation_column(target.metric, columns, runs[0].config), target.larger_is_better, by, level)
+
+
+class Candidate(NamedTuple):
+    """One combination of tried values by key, and its complete runs. ``failed`` counts its other runs."""
+
+    values: Mapping[str, Any]
+    runs: Sequence[Run]
+    failed: int = 0
+
+
+@dataclass(frozen=True)
+class Choice:
+    """The candidates of one method, and the best of them."""
+
+    candidates: Sequence[Candidate]
+    criterion: Criterion
+    best: Candidate | None
+    """None if every candidate has a run that has failed."""
+
+    def rows(self) -> list[tuple[str, float, str]]:
+        """Return for each candidate its values as a text, its score, and a remark such as ``chosen``."""
+        rows = []
+        for each in self.candidates:
+            remarks = {
+                "chosen": each is self.best,
+                "diverged": any(map(self.criterion.has_diverged, each.runs)),
+                "failed": each.failed,
+            }
+            score = _mean(map(self.criterion.score, each.runs))
+            rows.append((values_text(each.values), score, ", ".join(name for name in remarks if remarks[name])))
+        return rows
+
+
+def choose(label: str, candidates: Sequence[Candidate], criterion: Criterion, warn: Warn) -> Choice:
+    """Return the choice among the candidates of one method.
+
+    A candidate with a failed run is never chosen, and one with a diverged run only if all have one. Of equal scores,
+    the better final value wins, and then the smaller setting, so that the order of the candidates does not matter.
+
+    Args:
+        label: name of the method, for warnings.
+        candidates: all have the same keys.
+        criterion: what the runs are judged by.
+        warn: receives a line if the choice is doubtful, for example at the edge of the tried values.
+    """
+    if any(is_reference(run.config) for each in candidates for run in each.runs):
+        criterion = replace(criterion, by="final")  # only this value of a reference line is shown
+
+    def rank(each: Candidate) -> tuple[Any, ...]:
+        losses = criterion.loss(each.runs), replace(criterion, by="final").loss(each.runs)
+        order = [(0, value) if _is_number(value) else (1, str(value)) for _, value in sorted(each.values.items())]
+        return any(map(criterion.has_diverged, each.runs)), *losses, order
+
+    if failed := [values_text(each.values) for each in candidates if each.failed]:
+        warn(f"{label}: not all runs are complete, so these cannot be chosen: {'; '.join(failed)}")
+    best = min((each for each in candidates if not each.failed), key=rank, default=None)
+    if best is not None and rank(best)[0]:
+        warn(f"{label}: all tried settings have diverged; try smaller rates")
+    elif best is not None:
+        if criterion.by == "time" and math.isinf(criterion.loss(best.runs)):
+            warn(f"{label}: no setting has reached the target with all seeds, so the final value decides")
+        for key, value in best.values.items():
+            if side := _edge(value, [each.values[key] for each in candidates]):
+                warn(f"{label}: the best {key}={value} is at the edge of the grid; add a {side} value")
+    return Choice(candidates, criterion, best)
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, (int, float)) and not isinstance(value, bool)
+
+
+def _edge(value: Any, tried: Sequence[Any]) -> str | None:
+    """Return ``smaller`` or ``larger`` if a number is at this end of several. 0 is no edge: it turns a setting off."""
+    numbers = {each for each in tried if _is_number(each)}
+    if not _is_number(value) or len(numbers) < 2 or value == 0:
+        return None
+    return {min(numbers): "smaller", max(numbers): "larger"}.get(value)
+
+
+def values_text(values: Mapping[str, Any]) -> str:
+    """Return settings as on a command line, such as ``local.lr=0.1 optimizer=adam``."""
+    words = {None: "null", True: "true", False: "false"}
+    return " ".join(
+        f"{key}={words[value] if value is None or isinstance(value, bool) else value}" for key, value in values.items()
+    )
+
+
+def choice_table(choices: Mapping[str, Choice]) -> TextTable:
+    """Return the table with a row for each candidate, given the choice of each method by its label."""
+    rows = [
+        [label, values, NONE if math.isnan(score) else f"{score:.4g}", str(choice.criterion), remark]
+        for label, choice in choices.items()
+        for values, score, remark in choice.rows()
+    ]
+    return TextTable("tried settings, mean over seeds", ["method", "settings", "score", "criterion", "remark"], rows)

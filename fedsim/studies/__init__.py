@@ -1,0 +1,11 @@
+"""Studies: ``fedsim compare`` tunes several methods, and compares them on new seeds with one budget.
+
+A study is two sweeps and a report. ``file`` reads the study, ``trust`` rejects code that it names, ``plan`` turns it
+into checked runs, and ``launch`` or ``cluster`` runs them. ``command`` calls these steps, and ``result`` writes what
+they have found.
+"""
+
+from fedsim.studies.command import compare, main
+from fedsim.studies.result import StudyResult
+
+__all__ = ["StudyResult", "compare", "main"]

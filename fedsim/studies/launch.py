@@ -1,0 +1,76 @@
+"""Runs the planned runs of a study as one sweep, with any of Hydra's launchers."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from types import ModuleType
+
+from hydra._internal.callbacks import Callbacks
+from hydra.core.plugins import Plugins
+from hydra.core.utils import JobStatus
+from hydra.types import HydraContext, RunMode
+from omegaconf import open_dict
+
+from fedsim.configuration.compose import compose, initialized_hydra, quoted
+from fedsim.core.errors import error_text
+from fedsim.runs import Run, is_complete, load, print_warning
+from fedsim.studies.plan import PlannedRun
+from fedsim.sweeps.command import _compose_sweep, _plugin_settings
+from fedsim.sweeps.members import MemberRunner
+from fedsim.sweeps.naming import existing_names, member_key
+
+
+class Launch:
+    """Starts runs with a launcher of Hydra.
+
+    Args:
+        overrides: settings of Hydra, such as ``hydra/launcher=submitit_slurm``.
+        jobs: number of runs at a time; None for the launcher's default.
+        allow_changes: resume stopped runs although code or versions have changed.
+
+    Raises:
+        ConfigError: if there is no such launcher, or it has no such setting.
+    """
+
+    def __init__(self, overrides: Sequence[str], jobs: int | None, allow_changes: bool) -> None:
+        overrides = ["hydra.mode=MULTIRUN", *overrides]
+        self._overrides = [*overrides, *_plugin_settings(_compose_sweep(overrides), overrides, jobs)]
+        self._allow_changes = allow_changes
+
+    def __call__(self, runs: Sequence[PlannedRun], folder: Path, columns: Sequence[str]) -> None:
+        """Run what is not complete in ``folder``. ``columns`` are the settings for its ``index.csv``."""
+        config = compose([*self._overrides, f"hydra.sweep.dir={quoted(folder, literally=True)}"], RunMode.MULTIRUN)
+        with open_dict(config):
+            config.hydra.sweeper.params = dict.fromkeys(columns, "")
+        members = [[*each.overrides, f"hydra.sweep.subdir={quoted(each.name)}"] for each in runs]
+        with initialized_hydra() as hydra, without_main_script():
+            context = HydraContext(hydra.config_loader, Callbacks(config))
+            launcher = Plugins.instance().instantiate_launcher(context, MemberRunner(self._allow_changes), config)
+            for run, result in zip(runs, launcher.launch(members, initial_job_idx=0), strict=False):
+                if result.status is JobStatus.FAILED:  # fedsim's launcher has printed its errors
+                    print_warning(f"{run.name}: {error_text(result._return_value)}")
+
+
+@contextlib.contextmanager
+def without_main_script() -> Iterator[None]:
+    """Within the block, new processes do not import the user's script, which would start the same sweep again."""
+    script = sys.modules["__main__"]
+    sys.modules["__main__"] = ModuleType("__main__")
+    try:
+        yield
+    finally:
+        sys.modules["__main__"] = script
+
+
+def folders_of(runs: Sequence[PlannedRun], folder: Path) -> dict[str, Path]:
+    """Return the folder of each run by its name. A run that an earlier release has started may have another name."""
+    names = existing_names(folder, [each.config for each in runs])
+    return {each.name: folder / names.get(member_key(each.config, each.choices), each.name) for each in runs}
+
+
+def complete_runs(runs: Sequence[PlannedRun], folder: Path) -> dict[str, Run]:
+    """Return the results of those runs that are complete in ``folder``, by name."""
+    return {name: load(path) for name, path in folders_of(runs, folder).items() if is_complete(path)}

@@ -1,0 +1,175 @@
+"""Turns the methods of a study into the configurations of runs, and checks them before the first one starts."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from fedsim.configuration.assemble import Assembly
+from fedsim.configuration.compose import Composer, choice_names, quoted, resolved
+from fedsim.core.checks import check_accuracy, suggest
+from fedsim.core.errors import ConfigError
+from fedsim.report.choice import validation_column
+from fedsim.runs import main_metric
+from fedsim.runs.progress import LiveProgress
+from fedsim.runs.reference import is_reference
+from fedsim.strategy import Strategy
+from fedsim.studies.file import LIMITS, Method, Study
+from fedsim.studies.trust import check_config
+from fedsim.sweeps.members import data_key
+from fedsim.sweeps.naming import member_key
+
+OF_FEDERATIONS = (
+    "compression", "privacy", "attack", "selection", "round", "server", "aggregator", "topology", "strategy", "patience"
+)  # fmt: skip
+"""Shared settings that reference lines do not get."""
+
+ONE_EPOCH = {"local.epochs": 1, "local.steps": None}
+"""With these settings, a round of a reference line is an epoch."""
+
+NOT_OF_PROBLEMS = re.compile(r"(.*_)?(consensus|backdoor|epsilon)|(own_)?client_.*")
+"""Metrics that the engine adds to those of a problem."""
+
+
+class PlannedRun(NamedTuple):
+    """One run of a study.
+
+    Attributes:
+        name: name of its folder. It ends with a hash of the settings, so that a changed study never finds other runs.
+        overrides: its settings in Hydra's grammar.
+        config: the configuration as plain values.
+        choices: the name of the choice in each group.
+    """
+
+    name: str
+    overrides: Sequence[str]
+    config: dict[str, Any]
+    choices: dict[str, str]
+
+
+def as_override(key: str, value: Any) -> str:
+    """Return a setting in Hydra's grammar."""
+    return f"{key}={_value_text(value)}"
+
+
+def _value_text(value: Any) -> str:
+    if isinstance(value, Mapping):
+        return "{" + ",".join(f"{key}:{_value_text(each)}" for key, each in value.items()) + "}"
+    if isinstance(value, list):
+        return f"[{','.join(map(_value_text, value))}]"
+    if isinstance(value, str):
+        is_word = re.fullmatch(r"[a-z]\w*", value, re.ASCII) and value.lower() not in (
+            "null",
+            "true",
+            "false",
+            "inf",
+            "nan",
+        )
+        return value if is_word else quoted(value)
+    return "null" if value is None else str(value).lower()
+
+
+class Plan:
+    """The runs that a study may need. The constructor checks all of them.
+
+    Args:
+        study: the study.
+        hydra_overrides: settings of Hydra from the command line, such as its search path.
+        trust: allow code that is not part of fedsim.
+        rerun: replace runs that exist.
+
+    Raises:
+        ConfigError: naming the method and the setting.
+    """
+
+    def __init__(self, study: Study, hydra_overrides: Sequence[str], trust: bool, rerun: bool) -> None:
+        self.study, self._trust, self._rerun = study, trust, rerun
+        self.has_workers = False
+        """Whether some runs train in worker processes."""
+        self._search_path = [each for each in hydra_overrides if each.startswith("hydra.searchpath")]
+        self._composer = Composer()
+        self._shared: dict[tuple[str, str], dict[str, Any]] = {}
+        """The shared settings that a run uses, by label and values of the grid."""
+        self._metrics: dict[str, list[str]] = {}
+        """The names of the problem's metrics, by :func:`data_key`."""
+        points = [(method, point) for method in study.methods for point in method.points]
+        with LiveProgress("study") as progress:
+            for method, point in progress.show_each(points, "checking"):
+                with _naming(method):
+                    self._check(method, point)
+        for key, value in study.settings.items():
+            if not any(key in each for each in self._shared.values()):
+                raise ConfigError(f"{as_override(key, value)}: no method uses this shared setting; leave it out")
+
+    def runs(self, method: Method, point: Mapping[str, Any], seeds: Sequence[int]) -> list[PlannedRun]:
+        """Return a run for each seed, given a method and one combination of its grid."""
+        shared = self._shared[method.label, repr(point)]
+        return [self._compose(method, point, shared, seed) for seed in seeds]
+
+    def _compose(self, method: Method, point: Mapping[str, Any], shared: Mapping[str, Any], seed: int) -> PlannedRun:
+        limits = {"rounds": method.epochs} if method.epochs else self.study.budget
+        # An experiment may bring limits and a target, too.
+        settings = {**shared, **(ONE_EPOCH if method.epochs else {}), **method.settings, **point}
+        settings |= {**dict.fromkeys((*LIMITS, "target")), **limits, "seed": seed, "overwrite": self._rerun}
+        overrides = [as_override(key, value) for key, value in settings.items()]
+        composed = self._composer([*self._search_path, *overrides])
+        config, choices = resolved(composed), choice_names(composed.hydra)
+        if not self._trust:
+            check_config(config)
+        values = [f"{key.rpartition('.')[2]}-{value}" for key, value in point.items()]
+        readable = re.sub(r"[^\w.-]+", "-", "_".join([choices.get("strategy", "run"), *values]), flags=re.ASCII)[:100]
+        digest = hashlib.sha256(repr(member_key(config, choices)).encode()).hexdigest()[:10]
+        return PlannedRun(f"{readable}_seed{seed}_{digest}", overrides, config, choices)
+
+    def _check(self, method: Method, point: Mapping[str, Any]) -> None:
+        own = {*method.settings, *point, *(ONE_EPOCH if method.epochs else ())}
+        shared = {
+            key: value
+            for key, value in self.study.settings.items()
+            if key not in own and not (method.epochs and key.lstrip("+").partition(".")[0] in OF_FEDERATIONS)
+        }
+        is_tuned = len(method.points) > 1
+        run = self._compose(method, point, shared, (self.study.tuning_seeds if is_tuned else self.study.seeds)[0])
+        self._shared[method.label, repr(point)] = shared
+        if is_reference(run.config) and not method.epochs:
+            raise ConfigError("is a reference line, which has a budget of its own; add epochs: 20 or similar")
+        if method.epochs and not is_reference(run.config):
+            raise ConfigError(f"epochs={method.epochs}: is for centralized and local; did you mean local.epochs?")
+        assembly = Assembly({**run.config, "out": None}, run.choices)
+        self.has_workers |= run.choices["pool"] != "inline"
+        if not assembly.eval_every:
+            raise ConfigError("eval_every=0: a study needs evaluations; take 1 or more")
+        if (key := data_key(assembly)) not in self._metrics:
+            assembly.prepare()
+            self._metrics[key] = list(assembly.problem.evaluate(assembly.problem.initial()))
+        self._check_metric(assembly, self._metrics[key], is_tuned)
+
+    def _check_metric(self, assembly: Assembly, names: Sequence[str], is_tuned: bool) -> None:
+        """Check the study's metric and targets, given the names of the metrics of a run's problem."""
+        metric = self.study.metric or main_metric(names)
+        if metric is None:
+            if is_tuned:
+                raise ConfigError("grid: the problem has no metric by which a value could be chosen")
+            return
+        # Strategies add metrics, and evaluate further models, as in nodes_accuracy.
+        may_be_added = NOT_OF_PROBLEMS.fullmatch(metric) or any(metric.endswith(f"_{name}") for name in names)
+        has_own_metrics = type(assembly.strategy).metrics is not Strategy.metrics
+        if metric not in names and not may_be_added and not has_own_metrics:
+            raise ConfigError(f"metric={metric}: is not measured, {suggest(metric, names)}")
+        if is_tuned and metric in names:
+            validation_column(metric, names, assembly.config)
+        if metric == "accuracy":
+            for level in self.study.targets:
+                check_accuracy("target", level)
+
+
+@contextlib.contextmanager
+def _naming(method: Method) -> Iterator[None]:
+    """Within the block, errors begin with the label of a method."""
+    try:
+        yield
+    except ConfigError as error:
+        raise ConfigError(f"method {method.label}: {error}") from None

@@ -1,0 +1,57 @@
+"""Rejects code that a study file names, because the file, and the files beside it, may come from another person."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from fedsim.configuration.choices import CONFIG_FOLDER, EXECUTION, GROUPS, choices
+from fedsim.configuration.stored import reject_foreign_code
+from fedsim.core.checks import check_choice
+from fedsim.core.errors import ConfigError
+from fedsim.runs.parts import sections
+from fedsim.studies.file import Study
+
+REMEDY = "if you trust this study, add --trust (in Python trust=True)"
+
+
+def check_names(study: Study, given: Mapping[str, Any]) -> None:
+    """Reject settings that would import code or read the environment while configurations are composed.
+
+    Args:
+        study: the study.
+        given: the settings from the command line, which are the user's own.
+
+    Raises:
+        ConfigError: naming the setting.
+    """
+    pairs = [(key, value) for key, value in study.settings.items() if key not in given]
+    for method in study.methods:
+        pairs += [*method.settings.items(), *((key, each) for key, values in method.grid.items() for each in values)]
+    for key, value in pairs:
+        if reason := _danger(key.lstrip("+"), value):
+            raise ConfigError(f"{key}={value}: {reason}; {REMEDY}")
+
+
+def _danger(key: str, value: Any) -> str | None:
+    if key.partition(".")[0] in EXECUTION:
+        return "may reach other machines or folders, and belongs on the command line"
+    if "${" in str(value):
+        return "may call a resolver"
+    if "_target_" in key or any("_target_" in str(name) for _, section in sections(value) for name in section):
+        return "names code"
+    if key in GROUPS and value is not None:
+        files = choices(key, Path.cwd())
+        if not files[check_choice(key, value, files)].is_relative_to(CONFIG_FOLDER):
+            return "is not a choice of fedsim, and its file may name code"
+    return None
+
+
+def check_config(config: Mapping[str, Any]) -> None:
+    """Reject a composed configuration whose parts would run code that is not part of fedsim."""
+    try:
+        reject_foreign_code(Path(), config)
+    except ConfigError as error:  # its message is about a stored run
+        what = str(error).partition(", and its ")[2].rpartition("; ")[0]
+        raise ConfigError(f"its {what}; {REMEDY}") from None
