@@ -23,8 +23,9 @@ from fedsim.runs.loading import Warn
 from fedsim.runs.reference import is_reference
 from fedsim.simulation.divergence import explosion
 
-CRITERIA = ("final", "best", "mean", "time")
-"""What a run is judged by: the last value, the best one, the mean over virtual time, or the time to the target."""
+CRITERIA = ("final", "late", "best", "mean", "time")
+"""What a run is judged by: the last value, the mean of those in the last fifth of its time, the best one, the mean
+over virtual time, or the time to the target."""
 
 
 def validation_column(metric: str, columns: Collection[str], config: Mapping[str, Any]) -> str:
@@ -83,6 +84,8 @@ class Criterion:
             assert self.level is not None
             reached = times[values >= self.level if self.larger_is_better else values <= self.level]
             return float(reached[0]) if reached.size else math.inf
+        if self.by == "late":  # an evaluation at exactly four fifths is left out, however the product is rounded
+            return float(values[times >= min(0.8 * times[-1] * (1 + 1e-9), times[-1])].mean())
         if self.by == "best":
             return float(values.max() if self.larger_is_better else values.min())
         if self.by == "mean" and times[-1] > times[0]:  # a value holds until the next evaluation

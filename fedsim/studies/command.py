@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
-import shlex
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from fedsim.configuration.assemble import new_folder
 from fedsim.configuration.compose import parse, read_words, swept_values
+from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.checks import check_bool, check_choice, check_optional_int, check_path, parse_scalar
 from fedsim.core.errors import ConfigError, FedsimError, Interrupted
-from fedsim.core.files import read_yaml
+from fedsim.core.shell import override
 from fedsim.report.choice import Candidate, Choice, choose, criterion_for
 from fedsim.report.command import FORMATS
 from fedsim.runs import Run, print_warning
@@ -67,7 +69,7 @@ def compare(
         content, trust = study, True
     else:
         path = check_path("study", study)
-        content, out = read_yaml(path), Path("runs", path.stem) if out is None else out
+        content, out = read_settings(path), Path("runs", path.stem) if out is None else out
     described = read_study(content, changes)
     if not trust:
         check_names(described, changes)
@@ -82,7 +84,7 @@ def compare(
     try:
         result = _Stages(plan, folder, launch).run()
     except Interrupted as interruption:
-        how = f"run the same command again with {shlex.quote(f'out={folder}')}"
+        how = f"run the same command again with {override('out', folder)}"
         raise Interrupted(f"interrupted; to continue, {how}", interruption.signal) from None
     result.write(html, overwrite)
     return result
@@ -91,7 +93,9 @@ def compare(
 def main(study: str, overrides: Sequence[str], format: str = "rich", **options: Any) -> int:
     """Run ``fedsim compare`` with the ``options`` of :func:`compare`. Return 1 if a run has failed, else 0."""
     check_choice("format", format, FORMATS)
-    result = compare(study, *overrides, **options)
+    # With the formats for other programs, standard output contains only the tables.
+    with contextlib.redirect_stdout(sys.stdout if format == "rich" else sys.stderr):
+        result = compare(study, *overrides, **options)
     result.print(format)
     return 1 if result.failed else 0
 

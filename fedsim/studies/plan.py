@@ -23,7 +23,8 @@ from fedsim.sweeps.members import data_key
 from fedsim.sweeps.naming import member_key
 
 OF_FEDERATIONS = (
-    "compression", "privacy", "attack", "selection", "round", "server", "aggregator", "topology", "strategy", "patience"
+    "compression", "privacy", "attack", "selection", "round", "server", "aggregator", "topology", "strategy",
+    "availability", "faults", "patience",
 )  # fmt: skip
 """Shared settings that reference lines do not get."""
 
