@@ -33,11 +33,12 @@ defaults:
 seed: 0  # of all random numbers; the same configuration and seed give the same results
 clients: 100  # number of clients
 cohort: 10  # clients per round; in asynchronous methods, updates per round and clients at work
-rounds: 100  # stop after this many rounds; in asynchronous methods, `cohort` updates are a round
+rounds: 100  # stop after this many rounds; in asynchronous methods, `cohort` updates are a round; null: no limit
 time_limit: null  # stop after this many virtual seconds
 updates: null  # stop after this many updates received from clients
 bytes: null  # stop after this many bytes sent, up and down together
 target: null  # stop when the validation metric reaches this: accuracy in (0, 1], or distance from above
+patience: null  # stop after this many evaluations in a row without a better validation metric
 eval_every: 1  # rounds between evaluations; 0 never evaluates
 client_eval_every: 0  # rounds between evaluations on each client's own test examples (problem.client_test); 0 never
 initial: null  # file model.safetensors of another run to start from; null: a new model

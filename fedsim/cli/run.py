@@ -17,8 +17,9 @@ from fedsim.configuration.compose import compose_command, initialized_hydra
 from fedsim.configuration.stored import completed, reject_foreign_code
 from fedsim.core.checks import check_int, parse_scalar, suggest
 from fedsim.core.errors import ConfigError, FedsimError, error_text
-from fedsim.runs import Run, check_format, is_complete, load_unfinished, print_warning
-from fedsim.runs.identity import config_sha256
+from fedsim.runs import Run, check_format, find_setting, is_complete, load, print_warning
+from fedsim.runs.identity import config_sha256, stored_sha256
+from fedsim.runs.limits import LIMITS, load_continuable
 from fedsim.runs.progress import LiveProgress
 from fedsim.runs.recompute import follow
 from fedsim.runs.recorder import STARTED_IN
@@ -27,6 +28,11 @@ from fedsim.sweeps import sweep
 
 FLAGS = ("-m", "--multirun", "-j", "--jobs", "--allow-changes", "--cfg", "--help")
 """The flags of ``fedsim run``, to suggest one for a flag that does not exist."""
+
+CANNOT_CHANGE = (
+    f"cannot change in a run that is resumed; only {', '.join(EXECUTION)} can, and with checkpoint.keep_final=true the "
+    "budget"
+)
 
 
 def main(options: argparse.Namespace, words: Sequence[str]) -> int:
@@ -74,7 +80,7 @@ def _full_override(word: str) -> str:
 
 
 def resume(directory: str, overrides: Sequence[str], allow_changes: bool, trust: bool = False) -> int:
-    """Continue a run that was stopped, and return the exit status.
+    """Continue a run that was stopped, or give a run other limits, and return the exit status.
 
     The directory may come from another user. Then its configuration could name malicious code, and its settings could
     write to any path. Unless ``trust`` is True, such a run may therefore only use fedsim's classes, and the groups in
@@ -82,8 +88,8 @@ def resume(directory: str, overrides: Sequence[str], allow_changes: bool, trust:
 
     Args:
         directory: the run's directory.
-        overrides: settings of the groups in ``EXECUTION``; no others may change. If a group has an override, all its
-            other settings have their defaults.
+        overrides: settings of the groups in ``EXECUTION``, and with ``checkpoint.keep_final`` the limits; no others may
+            change. If a group has an override, all its other settings but ``keep_final`` have their defaults.
         allow_changes: continue although code or versions have changed since the start.
         trust: treat the run as if this user had started it.
 
@@ -92,20 +98,32 @@ def resume(directory: str, overrides: Sequence[str], allow_changes: bool, trust:
     """
     path = follow(Path(directory))
     check_format(path)
-    if is_complete(path):
+    limits = [each for each in overrides if each.partition("=")[0] in LIMITS]
+    overrides = [each for each in overrides if each not in limits]
+    for each in overrides:
+        if re.split(r"[.=]", each)[0] not in EXECUTION:
+            raise ConfigError(f"{each}: {CANNOT_CHANGE}")
+    if is_complete(path) and not (limits and _with_limits(load(path).config, limits) != load(path).config):
         print(f"{path}: this run is complete already")
         return 0
-    stopped = load_unfinished(path)
+    stopped = load_continuable(path)
     choices, config = stopped.manifest["choices"], dict(stopped.config)
     if not choices:
         raise ConfigError(
             f"{path}: was started in Python; call fedsim.simulate(..., resume=True) with the same arguments"
         )
-    if config_sha256(config) != stopped.manifest["config_sha256"]:
+    if config_sha256(config) != stored_sha256(stopped):
         raise ConfigError(f"{path / 'config.yaml'}: has changed since the run was started")
-    for each in overrides:
-        if re.split(r"[.=]", each)[0] not in EXECUTION:
-            raise ConfigError(f"{each}: cannot change in a run that is resumed; only {', '.join(EXECUTION)} can")
+    if limits and (limited := _with_limits(config, limits)) != config:
+        if not (stopped.setting("checkpoint.keep_final") or "checkpoint.keep_final=true" in overrides):
+            raise ConfigError(f"{limits[0]}: {CANNOT_CHANGE}")
+        config = limited
+    if stopped.manifest.get("clock") == "wall":
+        if config != stopped.config:
+            raise ConfigError(f"{limits[0]}: the budget of a deployment cannot change; start another one with initial=")
+        from fedsim.cli.resume import resume_deployment  # late, because it imports Flower
+
+        return resume_deployment(path, _execution_settings(overrides, choices), allow_changes, trust)
     trusted = trust or is_trusted(path)
     try:
         return _resume(path, config, choices, overrides, allow_changes, trusted)
@@ -115,6 +133,16 @@ def resume(directory: str, overrides: Sequence[str], allow_changes: bool, trust:
         if folder is None or not re.search(r"--trust|_target_=|\.path=|^initial=", str(error)):
             raise
         raise ConfigError(f"{error}; the run was started in {folder}, resume it from there") from None
+
+
+def _with_limits(config: Mapping[str, Any], overrides: Sequence[str]) -> dict[str, Any]:
+    """Return a configuration with other limits. A schedule of rates that was as long as the run stays so."""
+    composed, _ = compose_command(overrides, "and fedsim resume continues one run")
+    given = {key: parse_scalar(composed[key]) for key in (each.partition("=")[0] for each in overrides)}
+    changed = {**config, **{key: value for key, value in given.items() if value != config.get(key)}}
+    if given.get("rounds") and config.get("rounds") and find_setting(config, "schedule.rounds") == config["rounds"]:
+        changed["schedule"] = {**config["schedule"], "rounds": given["rounds"]}
+    return changed
 
 
 def _resume(
@@ -130,7 +158,9 @@ def _resume(
         reject_foreign_code(path, config)
     if overrides or not trusted:
         changed = _execution_settings(overrides, choices if trusted else None)
-        if not trusted and any(config.get(group) != settings for group, settings in changed.items()):
+        if "checkpoint" in changed and not any(each.startswith("checkpoint.keep_final=") for each in overrides):
+            changed["checkpoint"]["keep_final"] = find_setting(config, "checkpoint.keep_final") is True
+        if not trusted and any(_differs(config.get(group), settings) for group, settings in changed.items()):
             how = f"{', '.join(EXECUTION)} are taken from this command line"
             print_warning(f"{path}: was started by another user or in another folder, so {how}")
         config |= changed
@@ -146,6 +176,11 @@ def _resume(
             raise FedsimError(f"{path}: its checkpoint does not fit its configuration ({error_text(error)})") from error
     print(run.describe())
     return 0
+
+
+def _differs(stored: Any, settings: Mapping[str, Any]) -> bool:
+    """Return whether a stored group has other values than ``settings``, which may have gained keys since."""
+    return not isinstance(stored, Mapping) or any(settings.get(key) != value for key, value in stored.items())
 
 
 def _execution_settings(overrides: Sequence[str], choices: Mapping[str, str] | None) -> dict[str, Any]:

@@ -35,13 +35,15 @@ from fedsim.problems import Problem
 from fedsim.runs import Run, preset_values
 from fedsim.runs.checkpoint import CheckpointSchedule
 from fedsim.runs.directory import check_free
+from fedsim.runs.limits import LIMITS
+from fedsim.runs.migrations import OLD_BEHAVIOUR
 from fedsim.runs.simulate import (
     MAXIMUM_CLIENTS,
     Observer,
     check_client_evaluation,
     simulate,
 )
-from fedsim.runs.target import check_target
+from fedsim.runs.target import check_patience, check_target
 from fedsim.runs.tracking import Tracker
 from fedsim.runs.unused import CHANNEL_PARTS, check_unused
 from fedsim.simulation import Stop
@@ -52,7 +54,7 @@ from fedsim.strategy import Round, Strategy
 from fedsim.topology import Topology
 
 RUN_KEYS = (
-    "seed", "clients", "cohort", "rounds", "time_limit", "updates", "bytes", "target", "eval_every",
+    "seed", "clients", "cohort", "rounds", "time_limit", "updates", "bytes", "target", "patience", "eval_every",
     "client_eval_every", "initial", "out", "overwrite",
 )  # fmt: skip
 """The settings of a run that belong to no group."""
@@ -102,6 +104,7 @@ class Assembly:
 
     def __init__(self, config: Mapping[str, Any], choices: Mapping[str, str], strict: bool = True) -> None:
         self.choices, self._strict = dict(choices), strict
+        config = {**config, **{key: value for key, value in OLD_BEHAVIOUR.get("", {}).items() if key not in config}}
         for key, value in config.items():
             if key not in RUN_KEYS and key not in GROUPS:
                 raise ConfigError(unknown_key(f"{key}={value}", (*RUN_KEYS, *GROUPS), choices))
@@ -116,7 +119,7 @@ class Assembly:
         self.cohort = check_int("cohort", config["cohort"], minimum=1)
         self.eval_every = check_int("eval_every", config["eval_every"])
         self.client_eval_every = check_int("client_eval_every", config["client_eval_every"])
-        self.stop = Stop(config["rounds"], config["time_limit"], config["updates"], config["bytes"], config["target"])
+        self.stop = Stop(**{key: config[key] for key in LIMITS})
         self.initial = config["initial"]
         self.overwrite = check_bool("overwrite", config["overwrite"])
         # A user's constructor may draw numbers from the global random generators.
@@ -159,6 +162,8 @@ class Assembly:
         self.strategy.check(self.clients)
         if self.stop.target is not None:
             check_target(self.problem, self.stop.target, self.eval_every)
+        if self.stop.patience is not None:
+            check_patience(self.problem, self.stop.patience, self.eval_every)
         check_client_evaluation(self.problem, self.client_eval_every, self.eval_every)
         self.out = Path(str(config["out"])) if config["out"] is not None else None
         self.tracker.check(self.out)

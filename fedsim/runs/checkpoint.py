@@ -71,7 +71,10 @@ class CheckpointSchedule:
         own_models: whether to write the personal model of each client to the folder ``own_models`` at the end.
         client_gigabytes: memory for the state of all clients, in GB; the rest is kept on the disk, with the same
             results. None for no limit.
+        keep_final: whether to keep the state at the end, so that the run can be continued with a larger budget.
     """
+
+    keep_final = False  # for subclasses with a constructor of their own
 
     def __init__(
         self,
@@ -79,11 +82,13 @@ class CheckpointSchedule:
         events: int | None = None,
         own_models: bool = False,
         client_gigabytes: float | None = None,
+        keep_final: bool = False,
     ) -> None:
         self.seconds = check_optional_number("seconds", seconds, above=0)
         self.events = check_optional_int("events", events, minimum=1)
         self.own_models = check_bool("own_models", own_models)
         self.client_gigabytes = check_optional_number("client_gigabytes", client_gigabytes, minimum=0)
+        self.keep_final = check_bool("keep_final", keep_final)
 
     def after(self, seconds: float, events: int) -> NextCheckpoint:
         """Return when to save the next checkpoint, given the time and the number of events at the last checkpoint."""

@@ -40,20 +40,25 @@ APPENDED_TABLES = {"events": EVENT_COLUMNS, "links": LINK_COLUMNS}
 """The tables to which parts are added during the run, with their columns. Other tables have one part, which is
 replaced."""
 
+BEST = "best_"
+"""Prefix of the files and folders of the best model. The rest of their names is that of the final model."""
+
 LAST_FILES = ("model.safetensors", "summary.json", "manifest.json")
 """Files written at the end of a run, in this order."""
 
 RUN_FOLDERS = ("metrics.parquet", "events.parquet", "clients.parquet", "links.parquet", "checkpoint", "logs", "figures",
-           "tensorboard", "own_models", "pretrained")  # fmt: skip
+           "tensorboard", "own_models", "pretrained", "best_own_models", "best_pretrained")  # fmt: skip
 """Names of all folders in a run directory."""
 
 RUN_FILES = re.compile(
     rf"{re.escape(MARKER)}|config\.yaml|run\.log|{'|'.join(map(re.escape, LAST_FILES))}"
     rf"|(metrics|events|clients|links)\.parquet/{PART.pattern}"
     r"|checkpoint/(identity\.json|signature|reserve|checkpoint-\d{6,}|state-[0-9a-f]{32})"
-    r"|logs/[^/]+\.log|tensorboard/events\.out\.tfevents\.[^/]+|own_models/\d+\.safetensors"
+    r"|logs/[^/]+\.log|tensorboard/events\.out\.tfevents\.[^/]+|(best_)?own_models/\d+\.safetensors"
+    r"|checkpoint/(deployment\.json|releases\.json|node-[0-9a-f]{32}-\d+\.safetensors)"
+    r"|best_model\.safetensors"
     # The files that transformers and peft write for a model and its tokenizer.
-    r"|pretrained/(README\.md|(\w+_)?config\.json|(adapter_)?model(-\d+-of-\d+)?\.safetensors(\.index\.json)?"
+    r"|(best_)?pretrained/(README\.md|(\w+_)?config\.json|(adapter_)?model(-\d+-of-\d+)?\.safetensors(\.index\.json)?"
     r"|(tokenizer|vocab|merges|added_tokens|special_tokens_map|spiece|sentencepiece\.bpe)\.(json|txt|model)"
     r"|chat_template\.jinja|(modeling|configuration|tokenization)_\w+\.py)"
 )
@@ -225,6 +230,8 @@ class RunDirectory:
         """Delete the checkpoints of a finished run, after its last files are on the disk."""
         for name in (*LAST_FILES, *(f"{table}.parquet/{PART_NAME.format(0)}" for table in ("metrics", "clients"))):
             sync(self.path / name)
+        with contextlib.suppress(FileNotFoundError):
+            sync(self.path / f"{BEST}model.safetensors")
         sync(self.path)
         for file in _list_content(self.path, "checkpoint").run_files:
             file.unlink()
@@ -246,7 +253,7 @@ def check_free(path: Path, overwrite: bool) -> None:
     try:
         if not os.path.lexists(path):
             return
-        if path.is_symlink() or not path.is_dir():
+        if not path.is_dir():
             raise ConfigError(f"out={path}: is not a directory, give one that does not exist yet")
         if not any(path.iterdir()):
             return

@@ -16,7 +16,6 @@ import sys
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from importlib import metadata
-from itertools import islice
 from pathlib import Path
 from types import FunctionType, SimpleNamespace
 from typing import Any
@@ -53,6 +52,9 @@ PREPARED = (*Problem.__annotations__, *LabelledProblem.__annotations__)
 
 PLAIN_TYPES = (bool, int, float, str, type(None))
 """Types of values that YAML represents directly."""
+
+NEXT_CONFIG = "next_config_sha256"
+"""Key of an identity while a run gets other limits. A process that is killed then leaves either ``config.yaml``."""
 
 MAXIMUM_FILES = 3
 """Maximum number of changed files that a message names."""
@@ -207,13 +209,22 @@ def changed_setting(stored: Run, config: Mapping[str, Any], identity: Mapping[st
 
     Settings that were added after the stored run are no difference if they have the values of the old behaviour.
     """
-    stored_sha256 = stored.manifest.get("config_sha256")
-    if stored_sha256 == identity["config_sha256"]:
-        return ""
-    if stored_sha256 != config_sha256(stored.config):
-        return "its config.yaml was edited"
-    changes = changed_settings((_hashed(stored.config), stored.manifest), (_hashed(config), identity))
-    return "; ".join(islice(changes, most))
+    return "; ".join(setting_changes(stored, config, identity)[:most])
+
+
+def setting_changes(stored: Run, config: Mapping[str, Any], identity: Mapping[str, Any]) -> list[str]:
+    """Return all texts of :func:`changed_setting`. Each begins with ``key=``, unless ``config.yaml`` was edited."""
+    if stored_sha256(stored) == identity["config_sha256"]:
+        return []
+    if stored_sha256(stored) != config_sha256(stored.config):
+        return ["its config.yaml was edited"]
+    return changed_settings((_hashed(stored.config), stored.manifest), (_hashed(config), identity))
+
+
+def stored_sha256(run: Run) -> Any:
+    """Return the hash of the configuration that fedsim has written for a run."""
+    upcoming = run.manifest.get(NEXT_CONFIG)
+    return upcoming if upcoming and upcoming == config_sha256(run.config) else run.manifest.get("config_sha256")
 
 
 def _hashed(config: Mapping[str, Any]) -> Any:

@@ -30,7 +30,7 @@ STEPS: dict[int, Callable[[Mapping[str, Any], Mapping[str, Any]], Stored]] = {0:
 A step must accept its own results, because a resumed run keeps its ``config.yaml``. New settings need no step.
 """
 
-OLD_BEHAVIOUR: dict[str, dict[str, Any]] = {}
+OLD_BEHAVIOUR: dict[str, dict[str, Any]] = {"": {"patience": None}}
 """Values of new settings for stored runs that lack them, where the default of the constructor changes the behaviour.
 
 Keys are stored names of classes, whose entries hold for subclasses, too. The key ``""`` is for the top level of a

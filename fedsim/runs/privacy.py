@@ -19,6 +19,7 @@ REMEDIES = {
     "pooled categories": "a client's own value adds a feature; encode such columns by a public list of values",
     "the losses that select clients": "they are sent without noise; set selection=random",
     "colluding attackers": "they see honest updates without noise; set privacy.noise_by=client",
+    "early stopping": "it reads validation examples of clients without noise; leave out patience",
 }
 """What an epsilon may not cover, with the reason and the remedy."""
 
@@ -79,11 +80,17 @@ def guarantee_so_far(sim: Simulation) -> Guarantee | None:
         **dict.fromkeys(sim.strategy.not_private, True),
         "the losses that select clients": sim.selection.reads_losses,
         "colluding attackers": channel.attackers and channel.attack.colludes and not channel.clients_add_noise,
+        "early stopping": sim.limits.patience is not None and _validates_on_clients(sim),
         # Only before a checkpoint of fedsim 0.1.
         "rounds without noise": sim.strategy.publishes_noise_alone and sim.version < sim.round,
     }
     privacy, not_covered = accountant.privacy, tuple(name for name, leaks_data in leaks.items() if leaks_data)
     return Guarantee(accountant.epsilon(), privacy.delta, accountant.neighbours, privacy.noise_multiplier, not_covered)
+
+
+def _validates_on_clients(sim: Simulation) -> bool:
+    """Return whether the validation metric is measured on examples of clients, and not on those of the server."""
+    return "validation" in sim.problem.client_parts and not len(getattr(sim.problem, "val_y", ()))
 
 
 def announce_privacy(sim: Simulation) -> None:
@@ -103,6 +110,11 @@ def announce_privacy(sim: Simulation) -> None:
     warn_of_spare_noise(sim)
     for name in guarantee.not_covered:
         logger.warning("privacy: epsilon does not cover %s%s", name, f": {REMEDIES[name]}" if name in REMEDIES else "")
+    if sim.evaluation.every and _validates_on_clients(sim):
+        logger.warning(
+            "privacy: epsilon does not cover the choice of the best model, which reads validation examples of clients "
+            "without noise; publish model.safetensors, not best_model.safetensors"
+        )
     if sim.channel.noise_source is sim.randomness:
         logger.warning(
             "privacy: the noise of a simulation follows from its seed and can be subtracted, so do not publish its "

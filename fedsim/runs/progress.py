@@ -106,8 +106,8 @@ class LiveProgress:
 def completed_share(sim: Simulation) -> float:
     """Return the completed share of a run, 0 to 1: the largest share of a limit (rounds, time, updates or bytes)."""
     reached = {"rounds": sim.round, "time_limit": sim.now, "updates": sim.updates, "bytes": sum(sim.bytes_moved())}
-    limits = vars(sim.limits)  # None for no limit; at least one is set
-    return min(1.0, max(float(reached[key] / limits[key]) for key in reached if limits[key]))
+    limits = vars(sim.limits)  # None for no limit; a run with only `patience` has no known length
+    return min(1.0, max((float(reached[key] / limits[key]) for key in reached if limits[key]), default=0.0))
 
 
 def status_line(sim: Simulation) -> str:

@@ -14,9 +14,7 @@ import shlex
 import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
-
-from torch import Tensor
+from typing import Any
 
 from fedsim.core import __version__
 from fedsim.core.errors import ConfigError, FedsimError, SimulationError, error_text
@@ -32,20 +30,17 @@ from fedsim.problems.frozen import FROZEN_HASH
 from fedsim.runs.added_state import complete_state
 from fedsim.runs.checkpoint import CheckpointFolder, CheckpointSchedule
 from fedsim.runs.directory import RunDirectory
-from fedsim.runs.identity import config_sha256, vector_sha256
-from fedsim.runs.loading import IDENTITY_FILE
-from fedsim.runs.model_files import final_tensors, write_model, write_pretrained
+from fedsim.runs.identity import NEXT_CONFIG, config_sha256, stored_sha256, vector_sha256
+from fedsim.runs.limits import FINAL_STATE, LIMITS, cut_short
+from fedsim.runs.loading import IDENTITY_FILE, load
 from fedsim.runs.parts import objects_of, with_nested
-from fedsim.runs.results import Run
+from fedsim.runs.results import Run, read_mapping
+from fedsim.runs.saved_models import SavedModels
 from fedsim.runs.serialization import CheckpointError
 from fedsim.runs.stored_names import is_fedsim
 from fedsim.runs.summary import client_table, summarise
-from fedsim.runs.trust import SIGNATURE_FILE, sign
+from fedsim.runs.trust import SIGNATURE_FILE, is_trusted, sign
 from fedsim.simulation.engine import Simulation
-from fedsim.simulation.evaluation import personal_models
-
-if TYPE_CHECKING:
-    pass
 
 logger = logging.getLogger("fedsim")
 
@@ -54,6 +49,9 @@ TERMINAL = logging.lastResort or logging.NullHandler()
 
 STARTED_IN = "started_in"
 """Key of an identity: the folder from which the run imports code and reads files, relative to the run directory."""
+
+CONTINUED = "continued"
+"""Key of an identity: the earlier limits, for each time that the run has got new ones."""
 
 RESERVED_FOR_ROWS = 2**18
 """Number of bytes on the disk that are reserved for the last rows of a run, see :meth:`CheckpointFolder.reserve`."""
@@ -96,8 +94,8 @@ class Recorder:
         """Whether :meth:`_check_state` was called, which happens after the first instant."""
         self._can_resume = True
         """False if the state cannot be saved, so that the run cannot be resumed."""
-        self._saved_model: Tensor | None = None
-        """The model that is in ``model.safetensors``."""
+        self._models: SavedModels
+        self._has_final_state = False
         if directory is not None:
             self.config["out"] = shown(directory.path)
 
@@ -107,6 +105,7 @@ class Recorder:
         Raises:
             ConfigError: if the files cannot be written.
         """
+        self._prepare_models(sim)
         if self.directory is not None:
             self._checkpoints = _checkpoint_folder(self.directory, sim)
             config = yaml_text(self.config)
@@ -127,6 +126,7 @@ class Recorder:
         """Restore the state of ``sim`` from the newest checkpoint. Without a checkpoint the run starts again.
 
         Raises:
+            ConfigError: if the run has got other limits, and has reached one of them already.
             FedsimError: if there are checkpoints but none can be read, or tables are damaged.
         """
         assert self.directory is not None
@@ -135,7 +135,9 @@ class Recorder:
             write(log, open_plain(log))  # replace the file by a copy, because it may be a hard link to another file
         self._open_log(log)
         self._checkpoints = _checkpoint_folder(self.directory, sim)
-        saved = self._checkpoints.newest()
+        self._prepare_models(sim)
+        stored, saved = load(self.directory.path), self._checkpoints.newest()
+        has_new_limits = stored_sha256(stored) != self.identity["config_sha256"]
         if saved is None:
             self.directory.truncate({}, {})
             logger.info("run resumed without a checkpoint: it starts from the beginning")
@@ -151,6 +153,9 @@ class Recorder:
                 if has_new_settings or self.identity.get("changed_on_resume"):
                     complete_state(state, sim.snapshot(), self._checkpoints.shared.values())
                 sim.restore(state, events, links)
+                if has_new_limits:
+                    _check_not_over(sim)
+                (self.directory.path / "manifest.json").unlink(missing_ok=True)  # before the run loses its last rows
                 self.directory.truncate(part_counts, row_counts)
                 self._started -= saved["wall_seconds"]  # so that the manifest has the time of all parts of the run
             except ConfigError:
@@ -158,10 +163,27 @@ class Recorder:
             except (LookupError, TypeError, AttributeError, ValueError) as error:
                 why = f"the checkpoint belongs to another run ({error_text(error)})"
                 raise FedsimError(f"{self._checkpoints.path}: {why}") from error
+            self._has_final_state = self.schedule.keep_final and sim.stopped is not None
             logger.info("run resumed at %.6g s of virtual time, %d updates", sim.now, sim.updates)
         self._next_checkpoint = self.schedule.after(time.monotonic(), sim.queue.handled)
+        if has_new_limits:
+            with self._disk_errors(sim):
+                self._replace_config(self.directory, stored)
         self.directory.write_json(IDENTITY_FILE, self.identity)  # code and versions may have changed since the start
         self._show_warnings()
+
+    def _replace_config(self, directory: RunDirectory, stored: Run) -> None:
+        """Write the configuration with the new limits. The run can be resumed after each of these steps."""
+        config, was_trusted = yaml_text(self.config), is_trusted(directory.path)
+        hashes = {"config_sha256": stored_sha256(stored), NEXT_CONFIG: self.identity["config_sha256"]}
+        directory.write_json(IDENTITY_FILE, {**read_mapping(directory.path / IDENTITY_FILE), **hashes})
+        write(directory.path / "config.yaml", [config.encode()], wait=True)
+        if was_trusted:
+            write(directory.path / SIGNATURE_FILE, [sign(config).encode()])
+
+    def _prepare_models(self, sim: Simulation) -> None:
+        folder = self.directory and self.directory.path
+        self._models = SavedModels(sim, folder, self.identity.get(FROZEN_HASH), self.schedule.own_models)
 
     def _show_warnings(self) -> None:
         """Print warnings, as Python does in a program without handlers for logging; ``run.log`` is such a handler."""
@@ -186,13 +208,14 @@ class Recorder:
             self._check_state(sim)
         now = time.monotonic()
         is_due = now >= self._next_checkpoint.seconds or sim.queue.handled >= self._next_checkpoint.events
-        if self._can_resume and is_due:
-            self.save(sim)
+        is_final = sim.stopped is not None and self.schedule.keep_final  # the end of the run closes the open tasks
+        if self._can_resume and (is_due or is_final):
+            self._has_final_state = self.save(sim) and is_final
             return
         # If there are no checkpoints, the first new model is saved at once, because its training may have taken hours.
-        if not self._can_resume and (is_due or (self._saved_model is None and sim.version > 0)):
+        if not self._can_resume and (is_due or (not self._models.written and sim.version > 0)):
             with self._disk_errors(sim):
-                self._write_model(self.directory, sim)
+                self._models.write_current()
             self._next_checkpoint = self.schedule.after(time.monotonic(), sim.queue.handled)
         if now - self._last_write > self.FLUSH_SECONDS:
             with self._disk_errors(sim):
@@ -236,7 +259,7 @@ class Recorder:
         self._write_records(directory, sim)
         self._next_checkpoint = self.schedule.after(time.monotonic(), sim.queue.handled)
         if not self._can_resume:
-            self._write_model(directory, sim)
+            self._models.write_current()
             return
         wall_seconds = time.monotonic() - self._started
         try:
@@ -245,17 +268,8 @@ class Recorder:
             )
         except CheckpointError as error:
             self._disable_resume(f"its state {error}")
-
-    def _write_model(self, directory: RunDirectory, sim: Simulation) -> None:
-        if self._saved_model is not sim.current:
-            write_model(directory.path / "model.safetensors", sim.problem, sim.current, self.identity.get(FROZEN_HASH))
-            self._saved_model = sim.current
-
-    def _write_own_models(self, directory: RunDirectory, sim: Simulation) -> None:
-        folder = directory.path / "own_models"
-        folder.mkdir(exist_ok=True)
-        for client, model in personal_models(sim):
-            write_model(folder / f"{client}.safetensors", sim.problem, model, self.identity.get(FROZEN_HASH))
+        with contextlib.suppress(OSError):  # the checkpoint has this model, too, and may have taken the last space
+            self._models.write_best()
 
     def _write_records(self, directory: RunDirectory, sim: Simulation) -> None:
         """Write the summary and all rows that are not on the disk yet."""
@@ -264,8 +278,21 @@ class Recorder:
         directory.append("events", sim.tasks.log)
         if len(sim.links.log):
             directory.append("links", sim.links.log)
-        directory.write_json("summary.json", summarise(sim))
+        directory.write_json("summary.json", self._summary(sim))
         self._last_write = time.monotonic()
+
+    def _summary(self, sim: Simulation) -> dict[str, Any]:
+        line = cut_short(self.config, self.identity["choices"], sim.stopped)
+        return summarise(sim) | ({"cut_short": line} if line else {})
+
+    def _how_to_resume(self, override: str = "") -> str:
+        """Return the command that resumes the run, or the call if the run was started in Python."""
+        assert self.directory is not None
+        path = shown(self.directory.path)
+        if self.identity["choices"]:
+            return f"fedsim resume {shlex.quote(path)}{override}"
+        pool = ", pool=None" if override else ""
+        return f"fedsim.simulate(..., out={path!r}{pool}, resume=True) and the same other arguments"
 
     @contextlib.contextmanager
     def _disk_errors(self, sim: Simulation) -> Iterator[None]:
@@ -284,14 +311,12 @@ class Recorder:
                     with contextlib.suppress(OSError):  # still not enough space
                         self._try_to_save(self.directory, sim)
                         is_saved = True
-            command = _resume_command(self.directory) if self._can_resume else "fedsim run ... overwrite=true"
+            command = self._how_to_resume() if self._can_resume else "fedsim run ... overwrite=true"
             raise SimulationError(
                 f"{shown(self.directory.path)}: cannot be written ({error.strerror or error_text(error)})"
                 f"{'; a checkpoint was saved nevertheless' if is_saved else ''}; "
                 f"once this is fixed, continue with: {command}"
             ) from error
-
-    # ---- the end of a run --------------------------------------------------------------------------
 
     def interrupt(self, sim: Simulation, why: str = "interrupted", override: str = "") -> str:
         """Save a run that stops before its end, and close its directory.
@@ -309,7 +334,7 @@ class Recorder:
         text = f"{why} at {sim.now:.6g} s of {sim.clock} time"
         try:
             if self.save(sim):
-                text += f" and saved; continue with: {_resume_command(self.directory)}{override}"
+                text += f" and saved; continue with: {self._how_to_resume(override)}"
             else:
                 model = shown(self.directory.path / "model.safetensors")
                 text += f"; it cannot be resumed, but its model is in {model}"
@@ -328,8 +353,7 @@ class Recorder:
             logger.error("run failed at %.6g s: %s: %s", sim.now, type(error).__name__, error_text(error))
             with contextlib.suppress(OSError):  # the disk may have caused the error
                 self._write_records(self.directory, sim)
-                if not self._can_resume:
-                    self._write_model(self.directory, sim)
+                self._models.write_best() if self._can_resume else self._models.write_current()
         self.close()
 
     def finish(self, sim: Simulation, pool: Mapping[str, Any]) -> Run:
@@ -339,24 +363,27 @@ class Recorder:
             sim: the simulation that has ended.
             pool: the pool's description of its workers and kernel, for the manifest.
         """
-        summary, manifest, clients = summarise(sim), self._manifest(sim, pool), client_table(sim)
+        summary, manifest, clients = self._summary(sim), self._manifest(sim, pool), client_table(sim)
+        if "cut_short" in summary:
+            sim.announce(summary["cut_short"], "a budget that is cut short")
+        if self.schedule.keep_final and not self._has_final_state:
+            sim.announce("checkpoint.keep_final=true: this run has no state that can be kept", "the final state")
         if self.directory is not None:
             with self._disk_errors(sim):
                 self._write_records(self.directory, sim)
                 self.directory.write_table("clients", clients)
-                self._write_model(self.directory, sim)
-                write_pretrained(self.directory.path / "pretrained", sim.problem, sim.current)
-                if self.schedule.own_models:
-                    self._write_own_models(self.directory, sim)
+                self._models.write_all()
                 logger.info("run ends: %s at %.6g s of %s time", sim.stopped, sim.now, sim.clock)
                 self.directory.write_json("manifest.json", manifest)
-                self.directory.delete_checkpoints()
+                if not self._has_final_state:
+                    self.directory.delete_checkpoints()
+                while self._has_final_state and self._checkpoints.make_room():  # leaves only the newest checkpoint
+                    pass
         self.close()
         logs = {"metrics": sim.evaluation.log, "events": sim.tasks.log, "links": sim.links.log}
         tables = {name: log.table() for name, log in logs.items()}
         path = None if self.directory is None else self.directory.path
-        model = final_tensors(sim.problem, sim.current, None if path is None else path / "model.safetensors")
-        in_memory = {"summary": summary, "model": model, "clients": clients, **tables}
+        in_memory = {"summary": summary, "clients": clients, **tables, **self._models.in_memory()}
         return Run(path, self.config, manifest, in_memory=in_memory)
 
     def close(self) -> None:
@@ -392,6 +419,7 @@ class Recorder:
             "peak_memory_bytes": peak_memory(),
             "pool": dict(pool),
             "group_sizes": group_sizes,
+            **({FINAL_STATE: True} if self._has_final_state else {}),
         }
 
 
@@ -418,5 +446,12 @@ def _checkpoint_folder(directory: RunDirectory, sim: Simulation) -> CheckpointFo
     return CheckpointFolder(directory.path / "checkpoint", shared, components)
 
 
-def _resume_command(directory: RunDirectory) -> str:
-    return f"fedsim resume {shlex.quote(shown(directory.path))}"
+def _check_not_over(sim: Simulation) -> None:
+    """Reject new limits with which a restored run would end at once, with a :class:`ConfigError`."""
+    sim.check_limits(sim.round)
+    why = sim.stopped or ("time_limit" if sim.limits.time_limit == sim.now else None)
+    if why in LIMITS:
+        value = str(getattr(sim.limits, why)).removesuffix(".0")
+        raise ConfigError(f"{why}={value}: the run has reached this limit already; raise it, or give {why}=null")
+    if why is not None:
+        raise ConfigError(f"the run was stopped by '{why}', which a larger budget does not change; start a new run")

@@ -31,16 +31,18 @@ from fedsim.pool import InlinePool, Pool
 from fedsim.problems import Problem
 from fedsim.runs.checkpoint import CheckpointSchedule
 from fedsim.runs.directory import RunDirectory, check_free
-from fedsim.runs.identity import changed_setting, config_of, differences, identify, initial_identity, same_data
-from fedsim.runs.loading import load_unfinished
+from fedsim.runs.identity import config_of, identify, initial_identity
+from fedsim.runs.limits import DEFAULT_ROUNDS, load_continuable
 from fedsim.runs.memory import check_memory
 from fedsim.runs.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
 from fedsim.runs.parts import objects_of
 from fedsim.runs.privacy import announce_privacy, prepare_privacy
 from fedsim.runs.recompute import must_recompute, redirect
-from fedsim.runs.recorder import STARTED_IN, Recorder
+from fedsim.runs.recorder import Recorder
+from fedsim.runs.reference import prepare_training
 from fedsim.runs.results import Run
-from fedsim.runs.target import check_target
+from fedsim.runs.resuming import check_resumable
+from fedsim.runs.target import check_patience, check_target
 from fedsim.runs.tracking import Tracker, TrackerObserver
 from fedsim.runs.unused import DEFAULT_COHORT, check_unused
 from fedsim.simulation import Stop
@@ -124,7 +126,8 @@ def simulate(
         out: run directory, or a function that creates one; default: nothing is written.
         overwrite: replace a run in ``out``.
         resume: continue the stopped run in ``out`` from its last checkpoint. All other arguments must be the same as at
-            the start of the run.
+            the start of the run. With ``CheckpointSchedule(keep_final=True)``, ``stop`` may differ, and the run may be
+            complete.
         allow_changes: resume although code or versions of libraries have changed.
         checkpoint: how often the run is saved to ``out``; default every 60 s. A run that receives SIGINT, SIGTERM or
             SIGHUP is saved before it stops; so it is after SIGUSR1, SIGUSR2 and SIGXCPU, unless the program has its own
@@ -146,7 +149,7 @@ def simulate(
     if problem is None and initial is None:
         problem, clients = apply_own_defaults(strategy, clients)
     problem = _default_problem(strategy) if problem is None else problem
-    system, pool, stop = system or System(), pool or InlinePool(), stop or Stop(rounds=100)
+    system, pool, stop = system or System(), pool or InlinePool(), stop or Stop(rounds=DEFAULT_ROUNDS)
     compression, attack, privacy = compression or Compression(), attack or Attack(), privacy or Privacy()
     parts = {"problem": problem, "system": system, "pool": pool, "stop": stop, "selection": selection or Selection()}
     parts |= {"compression": compression, "attack": attack, "privacy": privacy}
@@ -169,6 +172,8 @@ def simulate(
             strategy.check(clients)
         if stop.target is not None:
             check_target(problem, stop.target, eval_every)
+        if stop.patience is not None:
+            check_patience(problem, stop.patience, eval_every)
         clients_with_data = int(np.count_nonzero(problem.samples))
         cohort = clients if strategy.all_clients_participate else max(1, min(cohort, clients_with_data))
         channel = Channel(problem.layout, clients, randomness, compression, attack, privacy, cohort)
@@ -187,14 +192,15 @@ def simulate(
         identity = identity_of(sim, settings, choices or {}, initial)
         checkpoint = checkpoint or CheckpointSchedule()
         check_own_models(strategy, problem, checkpoint, out)
+        check_final_state(strategy, checkpoint, out)
         if resume and isinstance(out, Path) and must_recompute(out):
             (out, resume), overwrite = redirect(out, settings, identity), False
         if resume:
-            identity = _check_resumable(out, settings, identity, allow_changes)
+            identity = check_resumable(out, settings, identity, allow_changes, checkpoint.keep_final)
         elif isinstance(out, Path):
             check_free(out, overwrite)
 
-        pool.open(problem, strategy.jobs, sim.randomness)  # before any file is written, because this may fail
+        pool.open(prepare_training(sim), strategy.jobs, sim.randomness)  # may fail, so before any file is written
         with contextlib.closing(pool):
             directory = open_directory(out, overwrite, resume)
             recorder = Recorder(directory, settings, identity, checkpoint)
@@ -274,7 +280,7 @@ def open_directory(
         return RunDirectory.create(path, overwrite)
     directory = RunDirectory.reopen(path)
     try:
-        load_unfinished(directory.path)  # check again, because another process may have completed the run
+        load_continuable(directory.path)  # check again, because another process may have completed the run
     except BaseException:
         directory.close()
         raise
@@ -332,46 +338,6 @@ def run_recorded(
             tracking.end(sim, summary)
 
 
-def _check_resumable(
-    out: Any, config: Mapping[str, Any], identity: Mapping[str, Any], allow_changes: bool
-) -> dict[str, Any]:
-    """Check that the run in ``out`` can be resumed, and return its identity with all changes since its start.
-
-    Args:
-        out: the run directory.
-        config: the present configuration.
-        identity: identity of the run with the present code, versions and data.
-        allow_changes: whether code and versions may have changed, and thereby data that code draws from the run's seed.
-
-    Raises:
-        ConfigError: if ``out`` contains no unfinished run with the same configuration and data.
-    """
-    if not isinstance(out, Path):
-        raise ConfigError(f"out={out}: resume needs the directory of the run that was stopped")
-    stopped = load_unfinished(out)
-    old_identity = stopped.manifest
-    if setting := changed_setting(stopped, config, identity):
-        raise ConfigError(f"out={out}: contains a run with another configuration, see its config.yaml ({setting})")
-    changed = differences(old_identity, identity)
-    if not same_data(old_identity, identity):
-        if not identity["data_depends_on_seed"]:
-            raise ConfigError(
-                f"{out}: was started with other data (data_sha256 {old_identity['data_sha256'][:8]}, now "
-                f"{identity['data_sha256'][:8]}); use the same data, or start again with overwrite=true"
-            )
-        changed.append("the data")
-    if changed and not allow_changes:
-        old_kernel, kernel = (each.get("execution", {}).get("kernel") for each in (old_identity, identity))
-        advice = f"use pool.kernel={old_kernel} as before; " if old_kernel and kernel and old_kernel != kernel else ""
-        raise ConfigError(
-            f"{out}: code or environment have changed since it was started ({'; '.join(changed)}), so its results may "
-            f"not be reproducible; {advice}to continue nevertheless: fedsim resume --allow-changes"
-        )
-    # config.yaml and its signature stay as they are, even if classes have gained settings.
-    kept = {key: old_identity[key] for key in ("config_sha256", STARTED_IN) if key in old_identity}
-    return {**identity, **kept, "changed_on_resume": [*old_identity.get("changed_on_resume", []), *changed]}
-
-
 def starting_model(initial: str | Path | None, problem: Problem) -> Tensor:
     """Return the model ``[d]`` from which a run starts.
 
@@ -420,6 +386,14 @@ def check_own_models(strategy: Strategy, problem: Problem, checkpoint: Checkpoin
     check(Combination(strategy, problem, saves_personal_models=checkpoint.own_models), "personal models")
     if checkpoint.own_models and out is None:
         raise ConfigError("checkpoint.own_models=true: needs a folder to write to, set out")
+
+
+def check_final_state(strategy: Strategy, checkpoint: CheckpointSchedule, out: object) -> None:
+    """Reject ``checkpoint.keep_final`` if the state cannot be saved, with a :class:`ConfigError`."""
+    if checkpoint.keep_final and out is None:
+        raise ConfigError("checkpoint.keep_final=true: needs a folder to write to, set out")
+    if checkpoint.keep_final and strategy.no_checkpoint_reason is not None:
+        raise ConfigError(f"checkpoint.keep_final=true: must be false, {strategy.no_checkpoint_reason}")
 
 
 def check_client_evaluation(problem: Problem, client_eval_every: int, eval_every: int) -> None:

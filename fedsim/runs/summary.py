@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedsim.core.log import METRIC_COLUMNS
 from fedsim.runs.privacy import guarantee_so_far
 from fedsim.simulation.engine import Simulation
 
@@ -36,8 +38,23 @@ def summarise(sim: Simulation) -> dict[str, Any]:
         **({"diverged": True} if sim.warnings["divergence"] else {}),
         **({"privacy": guarantee.as_json()} if guarantee else {}),
         **({"better": directions} if (directions := sim.problem.metric_directions) else {}),
-        "metrics": {name: value if np.isfinite(value) else None for name, value in sim.evaluation.latest.items()},
+        **({"best": best} if (best := _best(sim)) else {}),
+        "metrics": _finite(sim.evaluation.latest),
     }
+
+
+def _best(sim: Simulation) -> dict[str, Any] | None:
+    """Return the evaluation of the best model; None if the run has no such model."""
+    best = sim.evaluation.best
+    if best.metric is None or best.model is None:
+        return None
+    # The choice depends on all later models, so the epsilon of the whole run holds, and not that of this row.
+    metrics = {name: value for name, value in best.row.items() if name not in (*METRIC_COLUMNS, "epsilon")}
+    return {"metric": best.metric[0], "round": best.row["round"], "time": best.row["time"], "metrics": _finite(metrics)}
+
+
+def _finite(metrics: Mapping[str, float]) -> dict[str, float | None]:
+    return {name: value if np.isfinite(value) else None for name, value in metrics.items()}
 
 
 def client_table(sim: Simulation) -> pa.Table:

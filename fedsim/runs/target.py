@@ -1,4 +1,4 @@
-"""Checks that evaluations can show whether a run has reached its target."""
+"""Checks that evaluations can show whether a run has reached its target, or has stopped improving."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from fedsim.core.checks import check_accuracy, check_choice
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.problems import Problem
 from fedsim.problems.directions import assume_direction, direction, has_known_word, how_to_state
+from fedsim.simulation.best import validation_metric
 
 
 def check_target(problem: Problem, target: float, eval_every: int) -> None:
@@ -26,3 +27,18 @@ def check_target(problem: Problem, target: float, eval_every: int) -> None:
     check_choice(f"{type(problem).__name__}.target_metric[1]", better_side, ("above", "below"))
     if better_side == "above" and metric.endswith("accuracy"):
         check_accuracy("target", target)
+
+
+def check_patience(problem: Problem, patience: int, eval_every: int) -> None:
+    """Reject ``patience`` if no evaluation on validation data can show an improvement.
+
+    Raises:
+        ConfigError: if it is rejected; the message names ``patience``.
+    """
+    metric = validation_metric(problem)
+    if metric is None:
+        remedy = "set problem.validation=0.1" if hasattr(problem, "validation") else "leave it out"
+        raise ConfigError(f"patience={patience}: this problem has no validation metric; {remedy}")
+    if not eval_every:
+        raise ConfigError(f"patience={patience}: needs evaluations, but eval_every=0 turns them off")
+    assume_direction(metric[0], problem.metric_directions, warn_once)

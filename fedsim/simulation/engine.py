@@ -488,9 +488,14 @@ class Simulation(RunState):
 
     def _end_instant(self) -> None:
         """Make an evaluation if one is due, and stop the run if it has reached a limit."""
-        limits, round, why = self.limits, self.round, None
+        round = self.round
         if round >= self.evaluation.due:
             self.evaluation.evaluate_round(round)
+        self.check_limits(round)
+
+    def check_limits(self, round: int) -> None:
+        """Stop the run if it has reached a limit other than ``time_limit``; ``round`` is the present one."""
+        limits, why = self.limits, None
         if limits.target is not None and self.evaluation.reached(limits.target):
             why = "target"
         elif limits.rounds is not None and round >= limits.rounds:
@@ -499,6 +504,8 @@ class Simulation(RunState):
             why = "updates"
         elif limits.bytes is not None and sum(self.bytes_moved()) >= limits.bytes:
             why = "bytes"
+        elif limits.patience is not None and self.evaluation.is_out_of_patience(limits.patience):
+            why = "patience"
         accountant = self.channel.accountant
         if why is None and accountant is not None and accountant.is_spent(self._waiting_clients):
             why = "privacy budget"
@@ -592,6 +599,11 @@ class Simulation(RunState):
             for name, value in snapshot[saved].items():
                 object.__setattr__(part, name, value)
         self._started = True
+        if self.stopped in vars(self.limits):  # the run may have got other limits since
+            self.stopped = None
+            self.check_limits(self.round)
+        if self.limits.time_limit is not None and self.queue.now > to_ns(self.limits.time_limit):
+            self.stop("time_limit")
 
     def _private_names(self) -> list[str]:
         """Return the names of the parameters that clients keep, sorted."""

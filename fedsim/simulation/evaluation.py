@@ -31,8 +31,9 @@ from fedsim.problems import Problem
 from fedsim.problems.directions import assume_direction, direction, has_known_word, is_error
 from fedsim.problems.sharing import PRIVATE
 from fedsim.simulation import divergence
+from fedsim.simulation.best import BestModel, validation_metric
 from fedsim.simulation.state import RunState
-from fedsim.strategy import Strategy
+from fedsim.strategy import Reference, Strategy
 
 Columns = dict[str, NDArray[np.float64]]
 """Metrics by name, with one value per client or per model, ``[n]``."""
@@ -61,6 +62,7 @@ class Evaluation:
         """The table ``metrics``."""
         self.latest: dict[str, float] = {}
         """Metrics of the newest evaluation."""
+        self.best = BestModel(validation_metric(sim.problem))
         self.due: float = 0 if every else math.inf
         """Round of the next evaluation."""
         self._clients_due = 0
@@ -140,6 +142,12 @@ class Evaluation:
             )
         return self.latest[name] >= target if side == "above" else self.latest[name] <= target
 
+    def is_out_of_patience(self, patience: int) -> bool:
+        """Return whether the last ``patience`` evaluations were no better than an earlier one."""
+        if self.best.metric is not None and self.latest and self.best.metric[0] not in self.latest:
+            raise SimulationError(f"patience={patience}: the evaluations have no '{self.best.metric[0]}'; leave it out")
+        return self.best.since >= patience
+
     def progress(self) -> tuple[Any, ...]:
         """Return the values with which a row in ``metrics`` begins: time, rounds, updates and traffic up to now."""
         sim = self.sim
@@ -193,6 +201,7 @@ class Evaluation:
             "clients_evaluated_at": self._clients_evaluated_at,
             "columns": self.log.columns,
             "rows": self.log.rows(),
+            "best": self.best.snapshot(),
         }
 
     def restore(self, snapshot: dict[str, Any]) -> None:
@@ -204,6 +213,12 @@ class Evaluation:
         self.log.columns = snapshot["columns"]
         self.log.load([], snapshot["rows"])
         self._first = {name: values[0] for name, values in self._history().items() if values}
+        if "best" in snapshot:
+            self.best.restore(snapshot["best"])
+            return
+        for row in self.log.rows():  # checkpoints of version 0.1 have the values, but not the best model
+            values = zip(self.log.columns, row or (), strict=False)
+            self.best.offer({name: value for name, value in values if value is not None}, lambda: None)
 
     def _moment(self) -> Moment:
         return self.sim.queue.now, self.sim.updates, self.sim.version
@@ -235,6 +250,8 @@ class Evaluation:
         if (
             sim.pool.trains_in_background
             and sim.limits.target is None
+            and sim.limits.patience is None
+            and self.best.copy_own_models is None
             and not include_clients
             and not _has_private_parameters(sim.problem)  # their values may change before the deferred evaluation
             and all(vectors.ndim == 1 for vectors in views.values())  # the models of all clients are not copied
@@ -255,6 +272,13 @@ class Evaluation:
             metrics = _view_metrics(self.sim, views)
         _add_metrics(metrics, other_metrics, "the strategy or the clients")
         self.add_row(progress, metrics)
+        self.best.offer(dict(zip(METRIC_COLUMNS, progress, strict=True)) | metrics, partial(self._kept, views))
+
+    def _kept(self, views: Mapping[str, Tensor]) -> Tensor:
+        """Return the evaluated model ``[d]`` as a tensor that never changes, if possible without a copy."""
+        current = self.sim.current
+        model = views.get("global", current)
+        return current if model.ndim == 2 or model.equal(current) else model.clone()
 
 
 def _add_metrics(metrics: dict[str, float], more: Mapping[str, float], source: str) -> None:
@@ -331,6 +355,9 @@ def _client_metrics(sim: RunState) -> Columns:
     The current model is the strategy's view ``"global"`` if that is a single model, and otherwise ``sim.current``.
     """
     model = sim.strategy.views(sim).get("global", sim.current)
+    if model.ndim == 2 and isinstance(sim.strategy, Reference):  # its clients have no common model
+        own = _evaluate_clients(sim, _own_models(sim))
+        return own | {f"own_{name}": column for name, column in own.items()}
     model = model if model.ndim == 1 else sim.current
     return _evaluate_clients(sim, model) | _evaluate_clients(sim, _own_models(sim), "own_")
 

@@ -23,6 +23,7 @@ class Stop:
         bytes: number of bytes sent, up and down together.
         target: value of the problem's main metric that ends the run: for example an accuracy on validation examples, in
             (0, 1], or for problems with a known solution the ``distance`` from it, which must fall to the target.
+        patience: number of evaluations in a row without a better validation value.
     """
 
     rounds: int | None = None
@@ -30,6 +31,7 @@ class Stop:
     updates: int | None = None
     bytes: int | None = None
     target: float | None = None
+    patience: int | None = None
 
     def __post_init__(self) -> None:
         checked = {
@@ -38,8 +40,9 @@ class Stop:
             "updates": check_optional_int("updates", self.updates, minimum=1),
             "bytes": check_optional_int("bytes", self.bytes, minimum=1),
             "target": check_optional_number("target", self.target, above=0),
+            "patience": check_optional_int("patience", self.patience, minimum=1),
         }
         for name, value in checked.items():
             object.__setattr__(self, name, value)
-        if all(limit is None for limit in (self.rounds, self.time_limit, self.updates, self.bytes)):
+        if all(limit is None for limit in (self.rounds, self.time_limit, self.updates, self.bytes, self.patience)):
             raise ConfigError("rounds: give at least one of rounds, time_limit, updates, bytes")

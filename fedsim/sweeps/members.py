@@ -28,17 +28,19 @@ from fedsim.core.errors import ConfigError
 from fedsim.runs import Run, check_format, is_complete, load, load_unfinished
 from fedsim.runs.directory import InUseError, check_free, in_use
 from fedsim.runs.identity import (
-    changed_setting,
     data_identity,
     differences,
     identify,
     initial_identity,
     same_data,
+    setting_changes,
     with_files_of,
 )
+from fedsim.runs.limits import has_final_state
 from fedsim.runs.loading import MARKER
 from fedsim.runs.parts import objects_of
 from fedsim.runs.recompute import announce, predecessor
+from fedsim.runs.resuming import only_limits
 from fedsim.runs.simulate import starting_model
 
 if TYPE_CHECKING:
@@ -84,7 +86,7 @@ class Action(Enum):
     """The folder has a run that cannot be resumed, or that the user wants to replace: delete this run and start
     again."""
     RESUME = auto()
-    """The run was stopped: continue it from its last checkpoint."""
+    """The run was stopped, or gets a larger budget: continue it from its last checkpoint."""
     SKIP = auto()
     """The run is complete: leave it as it is."""
     WAIT = auto()
@@ -128,16 +130,18 @@ def next_action(
     identity = identify(assembly.config, assembly.choices, objects_of(assembly), assembly.pool.identity())
     stored = load(path) if complete else load_unfinished(path)
     old_manifest = stored.manifest
-    if setting := changed_setting(stored, assembly.config, identity):
+    settings = setting_changes(stored, assembly.config, identity)
+    can_go_on = has_final_state(stored) if complete else assembly.checkpoint.keep_final
+    if settings and not (can_go_on and only_limits(settings)):
         raise ConfigError(
-            f"out={path}: has a run with other settings ({setting}); give another directory or overwrite=true, or "
-            "the stored value to keep the run"
+            f"out={path}: has a run with other settings ({settings[0]}); give another directory or overwrite=true, or "
+            "the stored value to keep the run, or both values to add runs"
         )
     # Members with different seeds share an entry. If the data depend on the seed, there is nothing to compare.
     if data is not None and not data["data_depends_on_seed"] and not same_data(old_manifest, data):
         raise ConfigError(f"out={path}: has a run on other data; give another directory or overwrite=true")
     changed = "; ".join(differences(old_manifest, with_files_of(old_manifest, identity) | _initial(assembly)))
-    if complete:
+    if complete and not settings:
         if changed:
             warn(f"{path}: is complete, but was made with other code or versions ({changed})")
         return Action.SKIP

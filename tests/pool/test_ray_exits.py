@@ -51,7 +51,7 @@ def test_a_run_is_saved_and_goes_on_without_ray(name: str, tmp_path: Path, capfd
             kill(name)
             killed.append(name)
 
-    how = rf"saved; continue with: fedsim resume {tmp_path}/run pool=inline$"
+    how = rf"saved; continue with: fedsim.simulate\(\.\.\., out='{tmp_path}/run', pool=None, resume=True\)"
     with pytest.raises(fedsim.SimulationError, match=rf"^Ray has exited: stopped at .* s of virtual time and {how}"):
         simulate(RayPool(1), tmp_path / "run", observer=kill_once)
     assert not ray.is_initialized()

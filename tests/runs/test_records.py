@@ -29,6 +29,7 @@ from fedsim.strategies.fedbuff import FedBuff
 OUTCOMES = {"applied", "late", "rejected", "dropped", "interrupted", "cancelled", "failed", "pending"}
 TIMES = ["dispatched", "started", "computed", "upload_started", "arrived"]
 FILES = {
+    "best_model.safetensors",
     ".fedsim-run",
     "config.yaml",
     "manifest.json",

@@ -363,7 +363,7 @@ def test_repeated_sigterm_and_sighup_save_the_run(
             for _ in range(3):
                 os.kill(os.getpid(), number)
 
-    with pytest.raises(Interrupted, match=r"interrupted at .* and saved; continue with: fedsim resume") as caught:
+    with pytest.raises(Interrupted, match=r"interrupted at .* and saved; continue with: fedsim.simulate") as caught:
         everything(tmp_path / "run", observer=stop)
     assert caught.value.signal == number
     assert [signal.getsignal(each) for each in SIGNALS] == before
@@ -454,7 +454,7 @@ def test_a_full_disk_is_reported_with_the_command_to_continue(
         write(*arguments, **settings)
 
     monkeypatch.setattr(pyarrow.parquet, "write_table", full)
-    with pytest.raises(fedsim.SimulationError, match=r"No space left.*continue with: fedsim resume"):
+    with pytest.raises(fedsim.SimulationError, match=r"No space left.*continue with: fedsim.simulate.*resume=True"):
         everything(tmp_path / "run")
     assert "run failed" in (tmp_path / "run/run.log").read_text()
     monkeypatch.setattr(pyarrow.parquet, "write_table", write)

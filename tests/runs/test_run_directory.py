@@ -98,7 +98,7 @@ def test_a_run_is_saved_completely_when_the_disk_becomes_full(
     assert "run: cannot be written (No space left on device); a checkpoint was saved nevertheless; once" in str(
         caught.value
     )
-    assert "continue with: fedsim resume" in str(caught.value)
+    assert "continue with: fedsim.simulate(" in str(caught.value)
     disk.room = 10**9
     run = simulate(tmp_path / "run", resume=True, observer=lambda sim: instants[2].append(sim.now))
     assert hashes(run) == hashes(whole)

@@ -1,0 +1,87 @@
+"""The limits of stored runs: whether ``rounds`` has cut a budget short, and whether a run can get other limits."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from fedsim.core.errors import ConfigError
+from fedsim.runs.loading import IDENTITY_FILE, is_complete, load, load_unfinished
+from fedsim.runs.results import Run, find_setting, read_mapping
+
+DEFAULT_ROUNDS = 100
+"""The default of the setting ``rounds``."""
+
+BUDGETS = ("time_limit", "updates", "bytes")
+"""The limits besides ``rounds`` that a run reaches sooner or later."""
+
+LIMITS = ("rounds", *BUDGETS, "target", "patience")
+"""The settings that end a run, which are the fields of :class:`fedsim.Stop`."""
+
+FINAL_STATE = "final_state"
+"""Key of a manifest: True if the folder ``checkpoint`` has the state at the end of the run."""
+
+
+def cut_short(config: Mapping[str, Any], choices: Any, stopped: Any) -> str | None:
+    """Return a line of text if ``rounds`` has ended a run before its budget, and may not have been set by the user.
+
+    Args:
+        config: the settings of the run. Those from Python have no default for ``rounds`` beside a budget.
+        choices: the run's choices. An experiment has its own default for ``rounds``.
+        stopped: why the run has ended.
+    """
+    budgets = [f"{key}={str(config[key]).removesuffix('.0')}" for key in BUDGETS if config.get(key) is not None]
+    is_default = config.get("rounds") == DEFAULT_ROUNDS or (isinstance(choices, Mapping) and "experiment" in choices)
+    if stopped != "rounds" or not budgets or not is_default:
+        return None
+    return (
+        f"rounds={config.get('rounds')} ended the run before {' and '.join(budgets)}; set rounds=null to use the "
+        "whole budget"
+    )
+
+
+def is_limit(key: str) -> bool:
+    """Return whether a dotted key may change in a continued run: a limit, or the length of a schedule of rates."""
+    return key.removeprefix("stop.") in LIMITS or f".{key}".endswith(".schedule.rounds")
+
+
+def has_final_state(run: Run) -> bool:
+    """Return whether a complete run has kept the state at its end."""
+    if run.path is None or run.manifest.get(FINAL_STATE) is not True:
+        return False
+    return (run.path / IDENTITY_FILE).is_file() and any(run.path.glob("checkpoint/checkpoint-*"))
+
+
+def load_continuable(path: Path) -> Run:
+    """Read a run that can go on: an unfinished one, or a complete one that has kept its final state.
+
+    Raises:
+        ConfigError: if ``path`` has no such run.
+    """
+    if not is_complete(path):
+        return load_unfinished(path)
+    run = load(path)
+    if not has_final_state(run):
+        raise ConfigError(
+            f"{path}: this run is complete, and has not kept the state that a larger budget needs; run it again with "
+            f"checkpoint.keep_final=true, or start a new run from its model with initial={path / 'model.safetensors'}"
+        )
+    # Unlike the manifest, the identity has the hash of each source file, and the folder of the start.
+    return replace(run, manifest={**read_mapping(path / IDENTITY_FILE), **run.manifest})
+
+
+def check_new_limits(run: Run, config: Mapping[str, Any]) -> None:
+    """Reject other limits for a run if its privacy depends on the old ones.
+
+    Raises:
+        ConfigError: naming the setting.
+    """
+    old, new = (each.get("stop", each) for each in (run.config, config))
+    epsilon = find_setting(config, "privacy.epsilon")
+    if epsilon is not None and old.get("rounds") != new.get("rounds"):
+        raise ConfigError(
+            f"rounds={new.get('rounds')}: the noise of {run.path} was chosen to spend privacy.epsilon={epsilon} in "
+            f"{old.get('rounds')} rounds; start a new run"
+        )

@@ -1,0 +1,94 @@
+"""Checks that a stored run can go on with the present settings, code and data."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from fedsim.core.errors import ConfigError, warn_once
+from fedsim.runs.identity import differences, same_data, setting_changes, stored_sha256
+from fedsim.runs.limits import check_new_limits, is_limit, load_continuable
+from fedsim.runs.parts import sections
+from fedsim.runs.recorder import CONTINUED, STARTED_IN
+from fedsim.runs.results import Run
+
+
+def check_resumable(
+    out: Any, config: Mapping[str, Any], identity: Mapping[str, Any], allow_changes: bool, keep_final: bool = False
+) -> dict[str, Any]:
+    """Check that the run in ``out`` can be resumed, and return its identity with all changes since its start.
+
+    Args:
+        out: the run directory.
+        config: the present configuration.
+        identity: identity of the run with the present code, versions and data.
+        allow_changes: whether code and versions may have changed, and thereby data that code draws from the run's seed.
+        keep_final: the setting of this name, with which an unfinished run may get other limits, too.
+
+    Raises:
+        ConfigError: if ``out`` contains no run that can go on with this configuration and these data.
+    """
+    if not isinstance(out, Path):
+        raise ConfigError(f"out={out}: resume needs the directory of the run that was stopped")
+    stopped = load_continuable(out)
+    old_identity = stopped.manifest
+    if old_identity.get("clock") == "wall" and identity.get("clock") != "wall":
+        raise ConfigError(f"out={out}: contains a deployment; continue it with fedsim resume")
+    settings = setting_changes(stopped, config, identity)
+    if settings and not (only_limits(settings) and (stopped.finished or keep_final)):
+        setting = next((each for each in settings if not only_limits([each])), settings[0])
+        raise ConfigError(f"out={out}: contains a run with another configuration, see its config.yaml ({setting})")
+    if stopped.finished and not settings:
+        raise ConfigError(f"{out}: this run is complete; to continue it, give it a larger budget")
+    changed = _changes(stopped, identity, allow_changes)
+    kept = {key: old_identity[key] for key in (STARTED_IN, CONTINUED) if key in old_identity}
+    if settings:
+        check_new_limits(stopped, config)
+        _warn_of_planned_length(stopped.config, config)
+        kept[CONTINUED] = [*kept.get(CONTINUED, []), "; ".join(settings)]
+    else:  # config.yaml and its signature stay as they are, even if classes have gained settings
+        kept["config_sha256"] = stored_sha256(stopped)
+    return {**identity, **kept, "changed_on_resume": [*old_identity.get("changed_on_resume", []), *changed]}
+
+
+def only_limits(changes: Sequence[str]) -> bool:
+    """Return whether all results of :func:`~fedsim.runs.identity.setting_changes` are allowed in a continued run."""
+    return all(is_limit(each.partition("=")[0]) for each in changes)
+
+
+def _changes(stopped: Run, identity: Mapping[str, Any], allow_changes: bool) -> list[str]:
+    """Return how code, versions and data have changed; arguments and errors as in :func:`check_resumable`."""
+    out, old_identity = stopped.path, stopped.manifest
+    changed = differences(old_identity, identity)
+    if not same_data(old_identity, identity):
+        if not identity["data_depends_on_seed"]:
+            raise ConfigError(
+                f"{out}: was started with other data (data_sha256 {old_identity['data_sha256'][:8]}, now "
+                f"{identity['data_sha256'][:8]}); use the same data, or start again with overwrite=true"
+            )
+        changed.append("the data")
+    if changed and not allow_changes:
+        old_kernel, kernel = (each.get("execution", {}).get("kernel") for each in (old_identity, identity))
+        advice = f"use pool.kernel={old_kernel} as before; " if old_kernel and kernel and old_kernel != kernel else ""
+        how = "fedsim resume --allow-changes" if identity["choices"] else "allow_changes=True, like --allow-changes"
+        raise ConfigError(
+            f"{out}: code or environment have changed since it was started ({'; '.join(changed)}), so its results may "
+            f"not be reproducible; {advice}to continue nevertheless: {how}"
+        )
+    return changed
+
+
+def _warn_of_planned_length(old: Mapping[str, Any], new: Mapping[str, Any]) -> None:
+    """Warn of settings that had the value of ``rounds``. With them, a continued run differs from one long run."""
+    before, now = (each.get("stop", each).get("rounds") for each in (old, new))
+    if before in (None, now):
+        return
+    present = dict(sections(new))
+    for key, section in sections(old):
+        for name in ("rounds", "merge_from"):
+            if key not in ("", "stop") and section.get(name) == before:
+                warn_once(
+                    f"{key}.{name}={present.get(key, {}).get(name)}: the run has so far followed a plan for {before} "
+                    "rounds, so its result differs from that of one long run"
+                )

@@ -1,0 +1,94 @@
+"""Decides which models of a run are written to its directory: the final one, the best one, and personal ones."""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from fedsim.core.budget import tensor_of
+from fedsim.runs.directory import BEST
+from fedsim.runs.model_files import final_tensors, write_model, write_pretrained
+from fedsim.simulation.engine import Simulation
+from fedsim.simulation.evaluation import personal_models
+
+logger = logging.getLogger("fedsim")
+
+
+class SavedModels:
+    """Writes the models of one run.
+
+    Args:
+        sim: the simulation, before its start.
+        folder: the run directory; None if no files are written.
+        frozen_sha256: hash of the frozen weights; None if there are none.
+        own_models: whether personal models are written, too.
+    """
+
+    def __init__(self, sim: Simulation, folder: Path | None, frozen_sha256: str | None, own_models: bool) -> None:
+        self.sim, self.folder, self.frozen_sha256, self.own_models = sim, folder, frozen_sha256, own_models
+        self.written: dict[str, weakref.ref[Tensor]] = {}
+        """The models that are in files, by the prefix of the file's name."""
+        if own_models:
+            sim.evaluation.best.copy_own_models = self._copy_own_models
+
+    def write_current(self) -> None:
+        """Write the current and the best model, unless they are in their files already."""
+        self._write("", self.sim.current)
+        self.write_best()
+
+    def write_best(self) -> None:
+        """Write the best model, unless it is in its file already."""
+        if self.sim.evaluation.best.model is not None:
+            self._write(BEST, self.sim.evaluation.best.model)
+
+    def write_all(self) -> None:
+        """Write all files of the final and of the best model, at the end of the run."""
+        assert self.folder is not None
+        sim, best = self.sim, self.sim.evaluation.best
+        self.write_current()
+        write_pretrained(self.folder / "pretrained", sim.problem, sim.current)
+        if best.model is not None:
+            write_pretrained(self.folder / f"{BEST}pretrained", sim.problem, best.model)
+        elif best.row:
+            logger.warning("the best model is not saved: an earlier fedsim trained it, in round %d", best.row["round"])
+        if self.own_models:
+            self._write_own(self.folder / "own_models", personal_models(sim))
+        if best.own_models is not None:
+            self._write_own(self.folder / f"{BEST}own_models", best.own_models.items())
+        elif self.own_models and best.model is not None:
+            logger.warning("the best personal models are not saved: checkpoint.own_models was false at their time")
+
+    def in_memory(self) -> dict[str, dict[str, Tensor]]:
+        """Return the state dicts ``model`` and, if there is one, ``best_model``. Call :meth:`write_all` first."""
+        models = {"model": self.sim.current, f"{BEST}model": self.sim.evaluation.best.model}
+        tensors: dict[str, dict[str, Tensor]] = {}
+        for name, model in models.items():
+            if tensors and model is self.sim.current:
+                tensors[name] = tensors["model"]
+            elif model is not None:
+                file = self.folder and self.folder / f"{name}.safetensors"
+                tensors[name] = final_tensors(self.sim.problem, model, file)
+        return tensors
+
+    def _copy_own_models(self) -> dict[int, Any]:
+        """Return copies of the personal models, which count towards ``checkpoint.client_gigabytes``."""
+        budget = self.sim.tasks.client_states.budget
+        copies = ((client, model.clone()) for client, model in personal_models(self.sim))
+        return {client: model if budget is None else budget.keep({"": model})[""] for client, model in copies}
+
+    def _write(self, prefix: str, model: Tensor) -> None:
+        assert self.folder is not None
+        if prefix not in self.written or self.written[prefix]() is not model:
+            write_model(self.folder / f"{prefix}model.safetensors", self.sim.problem, model, self.frozen_sha256)
+            self.written[prefix] = weakref.ref(model)
+
+    def _write_own(self, folder: Path, models: Iterable[tuple[int, Any]]) -> None:
+        folder.mkdir(exist_ok=True)
+        for client, model in models:
+            name = f"{int(client)}.safetensors"  # a checkpoint from another person may have a path as a client
+            write_model(folder / name, self.sim.problem, tensor_of(model), self.frozen_sha256)
