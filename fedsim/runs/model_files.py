@@ -12,8 +12,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fedsim.core.errors import error_text
-from fedsim.core.files import write
+from fedsim.core.errors import FedsimError, error_text
+from fedsim.core.files import open_plain, write
 from fedsim.problems import Problem
 from fedsim.problems.frozen import FROZEN_HASH, frozen_parameters, is_huggingface
 from fedsim.problems.hub import quietly
@@ -30,6 +30,22 @@ def write_model(path: Path, problem: Problem, model: Tensor, frozen_sha256: str 
     module = problem.loaded_module(model)
     lacks_frozen = frozen_sha256 is not None and module is not None and is_huggingface(module)
     write(path, _file_parts(problem.saved_tensors(model), {FROZEN_HASH: frozen_sha256} if lacks_frozen else {}))
+
+
+def read_model_file(path: Path) -> dict[str, Tensor]:
+    """Return the state dict in a safetensors file.
+
+    Raises:
+        FedsimError: if the file cannot be read.
+    """
+    from safetensors import SafetensorError
+    from safetensors.torch import load_file
+
+    try:
+        open_plain(path).close()  # a pipe would never end
+        return load_file(path)
+    except (OSError, SafetensorError) as error:
+        raise FedsimError(f"{path}: cannot be read ({error_text(error)})") from None
 
 
 def _file_parts(tensors: Mapping[str, Tensor], metadata: Mapping[str, Any]) -> Iterator[Any]:

@@ -27,7 +27,7 @@ EXECUTION_KEYS = ("out", "overwrite", "pool", "checkpoint", "tracker")
 """Configuration keys that do not affect the results, but only how a run is executed and where it is written."""
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True, eq=False, repr=False)
 class Run:
     """The results of one simulation or deployment, returned by :func:`fedsim.simulate` and :func:`fedsim.load`.
 
@@ -44,6 +44,12 @@ class Run:
     """False for a run that was stopped, or that is still running."""
     in_memory: Mapping[str, Any] = field(default_factory=dict, repr=False)
     """Results that are in memory and are not read from ``path``: ``summary``, ``model``, and arrow tables by name."""
+
+    def __repr__(self) -> str:
+        try:
+            return f"<Run {self.manifest.get('strategy')}, seed {self.seed}: {self.describe()}>"
+        except (FedsimError, LookupError, TypeError, ValueError, AttributeError):  # no summary yet, or a damaged one
+            return f"<Run {self.path}>"
 
     @property
     def seed(self) -> Any:
@@ -77,14 +83,22 @@ class Run:
         """The final model as a state dict."""
         if "model" in self.in_memory:
             return dict(self.in_memory["model"])
-        from safetensors import SafetensorError
-        from safetensors.torch import load_file
+        from fedsim.runs.model_files import read_model_file  # imports torch, which takes seconds
 
-        path = self._file("model.safetensors")
-        try:
-            return load_file(path)
-        except (OSError, SafetensorError) as error:
-            raise FedsimError(f"{path}: cannot be read ({error_text(error)})") from None
+        if not self.finished and not self._file("model.safetensors").exists():
+            raise FedsimError(f"{self._file('model.safetensors')}: does not exist, because the run is unfinished")
+        return read_model_file(self._file("model.safetensors"))
+
+    @cached_property
+    def best_model(self) -> dict[str, Tensor]:
+        """The model with the best validation metric as a state dict; ``summary["best"]`` says which one it is."""
+        if "best_model" in self.in_memory:
+            return dict(self.in_memory["best_model"])
+        from fedsim.runs.model_files import read_model_file
+
+        if self.path is None or not (self.path / "best_model.safetensors").exists():
+            raise FedsimError(f"{self.path or 'run'}: has no best model: it needs validation data and evaluations")
+        return read_model_file(self.path / "best_model.safetensors")
 
     @cached_property
     def metrics(self) -> pd.DataFrame:
@@ -175,6 +189,8 @@ class Run:
         if name is not None:
             value = summary["metrics"][name]
             parts.append(f"{name} not finite" if value is None else f"{name} {value:.4g}")
+        if (best := summary.get("best")) and best["round"] != summary["round"]:
+            parts.append(f"best {best['metric']} in round {best['round']}")
         if summary.get("diverged"):
             parts.append("DIVERGED")
         if self.guarantee is not None:
@@ -234,7 +250,8 @@ def main_metric(columns: Iterable[Any]) -> str | None:
 
     This is the metric to which the setting ``target`` refers: the first one that is also measured on validation data,
     as the column ``val_NAME``. If there is none, it is ``accuracy`` or ``distance``, or else any other metric of the
-    problem, or else the loss.
+    problem, or else the loss. A Flower app may have none of these: then it is a metric of its server, or else of its
+    clients.
 
     Args:
         columns: names of metrics in the order of the problem. Other columns of the table ``metrics`` are ignored.
@@ -247,7 +264,20 @@ def main_metric(columns: Iterable[Any]) -> str | None:
         of_others = {name for name in names if f"{name.partition('_')[0]}_loss" in names}
         candidates += [name for name in names if name not in {*of_others, "loss", "epsilon", "consensus"}]
         candidates.append("loss")
-    return candidates[0] if candidates else None
+    return candidates[0] if candidates else _metric_of_app(names)
+
+
+def _metric_of_app(names: list[str]) -> str | None:
+    """Return the main metric among those that a Flower app has named; evaluations come before training."""
+    from fedsim.problems.directions import direction, has_known_word  # imports torch, which takes seconds
+
+    evaluated = [name for name in names if name.startswith("client_")]
+    trained = [name for name in names if name.startswith("train_") and has_known_word(name)]
+    if not evaluated and not trained:
+        return None
+    of_server = [name for name in names if has_known_word(name) and not name.startswith(("client_", "train_", "own_"))]
+    # Scores first, then losses, then numbers such as a duration.
+    return min(of_server or evaluated or trained, key=lambda name: ("larger", "smaller", None).index(direction(name)))
 
 
 def _megabytes(value: float) -> str:
