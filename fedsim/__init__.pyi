@@ -1,3 +1,4 @@
+from . import flower as flower
 from . import plots as plots
 from . import report as report
 from .aggregation import Adagrad as Adagrad

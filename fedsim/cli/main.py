@@ -164,7 +164,7 @@ def _run_subcommand(given: list[str]) -> int:
 
         return run.complete(given, COMMANDS)
     if name in ("deploy", "superlink", "supernode") and find_spec("flwr") is None:
-        raise ConfigError(f"{name}: needs Flower, which is not installed: pip install 'flwr>=1.41,<2'")
+        raise ConfigError(f"{name}: needs Flower, which is not installed: pip install 'flwr>=1.41,<1.42'")
     if name in ("superlink", "supernode"):
         from fedsim.flower import guard  # starts Flower's program of this name, with access control
 
@@ -256,11 +256,17 @@ def _add_run_and_resume(commands: argparse._SubParsersAction[_Parser]) -> None:
         run.add_argument(*flags, action="store_true")
     run.add_argument("-j", "--jobs")
     run.add_argument("--cfg", nargs="?", const="")
-    resume = commands.add_parser("resume", help="continue a run that was stopped", allow_abbrev=False)
+    resume = commands.add_parser(
+        "resume", help="continue a run that was stopped, or give a run a larger budget", allow_abbrev=False
+    )
     resume.set_defaults(function="fedsim.cli.run:resume")
     resume.add_argument("directory", type=_path, metavar="DIR", help="the run's directory")
     resume.add_argument(
-        "overrides", nargs="*", default=[], metavar="pool=...", help="change the worker pool or the checkpoints"
+        "overrides",
+        nargs="*",
+        default=[],
+        metavar="key=value",
+        help="change pool, checkpoint or tracker; with checkpoint.keep_final=true also rounds, time_limit, ...",
     )
     resume.add_argument(
         "--allow-changes", action="store_true", help="continue although code or versions have changed since the start"
