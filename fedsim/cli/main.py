@@ -30,6 +30,7 @@ examples:
   fedsim resume runs/2026-01-31_12-00-00            continue a run that was stopped
   fedsim report runs/2026-01-31_12-00-00            table and figure of a sweep
   fedsim plot timeline runs/2026-01-31_12-00-00     one figure: what the clients did when
+  fedsim predict runs/2026-01-31_12-00-00 new.csv   classes and probabilities for new rows or images
   fedsim deploy strategy=fedbuff rounds=2 --local 2  a real run on Flower, with processes on this machine
   fedsim run --help                                 all settings, with their choices and units
 """
@@ -85,7 +86,7 @@ examples:
   fedsim plot timeline runs/mine/fedbuff_seed0 --out timeline.pdf
 """
 
-COMMANDS = ("run", "compare", "resume", "deploy", "report", "plot", "list", "data", "traces", "doctor")
+COMMANDS = ("run", "compare", "resume", "deploy", "report", "plot", "predict", "list", "data", "traces", "doctor")
 """The subcommands that tab completion suggests. ``superlink`` and ``supernode`` are missing, because users copy these
 commands from the output of ``fedsim deploy``."""
 
@@ -240,6 +241,7 @@ def _parser() -> argparse.ArgumentParser:
     commands.add_parser("supernode", help="start a client of a deployment; fedsim deploy prints how", add_help=False)
     _add_report(commands)
     _add_plot(commands)
+    _add_predict(commands)
     _add_list_and_data(commands)
     _add_traces(commands)
     commands.add_parser("doctor", help="check this installation and machine").set_defaults(
@@ -343,6 +345,26 @@ def _add_plot(commands: argparse._SubParsersAction[_Parser]) -> None:
     plot.add_argument("--overwrite", action="store_true", help=OVERWRITE)
     plot.add_argument("--metric", help="column to draw; default accuracy, distance or loss")
     plot.add_argument("--width", type=float, default=3.3, metavar="INCHES", help="3.3 (default) is one column")
+
+
+def _add_predict(commands: argparse._SubParsersAction[_Parser]) -> None:
+    predict = commands.add_parser("predict", help="apply the model of a run to new examples", allow_abbrev=False)
+    predict.set_defaults(function="fedsim.cli.predict:main")
+    predict.add_argument("directory", type=_path, metavar="RUN", help="the run's directory")
+    predict.add_argument(
+        "inputs", type=_path, metavar="FILE_OR_FOLDER", help="a table, an image, a folder of images, arrays, or texts"
+    )
+    predict.add_argument("--out", type=_path, metavar="FILE", help=".csv or .parquet; default: print CSV")
+    predict.add_argument("--overwrite", action="store_true", help=OVERWRITE)
+    predict.add_argument("--best", action="store_true", help="use the best model on validation data, not the final one")
+    predict.add_argument("--client", metavar="ID", help="use the personal model of this client or peer")
+    predict.add_argument(
+        "--module", metavar="NAME", help="FILE.NAME that makes your own module, or the place of a pretrained model"
+    )
+    predict.add_argument("--data", type=_path, metavar="PATH", help="the training data of a run of an earlier release")
+    predict.add_argument(
+        "--trust", action="store_true", help="run the code that the configuration names, even if another user wrote it"
+    )
 
 
 def _add_list_and_data(commands: argparse._SubParsersAction[_Parser]) -> None:
