@@ -13,10 +13,10 @@ Server      AFA-CD  after every m updates:  x <- x - eta sum_{i in M} w_i G_i, M
 State       none on clients. AFA-CD: (m + 1) d on the server (x, the last m updates); AFA-CS: also all G_j and their sum
 Traffic     1 d down, 1 d up per update
 Defaults    uniform weights, K uniform from 1 to 20 in every task, no pause between tasks; m is the cohort. eta is a
-            rate for gradients: the server rate eta_g of FedAvg corresponds to eta = eta_g eta_l K. With eta = 0.3, 100
-            clients that train all the time learn fedsim's Fashion-MNIST images steadily; eta = 1 is too large for so
-            many. In the paper's theory for T server steps, eta_l is proportional to 1 / sqrt(T), and eta to
-            sqrt(m K / T) for AFA-CD, to sqrt(N K / T) for AFA-CS.
+            rate for gradients: the server rate eta_g of FedAvg corresponds to eta = eta_g eta_l K. Updates are about
+            N / m versions old and are not discounted, so eta must fall as N grows: with 100 clients that train all the
+            time, take 0.1 for AFA-CD and 0.05 for AFA-CS. In the paper's theory for T server steps, eta_l is
+            proportional to 1 / sqrt(T), and eta to sqrt(m K / T) for AFA-CD, to sqrt(N K / T) for AFA-CS.
 Departures  None are known, there is no public code. The paper assumes for AFA-CS that every client has sent an update
             within a bounded time. Here the server does not wait for that: clients without an update count as G_j = 0,
             so the first steps are short.

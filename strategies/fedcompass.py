@@ -21,7 +21,8 @@ State       none on clients; d on the server, and d for each update that was not
 Traffic     1 d and one whole number (not counted) down, 1 d up per update
 Defaults    Q_i from 20 to 100, as in the paper's figure 1; a group's deadline is 1.2 times its expected duration after
             its start; alpha = 0.9, s polynomial with a = 1/2, sample weights. A new measurement has the weight 0.9 in
-            the estimate of a client's seconds per step.
+            the estimate of a client's seconds per step. These values suit about ten clients. With many more, the
+            first updates are up to N versions old and have tiny weights, so that a short run needs a larger alpha.
 Departures  The paper does not treat lost tasks. Here the client leaves its group, and gets a new task when it is
             online. The staleness in the table ``events`` is that when an update was used. Its weight was computed from
             the staleness on arrival, which may be lower.

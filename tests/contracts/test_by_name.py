@@ -31,7 +31,7 @@ CHEAPER = {
     **dict.fromkeys(("diloco", "async_diloco"), ("cohort=2",)),
     **dict.fromkeys(("masha1", "masha2", "gc", "m_sgc", "sr_sgc", "rerce_clu"), ("clients=20",)),
     # With ten clients an epoch has ten times as many steps, which is too many at the rate and momentum of DFedAvgM.
-    **dict.fromkeys((*(PEERS - {"dfedavgm"}), "single_merge"), ("clients=10",)),
+    **dict.fromkeys((*(PEERS - {"dfedavgm"}), "single_merge", "local"), ("clients=10",)),
     **dict.fromkeys(("fedpe", "fedpg"), ("rounds=10",)),
     "one_byte": ("clients=10", "rounds=2"),
 }
@@ -127,3 +127,15 @@ def test_a_given_problem_keeps_the_usual_rate() -> None:
     strategy = FedAMD()
     fedsim.simulate(strategy, fedsim.Quadratic(), stop=fedsim.Stop(rounds=1), clients=10)
     assert strategy.jobs["train"].lr == 0.1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "advice", ["fedcompass strategy.server_lr=10", "afa_cd strategy.server_lr=1 strategy.pause=30"]
+)
+def test_the_advice_for_many_clients_helps(advice: str, tmp_path: Path) -> None:
+    assert f"`{advice}`" in (TESTS.parent / "docs/reference/strategies.md").read_text()
+    name, *settings = advice.split()
+    plain = run(name, "rounds=20", "eval_every=20", out=tmp_path / "plain")
+    advised = run(name, "rounds=20", "eval_every=20", *settings, out=tmp_path / "advised")
+    assert advised.metrics.accuracy.iloc[-1] > plain.metrics.accuracy.iloc[-1] + 0.15

@@ -23,6 +23,7 @@ SMALLEST = {
     **{name: [*_QUADRATIC, "strategy.late=1"] for name in ("gc", "m_sgc", "sr_sgc")},
     **{name: [*_DIGITS, *_FEW_STEPS] for name in ("fedex_lora", "fedit", "ffa_lora", "flora")},
     **{name: ["problem=pca", "data=breast_cancer", "clients=4", *_FEW_STEPS] for name in ("fedpe", "fedpg")},
+    **dict.fromkeys(("centralized", "local"), (*_DIGITS, "local.momentum=0.5")),
     "fedlc": ["data=digits", "model=logistic", "clients=4", *_FEW_STEPS],
     "fedzo": _QUADRATIC,
     "fzoos": [*_QUADRATIC, "local.steps=2", "strategy.history=20", "strategy.features=20"],
