@@ -290,6 +290,8 @@ class FedCompass(Strategy):
         normalise: True for FedCompass+N: divide updates by their steps, and multiply the sum by the mean steps.
     """
 
+    needs_local_steps = True
+
     def __init__(
         self,
         local: LocalSGD | None = None,
