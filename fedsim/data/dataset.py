@@ -9,8 +9,9 @@ shapes, labels and values before training starts.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 import numpy as np
@@ -19,25 +20,24 @@ from torch import Tensor
 
 from fedsim.core.checks import check_choice, check_int, suggest
 from fedsim.core.errors import ConfigError, error_text, warn_once
-from fedsim.data.arrays import as_inputs, fixed_split
+from fedsim.data.arrays import as_inputs
 from fedsim.data.augmentation import check_augment
 from fedsim.data.batches import LABEL_COLUMNS as LABEL_COLUMNS
 from fedsim.data.batches import inputs_and_target
+from fedsim.data.encoding import EARLIER, Encoding, fit_and_scale
 from fedsim.data.examples import READ_TWICE as READ_TWICE
 from fedsim.data.examples import Collate, Examples, as_features, first_sha256, is_indexable
 from fedsim.data.frames import frame_column, frame_features, has_categories
 from fedsim.data.hashing import content_sha256
-from fedsim.data.labels import IGNORED, TARGETS, as_labels, number_classes, number_clients
+from fedsim.data.labels import IGNORED, TARGETS, ClientNames, as_labels, number_classes, number_clients, were_merged
 from fedsim.data.scaling import (
     Moments,
-    as_pixels,
     channel_moments,
     given_moments,
     rescaled,
-    standardised,
-    standardised_features,
 )
 from fedsim.data.scanning import lazy_fields
+from fedsim.data.targets import labels_and_classes, split_rows
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -93,6 +93,9 @@ class Dataset:
         augment: random changes of the images in each training batch, ``crop`` and ``flip``; None for none.
         moments: mean and standard deviation by which each channel of images in 0 to 1 was standardised; None if the
             inputs are no such images.
+        notes: what the reader of the files reports, such as the columns that it left out; see :meth:`described`.
+        fitted: the part of :attr:`encoding` that the other attributes do not state.
+        remake: makes the data set again, given ``encoding=``; None if the raw examples were not kept.
 
     Raises:
         ConfigError: for empty, mismatched or non-finite arrays, and for labels outside the classes.
@@ -108,10 +111,13 @@ class Dataset:
     targets: str = "classes"
     # content_sha256() leaves out fields with compare=False: names do not change what a model learns.
     label_names: tuple[Any, ...] | None = field(default=None, compare=False)
-    client_names: tuple[Any, ...] | None = field(default=None, compare=False)
+    client_names: ClientNames | None = field(default=None, compare=False)
     pooled_statistics: tuple[str, ...] = field(default=(), compare=False)
     augment: tuple[str, ...] | None = None
     moments: Moments | None = field(default=None, compare=False)
+    notes: tuple[str, ...] = field(default=(), compare=False)
+    fitted: Encoding | None = field(default=None, compare=False, repr=False)
+    remake: Callable[..., Dataset] | None = field(default=None, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         if check_choice("targets", self.targets, TARGETS) in ("classes", "sequence"):
@@ -182,6 +188,7 @@ class Dataset:
         augment: Sequence[str] | None = None,
         mean: Sequence[float] | float | None = None,
         std: Sequence[float] | float | None = None,
+        encoding: Encoding | None = None,
     ) -> Dataset:
         """Create a data set from arrays.
 
@@ -226,10 +233,12 @@ class Dataset:
             mean: mean by which images in 0 to 1 are standardised, one number or one for each channel; None for that
                 of ``x_train``.
             std: standard deviation, in the form of ``mean``.
+            encoding: the :attr:`encoding` of other data, whose classes and scaling are used; None fits them here.
 
         Raises:
             ConfigError: if the arrays do not match, or contain values that a model cannot be trained on.
         """
+        arguments = {key: value for key, value in locals().items() if key not in ("cls", "encoding")}
         check_choice("scaling", scaling, SCALINGS)
         check_choice("targets", targets, TARGETS)
         if (x_test is None) != (y_test is None):
@@ -237,24 +246,28 @@ class Dataset:
         inputs = [_shaped_inputs(f"{name}: x_train", x_train, shape)]
         if x_test is not None:
             inputs.append(_shaped_inputs(f"{name}: x_test", x_test, shape))
-        labels, classes, names = _labels_and_classes(name, targets, y_train, y_test, label_names)
-        ids, client_names = (None, None) if clients is None else number_clients(f"{name}: clients", clients)
+        merge, given = encoding is EARLIER, None if encoding is EARLIER else encoding
+        labels, classes, names = labels_and_classes(name, targets, y_train, y_test, label_names, encoding)
+        ids, client_names = (None, None) if clients is None else number_clients(f"{name}: clients", clients, merge)
         for key, kind, values in (("y_train", "labels", labels[0]), ("clients", "ids", ids)):
             if values is not None and len(values) != len(inputs[0]):
                 raise ConfigError(f"{name}: x_train holds {len(inputs[0])} examples, {key} {len(values)} {kind}")
         if x_test is None:
-            # Without classes, the examples are split as if they were all of one class.
-            split_by = labels[0].numpy() if targets == "classes" else np.zeros(len(labels[0]), dtype=np.int64)
-            train, test = (torch.from_numpy(rows) for rows in fixed_split(split_by))
-            if not len(test):
-                raise ConfigError(f"{name}: every class has fewer than 5 examples, too few for a test set; give x_test")
+            train, test = split_rows(name, targets, labels[0], may_overlap=given is not None)
             inputs = [inputs[0][train], inputs[0][test]]
             labels = [labels[0][train], labels[0][test]]
             ids = None if ids is None else ids[train]
-        x, moments = _scaled(name, inputs[0], inputs[1], scaling, mean, std)
-        pooled = SCALED if scaling != "none" and x[0] is not inputs[0] and mean is None else ()
+        if given is None:
+            x, fitted = fit_and_scale(name, inputs[0], inputs[1], scaling, mean, std)
+            fitted = fitted if shape is None else replace(fitted, inputs={**fitted.inputs, "rows": list(shape)})
+        else:
+            x, fitted = [given.encode(each, name) for each in inputs], given
+        pooled = SCALED if fitted.scaling not in ("none", "bytes") and mean is None else ()
+        moments = fitted.moments if fitted.scaling == "images" else None
         fields = classes, name, ids, targets, names, client_names, pooled, check_augment(augment), moments
-        return cls(x[0], labels[0], x[1], labels[1], *fields)
+        # Other arrays are not kept, because they may be large; with_encoding() undoes their scaling instead.
+        remake = partial(cls.from_arrays, **arguments) if were_merged(names) or were_merged(client_names) else None
+        return cls(x[0], labels[0], x[1], labels[1], *fields, fitted=fitted, remake=remake)
 
     @classmethod
     def from_examples(
@@ -354,6 +367,48 @@ class Dataset:
         ]
         statistics = tuple(each for each in self.pooled_statistics if each not in SCALED) + (SCALED if pooled else ())
         return replace(self, train_x=x[0], test_x=x[1], moments=moments, pooled_statistics=statistics)
+
+    @property
+    def encoding(self) -> Encoding:
+        """How raw examples became these inputs and classes."""
+        fitted = self.fitted or Encoding()
+        if self.moments is not None:
+            fitted = replace(fitted, scaling="images", moments=self.moments)
+        elif fitted.scaling == "none" and not self.is_lazy and self.train_x.dtype is torch.uint8:
+            fitted = replace(fitted, scaling="bytes", moments=channel_moments(self.train_x))
+        shape = fitted.shape or self.shape
+        return replace(fitted, targets=self.targets, classes=self.classes, label_names=self.label_names, shape=shape)
+
+    def described(self, *notes: str, **inputs: Any) -> Dataset:
+        """Return a copy with more ``notes``, which a run prints, and with more entries in ``encoding.inputs``."""
+        fitted = self.fitted or Encoding()
+        return replace(self, notes=(*self.notes, *notes), fitted=replace(fitted, inputs={**fitted.inputs, **inputs}))
+
+    def with_encoding(self, encoding: Encoding) -> Dataset:
+        """Return the same examples with the columns, scaling and classes of other data.
+
+        Raises:
+            ConfigError: if the examples do not fit this encoding.
+        """
+        if self.remake is not None:
+            return self.remake(encoding=encoding)
+        if encoding is EARLIER or encoding.to_json() == (own := self.encoding).to_json():
+            return self
+        changes: dict[str, Any] = {}
+        if self.targets == "classes" and own.known_labels != encoding.known_labels:
+            labels = [np.array(own.known_labels)[each.numpy()] for each in (self.train_y, self.test_y)]
+            y, classes, names = number_classes(self.name, labels[0], labels[1], encoding.known_labels)
+            changes = {"train_y": y[0], "test_y": y[1], "classes": classes, "label_names": names}
+        parts: Any = self.train_x, self.test_x
+        if self.is_lazy:
+            if changes:
+                parts = [_relabelled(each, own, encoding) for each in parts]
+            data = replace(self, train_x=parts[0], test_x=parts[1], **changes)
+            return data.with_moments(encoding.moments) if self.moments and encoding.moments else data
+        if (own.scaling, own.moments) != (encoding.scaling, encoding.moments):
+            parts = [encoding.encode(own.decode(each), self.name) for each in parts]
+        moments = encoding.moments if encoding.scaling == "images" else None
+        return replace(self, train_x=parts[0], test_x=parts[1], moments=moments, fitted=encoding, **changes)
 
     def with_collate(self, collate: Collate | None) -> Dataset:
         """Return a copy of a lazy data set whose batches are made by another function, see :meth:`from_examples`."""
@@ -553,8 +608,8 @@ class Dataset:
         if self.is_lazy:
             raise ConfigError(f"{self.name}: is read in batches, but the problem needs all examples as one tensor")
         if self.train_x.dtype is torch.uint8:
-            train, test = standardised(self.train_x, self.test_x)
-            return train.to(dtype), test.to(dtype)
+            encoding = self.encoding
+            return encoding.as_floats(self.train_x, dtype), encoding.as_floats(self.test_x, dtype)
         train, test = self.train_x.to(dtype), self.test_x.to(dtype)
         _check_exact(f"{self.name}: train_x", self.train_x, train)
         _check_exact(f"{self.name}: test_x", self.test_x, test)
@@ -604,6 +659,14 @@ def _label_column(name: str, label: Any, columns: Iterable[Any]) -> Any:
     return label
 
 
+def _relabelled(examples: Examples, before: Encoding, after: Encoding) -> Examples:
+    """Return lazy examples whose classes are numbered as in ``after``."""
+    assert examples.labels is not None
+    labels = np.array(before.known_labels)[examples.labels.numpy()]
+    (y,), classes, names = number_classes(examples.name, labels, None, after.known_labels)
+    return replace(examples, labels=y, classes=classes, label_names=names)
+
+
 def _class_names(source: Any, label: str | None) -> Any:
     """The names of the classes in a data set of torchvision or Hugging Face; None if it has none."""
     if hasattr(source, "column_names"):
@@ -625,53 +688,6 @@ def _shaped_inputs(where: str, x: Any, shape: Sequence[int] | None) -> Tensor:
         raise ConfigError(f"{where}: examples {list(inputs.shape[1:])} cannot be given shape={shape}") from None
 
 
-def _labels_and_classes(
-    name: str, targets: str, train: Any, test: Any, label_names: Iterable[Any] | None
-) -> tuple[list[Tensor], int | None, tuple[Any, ...] | None]:
-    """Convert the labels for training and, unless ``test`` is None, for testing.
-
-    Also return the attributes ``classes`` and ``label_names`` of the data set. The arguments are those of
-    :meth:`Dataset.from_arrays`.
-    """
-    names = None if label_names is None else tuple(label_names)
-    if targets == "classes":
-        return number_classes(name, train, test, names)
-    labels = [as_labels(f"{name}: y_train", targets, train)]
-    if test is not None:
-        labels.append(as_labels(f"{name}: y_test", targets, test))
-    if targets != "sequence":
-        return labels, None, names
-    return labels, max(*(int(each.max()) + 1 for each in labels), len(names or ()), 2), names
-
-
-def _scaled(
-    name: str, train: Tensor, test: Tensor, scaling: str, mean: Any, std: Any
-) -> tuple[tuple[Tensor, Tensor], Moments | None]:
-    """Standardise the inputs for training and for testing, and return them with the moments if they are images."""
-    pixels = as_pixels(name, train, test) if scaling == "images" else None
-    if pixels is not None:
-        channels = pixels[0].shape[1] if pixels[0].ndim > 2 else 1
-        moments = given_moments(mean, std, channels) or channel_moments(pixels[0])
-        return standardised(*pixels, moments), moments
-    if mean is not None or std is not None:
-        raise ConfigError(f"data.mean={mean}: needs scaling=images, and images with values in 0 to 1 or 0 to 255")
-    return (train, test) if scaling == "images" else _scaled_values(train, test, scaling), None
-
-
-def _scaled_values(train: Tensor, test: Tensor, scaling: str) -> tuple[Tensor, Tensor]:
-    """Standardise inputs according to ``scaling``: ``features``, ``all`` or ``none``."""
-    if scaling == "features":
-        return standardised_features(train, test)
-    if scaling == "all":
-        if train.ndim != 3:
-            return standardised(train, test)
-        # Arrays [n, height, width] have no channels, so treat each example as a flat row.
-        train_rows, test_rows = standardised(train.flatten(1), test.flatten(1))
-        return train_rows.reshape(train.shape), test_rows.reshape(test.shape)
-    # Bytes become int64, because Dataset.as_floats would standardise them.
-    return (train.long(), test.long()) if train.dtype is torch.uint8 else (train, test)
-
-
 # ---- sources and other data of users -----------------------------------------------------------------
 
 
@@ -683,6 +699,7 @@ class Source(Protocol):
         """Return the data set, which must be the same in every process.
 
         The method may have a parameter ``targets``: the kind of labels that the problem needs, a key of ``TARGETS``.
+        With a parameter ``encoding`` it gets the :class:`~fedsim.data.encoding.Encoding` that it must use, or None.
         """
         ...
 
@@ -717,20 +734,25 @@ def as_source(data: Any, targets: str = "classes") -> Dataset | Source:
     return Dataset.from_arrays(*arrays, targets=targets)
 
 
-def load_and_hash(source: Dataset | Source, targets: str = "classes") -> tuple[Dataset, str]:
+def load_and_hash(
+    source: Dataset | Source, targets: str = "classes", encoding: Encoding | None = None
+) -> tuple[Dataset, str]:
     """Load the data set of a source, and return the data set and the SHA-256 of its content.
 
     Args:
         source: a source, or a data set, which is returned unchanged.
         targets: the kind of labels that the problem needs, see :meth:`Dataset.from_arrays`.
+        encoding: the encoding of other data, which the result gets; None for its own.
 
     Raises:
         ConfigError: if the source loads an object that :func:`as_source` rejects, or labels of another kind.
     """
     data = source
     if not isinstance(source, Dataset):
-        options = {"targets": targets} if "targets" in inspect.signature(source.load).parameters else {}
+        parameters = inspect.signature(source.load).parameters
+        options = {key: value for key, value in (("targets", targets), ("encoding", encoding)) if key in parameters}
         data = as_source(source.load(**options), targets)
+        encoding = None if "encoding" in options else encoding
     if not isinstance(data, Dataset):
         raise ConfigError(f"data: {type(source).__name__}.load() must return a Dataset, not another source")
     if data.targets != targets:
@@ -738,6 +760,7 @@ def load_and_hash(source: Dataset | Source, targets: str = "classes") -> tuple[D
             f"{data.name}: holds {TARGETS[data.targets]} (targets={data.targets}), but the problem needs "
             f"{TARGETS[targets]} (targets={targets})"
         )
+    data = data if encoding is None else data.with_encoding(encoding)
     return data, content_sha256(data)
 
 

@@ -25,6 +25,9 @@ TARGETS = {
 }
 """The kinds of labels that a model can learn to predict, with their descriptions for error messages."""
 
+ClientNames = tuple[Any, ...] | dict[int, str]
+"""The original id of each natural client, by its number."""
+
 IGNORED = -100
 """The label of a position that has no class, such as padding or a prompt, as in torch's ``cross_entropy``."""
 
@@ -108,25 +111,41 @@ def _is_one_hot(rows: NDArray[Any]) -> bool:
 def _numbers_or_texts(where: str, y: Any) -> NDArray[Any]:
     """Convert labels or ids of any kind to whole numbers (int64) or texts, ``[n]``.
 
-    If all texts are whole numbers, such as ``"3"``, they become numbers, so that arrays of texts and of numbers give
-    the same classes.
-
     Raises:
         ConfigError: for missing labels, fractions, and values that are neither numbers nor texts.
     """
     items = _one_per_example(where, y)
     if items.dtype.kind == "S":
         items = np.char.decode(items, "utf-8", "replace")
-    if items.dtype.kind == "U" and items.size:
-        try:
-            return items.astype(np.int64)
-        except (ValueError, OverflowError):
-            return items
-    return _whole_numbers(where, items, bits=63).numpy()
+    return items if items.dtype.kind == "U" and items.size else _whole_numbers(where, items, bits=63).numpy()
+
+
+def _as_numbers(arrays: list[NDArray[Any]], merge: bool) -> tuple[list[NDArray[Any]], dict[int, str]]:
+    """Convert arrays of labels or ids to whole numbers if all texts in them are such numbers, and otherwise to texts.
+
+    So arrays of texts and of numbers give the same classes. Texts stay texts if two of them are the same number, as
+    ``007`` and ``7`` are, unless ``merge``. The second result has the text of each number if any is written unusually.
+    """
+    texts = {text for each in arrays if each.dtype.kind == "U" for text in np.unique(each).tolist()}
+    try:
+        written = {int(text): text for text in texts}
+        if merge or len(written) == len(texts):
+            is_usual = merge or all(str(number) == text for number, text in written.items())
+            return [each.astype(np.int64) for each in arrays], {} if is_usual else written
+    except (ValueError, OverflowError):
+        pass
+    return [each.astype(str) for each in arrays], {}
+
+
+def were_merged(names: Any) -> bool:
+    """Return whether fedsim 0.2.0 took two of these names of classes or clients for the same number."""
+    if not names or not isinstance(names, tuple):
+        return False
+    return len(np.unique(_as_numbers([np.array(names)], merge=True)[0][0])) < len(names)
 
 
 def number_classes(
-    name: str, train: Any, test: Any, label_names: Sequence[Any] | None
+    name: str, train: Any, test: Any, label_names: Sequence[Any] | None, merge: bool = False
 ) -> tuple[list[Tensor], int, tuple[Any, ...] | None]:
     """Convert labels of any kind to classes ``0 .. k - 1``.
 
@@ -140,6 +159,7 @@ def number_classes(
         label_names: the label of each class, in the order of the classes; None for the labels that occur in ``train``.
             If the labels are whole numbers and ``label_names`` are texts, the labels are the classes ``0 .. k - 1``,
             and the texts are their names.
+        merge: whether texts for the same number, such as ``007`` and ``7``, are one class, as in fedsim 0.2.0.
 
     Returns:
         The classes of the training examples and, unless ``test`` is None, of the test examples, int64 each; the number
@@ -149,22 +169,23 @@ def number_classes(
         ConfigError: for missing labels, and for labels in ``test`` or ``train`` that are not a class.
     """
     arrays = {f"{name}: y_train": train} | ({} if test is None else {f"{name}: y_test": test})
-    labels = [_numbers_or_texts(where, each) for where, each in arrays.items()]
-    if len({each.dtype.kind for each in labels}) > 1:  # numbers in one array and texts in the other
-        labels = [each.astype(str) for each in labels]
+    given = [_numbers_or_texts(where, each) for where, each in arrays.items()]
+    labels, written = _as_numbers(given, merge)
     if label_names is None:
         label_of_class = _labels_of_classes(labels)
     else:
-        label_of_class = _numbers_or_texts(f"{name}: label_names", list(label_names))
+        (label_of_class,), written = _as_numbers([_numbers_or_texts(f"{name}: label_names", list(label_names))], merge)
         if len(np.unique(label_of_class)) < len(label_of_class):
             raise ConfigError(f"{name}: label_names has a label twice")
+        if label_of_class.dtype.kind == given[0].dtype.kind == "U" and np.isin(given[0], label_of_class).any():
+            labels = [each.astype(str) for each in given]  # "7" is the class of this name, not the eighth class
     class_count = max(len(label_of_class), 2)  # models need two classes, even if only one occurs
-    names = tuple(label_of_class.tolist())
+    names = tuple(written.get(each, str(each)) if written else each for each in label_of_class.tolist())
     are_numbers, have_text_names = labels[0].dtype.kind == "i", label_of_class.dtype.kind == "U"
-    if are_numbers and (have_text_names or names == tuple(range(len(names)))):  # the labels are the classes
-        return [torch.from_numpy(each) for each in labels], class_count, names if have_text_names else None
+    if are_numbers and (have_text_names or label_of_class.tolist() == list(range(len(names)))):  # they are the classes
+        return [torch.from_numpy(each) for each in labels], class_count, names if have_text_names or written else None
     if not are_numbers:
-        label_of_class = label_of_class.astype(str)
+        label_of_class = np.array(names, dtype=str)
     classes = [_find_classes(where, each, label_of_class) for where, each in zip(arrays, labels, strict=True)]
     return classes, class_count, names
 
@@ -202,16 +223,18 @@ def _find_classes(where: str, labels: NDArray[Any], label_of_class: NDArray[Any]
     return torch.from_numpy(classes)
 
 
-def number_clients(where: str, ids: Any) -> tuple[Tensor, tuple[Any, ...] | None]:
+def number_clients(where: str, ids: Any, merge: bool = False) -> tuple[Tensor, ClientNames | None]:
     """Convert the ids of natural clients, whole numbers or texts ``[n]``, to numbers, int64 ``[n]``.
 
     Whole numbers from 0 to 2^31 - 1 stay as they are. Other ids are numbered in order of their first example.
-    The second result contains the id of each number, or is None if the ids have not changed.
+    The second result contains the id of each number, or is None if the ids have not changed. ``merge`` is that of
+    :func:`number_classes`.
     """
-    given = _numbers_or_texts(where, ids)
+    (given,), written = _as_numbers([_numbers_or_texts(where, ids)], merge)
     if given.dtype.kind == "i" and 0 <= given.min() <= given.max() < 2**31:
-        return torch.from_numpy(given), None
+        return torch.from_numpy(given), written or None
     sorted_ids, first_examples, positions = np.unique(given, return_index=True, return_inverse=True)
     order = np.argsort(first_examples)
     number_of_sorted = np.argsort(order)  # the inverse permutation: the number of each id in `sorted_ids`
-    return torch.from_numpy(number_of_sorted[positions]), tuple(sorted_ids[order].tolist())
+    names = tuple(written.get(each, each) for each in sorted_ids[order].tolist())
+    return torch.from_numpy(number_of_sorted[positions]), names

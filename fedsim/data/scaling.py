@@ -68,7 +68,7 @@ def as_pixels(name: str, train: Tensor, test: Tensor) -> tuple[Tensor, Tensor] |
     Raises:
         ConfigError: if ``test`` has another scale than ``train``.
     """
-    maximum = _white_value(train)
+    maximum = white_value(train)
     if maximum is None:
         return None
     low, high = (float(each) for each in torch.aminmax(test))
@@ -89,7 +89,7 @@ def as_pixels(name: str, train: Tensor, test: Tensor) -> tuple[Tensor, Tensor] |
     return train, test
 
 
-def _white_value(x: Tensor) -> int | None:
+def white_value(x: Tensor) -> int | None:
     """Return the value of a white pixel, 1 or 255, or None if ``x`` does not contain images."""
     if x.dtype is torch.uint8:
         return 255 if x.ndim > 2 else None  # flat rows may be codes: decided later, by Dataset.as_floats()
@@ -118,14 +118,6 @@ def as_bytes(x: Tensor, maximum: int) -> Tensor | None:
             return None
         pixels[start : start + CHUNK] = rounded
     return pixels
-
-
-def standardised_features(train: Tensor, test: Tensor) -> tuple[Tensor, Tensor]:
-    """Standardise each feature of ``train`` and ``test`` by its mean and deviation in ``train``, as float32."""
-    # Each feature becomes a channel with one value per example.
-    as_channels = [part.flatten(1).unsqueeze(-1) for part in (train, test)]
-    new_train, new_test = standardised(as_channels[0], as_channels[1])
-    return new_train.reshape(train.shape), new_test.reshape(test.shape)
 
 
 def standardised(train: Tensor | Bytes, test: Tensor | Bytes, moments: Moments | None = None) -> tuple[Tensor, Tensor]:

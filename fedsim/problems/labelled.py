@@ -13,9 +13,11 @@ from typing_extensions import override
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset, as_source, load_and_hash
-from fedsim.data.files import ImageFolder, TableFile
+from fedsim.data.encoding import Encoding
+from fedsim.data.files import ImageFolder, Leaf, NpzFile, TableFile
 from fedsim.data.images import Embedded
 from fedsim.data.partitions import Dirichlet, DisjointSpread, FlwrDatasets, Iid, LabelTable, Natural, Partition, Spread
+from fedsim.data.summary import summary
 from fedsim.problems.base import Problem
 
 CLIENTS_AT_ONCE, EXAMPLES_AT_ONCE = 100, 10**6
@@ -30,6 +32,7 @@ class LabelledProblem(Problem):
         labels: the target of each training example, ``[n, ...]``: its class, numbers or labels.
         outputs: number of outputs of a model: one for each class, number or label.
         spread: the examples of each client.
+        data_summary: lines that say what was read from the user's files; empty for other data.
 
     Args:
         data: a source, a :class:`~fedsim.data.dataset.Dataset`, or anything that
@@ -41,6 +44,9 @@ class LabelledProblem(Problem):
 
     data_depends_on_seed = False
     _can_augment = False
+    data_summary: tuple[str, ...] = ()
+    _given_encoding: Encoding | None = None
+    _encoding: Encoding | None = None
     _label_names: tuple[Any, ...] | None = None
     _natural_clients: NDArray[Any] | None = None
     labels: NDArray[np.int64]
@@ -73,7 +79,7 @@ class LabelledProblem(Problem):
 
     @override
     def prepare(self, clients: int, randomness: Randomness) -> None:
-        data, self._data_sha256 = load_and_hash(self.data, self._targets)
+        data, self._data_sha256 = load_and_hash(self.data, self._targets, self._given_encoding)
         if data.augment and not self._can_augment:
             raise ConfigError(
                 f"data.augment={list(data.augment)}: has no effect with {type(self).__name__}; leave it out"
@@ -81,7 +87,32 @@ class LabelledProblem(Problem):
         self._label_names, self.run_randomness = data.label_names, randomness
         self.clients, self.labels, self.outputs = clients, data.train_y.numpy(), data.outputs
         self.pooled_statistics = data.pooled_statistics
+        self._encoding = data.encoding
+        self.remarks = tuple(each for each in self.remarks if each not in self.data_summary)  # of an earlier run
         self.prepare_data(data, randomness)
+        is_users = isinstance(self.data, (TableFile, ImageFolder, NpzFile, Leaf, Dataset))
+        self.data_summary = summary(data) if is_users else ()
+        self.remarks = (*self.data_summary, *self.remarks)
+
+    # These two are properties, because a public attribute with an object of fedsim would count as a setting.
+
+    @property
+    def encoding(self) -> Encoding | None:
+        """How raw examples became inputs and classes; None before :meth:`prepare`."""
+        return self._encoding
+
+    @encoding.setter
+    def encoding(self, encoding: Encoding | None) -> None:
+        self._encoding = encoding
+
+    @property
+    def given_encoding(self) -> Encoding | None:
+        """The encoding that :meth:`prepare` gives the data, such as that of another run; None fits one."""
+        return self._given_encoding
+
+    @given_encoding.setter
+    def given_encoding(self, encoding: Encoding | None) -> None:
+        self._given_encoding = encoding
 
     @abstractmethod
     def prepare_data(self, data: Dataset, randomness: Randomness) -> None:
@@ -105,7 +136,8 @@ class LabelledProblem(Problem):
         if natural_ids is not None and isinstance(self.partition, Natural):
             # All examples of a client have the same natural client, so look at the first one.
             ids = natural_ids[[examples[0] for examples in spread.each(np.arange(self.clients))]]
-            self._natural_clients = ids if data.client_names is None else np.array(data.client_names)[ids]
+            names = data.client_names
+            self._natural_clients = ids if names is None else np.array([names[each] for each in ids.tolist()])
         return spread
 
     @override

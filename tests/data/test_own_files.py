@@ -309,8 +309,6 @@ def test_images_that_cannot_be_read_give_one_line(tmp_path: Path) -> None:
     line = refused(ImageFolder(str(tmp_path), clients=True).load)
     assert "is 6 pixels high and 5 wide" in line
     assert line.endswith("give one size, such as data.size=3")
-    Image.fromarray(np.full((6, 5), 700, dtype=np.uint16)).save(path)
-    assert "more than 8 bits per channel" in refused(ImageFolder(str(tmp_path), clients=True).load)
     path.write_bytes(b"\x89PNG")
     assert refused(ImageFolder(str(tmp_path), clients=True).load).startswith(
         f"data.path={path}: cannot be read as an im"

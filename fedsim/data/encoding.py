@@ -1,0 +1,184 @@
+"""The class :class:`Encoding`: how raw examples become the inputs and classes of a model."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from fedsim.core.errors import ConfigError, error_text
+from fedsim.data.arrays import as_inputs
+from fedsim.data.labels import TARGETS
+from fedsim.data.scaling import Moments, as_bytes, as_pixels, channel_moments, given_moments, standardised, white_value
+
+KINDS_OF_SCALING = ("none", "images", "features", "all", "bytes")
+
+
+@dataclass(frozen=True)
+class Encoding:
+    """Everything that was fitted on the training examples to make inputs and classes. It holds plain data only.
+
+    Attributes:
+        targets: kind of the labels, see :meth:`fedsim.Dataset.from_arrays`.
+        classes: number of classes; None for numbers and for several labels.
+        label_names: names of the classes or of the label columns; None if they have none.
+        shape: shape of one input of the model; empty if an example has several inputs.
+        scaling: which values share a mean and deviation: each channel of ``images``, each of the ``features``, ``all``
+            values of a channel, or ``none``. ``bytes`` stay as they are until :meth:`as_floats`.
+        moments: these means and deviations; None for ``none``.
+        white: the value of a white pixel in the raw images, 255 or 1.
+        inputs: what the reader of the files needs to make raw arrays, such as the columns of a table. Its entry
+            ``kind`` names the reader.
+    """
+
+    targets: str = "classes"
+    classes: int | None = None
+    label_names: tuple[Any, ...] | None = None
+    shape: tuple[int, ...] = ()
+    scaling: str = "none"
+    moments: Moments | None = None
+    white: int = 255
+    inputs: dict[str, Any] = field(default_factory=lambda: {"kind": "arrays"})
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the encoding as dictionaries, lists, numbers and texts."""
+        plain: dict[str, Any] = json.loads(json.dumps(asdict(self), default=_plain))
+        return plain
+
+    @classmethod
+    def from_json(cls, content: Any, where: str = "encoding") -> Encoding:
+        """Return the encoding of which ``content`` is the result of :meth:`to_json`.
+
+        Raises:
+            ConfigError: if it is none; the message begins with ``where``.
+        """
+        try:
+            read = cls(**content)
+            read = replace(
+                read,
+                label_names=None if read.label_names is None else tuple(read.label_names),
+                shape=tuple(map(int, read.shape)),
+                moments=None if read.moments is None else tuple((float(a), float(b)) for a, b in read.moments),
+            )
+            read._check()
+        except (TypeError, ValueError, OverflowError) as error:
+            raise ConfigError(f"{where}: is no encoding of data ({error_text(error)})") from None
+        return read
+
+    def _check(self) -> None:
+        channels = self.shape[0] if len(self.shape) > 1 else 1
+        counts = (math.prod(self.shape),) if self.scaling == "features" else (1, channels)
+        valid = {
+            "targets": self.targets in TARGETS,
+            "classes": self.classes is None or (type(self.classes) is int and self.classes >= 2),
+            "scaling": self.scaling in KINDS_OF_SCALING,
+            "moments": self.scaling == "none" or len(self.moments or ()) in counts,
+            "white": self.white in (1, 255),
+            "inputs": isinstance(self.inputs, Mapping) and isinstance(self.inputs.get("kind"), str),
+        }
+        if wrong := [key for key, is_valid in valid.items() if not is_valid]:
+            raise ValueError(f"wrong {wrong[0]}")
+
+    @property
+    def known_labels(self) -> tuple[Any, ...] | None:
+        """The label of each class, also if the labels are ``0 .. k - 1``; for other targets ``label_names``."""
+        if self.label_names is None and self.targets == "classes":
+            return tuple(range(self.classes or 0))
+        return self.label_names
+
+    def encode(self, x: Any, where: str = "inputs") -> Tensor:
+        """Shape and scale raw examples ``[n, ...]`` as the training examples were.
+
+        Raises:
+            ConfigError: if they have another shape, or are no pixels although the training examples were.
+        """
+        inputs = self._shaped(as_inputs(where, x), where)
+        if self.scaling == "bytes" and inputs.dtype is not torch.uint8:
+            inputs = self._pixels(inputs, where)
+        if self.scaling in ("none", "bytes"):
+            return inputs.long() if self.scaling == "none" and inputs.dtype is torch.uint8 else inputs
+        return self._standardised(self._pixels(inputs, where) if self.scaling == "images" else inputs)
+
+    def as_floats(self, x: Tensor, dtype: torch.dtype) -> Tensor:
+        """Convert a result of :meth:`encode` for a model whose inputs are floats."""
+        return (self._standardised(x) if self.scaling == "bytes" else x).to(dtype)
+
+    def decode(self, x: Tensor) -> Tensor:
+        """Return the raw values of a result of :meth:`encode`, up to rounding."""
+        if self.moments is None or self.scaling == "bytes":
+            return x
+        mean, deviation = torch.tensor(self.moments, dtype=torch.float64).T[:, :, None]
+        raw = (x.reshape(len(x), len(mean), -1) * deviation.where(deviation > 0, 1.0) + mean).reshape(x.shape)
+        return raw.clamp(0, 1) * self.white if self.scaling == "images" else raw
+
+    def _shaped(self, x: Tensor, where: str) -> Tensor:
+        given = tuple(x.shape[1:])
+        if not self.shape or given == self.shape:
+            return x
+        if math.prod(given) == math.prod(self.shape) and (len(given) == 1 or (1, *given) == self.shape):
+            rows = tuple(self.inputs.get("rows", self.shape))  # flat rows may have had their channels last
+            if math.prod(rows) == math.prod(self.shape):
+                return as_inputs(where, x.reshape(len(x), *rows)).reshape(len(x), *self.shape)
+        raise ConfigError(f"{where}: an example has shape {list(given)}, the model takes {list(self.shape)}")
+
+    def _pixels(self, x: Tensor, where: str) -> Tensor:
+        """Convert images to bytes, or else to floats in 0 to 1."""
+        if x.dtype is torch.uint8:
+            return x
+        low, high = (float(each) for each in torch.aminmax(x))
+        if low < 0 or high > 255:
+            raise ConfigError(f"{where}: values are {low:g} to {high:g}, but pixels are 0 to {self.white}")
+        white = 255 if high > 1 else 1 if x.is_floating_point() and x.frac().any() else self.white
+        pixels = as_bytes(x, white)
+        return x.float() / white if pixels is None else pixels
+
+    def _standardised(self, x: Tensor) -> Tensor:
+        assert self.moments is not None
+        channels = x.reshape(len(x), len(self.moments), -1)
+        return standardised(channels, channels[:0], self.moments)[0].reshape(x.shape)
+
+
+EARLIER = Encoding(inputs={"kind": "fedsim 0.2.0"})
+"""Stands for the way in which fedsim 0.2.0 read files, with its mistakes. Runs that it began are resumed with it."""
+
+
+def fit_and_scale(
+    name: str, train: Tensor, test: Tensor, scaling: str, mean: Any = None, std: Any = None
+) -> tuple[list[Tensor], Encoding]:
+    """Fit the scaling on ``train``, and return both inputs scaled, and an encoding with this scaling.
+
+    Arguments are those of :meth:`fedsim.Dataset.from_arrays`.
+    """
+    pixels = as_pixels(name, train, test) if scaling == "images" else None
+    if pixels is not None:
+        channels = pixels[0].shape[1] if pixels[0].ndim > 2 else 1
+        moments = given_moments(mean, std, channels) or channel_moments(pixels[0])
+        fitted = Encoding(scaling="images", moments=moments, white=white_value(train) or 255)
+        return list(standardised(*pixels, moments)), fitted
+    if mean is not None or std is not None:
+        raise ConfigError(f"data.mean={mean}: needs scaling=images, and images with values in 0 to 1 or 0 to 255")
+    if scaling == "images":
+        return [train, test], Encoding()
+    if scaling == "none":  # bytes become int64, because Dataset.as_floats would standardise them
+        return [train.long(), test.long()] if train.dtype is torch.uint8 else [train, test], Encoding()
+    fitted = Encoding(scaling=scaling, moments=fit_moments(train, scaling))
+    if train.shape[1:] != test.shape[1:]:  # Dataset rejects them
+        return [train, test], fitted
+    return [fitted.encode(each) for each in (train, test)], fitted
+
+
+def fit_moments(train: Tensor, scaling: str) -> Moments:
+    """Return the moments of training examples for the scaling ``features`` or ``all``."""
+    if scaling == "features":
+        return channel_moments(train.flatten(1).unsqueeze(-1))
+    return channel_moments(train.flatten(1) if train.ndim == 3 else train)  # [n, height, width] has no channels
+
+
+def _plain(value: Any) -> Any:
+    """Convert a value that JSON has no type for, such as a number of NumPy."""
+    return value.tolist() if hasattr(value, "tolist") else str(value)
