@@ -1,4 +1,6 @@
-"""Flower: deployments of fedsim strategies, and simulations of Flower apps (``fedsim.flower.simulated``).
+"""Flower: deployments, simulations of Flower apps, and the strategies of fedsim in a user's Flower app.
+
+:mod:`fedsim.flower.simulated` simulates an app. ``as_strategy`` of :mod:`fedsim.flower.dropin` is for its server.
 
 A *deployment* is a run on real machines. It consists of processes that exchange messages::
 
@@ -17,3 +19,13 @@ Superlink and supernode are programs of Flower. Server app and client app are co
 - ``guard`` and ``certificates`` restrict who can connect;
 - ``internals`` has all names of Flower that are not public.
 """
+
+from typing import TYPE_CHECKING
+
+import lazy_loader  # type: ignore[import-untyped]
+
+if TYPE_CHECKING:
+    from fedsim.flower.dropin import as_strategy as as_strategy
+
+# On first use, because a superlink and its supernodes import this package, and need no torch.
+__getattr__, __dir__, __all__ = lazy_loader.attach(__name__, submod_attrs={"dropin": ["as_strategy"]})

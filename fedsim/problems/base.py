@@ -329,5 +329,5 @@ def objective_weights(samples: NDArray[np.int64], weighting: str) -> NDArray[np.
         ConfigError: if ``weighting`` is neither ``samples`` nor ``uniform``.
     """
     counts = samples if check_choice("weighting", weighting, WEIGHTINGS) == "samples" else samples > 0
-    weights: NDArray[np.float64] = counts / max(int(counts.sum()), 1)
+    weights: NDArray[np.float64] = counts / (counts.sum() or 1)
     return weights

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from fedsim.aggregation import Mean, PlainStep
 from fedsim.client import LocalSGD, TensorSpec
+from fedsim.client.sgd import TRAINING_METHODS
 from fedsim.communication.attacks import Attack
 from fedsim.communication.compression import Compression
 from fedsim.communication.privacy import GaussianNoise, Privacy
@@ -20,12 +21,14 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.vectors import Layout
 from fedsim.devices import System
 from fedsim.local_rules import FedRep, PersonalModel
+from fedsim.optimizers import Schedule
 from fedsim.problems import Problem, ScheduleOnly
 from fedsim.problems.sharing import Sharing
 from fedsim.problems.supervised import Supervised
+from fedsim.simulation.program import ServerProgram
 from fedsim.simulation.selection import Selection
 from fedsim.simulation.state import RunState
-from fedsim.strategy import Peers, Strategy
+from fedsim.strategy import Asynchronous, Peers, Strategy, Synchronous
 
 
 @dataclass(frozen=True)
@@ -49,6 +52,12 @@ class Combination:
     saves_personal_models: bool = False
     choices: Mapping[str, str] = field(default_factory=dict)
     """The names of parts on the command line, for messages; default: the names of their classes."""
+    has_work_key: bool = False
+    """Whether the client of a Flower app can be told its local steps or epochs."""
+    has_lr_key: bool = False
+    """Whether it can be told its learning rate."""
+    asks_for: str = ""
+    """What a running strategy has asked of such a client: ``steps``, further ``tensors``, its ``state``, ``peers``."""
 
     @classmethod
     def of(cls, sim: RunState) -> Combination:
@@ -93,6 +102,20 @@ class Combination:
         """Whether any client is not known to be always online."""
         online_share = self.system.availability.online_share()
         return online_share is None or bool((online_share < 1).any())
+
+    @property
+    def needs_local_steps(self) -> bool:
+        """Whether the server must choose or know how many local steps a task has."""
+        strategy = self.strategy
+        bases = [base for base in (Synchronous, Asynchronous) if isinstance(strategy, base)]
+        return (
+            self.asks_for == "steps"
+            or strategy.needs_local_steps
+            or strategy.clients_choose_steps
+            or self.local.uploads == "gradient"
+            or any(strategy.redefines(base, "local_steps") for base in bases)
+            or (isinstance(strategy, Synchronous) and strategy.round.partial_work > 0)
+        )
 
     def noise_by(self, where: str) -> bool:
         """Return whether ``privacy`` adds noise at the ``"server"``, or at the ``"client"``."""
@@ -143,6 +166,7 @@ class Conflict(NamedTuple):
 
 _NO_SHARING = "; use private=none, and a model without running statistics"
 _ALL_MESSAGES = "peers that compress their models need all earlier messages of their neighbours"
+_OWN_CLIENT = ", but a ClientApp trains in its own way and returns a model; use fedsim's client: fedsim deploy"
 _EVERY_ROUND = "the clients of {strategy} compute the model themselves and cannot miss a round"
 
 
@@ -366,6 +390,62 @@ RULES: dict[str, tuple[Conflict, ...]] = {
             "checkpoint.own_models=true: must be false, the clients' models are at their nodes",
         ),
         Conflict(lambda run: not run.problem.trains, "problem={problem}: trains nothing; deploy one that does"),
+    ),
+    "clients of Flower apps": (
+        Conflict(
+            lambda run: isinstance(run.strategy, ServerProgram),
+            "strategy: {strategy} is a whole server app; call it without as_strategy",
+        ),
+        Conflict(
+            lambda run: run.exchanges_models or isinstance(run.strategy, Peers) or run.asks_for == "peers",
+            "strategy: {strategy} has peers that exchange models, but a ClientApp only replies to the server; "
+            "simulate it: fedsim run",
+        ),
+        Conflict(
+            lambda run: (
+                run.local.redefines(LocalSGD, *TRAINING_METHODS, "payload_spec", "initial_state")
+                or run.local.trains_at_dispatch
+            ),
+            "strategy: the clients of {strategy} train by the local rule {local}" + _OWN_CLIENT,
+        ),
+        Conflict(
+            lambda run: run.asks_for == "tensors" or run.strategy.clients_compute_model,
+            "strategy: {strategy} sends its clients other tensors than a model" + _OWN_CLIENT,
+        ),
+        Conflict(
+            lambda run: run.asks_for == "state",
+            "strategy: {strategy} reads the state of its clients, but a ClientApp only returns a model; simulate it: "
+            "fedsim run",
+        ),
+        Conflict(
+            lambda run: run.strategy.all_clients_participate,
+            "strategy: {strategy} needs all clients in every round, but nodes may fail; simulate it: fedsim run",
+        ),
+        Conflict(
+            lambda run: run.strategy.adds_noise,
+            "strategy: the noise of {strategy} follows from the run's seed; give another strategy "
+            "privacy=GaussianNoise(...)",
+        ),
+        Conflict(
+            lambda run: run.needs_local_steps and not run.has_work_key,
+            "steps_key=None: {strategy} chooses or reads the local work of each task; name the config key from which "
+            "the ClientApp reads it, in steps_key or epochs_key",
+        ),
+        Conflict(
+            lambda run: type(run.local.schedule) is not Schedule and not run.has_lr_key,
+            "lr_key=None: local.schedule changes the learning rate; name the config key from which the ClientApp "
+            "reads it",
+        ),
+        Conflict(
+            lambda run: run.privacy.active and not run.noise_by("server"),
+            "privacy.noise_by=client: must be server, a ClientApp adds no noise for fedsim; or use Flower's "
+            "LocalDpMod in the ClientApp",
+        ),
+        Conflict(
+            lambda run: run.privacy.active and run.problem.layout.statistics,
+            "privacy: the model's running statistics and integer arrays would be published without noise; use a "
+            "model without them, or give statistics=[] to clip and noise them like parameters",
+        ),
     ),
 }
 """All rules, by topic. A topic is checked as soon as the parts that it concerns are prepared."""

@@ -55,6 +55,9 @@ class Strategy(Overridable):
     """True if the server also sends models that are not its newest one. Downloads can then not be compressed."""
     clients_choose_steps: ClassVar[bool] = False
     """True if the clients of a deployment may choose how many local steps their next task has."""
+    needs_local_steps: ClassVar[bool] = False
+    """True if the server chooses or reads the number of local steps. A Flower app without a key for them is then
+    rejected before its nodes connect, and otherwise when the strategy first does so."""
     adds_noise: ClassVar[bool] = False
     """True if the server itself adds noise for privacy. The noise follows from the run's seed."""
     not_private: ClassVar[tuple[str, ...]] = ()

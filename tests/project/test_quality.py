@@ -51,11 +51,12 @@ def test_public_names_are_what_they_say() -> None:
 
 
 def test_an_init_file_only_re_exports() -> None:
+    lazily = "import lazy_loader", "if TYPE_CHECKING:\n    from ", "__getattr__, __dir__, __all__ = lazy_loader.attach("
     for path in ROOT.glob("fedsim/*/**/__init__.py"):
         for node in ast.parse(path.read_text()).body[1:]:
             assert (
                 isinstance(node, ast.ImportFrom)
-                or ast.unparse(node).startswith("__all__ = ")
+                or ast.unparse(node).startswith(("__all__ = ", *lazily))
                 or (ast.unparse(node).lstrip("'").startswith(("__version__", "The version")))
             ), path
 

@@ -13,7 +13,7 @@ import copy
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -37,6 +37,16 @@ FIRST_NODE = 10**9
 """Client ``i`` has the node id ``FIRST_NODE + i`` in Flower, which is easy to read, and never the server's id."""
 
 
+class AppKeys(NamedTuple):
+    """The keys of an app that tell how much work a client does, as far as the app has named them."""
+
+    examples: str = "num-examples"
+    """The metric in replies with the number of examples."""
+    steps: str | None = None
+    """The key in the configuration of ``train`` messages with the local steps."""
+    epochs: str | None = None
+
+
 class AppClients(ProblemWithTrainer, Trainer):
     """The problem and the trainer of a run with a Flower app: all clients, with their states and messages.
 
@@ -48,6 +58,8 @@ class AppClients(ProblemWithTrainer, Trainer):
 
     client_app: ClientApp
     """The app's client side; set when the app is loaded."""
+
+    keys = AppKeys()
 
     def __init__(
         self, run_config: Mapping[str, Any], count_work: Callable[[Message, Message], tuple[int, int]]

@@ -91,7 +91,7 @@ class VirtualGrid(Grid, Timeline):
         super().__init__()
         self.sim, self.clients, self.models, self.clock = sim, clients, models, clients.clock
         self.rounds = 0
-        """The number of completed rounds: the version of the model when the app last sent training messages."""
+        """The number of rounds that were complete when the app last sent training messages."""
         self.longest_ttl = math.inf
         """The longest time to live of a message (s). The app may set a shorter time for a message."""
         self.ended_by: BaseException | None = None
@@ -147,7 +147,7 @@ class VirtualGrid(Grid, Timeline):
                 raise ValueError(f"there is no node {FIRST_NODE + client}; Grid.get_node_ids() lists the nodes")
         self.models.publish_sent(batch)
         if any(message.metadata.message_type.startswith("train") for message in batch):
-            self._begin_round()
+            self.begin_round()
         for message, client in zip(batch, clients, strict=True):
             self._set_next_id(message)
             expires = self.sim.now + min(message.metadata.ttl, self.longest_ttl)
@@ -185,18 +185,22 @@ class VirtualGrid(Grid, Timeline):
         self._require_running()
         self.catch_up()
 
-    def _begin_round(self) -> None:
+    def begin_round(self) -> None:
         """Count the completed rounds, and end the run if it has reached its limit ``rounds``."""
-        self.rounds = self.sim.version
+        self.rounds = self.models.rounds
         if self.sim.limits.rounds is not None and self.rounds >= self.sim.limits.rounds:
             self.sim.stop("rounds")
             self._require_running()
 
     def _fetch(self, ids: frozenset[str]) -> list[Message]:
         """Return the replies that have arrived to the messages with these ids, in order of arrival, and forget them."""
-        fetched = [self._arrived.pop(each) for each in list(self._arrived) if each in ids]
+        fetched = self.take_arrived(ids)
         self.models.unused += [reply for _, reply in fetched if reply is not None]
         return [flower_reply for flower_reply, _ in fetched]
+
+    def take_arrived(self, ids: frozenset[str]) -> list[tuple[Message, Reply | None]]:
+        """Return the result of :meth:`_fetch` with the simulator's records, whose outcomes the caller must give."""
+        return [self._arrived.pop(each) for each in list(self._arrived) if each in ids]
 
     # ---- Waiting ---------------------------------------------------------------------------------------------
 
@@ -209,6 +213,14 @@ class VirtualGrid(Grid, Timeline):
         self._require_running()
         self._equal_polls.clear()
         self._wait_until(self.sim.queue.now + duration)
+
+    def wait_for_instant(self, until: int) -> None:
+        """Run the next instant of the simulator, or wait until a time (ns) if that is earlier."""
+        self._begin_call()
+        self._equal_polls.clear()
+        self._idle_polls = 0  # the caller has its own limit
+        due = self.sim.queue.next_time()
+        self._run_instant() if due is not None and due <= until else self._wait_until(until)
 
     def wait_for_nodes(self, seconds: float) -> None:
         """Wait until a client comes online or goes offline.

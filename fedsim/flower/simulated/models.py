@@ -63,6 +63,8 @@ class AppModels:
         self.sim, self.every = sim, every
         self.unused: list[Reply] = []
         """The replies that the app has received since its last new model."""
+        self.rounds = 0
+        """The number of completed rounds."""
         self._progress = sim.evaluation.progress()
         """The first values of the current model's row."""
         self._metrics: dict[str, float] = {}
@@ -149,40 +151,72 @@ class AppModels:
         sim, (layout, vector) = self.sim, as_vector(arrays)
         if layout == sim.layout and vector.equal(sim.current):
             return
+        used: list[Reply] = []
+        if sim.layout.names:  # not the first model
+            used, self.unused = self.unused, []
+        self._publish(layout, vector, used)
+        if used:
+            self.rounds += 1
+            self.begin_row(self.progress(), {})
+
+    def publish_step(self, arrays: ArrayRecord, used: Sequence[Reply]) -> None:
+        """Make ``arrays`` the run's model, which was computed from the replies ``used``. This ends no round."""
+        self._publish(*as_vector(arrays), used)
+
+    def _publish(self, layout: Layout, vector: Tensor, used: Sequence[Reply]) -> None:
+        sim = self.sim
         floats = (each for each in layout.split(vector).values() if each.is_floating_point())
         if not all(each.isfinite().all() for each in floats):
             sim.warn(f"the model has non-finite values at {sim.now:.6g} s", "models with non-finite values")
-        is_first = not sim.layout.names
         sim.layout = sim.problem.layout = layout
-        if is_first or not self.unused:  # no updates were used, so the version stays the same
+        if used:
+            sim.publish(vector, used=used)
+        else:  # the version stays the same
             sim.current = vector
-            return
-        used, self.unused = self.unused, []
-        sim.publish(vector, used=used)
-        self._write_row(last=False)
-        version, _, *others = sim.evaluation.progress()
-        # The second value is the round. Each model completes one, but the grid counts it only when the next one begins.
-        self._progress, self._metrics = (version, version, *others), {}
+
+    @contextmanager
+    def told(self) -> Iterator[None]:
+        """Within the block, record nothing by observing the app: the caller reports its models, rounds and metrics."""
+        with mock.patch.multiple(self, _strategy_returns_models=True, _in_wrapped_call=True):
+            yield
+
+    def progress(self) -> tuple[Any, ...]:
+        """Return the first values of a row for the current model."""
+        version, _, *others = self.sim.evaluation.progress()
+        return version, self.rounds, *others  # the grid counts a round only when the next one begins
+
+    def begin_row(self, progress: tuple[Any, ...], metrics: Mapping[str, float]) -> None:
+        """Write the current row, and begin that of a later round. For the same round, only add the metrics."""
+        if progress[1] != self._progress[1]:
+            self._write_row(last=False)
+            self._progress, self._metrics = progress, {}
+        self._metrics |= metrics
 
     def _report(self, metrics: Mapping[str, Any], prefix: str) -> None:
         """Add metrics to the row of the current model."""
-        for name, value in metrics.items():
-            if isinstance(value, list):
-                self._report({f"{name}_{position}": each for position, each in enumerate(value)}, prefix)
-            elif isinstance(value, Real):  # older strategies may report text, too
-                column = name if name.startswith(prefix) else prefix + name
-                self._metrics[f"app_{column}" if column in METRIC_COLUMNS else column] = float(value)
+        self._metrics |= metric_columns(metrics, prefix)
 
     def _write_row(self, last: bool) -> None:
         """Write the row of the current model, if the row is due or ``last`` is True."""
-        version = self._progress[0]
-        if self.every and (last or version % self.every == 0):
+        if self.every and (last or self._progress[1] % self.every == 0):
             self.sim.evaluation.add_row(self._progress, self._metrics)
 
     def close(self) -> None:
         """Write the last row. Replies that the app has received since its last model count as applied."""
         self.sim.tasks.apply(self.unused, self.sim.version)
         self._write_row(last=True)
+
+
+def metric_columns(metrics: Mapping[str, Any], prefix: str) -> dict[str, float]:
+    """Return the metrics of an app as columns of the table ``metrics``, whose names begin with ``prefix``."""
+    columns: dict[str, float] = {}
+    for name, value in metrics.items():
+        if isinstance(value, list):
+            columns |= metric_columns({f"{name}_{position}": each for position, each in enumerate(value)}, prefix)
+        elif isinstance(value, Real):  # older strategies may report text, too
+            column = name if name.startswith(prefix) else prefix + name
+            columns[f"app_{column}" if column in METRIC_COLUMNS else column] = float(value)
+    return columns
 
 
 # ---- Models as vectors of bytes ----------------------------------------------------------------------------

@@ -103,7 +103,7 @@ class FlowerApp(ServerProgram):
         kind = reply.metadata.message_type.partition(".")[0]
         if kind not in ("train", "evaluate") or reply.has_error():
             return 0, 0
-        examples = _reported_examples(reply)
+        examples = _reported_examples(reply, self._clients.keys.examples)
         if examples is None:
             if first_arrays(message) is None and first_arrays(reply) is None:
                 return 0, 0  # no model was trained or evaluated: a step of a protocol, such as an exchange of keys
@@ -117,8 +117,13 @@ class FlowerApp(ServerProgram):
         if kind == "evaluate":
             # First rounded to 9 digits, so that an inexact product such as 3.0000000001 does not become 4.
             return math.ceil(round(self.evaluate_cost * batches, 9)), 0
-        steps = self.epochs * batches if self.local_steps is None else self.local_steps
-        return steps, self.epochs * examples
+        config = {key: each for record in message.content.config_records.values() for key, each in record.items()}
+        steps, epochs = (config.get(key or "") for key in (self._clients.keys.steps, self._clients.keys.epochs))
+        if isinstance(steps, int):
+            return steps, steps * min(self.batch_size, examples)
+        if isinstance(epochs, int):
+            return epochs * (batches if self.local_steps is None else self.local_steps), epochs * examples
+        return self.epochs * batches if self.local_steps is None else self.local_steps, self.epochs * examples
 
     @property
     def interruptible(self) -> bool:  # type: ignore[override]
@@ -165,7 +170,7 @@ class FlowerApp(ServerProgram):
                 with mock.patch.object(clock, "server", grid), clock.installed(), clock.show(grid):
                     self._call_server_app(grid)
             finally:
-                grid.rounds = fed.version  # the last model completes the last round
+                grid.rounds = models.rounds  # the last model completes the last round
                 models.close()
         if fed.stopped is not None:
             logger.warning("stopped by %s before the server app had ended", fed.stopped)
@@ -178,6 +183,8 @@ class FlowerApp(ServerProgram):
             grid.clock.join_threads()
         except (Exception, SystemExit, RunOverError) as error:
             if grid.ended_by is None and grid.clock.failure is None:
+                if isinstance(error, ConfigError):  # of `as_strategy`
+                    raise
                 raise SimulationError(f"the server app raised {type(error).__name__}: {error_text(error)}") from error
         # The app may have caught the error that ended the run.
         ended_by = grid.clock.failure or grid.ended_by
@@ -201,9 +208,9 @@ class FlowerApp(ServerProgram):
         self._grid.dispatch()
 
 
-def _reported_examples(reply: Message) -> int | None:
+def _reported_examples(reply: Message, key: str) -> int | None:
     """Return the number of examples that a client reports in the metrics of its reply; None without a valid number."""
-    names = ("num-examples", "num_examples")  # the second name is older
+    names = ("num-examples", "num_examples", key)  # the second name is older
     metrics = reply.content.metric_records.values()
     reported = next((record[name] for record in metrics for name in names if name in record), None)
     return round(reported) if isinstance(reported, int | float) and 0 <= reported <= MAX_STEPS else None

@@ -1,0 +1,200 @@
+"""``as_strategy``: a strategy of fedsim with the interface of Flower's strategies."""
+
+from __future__ import annotations
+
+import copy
+import logging
+from collections.abc import Mapping
+from dataclasses import fields
+from importlib import metadata
+from pathlib import Path
+from typing import Any, NoReturn
+
+from flwr.app import ArrayRecord, ConfigRecord
+from flwr.serverapp import Grid
+from flwr.serverapp.strategy import Result
+from flwr.serverapp.strategy import Strategy as FlowerStrategy
+from typing_extensions import override
+
+from fedsim.core.checks import check_int, check_seconds, suggest
+from fedsim.core.errors import ConfigError, SimulationError, error_text
+from fedsim.core.event_queue import LONGEST, NS, to_ns
+from fedsim.flower.dropin.arrays import ArrayModel
+from fedsim.flower.dropin.hosts import Host, SimulatedHost
+from fedsim.flower.dropin.loop import AppRun
+from fedsim.flower.dropin.mailboxes import Mailboxes
+from fedsim.flower.dropin.places import Places
+from fedsim.flower.dropin.rounds import EvaluateFunction
+from fedsim.flower.dropin.settings import DropInSettings
+from fedsim.flower.simulated.grid import VirtualGrid
+from fedsim.runs import Run
+from fedsim.runs.checkpoint import CheckpointSchedule
+from fedsim.runs.directory import check_free
+from fedsim.runs.identity import config_of
+from fedsim.runs.privacy import prepare_privacy
+from fedsim.runs.recorder import Recorder
+from fedsim.runs.simulate import identity_of, open_directory, run_recorded
+from fedsim.runs.tracking import Tracker
+from fedsim.runs.unused import DEFAULT_COHORT, check_unused
+from fedsim.strategy import Strategy
+
+logger = logging.getLogger("flwr")  # the user of a Flower app reads this log
+
+LONGEST_TIMEOUT = LONGEST // 16
+"""The timeout of ``timeout=None``, about two years (ns)."""
+
+
+def as_strategy(strategy: Strategy, **settings: Any) -> DropIn:
+    """Return a strategy of fedsim as a strategy of Flower, for a ``ServerApp`` with any ``ClientApp``.
+
+    ::
+
+        result = fedsim.flower.as_strategy(FedBuff()).start(grid=grid, initial_arrays=arrays, num_rounds=100)
+
+    Args:
+        strategy: a method whose server needs nothing but the models that clients return.
+        settings: see :class:`DropInSettings`.
+
+    Raises:
+        ConfigError: if a setting is wrong, or the method needs more of its clients.
+    """
+    known = [each.name for each in fields(DropInSettings)]
+    for name, value in settings.items():
+        if name not in known:
+            raise ConfigError(f"{name}={value!r}: is no setting of as_strategy, {suggest(name, known)}")
+    return DropIn(strategy, DropInSettings(**settings))
+
+
+class DropIn(FlowerStrategy):
+    """The result of :func:`as_strategy`.
+
+    Attributes:
+        strategy: the strategy of the last run. Each :meth:`start` after the first begins with a fresh copy.
+        run: the records of the last run that has ended, as :func:`fedsim.simulate` returns them; None before.
+    """
+
+    def __init__(self, strategy: Strategy, settings: DropInSettings) -> None:
+        if not isinstance(strategy, Strategy):
+            raise ConfigError(f"strategy={strategy!r}: must be a fedsim.Strategy object")
+        if getattr(strategy, "_used", False):
+            raise ConfigError("strategy: this object was used for a run and contains its state; create a new one")
+        settings.check(strategy)
+        for rule in strategy.jobs.values():
+            settings.warn_of_unsent(rule)
+        self.strategy, self.settings = strategy, settings
+        self.run: Run | None = None
+        self._fresh: Strategy | str
+        """A copy of the strategy before its first run, or why there is none."""
+        try:
+            self._fresh = copy.deepcopy(strategy)
+        except Exception as error:  # a user's strategy may hold anything
+            self._fresh = error_text(error)
+
+    @override
+    def start(
+        self,
+        grid: Grid,
+        initial_arrays: ArrayRecord,
+        num_rounds: int = 3,
+        timeout: float | None = 3600,
+        train_config: ConfigRecord | None = None,
+        evaluate_config: ConfigRecord | None = None,
+        evaluate_fn: EvaluateFunction | None = None,
+    ) -> Result:
+        """Run the strategy, and return the last model and the metrics by round.
+
+        Args:
+            grid: the grid of the ``ServerApp``.
+            initial_arrays: the first model.
+            num_rounds: number of rounds. In an asynchronous method, ``cohort`` valid updates are a round.
+            timeout: seconds after which a message counts as lost, and after which a run without nodes ends.
+            train_config: sent with each ``train`` message, together with ``server-round``.
+            evaluate_config: the same for ``evaluate`` messages.
+            evaluate_fn: evaluates the model at the server, given the round and the model; 0 is the first model.
+
+        Raises:
+            ConfigError: if an argument is wrong, or the method needs more of its clients than a model.
+            SimulationError: if all nodes fail or stay away.
+        """
+        settings, rounds = self.settings, check_int("num_rounds", num_rounds, minimum=1)
+        limit = LONGEST_TIMEOUT if timeout is None else to_ns(check_seconds("timeout", timeout, minimum=1e-6))
+        configs = _checked_config("train_config", train_config), _checked_config("evaluate_config", evaluate_config)
+        if evaluate_fn is not None and not callable(evaluate_fn):
+            raise ConfigError(f"evaluate_fn={evaluate_fn!r}: must be a function of the round and the arrays")
+        strategy, problem = self._unused_strategy(), ArrayModel(initial_arrays, settings.statistics)
+        settings.check(strategy, problem)
+        planned = {job: settings.planned(rule, configs[0]) for job, rule in strategy.jobs.items()}
+        if isinstance(settings.out, Path):
+            check_free(settings.out, settings.overwrite)
+        host = SimulatedHost(grid) if isinstance(grid, VirtualGrid) else Host(grid)
+        mailboxes = Mailboxes(host, min(limit, LONGEST_TIMEOUT))
+        self.summary()
+        with host.running(settings, rounds) as allowed:
+            places = self._wait_for_nodes(host, mailboxes.timeout)
+            sim = AppRun(strategy, problem, settings, mailboxes, places, allowed, configs, evaluate_fn)
+            recorder = self._prepare(sim, configs)
+            strategy.jobs |= planned
+            self.run = run_recorded(sim, recorder, Tracker())
+        logger.info("%s", self.run.describe())
+        sim.history.result.arrays = sim.arrays(sim.current)
+        return sim.history.result
+
+    def _unused_strategy(self) -> Strategy:
+        if getattr(self.strategy, "_used", False):
+            if isinstance(self._fresh, str):
+                raise ConfigError(f"strategy: was used and cannot be copied ({self._fresh}); create a new one")
+            self.strategy = copy.deepcopy(self._fresh)
+        return self.strategy
+
+    def _wait_for_nodes(self, host: Host, timeout: int) -> Places:
+        """Wait until ``min_available_nodes`` are connected, and return the clients of the run."""
+        needed, began, shown = self.settings.min_available_nodes, host.now(), -1
+        if self.settings.clients is not None:
+            needed = min(needed, self.settings.clients)
+        end = began + max(timeout, host.longest_absence)
+        while len(nodes := sorted(host.grid.get_node_ids())) < needed:
+            if host.now() >= end or 0 < len(host.known_nodes()) < needed:
+                waited = (host.now() - began) / NS
+                raise SimulationError(f"min_available_nodes={needed}: {len(nodes)} are connected after {waited:.6g} s")
+            if len(nodes) != shown:
+                logger.info("Waiting for nodes to connect: %d connected, %d needed", shown := len(nodes), needed)
+            host.wait(end, began)
+        nodes = host.known_nodes() or nodes
+        return Places(nodes, max(len(nodes), self.settings.clients or 0))
+
+    def _prepare(self, sim: AppRun, configs: tuple[Mapping[str, Any], Mapping[str, Any]]) -> Recorder:
+        """Make the checks that need the number of clients, and return the recorder of the run."""
+        settings, strategy = self.settings, sim.strategy
+        is_given = settings.cohort is not None or settings.fraction_train is not None
+        check_unused({"strategy": strategy}, sim.cohort if is_given else DEFAULT_COHORT, sim.clients)
+        strategy.check(sim.clients)
+        strategy.check_federation(sim)
+        prepare_privacy(sim)
+        names = [name for name in vars(settings) if name.endswith("_key") or name == "fraction_evaluate"]
+        flower = {name: getattr(settings, name) for name in names}
+        for name, config in zip(("train_config", "evaluate_config"), configs, strict=True):
+            flower[name] = {key: each for key, each in config.items() if isinstance(each, int | float)}  # no secrets
+        config = {**config_of(sim, sim.seed), "eval_every": settings.eval_every, "flower": flower}
+        identity = identity_of(sim, config, {}, None)
+        identity["versions"]["flwr"], identity["clock"] = metadata.version("flwr"), sim.clock
+        return Recorder(open_directory(settings.out, settings.overwrite), config, identity, CheckpointSchedule())
+
+    @override
+    def summary(self) -> None:
+        logger.info("Strategy %s of fedsim", type(self.strategy).__name__)
+
+    def _only_start(self, *args: Any, **kwargs: Any) -> NoReturn:
+        raise ConfigError(
+            "as_strategy: only has start(), because its methods need not work in Flower's rounds; it cannot be wrapped "
+            "in another strategy. For differential privacy, give it privacy=GaussianNoise(...)"
+        )
+
+    configure_train = aggregate_train = configure_evaluate = aggregate_evaluate = _only_start
+
+
+def _checked_config(name: str, config: Any) -> Mapping[str, Any]:
+    """Return the values of a ``ConfigRecord``, or of a mapping from which one can be made."""
+    try:
+        return dict(ConfigRecord(dict({} if config is None else config)))
+    except (TypeError, ValueError) as error:
+        raise ConfigError(f"{name}: must be a ConfigRecord ({error_text(error)})") from None
