@@ -33,7 +33,7 @@ defaults:
 seed: 0  # of all random numbers; the same configuration and seed give the same results
 clients: 100  # number of clients
 cohort: 10  # clients per round; in asynchronous methods, updates per round and clients at work
-rounds: 100  # stop after this many rounds; in asynchronous methods, `cohort` updates are a round; null: no limit
+rounds: 100  # stop after this many rounds (asynchronous: of `cohort` updates); null: no limit
 time_limit: null  # stop after this many virtual seconds
 updates: null  # stop after this many updates received from clients
 bytes: null  # stop after this many bytes sent, up and down together

@@ -41,11 +41,11 @@ from fedsim.runs.simulate import (
     MAXIMUM_CLIENTS,
     Observer,
     check_client_evaluation,
+    check_stop,
     simulate,
 )
-from fedsim.runs.target import check_patience, check_target
 from fedsim.runs.tracking import Tracker
-from fedsim.runs.unused import CHANNEL_PARTS, check_unused
+from fedsim.runs.unused import CHANNEL_PARTS, UnusedSettingError, check_unused
 from fedsim.simulation import Stop
 from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.program import ServerProgram
@@ -154,16 +154,16 @@ class Assembly:
         chosen = Combination(
             self.strategy, server=parts["server"], aggregator=parts["aggregator"], choices=self.choices
         )
-        check(chosen, "server")
+        try:
+            check(chosen, "server")
+        except ConfigError as error:  # the message begins with the group that the strategy does not use
+            raise UnusedSettingError(str(error), str(error).partition("=")[0]) from None
         own_parts = {
             name: getattr(self, name) for name in ("strategy", "problem", "system", "selection", *CHANNEL_PARTS)
         }
         check_unused(own_parts, self.cohort, self.clients, self._setting, self._strict)
         self.strategy.check(self.clients)
-        if self.stop.target is not None:
-            check_target(self.problem, self.stop.target, self.eval_every)
-        if self.stop.patience is not None:
-            check_patience(self.problem, self.stop.patience, self.eval_every)
+        check_stop(self.problem, self.stop, self.eval_every)
         check_client_evaluation(self.problem, self.client_eval_every, self.eval_every)
         self.out = Path(str(config["out"])) if config["out"] is not None else None
         self.tracker.check(self.out)
@@ -214,7 +214,7 @@ class Assembly:
                 given = f"{group}={self.choices.get(group)}" if key == "_target_" else f"{group}.{key}={settings[key]}"
                 line = f"{given}: {user}={self.choices.get(user)} has no use for it; leave out {group}"
                 if self._strict:
-                    raise ConfigError(line)
+                    raise UnusedSettingError(line, group)
                 warn_once(line)
 
     def prepare(self) -> None:

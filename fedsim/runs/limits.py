@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.errors import ConfigError
+from fedsim.core.shell import override
 from fedsim.runs.loading import IDENTITY_FILE, is_complete, load, load_unfinished
 from fedsim.runs.results import Run, find_setting, read_mapping
 
@@ -64,9 +65,10 @@ def load_continuable(path: Path) -> Run:
         return load_unfinished(path)
     run = load(path)
     if not has_final_state(run):
+        initial = override("initial", path / "model.safetensors")
         raise ConfigError(
             f"{path}: this run is complete, and has not kept the state that a larger budget needs; run it again with "
-            f"checkpoint.keep_final=true, or start a new run from its model with initial={path / 'model.safetensors'}"
+            f"checkpoint.keep_final=true, or start a new run from its model with {initial}"
         )
     # Unlike the manifest, the identity has the hash of each source file, and the folder of the start.
     return replace(run, manifest={**read_mapping(path / IDENTITY_FILE), **run.manifest})

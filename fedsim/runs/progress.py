@@ -1,12 +1,15 @@
-"""Shows the progress of one run, or of several parallel runs, on the terminal."""
+"""Shows the progress of one run, or of several parallel runs, on the terminal or in a notebook."""
 
 from __future__ import annotations
 
+import contextlib
+import html
 import sys
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from importlib import import_module
 from types import TracebackType
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from rich.console import Console, RenderableType
 from rich.markup import escape
@@ -33,8 +36,39 @@ LINE_SECONDS = 60.0
 """Time between two lines, if the output is not a terminal."""
 
 
+CELL_SECONDS = 0.5
+"""Time between two updates of a cell of a notebook."""
+
+
+def in_notebook() -> bool:
+    """Return whether this process is the kernel of a notebook."""
+    shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
+    return hasattr(shell, "kernel")
+
+
+class CellLine:
+    """A bar and a text in the output of a notebook's cell. Unlike rich's displays, it needs no widgets."""
+
+    def __init__(self) -> None:
+        self._handle: Any = None
+
+    def show(self, share: float, text: str) -> None:
+        """Show the line, or replace its content."""
+        markup = f'<progress value="{share:.3f}"></progress> <code>{html.escape(text)}</code>'
+        content = {"text/plain": text, "text/html": markup}
+        if self._handle is None:
+            self._handle = import_module("IPython.display").display(content, raw=True, display_id=True)
+        else:
+            self._handle.update(content, raw=True)
+
+    def clear(self) -> None:
+        """Remove the content of the line."""
+        if self._handle is not None:
+            self._handle.update({"text/plain": "", "text/html": ""}, raw=True)
+
+
 class LiveProgress:
-    """Shows the progress of a run: on a terminal in a line that is updated, otherwise in a new line every minute.
+    """Shows the progress of a run: on a terminal or in a notebook in one line, otherwise in a new line every minute.
 
     Use the object in a ``with`` statement, and call it with the simulation after each instant of virtual time.
 
@@ -46,11 +80,13 @@ class LiveProgress:
     def __init__(self, title: str, console: Console | None = None) -> None:
         self.console = console or Console(stderr=True)
         self.title = title
-        self._due = time.monotonic() + (0.0 if self.console.is_terminal else FIRST_LINE_SECONDS)
+        self.cell = CellLine() if console is None and in_notebook() else None
+        self._due = time.monotonic() + (0.0 if self.console.is_terminal or self.cell else FIRST_LINE_SECONDS)
         self._progress: Progress | None = None
+        self._has_begun = False
 
     def __enter__(self) -> LiveProgress:
-        if self.console.is_terminal:
+        if self.console.is_terminal and self.cell is None:
             columns = (
                 TextColumn("{task.description}"),
                 BarColumn(bar_width=12),
@@ -68,9 +104,15 @@ class LiveProgress:
     ) -> None:
         if self._progress is not None:
             self._progress.stop()
+        if self.cell is not None:
+            self.cell.clear()
 
     def __call__(self, sim: Simulation) -> None:
         """Show the progress of a simulation, unless this was done a moment ago."""
+        if not self._has_begun:
+            self._has_begun = True
+            for line in getattr(sim.problem, "data_summary", ()):
+                self.print(line)
         if time.monotonic() >= self._due:
             self.show(completed_share(sim), status_line(sim))
 
@@ -84,8 +126,15 @@ class LiveProgress:
             self._due = now + REFRESH_SECONDS
             self._progress.update(self._task, completed=share, state=status)
         elif now >= self._due:
-            self._due = now + LINE_SECONDS
-            self.print(f"{self.title}: {share:.0%} · {Text.from_markup(status).plain}")
+            self._due = now + (LINE_SECONDS if self.cell is None else CELL_SECONDS)
+            line = f"{self.title}: {share:.0%} · {Text.from_markup(status).plain}"
+            self.print(line) if self.cell is None else self.cell.show(share, line)
+
+    def show_end(self, share: float, status: str) -> None:
+        """In a notebook, show a last state that stays in the cell; the arguments are those of :meth:`show`."""
+        if self.cell is not None:
+            self._due = 0.0
+            self.show(share, status)
 
     def show_each(self, items: Sequence[Item], what: str) -> Iterator[Item]:
         """Yield the items one by one, and show a text such as ``composing 3 of 60`` before each item.
@@ -101,6 +150,24 @@ class LiveProgress:
     def print(self, line: str) -> None:
         """Print one line above the live display."""
         self.console.print(line, markup=False, highlight=False, soft_wrap=True)
+
+
+@contextlib.contextmanager
+def with_progress(sim: Simulation, observer: Callable[[Simulation], None] | None, wanted: bool | None) -> Iterator[Any]:
+    """Yield an observer that calls ``observer``, and shows the progress if this is ``wanted``; None in notebooks."""
+    if isinstance(observer, LiveProgress) or not (in_notebook() if wanted is None else wanted):
+        yield observer
+        return
+
+    def watch(sim: Simulation) -> None:
+        line(sim)
+        if observer is not None:
+            observer(sim)
+
+    vars(watch)["begin"] = getattr(observer, "begin", lambda sim: None)
+    with LiveProgress(type(sim.strategy).__name__) as line:
+        yield watch
+    line.show_end(1.0, status_line(sim))
 
 
 def completed_share(sim: Simulation) -> float:
@@ -157,11 +224,11 @@ class SweepProgress:
         """The display on a terminal; None for other outputs."""
         self._line_ids: dict[str, TaskID] = {}
         """The line of each running run in the display. Rich calls a line a task."""
-        self._plain_output = LiveProgress(title, self.console)
+        self._plain_output = LiveProgress(title, console)
         """Writes the line for all runs if the output is not a terminal."""
 
     def __enter__(self) -> SweepProgress:
-        if self.console.is_terminal and self.total > 0:
+        if self.console.is_terminal and self.total > 0 and self._plain_output.cell is None:
             # Standard output is redirected only if it is a terminal, and not if it is a file or another program.
             self._display = _SweepDisplay(console=self.console, transient=True, redirect_stdout=sys.stdout.isatty())
             self._first_line_id = self._display.add_task(self.title, total=1.0, status=self.status())
@@ -173,6 +240,8 @@ class SweepProgress:
     ) -> None:
         if self._display is not None:
             self._display.stop()
+        if self.total > 0:
+            self._plain_output.show_end((self.done + self.failed) / self.total, self.status())
 
     def start(self, name: str) -> None:
         """Add a run that has started."""
@@ -206,7 +275,7 @@ class SweepProgress:
             parts.append(f"[red]{self.failed} failed[/red]")
         parts.append(f"{max(0, self.total - ended - running)} waiting")
         seconds = time_left(time.monotonic() - self._started, ended + sum(self._shares.values()), self.total)
-        if seconds is not None:
+        if seconds:
             parts.append(f"about {format_seconds(seconds)} left")
         return " · ".join(parts)
 

@@ -37,6 +37,7 @@ from fedsim.runs.memory import check_memory
 from fedsim.runs.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
 from fedsim.runs.parts import objects_of
 from fedsim.runs.privacy import announce_privacy, prepare_privacy
+from fedsim.runs.progress import with_progress
 from fedsim.runs.recompute import must_recompute, redirect
 from fedsim.runs.recorder import Recorder
 from fedsim.runs.reference import prepare_training
@@ -85,6 +86,7 @@ def simulate(
     choices: Mapping[str, str] | None = None,
     observer: Observer | None = None,
     tracker: Tracker | None = None,
+    progress: bool | None = None,
 ) -> Run:
     """Simulate one federation and return its results.
 
@@ -137,6 +139,7 @@ def simulate(
         observer: a function that is called with the simulation after each instant, which is all events of the same
             virtual time.
         tracker: receives metrics during the run, such as :class:`~fedsim.runs.tracking.TensorBoard`.
+        progress: whether to show a line with the progress; default: only in a notebook.
 
     Raises:
         ConfigError: if an argument is wrong. No files are written then.
@@ -170,10 +173,7 @@ def simulate(
             problem.prepare(clients, randomness)
             system.prepare(clients, randomness, problem.class_counts)
             strategy.check(clients)
-        if stop.target is not None:
-            check_target(problem, stop.target, eval_every)
-        if stop.patience is not None:
-            check_patience(problem, stop.patience, eval_every)
+        check_stop(problem, stop, eval_every)
         clients_with_data = int(np.count_nonzero(problem.samples))
         cohort = clients if strategy.all_clients_participate else max(1, min(cohort, clients_with_data))
         channel = Channel(problem.layout, clients, randomness, compression, attack, privacy, cohort)
@@ -182,11 +182,7 @@ def simulate(
             strategy, problem, system, pool, stop, randomness, cohort, eval_every, client_eval_every, channel, selection
         )
         sim.current = starting_model(initial, problem)
-        strategy.check_federation(sim)
-        sim.selection.prepare(sim)
-        check_devices(sim)
-        check_memory(sim, _budget_bytes(checkpoint))
-        prepare_privacy(sim)
+        _prepare_parts(sim, _budget_bytes(checkpoint))
 
         settings = {**config_of(sim, seed), "initial": initial and str(initial)} if config is None else config
         identity = identity_of(sim, settings, choices or {}, initial)
@@ -204,8 +200,18 @@ def simulate(
         with contextlib.closing(pool):
             directory = open_directory(out, overwrite, resume)
             recorder = Recorder(directory, settings, identity, checkpoint)
-            with _limited_memory(sim, _budget_bytes(checkpoint), directory):
-                return run_recorded(sim, recorder, tracker, observer, resume)
+            display = with_progress(sim, observer, progress)
+            with _limited_memory(sim, _budget_bytes(checkpoint), directory), display as watch:
+                return run_recorded(sim, recorder, tracker, watch, resume)
+
+
+def _prepare_parts(sim: Simulation, memory: float | None) -> None:
+    """Check and prepare the parts that depend on the whole simulation; ``memory`` is for the state of clients."""
+    sim.strategy.check_federation(sim)
+    sim.selection.prepare(sim)
+    check_devices(sim)
+    check_memory(sim, memory)
+    prepare_privacy(sim)
 
 
 def _budget_bytes(checkpoint: CheckpointSchedule | None) -> float | None:
@@ -366,6 +372,14 @@ def identity_of(
     """
     identity = identify(config, choices, objects_of(sim), sim.pool.identity(), sim.problem)
     return identity if initial is None else identity | initial_identity(sim.problem, sim.current)
+
+
+def check_stop(problem: Problem, stop: Stop, eval_every: int) -> None:
+    """Reject limits that depend on evaluations if these cannot show them, with a :class:`ConfigError`."""
+    if stop.target is not None:
+        check_target(problem, stop.target, eval_every)
+    if stop.patience is not None:
+        check_patience(problem, stop.patience, eval_every)
 
 
 def check_devices(sim: Simulation) -> None:

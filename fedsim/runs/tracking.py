@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping
 from importlib.util import find_spec
 from pathlib import Path
@@ -20,13 +19,11 @@ if TYPE_CHECKING:
 
     from fedsim.simulation.engine import Simulation
 
-logger = logging.getLogger("fedsim")
-
 
 class Tracker:
     """Receives the metrics of a run during the run. This base class ignores the metrics.
 
-    If a method raises an exception, the exception is logged, and the run continues without the tracker.
+    If a method raises an exception, the exception is shown on the terminal, and the run continues without the tracker.
     """
 
     def check(self, folder: Path | None) -> None:
@@ -75,9 +72,11 @@ class TrackerObserver:
         self._last_row: Any = None
         """The last of these rows."""
         self._failed = False
+        self._sim: Simulation
 
     def begin(self, sim: Simulation, folder: Path | None, config: Mapping[str, Any]) -> None:
         """Start tracking a new run, or a run that was restored from a checkpoint."""
+        self._sim = sim
         log = sim.evaluation.log
         self._sent = len(log)  # a restored run has sent these rows before
         column = list(log.columns).index("round")
@@ -111,7 +110,10 @@ class TrackerObserver:
             method()
         except Exception as error:  # a full disk, a server or a bug in the tracker must not end the run
             self._failed = True
-            logger.warning("%s receives no more metrics: %s", type(self.tracker).__name__, error_text(error))
+            self._sim.announce(
+                f"{type(self.tracker).__name__} receives no more metrics: {error_text(error)}", "tracker"
+            )
+            del self._sim.warnings["tracker"]  # checkpoints have these counts, and a resumed run must warn again
 
 
 class TensorBoard(Tracker):

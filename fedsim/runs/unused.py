@@ -34,6 +34,19 @@ CHANNEL_PARTS = ("compression", "attack", "privacy")
 """The parts of a run that change messages on their way, see :class:`~fedsim.communication.Channel`."""
 
 
+class UnusedSettingError(ConfigError):
+    """A setting has no effect in this run. A sweep leaves it out if other members use it.
+
+    Args:
+        text: the message.
+        key: the setting, such as ``local.epochs``, or its whole group.
+    """
+
+    def __init__(self, text: str, key: str = "") -> None:
+        super().__init__(text)
+        self.key = key
+
+
 def check_unused(
     parts: Mapping[str, Any],
     cohort: int,
@@ -70,8 +83,10 @@ def check_unused(
             if value == default or (key == "cohort" and cohort == clients):
                 continue
             line = f"{key}={'null' if value is None else value}: has no effect {reason}; leave it out"
-            if key in CHANNEL_PARTS or (strict and not in_python and key != "cohort"):
+            if key in CHANNEL_PARTS:
                 raise ConfigError(line)
+            if strict and not in_python and key != "cohort":
+                raise UnusedSettingError(line, key)
             # A sweep builds each of its members, and would repeat the line for each.
             logger.warning("%s", line) if in_python else warn_once(line)
 
