@@ -10,15 +10,35 @@ from __future__ import annotations
 
 import ast
 import re
+import textwrap
 from importlib.util import find_spec
 from pathlib import Path
 
-from fedsim.configuration.choices import CONFIG_FOLDER, CONFIG_NAME, GROUPS, choices, preset, settings, summary
+from fedsim.configuration.choices import (
+    CONFIG_FOLDER,
+    CONFIG_NAME,
+    GROUPS,
+    choices,
+    default_name,
+    preset,
+    settings,
+    summary,
+)
 from fedsim.configuration.own_defaults import own_default_overrides
+from fedsim.configuration.yaml_files import yaml_source
 from fedsim.core.checks import check_choice, suggest
-from fedsim.core.errors import ConfigError, FedsimError
+from fedsim.core.errors import ConfigError, FedsimError, one_line
 from fedsim.data.public import PUBLIC, download, how_to_get
 from fedsim.runs import load_all, print_warning
+
+MORE = """\
+choices and their settings
+  fedsim list           the choices of all groups, with your own
+  fedsim list GROUP     the settings of each choice of a group, such as strategy or local
+  fedsim list all       every setting, for a search: fedsim list all | grep momentum
+"""
+
+UNITS = "units: times are virtual seconds, bandwidths Mbit/s, sizes bytes; null means not set."
 
 FLAGS = """\
 flags
@@ -30,8 +50,8 @@ flags
 """
 
 
-def run_help(folder: Path) -> str:
-    """Return the text of ``fedsim run --help``. It includes the choices in the user's ``folder``."""
+def run_help(folder: Path | None = None) -> str:
+    """Return the text of ``fedsim run --help``, which is the same in every ``folder``."""
     lines = [
         "usage: fedsim run [-m] [key=value ...]",
         "",
@@ -41,17 +61,29 @@ def run_help(folder: Path) -> str:
         "keys of a run (default)",
         *_setting_lines("", CONFIG_FOLDER / f"{CONFIG_NAME}.yaml"),
         "",
-        "groups (`fedsim list GROUP` shows one)",
-        *(f"  {group}=" + "|".join(sorted(choices(group, folder))) for group in GROUPS),
+        "groups, with their default choices",
+        *textwrap.wrap(" ".join(_default(each) for each in GROUPS), 118, initial_indent="  ", subsequent_indent="  "),
+        "",
+        MORE,
+        UNITS,
+        "",
     ]
+    return "\n".join([*lines, FLAGS])
+
+
+def _default(group: str) -> str:
+    return f"{group}={default_name(group) or 'null'}"
+
+
+def all_settings(folder: Path) -> str:
+    """Return the text of ``fedsim list all``. It includes the choices in the user's ``folder``."""
+    lines = ["keys of a run (default)", *_setting_lines("", CONFIG_FOLDER / f"{CONFIG_NAME}.yaml"), "", "groups"]
+    lines += [f"  {group}=" + "|".join(sorted(choices(group, folder))) for group in GROUPS]
     for group in GROUPS:
         for name, path in sorted(choices(group, folder).items()):
             is_experiment = group == "experiment"  # settings of a whole run, too many to show
-            rows = [] if is_experiment else _setting_lines(group, path)
-            if rows or is_experiment:
-                lines += ["", f"{group}={name}: {summary(path)}", *rows]
-    units = "units: times are virtual seconds, bandwidths Mbit/s, sizes bytes; null means not set."
-    return "\n".join([*lines, "", units, "", FLAGS])
+            lines += ["", f"{group}={name}: {summary(path)}", *([] if is_experiment else _setting_lines(group, path))]
+    return "\n".join([*lines, "", UNITS])
 
 
 def _setting_lines(group: str, path: Path) -> list[str]:
@@ -74,13 +106,17 @@ def show(group: str | None = None, format: str = "plain") -> int:
     """Print the choices of all groups, the settings of one group, or the runs in a folder; return the exit status.
 
     Args:
-        group: the name of a group, or the path of a folder; default: all groups.
+        group: the name of a group, ``all`` for every setting, or the path of a folder; default: all groups.
         format: ``plain``, or ``markdown`` for a table of the strategies.
 
     Raises:
         ConfigError: if there is no such group or folder, or no table of it.
     """
     folder = Path.cwd()
+    if group == "all" and not (folder / group).is_dir():
+        check_choice("format", format, ["plain"])
+        print(all_settings(folder))
+        return 0
     if group is not None and group not in GROUPS:
         if not (folder / group).is_dir():
             raise ConfigError(f"{group}: unknown group, {suggest(group, GROUPS)}")
@@ -105,15 +141,21 @@ def show(group: str | None = None, format: str = "plain") -> int:
 
 
 def _show_runs(directory: str) -> int:
-    """Print a line for each run in a folder, including unfinished runs."""
+    """Print a line for each run in a folder, including unfinished runs and the waiting members of sweeps."""
+    from fedsim.sweeps.index import without_results
+
     runs = load_all([directory], unfinished=True)
-    if not runs:
+    sweeps = sorted(each.parent for each in Path(directory).rglob("index.parquet"))
+    members = {each / name: status for each in sweeps for name, status in without_results(each).items()}
+    if not runs and not members:
         raise ConfigError(f"{directory}: is no group, and there is no run in this folder")
     for run in runs:
         try:
             print(run.describe())
         except (FedsimError, LookupError, TypeError, ValueError, AttributeError):
             print_warning(f"{run.path}: its summary is missing or cannot be read")
+    for path, status in members.items():
+        print(one_line(f"{path}: {'failed before its start' if status == 'failed' else 'waiting'}"))
     return 0
 
 
@@ -179,7 +221,7 @@ def _docstring(path: Path, folder: Path) -> str:
         path: the yaml file of the strategy. Its ``_target_`` is the class.
         folder: the user's folder, which has the source if the class is not part of fedsim.
     """
-    found = re.search(r"^_target_: *([\w.]+)\.(\w+)", path.read_text(), re.M)
+    found = re.search(r"^_target_: *([\w.]+)\.(\w+)", yaml_source(path), re.M)
     if not found:
         return ""
     try:

@@ -5,16 +5,17 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import shlex
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from hydra.core.override_parser.types import Glob, Override
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 
 from fedsim.configuration.assemble import new_folder
-from fedsim.configuration.choices import CONFIG_NAME, GROUPS
+from fedsim.configuration.choices import CONFIG_NAME, GROUPS, choice_file, preset
 from fedsim.configuration.compose import (
     Composer,
     check_same_folder,
@@ -34,6 +35,15 @@ from fedsim.sweeps.members import MemberRunner, Objective, Outcome
 from fedsim.sweeps.validation import check_members, plugin_choice, values_by_key, warn_of_own_defaults
 
 
+class SweepResult(NamedTuple):
+    """The end of a sweep; the fields are the arguments of :func:`_print_outcome`."""
+
+    folder: Path
+    outcomes: Mapping[str, Outcome]
+    objective: Objective | None
+    varied: Collection[str]
+
+
 def sweep(words: Sequence[str], processes: int | None = None, allow_changes: bool = False) -> int:
     """Run a sweep and print its outcome.
 
@@ -49,6 +59,11 @@ def sweep(words: Sequence[str], processes: int | None = None, allow_changes: boo
         ConfigError: before anything is written, if any member cannot run.
         Interrupted: after a signal, when all running members have saved their state.
     """
+    return _print_outcome(*run_sweep(words, processes, allow_changes))
+
+
+def run_sweep(words: Sequence[str], processes: int | None = None, allow_changes: bool = False) -> SweepResult:
+    """Run a sweep and return its result; arguments and errors are those of :func:`sweep`."""
     overrides = _prepare_overrides(read_words(words))
     config = _compose_sweep(overrides)
     overrides += _plugin_settings(config, overrides, processes)
@@ -64,10 +79,10 @@ def sweep(words: Sequence[str], processes: int | None = None, allow_changes: boo
         keys = ",".join(key for key, values in varied.items() if len(values) > 1)
         name = "${member_name:" + keys + "}"
         overrides.append(f"hydra.sweep.subdir={quoted(name)}")
-    objective = check_members(config, [*params, *overrides], varied)
+    objective, optional = check_members(config, [*params, *overrides], varied)
     warn_of_own_defaults([*params, *overrides], varied)
 
-    folder, runner = given_folder or new_folder(), MemberRunner(allow_changes)
+    folder, runner = given_folder or new_folder(), MemberRunner(allow_changes, optional_keys=optional)
     overrides.append(f"hydra.sweep.dir={quoted(folder, literally=True)}")
     try:
         with initialized_hydra() as hydra:
@@ -78,7 +93,7 @@ def sweep(words: Sequence[str], processes: int | None = None, allow_changes: boo
                 folder.rmdir()
                 folder.parent.rmdir()
         raise
-    return _print_outcome(folder, runner.outcomes, objective, varied)
+    return SweepResult(folder, runner.outcomes, objective, varied)
 
 
 def _prepare_overrides(overrides: Sequence[str]) -> list[str]:
@@ -89,6 +104,10 @@ def _prepare_overrides(overrides: Sequence[str]) -> list[str]:
     if "out" in parsed and parsed["out"].is_sweep_override():
         raise ConfigError(f"{parsed['out'].input_line}: must be one directory, in which each run gets its own")
     varied_groups = {key for key, each in parsed.items() if key in GROUPS and each.is_sweep_override()}
+    for name in swept_values(parsed["strategy"]) if "strategy" in varied_groups else ():
+        path = choice_file("strategy", name, Path.cwd())
+        if changes := path and preset(path):  # strategy=fedavg,fedadam also varies the server
+            varied_groups |= changes.choices.keys()
     prepared = ["hydra.mode=MULTIRUN"]
     for each in parse(overrides):
         key, text = each.key_or_group, str(each.input_line)
@@ -194,7 +213,7 @@ def _print_outcome(
         skipped = sum(each.status == "skipped" for each in outcomes.values())
         note = f" ({skipped} were complete already)" if skipped else ""
         count = f"{len(outcomes) - len(failed)} runs" if outcomes else "sweep"
-        print(f"{count} in {folder}{note}; now: fedsim report {folder}")
+        print(f"{count} in {folder}{note}; now: fedsim report {shlex.quote(str(folder))}")
     else:
         count = f"{len(outcomes)} trials" if outcomes else "search"
         print(f"{count} in {folder}, compared by {objective}; see optimization_results.yaml")

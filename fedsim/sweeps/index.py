@@ -6,13 +6,14 @@ import csv
 import json
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.configuration.choices import GROUPS
 from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.core.files import MAXIMUM_TEXT, open_plain, read_yaml, write
+from fedsim.core.log import read_part
 from fedsim.core.outputs import is_output
 from fedsim.legacy.settings import todays_key
 from fedsim.runs import find_setting, is_complete, load, print_warning
@@ -115,10 +116,9 @@ class Index:
         import pyarrow.parquet
 
         self._add_other_runs()
-        table = self._table()
         for kind, write_table in (("parquet", pyarrow.parquet.write_table), ("csv", pyarrow.csv.write_csv)):
             content = pyarrow.BufferOutputStream()
-            write_table(table, content)
+            write_table(self._table(_no_formula if kind == "csv" else lambda value: value), content)
             try:
                 self.folder.mkdir(parents=True, exist_ok=True)
                 write(self.folder / f"index.{kind}", [content.getvalue()])
@@ -146,14 +146,34 @@ class Index:
                 self.add(path.name, run.config, choices, "running" if in_use(path) else "stopped")
                 self._unfinished.add(path.name)
 
-    def _table(self) -> pa.Table:
+    def _table(self, cell: Callable[[Any], Any]) -> pa.Table:
         import pyarrow as pa
 
         rows = list(self._rows.values())
         metrics = [key for row in rows for key in row if key.startswith("final_")]
         objective = ["objective"] if any("objective" in row for row in rows) else []  # in searches
         names = [*FIRST_COLUMNS, *self.settings, *objective, *RESULT_COLUMNS, *metrics, *LAST_COLUMNS]
-        return pa.table({name: _with_one_type([row.get(name) for row in rows]) for name in dict.fromkeys(names)})
+        columns = {name: _with_one_type([row.get(name) for row in rows]) for name in dict.fromkeys(names)}
+        return pa.table({cell(name): [*map(cell, values)] for name, values in columns.items()})
+
+
+def _no_formula(value: Any) -> Any:
+    """Return a cell with an apostrophe before a text that a spreadsheet would run as a formula."""
+    return f"'{value}" if isinstance(value, str) and value.startswith(("=", "+", "-", "@", "\t", "\r")) else value
+
+
+def without_results(folder: Path) -> dict[str, str]:
+    """Return the status of the members of a sweep that have no run directory, by name; empty for other folders."""
+    try:
+        table = read_part(folder / "index.parquet")
+        pairs = zip(table.column("member").to_pylist(), table.column("status").to_pylist(), strict=True)
+    except (FedsimError, KeyError):
+        return {}
+    return {
+        str(name): status
+        for name, status in pairs
+        if status in ("waiting", "running", "failed", "stopped") and not os.path.exists(f"{folder}/{name}/config.yaml")
+    }
 
 
 def _read_header(path: Path) -> list[str]:
@@ -195,7 +215,7 @@ def check_folder(folder: Path) -> None:
     """
     if not os.path.lexists(folder):
         return
-    if folder.is_symlink() or not folder.is_dir():
+    if not folder.is_dir():
         raise ConfigError(f"out={folder}: is not a directory")
     multirun, index = folder / "multirun.yaml", folder / "index.csv"
     if multirun.exists() and not _is_multirun(multirun):

@@ -54,6 +54,7 @@ from fedsim.core.errors import ConfigError, FedsimError, Interrupted
 from fedsim.core.files import write
 from fedsim.core.process import cores, ending_signals, print_signal_help, release_terminal
 from fedsim.core.process.signals import SIGNALS, WARNING_SIGNALS
+from fedsim.core.shell import override as shell_word
 from fedsim.runs import is_complete, load, print_warning
 from fedsim.runs.directory import InUseError
 from fedsim.runs.progress import LiveProgress, SweepProgress, completed_share, status_line
@@ -68,7 +69,8 @@ from fedsim.sweeps.members import (
     data_key,
     next_action,
 )
-from fedsim.sweeps.naming import existing_names, member_key
+from fedsim.sweeps.naming import existing_names, has_default_name, member_key, method_prefix, prefixed
+from fedsim.sweeps.shared_settings import fit, naming_the_method
 
 if TYPE_CHECKING:
     from fedsim.simulation.engine import Simulation
@@ -162,11 +164,14 @@ class ProcessLauncher(Launcher):
         self._write_multirun()
         for member in distinct:
             self.index.add(member.name, member.values, member.choices, "complete" if member.complete else "waiting")
+        self.index.write()
         self.waiting.extend(each for each in distinct if not each.complete)
         self.progress.total = max(self.progress.total, len(self.waiting))  # `setup` has set the total of a search
         have_workers = any(each.choices["pool"] != "inline" for each in distinct)
         self.run_members(self.processes or (1 if have_workers else cores()))
         results = [self._result(each) for each in members]
+        outcomes = self.runner.outcomes
+        outcomes |= {each.name: outcomes.pop(each.name) for each in distinct}  # in the order of the sweeper
         if self.is_search:
             self.index.write()  # now with the column `objective`
         return results
@@ -181,15 +186,23 @@ class ProcessLauncher(Launcher):
         composed = []
         with LiveProgress(f"sweep of {len(job_overrides)}") as progress:
             for number, overrides in enumerate(progress.show_each(job_overrides, "composing"), first_number):
-                config = self.composer([*self.hydra_overrides, *overrides])
-                with open_dict(config):
+                words = [*self.hydra_overrides, *overrides]
+                if self.runner.optional_keys:
+                    words = fit(words, self.composer, self.runner.optional_keys.__contains__).kept
+                with naming_the_method(overrides, job_overrides), open_dict(config := self.composer(words)):
                     config.hydra.job.num = config.hydra.job.id = number
                     composed.append((number, overrides, config, resolved(config), choice_names(config.hydra)))
         names = existing_names(self.folder, [values for _, _, _, values, _ in composed])
+        prefixes: dict[str, str] = {}  # if one member of a method needs a prefix, all its new members get it
+        for _, _, config, values, choices in composed:
+            if member_key(values, choices) not in names and has_default_name(config.hydra) and not values["overwrite"]:
+                prefix = method_prefix(self.folder, str(config.hydra.sweep.subdir), choices)
+                prefixes[repr(choices)] = max(prefix, prefixes.get(repr(choices), ""), key=len)
         members: dict[str, Member] = {}
         in_order = []
         for number, overrides, config, values, choices in composed:
-            name = names.get(member_key(values, choices)) or str(config.hydra.sweep.subdir)
+            new_name = prefixed(prefixes.get(repr(choices), ""), str(config.hydra.sweep.subdir))
+            name = names.get(member_key(values, choices)) or new_name
             if name in members and members[name].values != values:  # `member_name` cuts long names
                 name = f"{name}~{number}"
             with open_dict(config):
@@ -204,14 +217,20 @@ class ProcessLauncher(Launcher):
             ConfigError: if a member cannot run.
         """
         check_folder(self.folder)
+        overrides = [each.overrides for each in members]
+        about_data: dict[str, None] = {}  # only members that have loaded data have these lines
         with LiveProgress(f"sweep of {len(members)}") as progress:
             for member in progress.show_each(members, "checking"):
-                assembly = check_member(member.config, self._data_cache)
+                with naming_the_method(member.overrides, overrides):
+                    assembly = check_member(member.config, self._data_cache)
                 data = self._data_cache[data_key(assembly)]
                 path = self.folder / member.name
                 action = next_action(assembly, path, self.runner.allow_changes, data, print_warning)
                 member.complete = action is Action.SKIP
                 member.objective = Objective.of(assembly) if self.is_search else None
+                about_data |= dict.fromkeys(getattr(assembly.problem, "data_summary", ()))
+        for line in about_data:
+            progress.print(line)
 
     def _write_multirun(self) -> None:
         """Write the configuration of the sweep to ``multirun.yaml``, as Hydra's launchers do."""
@@ -241,7 +260,8 @@ class ProcessLauncher(Launcher):
                 self.index.write()
         if self._stop_signal:
             raise Interrupted(
-                f"interrupted; to continue, run the same command again with out={self.folder}", self._stop_signal
+                f"interrupted; to continue, run the same command again with {shell_word('out', self.folder)}",
+                self._stop_signal,
             )
 
     def _start(self, member: Member) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from pathlib import Path
@@ -42,6 +42,7 @@ from fedsim.runs.parts import objects_of
 from fedsim.runs.recompute import announce, predecessor
 from fedsim.runs.resuming import only_limits
 from fedsim.runs.simulate import starting_model
+from fedsim.sweeps.naming import has_default_name, method_prefix, prefixed
 
 if TYPE_CHECKING:
     from fedsim.runs.simulate import Observer
@@ -191,11 +192,13 @@ class MemberRunner:
         allow_changes: resume a stopped run although code or versions of libraries have changed.
         wait: whether to wait if another process runs the member; False to raise an :class:`InUseError`.
         outcomes: the outcomes of members, by name. Only :class:`~fedsim.sweeps.launcher.ProcessLauncher` writes them.
+        optional_keys: keys that fedsim's launcher leaves out for members that have no use for them.
     """
 
     allow_changes: bool = False
     wait: bool = True
     outcomes: dict[str, Outcome] = field(default_factory=dict)
+    optional_keys: Collection[str] = ()
 
     def __call__(self, config: DictConfig, observer: Observer | None = None) -> float | None:
         """Execute the actions that :func:`next_action` returns, until the member is complete.
@@ -215,6 +218,8 @@ class MemberRunner:
             search_path = [each for each in hydra.overrides.hydra if each.startswith("hydra.searchpath")]
             config = Composer()([*search_path, *hydra.overrides.task])
             choices = choice_names(config.hydra)
+            if has_default_name(hydra) and not config.overwrite:
+                path = path.with_name(prefixed(method_prefix(path.parent, path.name, choices), path.name))
         while True:
             assembly = Assembly({**resolved(config), "out": str(path)}, choices)
             action = next_action(assembly, path, self.allow_changes)

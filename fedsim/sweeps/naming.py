@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
@@ -21,11 +21,17 @@ from fedsim.runs.identity import (
 from fedsim.runs.loading import MARKER
 from fedsim.runs.recompute import must_recompute, successor
 
-if TYPE_CHECKING:
-    pass
-
 LONGEST_NAME = 150
 """The longest name of a member's folder (characters)."""
+
+LONGEST_BYTES = 240
+"""The same in UTF-8. File systems allow 255 bytes."""
+
+METHOD_GROUPS = (
+    "strategy", "local", "optimizer", "schedule", "selection", "server", "aggregator", "topology", "compression",
+    "privacy",
+)  # fmt: skip
+"""Runs with other choices in these groups are other methods, which may share the folder of a sweep."""
 
 
 def member_name(*keys: str, _root_: DictConfig) -> str:
@@ -42,8 +48,46 @@ def member_name(*keys: str, _root_: DictConfig) -> str:
             separator = "-" if short_key and not value[:1].isdigit() else ""
             words.append(f"{short_key}{separator}{value}")
     # There is no "=" in a name, because pandas would read a folder `key=value` as a partition of a table.
-    name = "".join(each if each.isalnum() or each in "._-+," else "-" for each in "_".join(words))[:LONGEST_NAME]
-    return name or str(_root_.hydra.job.num)
+    name = "".join(each if each.isalnum() or each in "._-+," else "-" for each in "_".join(words))
+    return _cut(name) or str(_root_.hydra.job.num)
+
+
+def _cut(name: str) -> str:
+    """Return the beginning of a name, which fits into a file system with a number at its end."""
+    name = name[:LONGEST_NAME]
+    return name.encode()[:LONGEST_BYTES].decode(errors="ignore")
+
+
+def method_prefix(folder: Path, name: str, choices: Mapping[str, str]) -> str:
+    """Return what a member's name needs at its beginning if a run of another method has this name, as ``fedbuff_``.
+
+    The result only depends on runs that exist, so a sweep that is started again gets the same names.
+    """
+    prefix = ""
+    for _ in METHOD_GROUPS:  # the longer name may be taken, too
+        try:
+            stored = load(folder / prefixed(prefix, name)).manifest["choices"]
+            different = [each for each in METHOD_GROUPS if stored.get(each, choices.get(each)) != choices.get(each)]
+        except (FedsimError, LookupError, TypeError, AttributeError):  # there is no run, or it cannot be read
+            break
+        if not different:
+            break
+        group = different[0]
+        word = choices.get(group, "none")
+        prefix = f"{word if group == 'strategy' else f'{group}-{word}'}_{prefix}".replace("/", "-")
+    return prefix
+
+
+def prefixed(prefix: str, name: str) -> str:
+    """Return the name of a member with a prefix; long names lose their beginning, because they differ at their ends."""
+    room = LONGEST_BYTES - len(prefix.encode())
+    return prefix + name.encode()[-room:].decode(errors="ignore") if prefix else name
+
+
+def has_default_name(hydra: Any) -> bool:
+    """Return whether fedsim names the folder of a member, given the section ``hydra`` of its configuration."""
+    unresolved: Any = OmegaConf.to_container(hydra.sweep)
+    return str(unresolved["subdir"]).startswith("${member_name:")
 
 
 OmegaConf.register_new_resolver("member_name", member_name, replace=True)

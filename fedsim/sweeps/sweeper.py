@@ -9,13 +9,12 @@ from hydra.core.plugins import Plugins
 from hydra.plugins.launcher import Launcher
 from hydra.plugins.sweeper import Sweeper
 from hydra.types import HydraContext
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
 from typing_extensions import override
 
-from fedsim.configuration.compose import (
-    expand,
-)
+from fedsim.configuration.compose import Composer, expand
 from fedsim.sweeps.launcher import ProcessLauncher
+from fedsim.sweeps.shared_settings import without_unused
 
 
 class GridSweeper(Sweeper):
@@ -33,11 +32,15 @@ class GridSweeper(Sweeper):
     @override
     def setup(self, *, hydra_context: HydraContext, task_function: Any, config: DictConfig) -> None:
         self.launcher: Launcher = Plugins.instance().instantiate_launcher(hydra_context, task_function, config)
+        self.hydra_overrides: Any = OmegaConf.to_container(config.hydra.overrides.hydra)
 
     @override
     def sweep(self, arguments: list[str]) -> None:
         members = expand([*(f"{key}={value}" for key, value in self.params.items()), *arguments])
-        for result in self.launcher.launch(members, initial_job_idx=0):
+        composer = getattr(self.launcher, "composer", None) or Composer()  # shared, so that nothing is composed twice
+        members = without_unused(members, composer=lambda member: composer([*self.hydra_overrides, *member]))
+        distinct = [list(each) for each in dict.fromkeys(map(tuple, members))]
+        for result in self.launcher.launch(distinct, initial_job_idx=0):
             _ = result.return_value  # raises the exception of a member that has failed
 
 

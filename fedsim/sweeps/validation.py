@@ -23,6 +23,7 @@ from fedsim.core.checks import check_int
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.problems.directions import assume_direction
 from fedsim.sweeps.members import GRID_SWEEPERS, Objective, check_member
+from fedsim.sweeps.shared_settings import fit, naming_the_method, optional_keys, without_unused
 
 ONE_VALUE = ("seed", "out", "overwrite", "target")
 """Settings that must be equal for all members of a search, because the search compares their results."""
@@ -40,8 +41,8 @@ def plugin_choice(config: DictConfig, plugin: str) -> str:
 
 def check_members(
     config: DictConfig, overrides: Sequence[str], varied: Mapping[str, Sequence[str]]
-) -> Objective | None:
-    """Check the members of a sweep before the first one starts. Return the objective of a search, else None.
+) -> tuple[Objective | None, set[str]]:
+    """Check the members of a sweep before the first one starts.
 
     The members of a search are unknown at this time. Instead, this function checks some members that together have all
     values that the search can choose.
@@ -51,12 +52,15 @@ def check_members(
         overrides: all overrides of the sweep.
         varied: the values of each key that has several. For an interval, these are both ends.
 
+    Returns:
+        The objective of a search, else None; and the keys that the launcher must leave out where they have no effect.
+
     Raises:
         ConfigError: if a member cannot run.
     """
     sweeper, launcher = plugin_choice(config, "sweeper"), plugin_choice(config, "launcher")
     if sweeper == launcher == "fedsim":
-        return None  # fedsim's launcher checks all members before it writes anything
+        return None, set()  # fedsim's launcher checks all members before it writes anything
     is_search = sweeper not in GRID_SWEEPERS
     if is_search:
         _check_search(varied, config.hydra.sweeper)
@@ -64,11 +68,22 @@ def check_members(
     settings = [each for each in overrides if not each.startswith("hydra")]
     members = probes(settings) if is_search else expand(settings)
     composer = Composer()
-    configs = [composer([*hydra_overrides, *member]) for member in members]
+
+    def compose(member: Sequence[str]) -> DictConfig:
+        return composer([*hydra_overrides, *member])
+
+    optional = optional_keys(members, compose) if launcher == "fedsim" else set()
+    if optional:
+        members = [fit(each, compose, optional.__contains__).kept for each in members]
+    elif sweeper == "fedsim":
+        members = without_unused(members, composer=compose)
+    configs = []
     data_cache: dict[str, dict[str, Any]] = {}
     objective = None
-    for each in configs:
-        assembly = check_member(each, data_cache)
+    for member in members:
+        with naming_the_method(member, members):
+            configs.append(compose(member))
+            assembly = check_member(configs[-1], data_cache)
         if is_search:
             earlier, objective = objective, Objective.of(assembly)
             assume_direction(objective.column, assembly.problem.metric_directions, warn_once)
@@ -79,7 +94,7 @@ def check_members(
                 )
     if not is_search and launcher != "fedsim":  # fedsim's launcher gives each member a different name
         _check_names(configs, launcher)
-    return objective
+    return objective, optional
 
 
 def warn_of_own_defaults(overrides: Sequence[str], varied: Mapping[str, Sequence[str]]) -> None:

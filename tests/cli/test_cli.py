@@ -131,7 +131,12 @@ def test_list_names_every_group_and_choice(capsys: pytest.CaptureFixture[str]) -
 def test_run_help_teaches_keys_and_units(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", "--help"]) == 0
     text = capsys.readouterr().out
-    for piece in ("rounds (100)", "strategy.buffer_size (null)", "compute.sigma (1.0)", "Mbit/s", "--multirun"):
+    assert len(text.splitlines()) <= 48
+    for piece in ("rounds (100)", "strategy=fedavg", "fedsim list all", "Mbit/s", "--multirun"):
+        assert piece in text
+    assert main(["list", "all"]) == 0
+    text = capsys.readouterr().out
+    for piece in ("rounds (100)", "strategy.buffer_size (null)", "compute.sigma (1.0)", "experiment=first: "):
         assert piece in text
     assert "reserves no GPU with device=cpu. With device=cuda null" in text
 

@@ -1,0 +1,142 @@
+"""Settings that only some members of a sweep use, such as ``strategy.buffer_size`` with ``strategy=fedavg,fedbuff``.
+
+The other members leave them out. So their configurations, and their labels in reports, are those of a run without them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from omegaconf import DictConfig
+
+from fedsim.configuration.assemble import Assembly
+from fedsim.configuration.choices import GROUPS
+from fedsim.configuration.compose import Composer, choice_names, resolved
+from fedsim.core.errors import ConfigError, warn_once
+from fedsim.runs.progress import LiveProgress
+from fedsim.runs.unused import UnusedSettingError
+
+Member = Sequence[str]
+"""The overrides of one run."""
+
+Compose = Callable[[Member], DictConfig]
+
+MayDrop = Callable[[str], bool]
+"""Returns whether a key may be left out."""
+
+
+class Fitted(NamedTuple):
+    """The result of :func:`fit`."""
+
+    kept: list[str]
+    dropped: dict[str, ConfigError]
+    """The overrides that the member has no use for, each with the error of a single run that has it."""
+    settings: Any
+    """Configuration and name of the strategy; None if the member cannot run for another reason."""
+
+
+def key_of(override: str) -> str:
+    """Return the key of an override such as ``+local.lr=0.1``."""
+    return override.partition("=")[0].lstrip("+~")
+
+
+def without_unused(
+    members: Sequence[Member], may_drop: MayDrop | None = None, composer: Compose | None = None
+) -> list[list[str]]:
+    """Return the members in the same order, each without the overrides that it has no use for, and name these.
+
+    Members that differed only in such overrides become equal. Other errors are left to the checks of the sweep.
+
+    Args:
+        members: the overrides of each member.
+        may_drop: the keys that may be left out; default: all.
+        composer: a composer whose cache is shared with other steps.
+
+    Raises:
+        ConfigError: if no member uses an override.
+    """
+    variants = [tuple(each for each in member if _can_matter(each)) for member in members]
+    distinct, composer = list(dict.fromkeys(variants)), composer or Composer()
+    if len(distinct) < 2:
+        return [list(each) for each in members]
+    with LiveProgress(f"sweep of {len(members)}") as progress:
+        fitted = {each: fit(each, composer, may_drop) for each in progress.show_each(distinct, "composing")}
+    used = {override for each in fitted.values() for override in each.kept}
+    left_out: dict[str, dict[str, None]] = {}
+    for variant, each in fitted.items():
+        for override, error in each.dropped.items():
+            if override not in used:
+                raise error
+            left_out.setdefault(override, {})[_choices(variant, distinct, override) or "some runs"] = None
+    for override, who in left_out.items():
+        warn_once(f"{override}: is left out for {' and '.join(who)}, where it has no effect")
+    # With topology=ring,grid a server method keeps the default `ring`, and would otherwise run twice.
+    shortened = [each for each in fitted.values() if each.dropped and each.settings is not None]
+    kept = {}
+    for variant, each in fitted.items():
+        equal = [other.kept for other in shortened if other.settings == each.settings and {*other.kept} <= {*variant}]
+        kept[variant] = min([each.kept, *equal], key=len)
+    pairs = zip(members, variants, strict=True)
+    return [[each for each in member if each in kept[variant] or each not in variant] for member, variant in pairs]
+
+
+def optional_keys(probes: Sequence[Member], composer: Compose) -> set[str]:
+    """Return the keys that only some members use, given one for each combination of choices; for other sweepers."""
+    fitted = [fit(each, composer) for each in probes]
+    used = {override for each in fitted for override in each.kept}
+    keys = {key_of(override) for each in fitted for override in each.dropped if override in used}
+    for key in sorted(keys):
+        warn_once(f"{key}: is left out for the runs in which it has no effect")
+    return keys
+
+
+def fit(member: Member, composer: Compose, may_drop: MayDrop | None = None) -> Fitted:
+    """Leave out overrides of one member until its parts can be built; arguments as in :func:`without_unused`."""
+    kept, dropped = list(member), {}
+    while True:
+        try:
+            config = composer(kept)
+            values, choices = resolved(config), choice_names(config.hydra)
+            Assembly({**values, "out": None}, choices)
+        except ConfigError as error:
+            unused = [each for each in kept if _is_named(each, error) and (may_drop is None or may_drop(key_of(each)))]
+            if not unused:
+                return Fitted(kept, dropped, None)
+            dropped |= dict.fromkeys(unused, error)
+            kept = [each for each in kept if each not in unused]
+        else:
+            return Fitted(kept, dropped, (values, choices.get("strategy")))
+
+
+@contextlib.contextmanager
+def naming_the_method(member: Member, members: Sequence[Member]) -> Iterator[None]:
+    """Context that adds to a :class:`ConfigError` the choices by which a member differs from the others."""
+    try:
+        yield
+    except ConfigError as error:
+        who = _choices(member, members)
+        if not who or who in str(error):
+            raise
+        raise ConfigError(f"{error} (in the run with {who})") from None
+
+
+def _choices(member: Member, members: Sequence[Member], about: str = "") -> str:
+    """Return the choices of a member that not all members have, such as ``strategy=fedau``, except ``about``."""
+    choices = [each for each in member if key_of(each) in GROUPS and each != about]
+    return " ".join(each for each in choices if not all(each in other for other in members))
+
+
+def _can_matter(override: str) -> bool:
+    """Return whether an override may decide which settings a member uses."""
+    key = key_of(override)
+    return key == "hydra.searchpath" or not (key == "seed" or key.startswith(("hydra.", "hydra/")))
+
+
+def _is_named(override: str, error: ConfigError) -> bool:
+    """Return whether an error says that a member has no use for an override."""
+    key = key_of(override)
+    if isinstance(error, UnusedSettingError):
+        return f"{key}.".startswith(f"{error.key}.")
+    return str(error).startswith(f"{key}=") and ": unknown key" in str(error)
