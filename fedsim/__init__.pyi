@@ -15,6 +15,7 @@ from .aggregation import mean_update as mean_update
 from .aggregation import only_uniform as only_uniform
 from .aggregation import reply_weights as reply_weights
 from .client import Context as Context
+from .client import Correction as Correction
 from .client import LocalSGD as LocalSGD
 from .client import LossContext as LossContext
 from .client import TensorSpec as TensorSpec
