@@ -120,6 +120,14 @@ def as_bytes(x: Tensor, maximum: int) -> Tensor | None:
     return pixels
 
 
+def standardised_features(train: Tensor, test: Tensor) -> tuple[Tensor, Tensor]:
+    """Standardise each feature of ``train`` and ``test`` by its mean and deviation in ``train``, as float32."""
+    # Each feature becomes a channel with one value per example.
+    as_channels = [part.flatten(1).unsqueeze(-1) for part in (train, test)]
+    new_train, new_test = standardised(as_channels[0], as_channels[1])
+    return new_train.reshape(train.shape), new_test.reshape(test.shape)
+
+
 def standardised(train: Tensor | Bytes, test: Tensor | Bytes, moments: Moments | None = None) -> tuple[Tensor, Tensor]:
     """Standardise each channel of ``train`` and ``test`` by its mean and standard deviation in ``train``, as float32.
 
