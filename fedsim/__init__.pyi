@@ -73,5 +73,6 @@ from .strategy import Round as Round
 from .strategy import Strategy as Strategy
 from .strategy import Synchronous as Synchronous
 from .studies import compare as compare
+from .studies import sweep as sweep
 from .topology import Ring as Ring
 from .topology import Topology as Topology

@@ -2,10 +2,11 @@
 
 A study is two sweeps and a report. ``file`` reads the study, ``trust`` rejects code that it names, ``plan`` turns it
 into checked runs, and ``launch`` or ``cluster`` runs them. ``command`` calls these steps, and ``result`` writes what
-they have found.
+they have found. ``sweeping`` runs a plain sweep from Python.
 """
 
 from fedsim.studies.command import compare, main
 from fedsim.studies.result import StudyResult
+from fedsim.studies.sweeping import sweep
 
-__all__ = ["StudyResult", "compare", "main"]
+__all__ = ["StudyResult", "compare", "main", "sweep"]

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
 from math import prod
@@ -56,6 +57,14 @@ class Method:
     def points(self) -> list[dict[str, Any]]:
         """All combinations of the grid's values; without a grid one empty combination."""
         return [dict(zip(self.grid, values, strict=True)) for values in product(*self.grid.values())]
+
+    @contextlib.contextmanager
+    def named_in_errors(self) -> Iterator[None]:
+        """Within the block, the message of a :class:`ConfigError` begins with the label."""
+        try:
+            yield
+        except ConfigError as error:
+            raise ConfigError(f"method {self.label}: {error}") from None
 
 
 @dataclass(frozen=True)

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from fedsim.configuration.assemble import Assembly
@@ -13,14 +12,15 @@ from fedsim.configuration.compose import Composer, choice_names, quoted, resolve
 from fedsim.core.checks import check_accuracy, suggest
 from fedsim.core.errors import ConfigError
 from fedsim.report.choice import validation_column
-from fedsim.runs import main_metric
+from fedsim.runs import main_metric, print_warning
 from fedsim.runs.progress import LiveProgress
 from fedsim.runs.reference import is_reference
 from fedsim.strategy import Strategy
 from fedsim.studies.file import LIMITS, Method, Study
-from fedsim.studies.trust import check_config
+from fedsim.studies.trust import WaryComposer
 from fedsim.sweeps.members import data_key
 from fedsim.sweeps.naming import member_key
+from fedsim.sweeps.shared_settings import Fitted, fit, key_of
 
 OF_FEDERATIONS = (
     "compression", "privacy", "attack", "selection", "round", "server", "aggregator", "topology", "strategy",
@@ -51,16 +51,12 @@ class PlannedRun(NamedTuple):
     choices: dict[str, str]
 
 
-def as_override(key: str, value: Any) -> str:
-    """Return a setting in Hydra's grammar."""
-    return f"{key}={_value_text(value)}"
-
-
-def _value_text(value: Any) -> str:
+def value_text(value: Any) -> str:
+    """Return a plain value in Hydra's grammar."""
     if isinstance(value, Mapping):
-        return "{" + ",".join(f"{key}:{_value_text(each)}" for key, each in value.items()) + "}"
+        return "{" + ",".join(f"{key}:{value_text(each)}" for key, each in value.items()) + "}"
     if isinstance(value, list):
-        return f"[{','.join(map(_value_text, value))}]"
+        return f"[{','.join(map(value_text, value))}]"
     if isinstance(value, str):
         is_word = re.fullmatch(r"[a-z]\w*", value, re.ASCII) and value.lower() not in (
             "null",
@@ -87,54 +83,68 @@ class Plan:
     """
 
     def __init__(self, study: Study, hydra_overrides: Sequence[str], trust: bool, rerun: bool) -> None:
-        self.study, self._trust, self._rerun = study, trust, rerun
+        self.study, self._rerun = study, rerun
         self.has_workers = False
         """Whether some runs train in worker processes."""
         self._search_path = [each for each in hydra_overrides if each.startswith("hydra.searchpath")]
-        self._composer = Composer()
-        self._shared: dict[tuple[str, str], dict[str, Any]] = {}
-        """The shared settings that a run uses, by label and values of the grid."""
+        self._composer = Composer() if trust else WaryComposer()
+        self._fitted: dict[tuple[str, str], Fitted] = {}
+        """The overrides that a run uses and those that it leaves out, by label and values of the grid."""
         self._metrics: dict[str, list[str]] = {}
         """The names of the problem's metrics, by :func:`data_key`."""
         points = [(method, point) for method in study.methods for point in method.points]
         with LiveProgress("study") as progress:
             for method, point in progress.show_each(points, "checking"):
-                with _naming(method):
+                with method.named_in_errors():
+                    self._fitted[method.label, repr(point)] = self._fit(method, point)
                     self._check(method, point)
-        for key, value in study.settings.items():
-            if not any(key in each for each in self._shared.values()):
-                raise ConfigError(f"{as_override(key, value)}: no method uses this shared setting; leave it out")
+        self._check_shared()
 
     def runs(self, method: Method, point: Mapping[str, Any], seeds: Sequence[int]) -> list[PlannedRun]:
         """Return a run for each seed, given a method and one combination of its grid."""
-        shared = self._shared[method.label, repr(point)]
-        return [self._compose(method, point, shared, seed) for seed in seeds]
+        runs = []
+        for seed in seeds:
+            given = [*self._fitted[method.label, repr(point)].kept, f"seed={seed}"]
+            composed = self._composer(given)
+            config, choices = resolved(composed), choice_names(composed.hydra)
+            words = [choices.get("strategy", "run"), *(f"{key.rpartition('.')[2]}-{point[key]}" for key in point)]
+            readable = re.sub(r"[^\w.-]+", "-", "_".join(words), flags=re.ASCII)[:100]
+            digest = hashlib.sha256(repr(member_key(config, choices)).encode()).hexdigest()[:10]
+            overrides = [each for each in given if each not in self._search_path]
+            runs.append(PlannedRun(f"{readable}_seed{seed}_{digest}", overrides, config, choices))
+        return runs
 
-    def _compose(self, method: Method, point: Mapping[str, Any], shared: Mapping[str, Any], seed: int) -> PlannedRun:
-        limits = {"rounds": method.epochs} if method.epochs else self.study.budget
-        # An experiment may bring limits and a target, too.
-        settings = {**shared, **(ONE_EPOCH if method.epochs else {}), **method.settings, **point}
-        settings |= {**dict.fromkeys((*LIMITS, "target")), **limits, "seed": seed, "overwrite": self._rerun}
-        overrides = [as_override(key, value) for key, value in settings.items()]
-        composed = self._composer([*self._search_path, *overrides])
-        config, choices = resolved(composed), choice_names(composed.hydra)
-        if not self._trust:
-            check_config(config)
-        values = [f"{key.rpartition('.')[2]}-{value}" for key, value in point.items()]
-        readable = re.sub(r"[^\w.-]+", "-", "_".join([choices.get("strategy", "run"), *values]), flags=re.ASCII)[:100]
-        digest = hashlib.sha256(repr(member_key(config, choices)).encode()).hexdigest()[:10]
-        return PlannedRun(f"{readable}_seed{seed}_{digest}", overrides, config, choices)
-
-    def _check(self, method: Method, point: Mapping[str, Any]) -> None:
-        own = {*method.settings, *point, *(ONE_EPOCH if method.epochs else ())}
+    def _fit(self, method: Method, point: Mapping[str, Any]) -> Fitted:
+        """Return the overrides of a run, without its seed and without the shared settings that it has no use for."""
+        own = {**(ONE_EPOCH if method.epochs else {}), **method.settings, **point}
+        own |= {"rounds": method.epochs} if method.epochs else self.study.budget
         shared = {
             key: value
             for key, value in self.study.settings.items()
-            if key not in own and not (method.epochs and key.lstrip("+").partition(".")[0] in OF_FEDERATIONS)
+            if key not in own and not (method.epochs and key_of(key).partition(".")[0] in OF_FEDERATIONS)
         }
+        no_limits = dict.fromkeys((*LIMITS, "target", "patience"))  # an experiment may bring any of them
+        settings = {**no_limits, **shared, **own, "overwrite": self._rerun}
+        overrides = [*self._search_path, *(f"{key}={value_text(value)}" for key, value in settings.items())]
+        return fit(overrides, self._composer, may_drop={key_of(key) for key in shared}.__contains__)
+
+    def _check_shared(self) -> None:
+        """Reject a shared setting that no method can use, and name the methods that leave one out."""
+        for key, value in self.study.settings.items():
+            override = f"{key}={value_text(value)}"
+            errors = {label: fitted.dropped.get(override) for (label, _), fitted in self._fitted.items()}
+            errors = {label: error for label, error in errors.items() if error is not None}
+            if any(override in fitted.kept for fitted in self._fitted.values()):
+                if errors:
+                    print_warning(f"{override}: is left out for {', '.join(errors)}, where it has no effect")
+            elif errors:
+                raise ConfigError(str(next(iter(errors.values()))))
+            else:
+                print_warning(f"{override}: has no effect, because every method has its own value; leave it out")
+
+    def _check(self, method: Method, point: Mapping[str, Any]) -> None:
         is_tuned = len(method.points) > 1
-        run = self._compose(method, point, shared, (self.study.tuning_seeds if is_tuned else self.study.seeds)[0])
-        self._shared[method.label, repr(point)] = shared
+        (run,) = self.runs(method, point, (self.study.tuning_seeds if is_tuned else self.study.seeds)[:1])
         if is_reference(run.config) and not method.epochs:
             raise ConfigError("is a reference line, which has a budget of its own; add epochs: 20 or similar")
         if method.epochs and not is_reference(run.config):
@@ -165,12 +175,3 @@ class Plan:
         if metric == "accuracy":
             for level in self.study.targets:
                 check_accuracy("target", level)
-
-
-@contextlib.contextmanager
-def _naming(method: Method) -> Iterator[None]:
-    """Within the block, errors begin with the label of a method."""
-    try:
-        yield
-    except ConfigError as error:
-        raise ConfigError(f"method {method.label}: {error}") from None

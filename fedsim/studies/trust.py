@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from omegaconf import DictConfig
+from typing_extensions import override
+
 from fedsim.configuration.choices import CONFIG_FOLDER, EXECUTION, GROUPS, choices
+from fedsim.configuration.compose import Composer, resolved
 from fedsim.configuration.stored import reject_foreign_code
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
@@ -26,10 +30,15 @@ def check_names(study: Study, given: Mapping[str, Any]) -> None:
     Raises:
         ConfigError: naming the setting.
     """
-    pairs = [(key, value) for key, value in study.settings.items() if key not in given]
+    _check((key, value) for key, value in study.settings.items() if key not in given)
     for method in study.methods:
-        pairs += [*method.settings.items(), *((key, each) for key, values in method.grid.items() for each in values)]
-    for key, value in pairs:
+        with method.named_in_errors():
+            _check(method.settings.items())
+            _check((key, each) for key, values in method.grid.items() for each in values)
+
+
+def _check(settings: Iterable[tuple[str, Any]]) -> None:
+    for key, value in settings:
         if reason := _danger(key.lstrip("+"), value):
             raise ConfigError(f"{key}={value}: {reason}; {REMEDY}")
 
@@ -48,10 +57,16 @@ def _danger(key: str, value: Any) -> str | None:
     return None
 
 
-def check_config(config: Mapping[str, Any]) -> None:
-    """Reject a composed configuration whose parts would run code that is not part of fedsim."""
-    try:
-        reject_foreign_code(Path(), config)
-    except ConfigError as error:  # its message is about a stored run
-        what = str(error).partition(", and its ")[2].rpartition("; ")[0]
-        raise ConfigError(f"its {what}; {REMEDY}") from None
+class WaryComposer(Composer):
+    """Rejects a configuration whose parts would run code that is not part of fedsim, before they can be built."""
+
+    @override
+    def __call__(self, overrides: Sequence[str]) -> DictConfig:
+        config = super().__call__(overrides)
+        values = resolved(config)
+        try:
+            reject_foreign_code(Path(), values)
+        except ConfigError as error:  # its message is about a stored run
+            what = str(error).partition(", and its ")[2].rpartition("; ")[0]
+            raise ConfigError(f"its {what}; {REMEDY}") from None
+        return config

@@ -1,0 +1,58 @@
+"""``fedsim.sweep``: the command ``fedsim run -m`` as a function."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from fedsim.core.checks import check_optional_int
+from fedsim.core.errors import ConfigError
+from fedsim.core.shell import quoted
+from fedsim.runs import Run, load, load_all, print_warning
+from fedsim.studies.file import plain
+from fedsim.studies.launch import without_main_script
+from fedsim.studies.plan import value_text
+from fedsim.sweeps.command import run_sweep
+
+
+def sweep(
+    *settings: str | Mapping[str, Any], jobs: int | None = None, allow_changes: bool = False, **more: Any
+) -> list[Run]:
+    """Run all combinations of some settings in parallel processes, and return the complete runs.
+
+    Runs that are complete in the folder ``out`` are kept, and stopped ones continue. Failed runs are named in a
+    warning. With a launcher other than fedsim's, the result has all complete runs of the folder.
+
+    Args:
+        settings: words as for ``fedsim run -m``, such as ``"seed=0,1"``, or mappings such as
+            ``{"local.lr": [0.03, 0.1]}``. A list or a range has the values to try, so a value that is itself a list
+            must be inside one.
+        jobs: number of runs at a time; default: one per core.
+        allow_changes: continue stopped runs although code or versions have changed.
+        more: further settings, such as ``strategy=["fedavg", "fedbuff"]`` or ``out="runs/mine"``.
+
+    Raises:
+        ConfigError: before any run starts, if one of them cannot run.
+        Interrupted: after a signal, when all runs have saved their state.
+    """
+    words = []
+    for each in (*settings, more):
+        if not isinstance(each, (str, Mapping)):
+            raise ConfigError(f"{each!r}: must be a word such as 'seed=0,1', or a mapping such as {{'seed': [0, 1]}}")
+        words += [each] if isinstance(each, str) else [_word(key, value) for key, value in each.items()]
+    with without_main_script():
+        folder, outcomes, *_ = run_sweep(words, check_optional_int("jobs", jobs, minimum=1), allow_changes)
+    if not outcomes:
+        return load_all([folder])
+    if failed := [name for name, each in outcomes.items() if each.status == "failed"]:
+        print_warning(f"{len(failed)} of {len(outcomes)} runs failed: {', '.join(failed)}")
+    return [load(folder / name) for name in outcomes if name not in failed]
+
+
+def _word(key: str, value: Any) -> str:
+    if key == "out" and value is not None:
+        return f"out={quoted(value, literally=True)}"
+    values = plain(value)
+    if values == []:
+        raise ConfigError(f"{key}=[]: has no value to try; for an empty list as the value, write [[]]")
+    return f"{key}={','.join(map(value_text, values if isinstance(values, list) else [values]))}"

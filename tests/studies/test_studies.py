@@ -1,0 +1,269 @@
+"""Studies, from the file to the table."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pytest
+import yaml
+
+import fedsim
+from fedsim.cli.main import main
+from fedsim.configuration.assemble import Assembly
+from fedsim.runs import is_complete
+from fedsim.studies.file import read_study
+from fedsim.studies.launch import Launch
+from fedsim.studies.plan import Plan, PlannedRun
+
+RATES = [0.01, 0.1, 30]
+
+STUDY: dict[str, Any] = {
+    "settings": {"problem": "quadratic", "clients": 4, "cohort": 2, "local": {"steps": 2}},
+    "budget": {"updates": 12},
+    "seeds": [0, 1],
+    "methods": {
+        "=Avg & co": {"strategy": "fedavg", "grid": {"local.lr": RATES}},
+        "Buff": {"strategy": "fedbuff", "strategy.buffer_size": 2, "local.lr": 0.05},
+    },
+}
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+
+
+@pytest.fixture
+def started(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The names of the runs that were made. They run in this process, and those with the rate 0.7 fail."""
+    names = []
+
+    def launch(self: Launch, runs: Sequence[PlannedRun], folder: Path, columns: Sequence[str]) -> None:
+        for run in runs:
+            if not is_complete(folder / run.name) and run.config["local"]["lr"] != 0.7:
+                names.append(run.name)
+                Assembly({**run.config, "out": str(folder / run.name)}, run.choices).run()
+
+    monkeypatch.setattr(Launch, "__call__", launch)
+    return names
+
+
+def write(**changes: Any) -> str:
+    Path("study.yaml").write_text(yaml.safe_dump({**STUDY, **changes}, sort_keys=False))
+    return "study.yaml"
+
+
+def last_values(folder: str) -> pd.DataFrame:
+    """Strategy, rate, seed and last distance of the runs in a folder, read without fedsim."""
+    rows = []
+    for path in Path(folder).glob("*/config.yaml"):
+        config, metrics = yaml.safe_load(path.read_text()), pd.read_parquet(path.parent / "metrics.parquet")
+        name = config["strategy"]["_target_"].rpartition(".")[2]
+        rows.append((name, config["local"]["lr"], config["seed"], metrics["distance"].iloc[-1]))
+    return pd.DataFrame(rows, columns=["strategy", "lr", "seed", "distance"])
+
+
+def models(result: Any) -> dict[str, list[str]]:
+    return {label: [run.manifest["model_sha256"] for run in runs] for label, runs in result.groups.items()}
+
+
+def test_choice_and_table_agree_with_the_files_of_the_runs(started: list[str]) -> None:
+    result = fedsim.compare(write())
+    tuning, final = last_values("runs/study/tuning"), last_values("runs/study/final")
+    assert sorted(zip(tuning.lr, tuning.seed, strict=True)) == [(lr, 100) for lr in RATES]
+    best = tuning.lr[tuning.distance.idxmin()]
+    assert result.chosen == {"=Avg & co": {"local.lr": best}, "Buff": {}}
+    assert set(final.lr[final.strategy == "FedAvg"]) == {best}
+    by_seed = final.pivot(index="seed", columns="strategy", values="distance")
+    table = pd.read_csv("runs/study/report.csv")
+    assert list(table.final) == pytest.approx(list(by_seed.mean()))
+    assert table.final_difference[1] == pytest.approx((by_seed.FedBuff - by_seed.FedAvg).mean())
+
+    started.clear()
+    assert models(fedsim.compare("runs/study/chosen.yaml", out="runs/study")) == models(result)
+    assert started == []
+    assert not Path("runs/study/tuning.md").exists()
+
+
+def test_a_changed_study_reuses_equal_runs_and_shows_no_others(
+    started: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    fedsim.compare(write(seeds=[0]))
+    started.clear()
+    methods = {
+        "Renamed": {"strategy": "fedavg", "grid": {"local.lr": [0.7, *RATES]}},
+        "Buff": {**STUDY["methods"]["Buff"], "local.lr": 0.02},
+        "Broken": {"strategy": "fedavg", "local.lr": 0.7},
+    }
+    assert main(["compare", write(methods=methods), "--format", "csv", "seed=0"]) == 1
+    assert [name.partition("_")[0] for name in started] == ["fedbuff"]
+    output = capsys.readouterr()
+    assert "Renamed: not all runs are complete, so these cannot be chosen: local.lr=0.7" in output.err
+    assert "Broken: is left out" in output.err
+    assert json.loads(Path("runs/study/groups.json").read_text())["Buff"] == [f"final/{started[0]}"]
+    assert [line.partition(",")[0] for line in output.out.splitlines()] == ["group", "Renamed", "Buff"]
+
+
+def planned(content: dict[str, Any]) -> dict[str, dict[str, Any]]:
+    """The configuration of the first run of each method."""
+    plan = Plan(read_study(content, {}), [], trust=False, rerun=False)
+    return {each.label: plan.runs(each, each.points[0], [0])[0].config for each in plan.study.methods}
+
+
+def test_there_is_one_limit_and_references_have_their_own() -> None:
+    methods = {"A": {"strategy": "fedavg"}, "C": {"strategy": "centralized", "epochs": 3}}
+    settings = {"experiment": "compass", "compression": "topk"}  # the experiment has a time limit
+    method, reference = planned({"settings": settings, "budget": {"bytes": 1e9}, "methods": methods}).values()
+    limits = ("rounds", "time_limit", "updates", "bytes", "target")
+    assert [method[key] for key in limits] == [None, None, None, 10**9, None]
+    assert [reference[key] for key in limits] == [3, None, None, None, None]
+    assert (reference["local"]["epochs"], reference["local"]["steps"]) == (1, None)
+    assert reference["compression"] != method["compression"]
+
+
+def test_a_shared_setting_is_for_the_methods_that_use_it() -> None:
+    settings = {**STUDY["settings"], "strategy.buffer_size": 3, "topology": "full", "local.lr": 0.3}
+    methods = {"A": {"strategy": "fedavg", "local.lr": 0.2}, "B": {"strategy": "fedbuff"}, "D": {"strategy": "dfedavg"}}
+    a, b, d = planned({**STUDY, "settings": settings, "methods": methods}).values()
+    assert (a["local"]["lr"], b["local"]["lr"], b["strategy"]["buffer_size"]) == (0.2, 0.3, 3)
+    assert d["topology"] != a["topology"]
+
+
+def method(**settings: Any) -> dict[str, Any]:
+    return {"methods": {**STUDY["methods"], "M": settings}}
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"method": {}}, "study: has the unknown key method, did you mean 'methods'"),
+        ({"methods": None}, "methods: must be given"),
+        ({"methods": ["fedavg"]}, "must be a mapping"),
+        ({"budget": None}, "budget: must have one of time_limit, updates, bytes, rounds"),
+        ({"budget": {"updates": 5, "rounds": 2}}, "budget: has updates and rounds"),
+        ({"budget": {"time_limit": -1}}, "budget.time_limit=-1"),
+        ({"seeds": 3}, "seeds=3: must be a list"),
+        ({"seeds": [1, 1]}, "seeds: has 1 twice"),
+        ({"tuning": {"seeds": [1]}}, "1 is a final seed, too"),
+        ({"tuning": {"by": "time"}}, "tuning.by=time: needs a target"),
+        ({"baseline": "buff"}, "did you mean 'Buff'"),
+        ({"metric": "distanse"}, "did you mean 'distance'"),
+        ({"settings": {"rounds": 5}}, "write it under budget"),
+        ({"settings": {"problem": "quadratic", "strategy.bufer_size": 5}}, "strategy.bufer_size=5"),
+        ({"settings": {"problem": "quadratic", "eval_every": 0}}, "eval_every=0: a study needs evaluations"),
+        ({"settings": {"problem.validation": 0}}, "test data must not decide"),
+        (method(strategy="fedvag"), "did you mean 'fedavg'"),
+        (method(seed=1), "method M: seed=1: the study sets it"),
+        (method(**{"strategy.buffer_size": 2}), "method M: strategy.buffer_size=2"),
+        (method(grid={"local.lr": [0.1, -1]}), "method M: local.lr=-1"),
+        (method(grid={"local.lr": 0.1}), "must be a list of values"),
+        (method(grid={"cohort": [1, 2]}, cohort=1), "in its settings and in its grid"),
+        (method(strategy="centralized"), "add epochs"),
+        (method(epochs=2), "is for centralized and local"),
+    ],
+)
+def test_a_wrong_study_gets_one_line_before_anything_runs(
+    changes: dict[str, Any], message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["compare", write(**changes)]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert message in line
+    assert not Path("runs").exists()
+
+
+def test_no_method_and_no_file_of_the_user_is_lost(capsys: pytest.CaptureFixture[str]) -> None:
+    Path("twice.yaml").write_text("budget: {rounds: 1}\nmethods:\n  A: {}\n  A: {strategy: fedbuff}\n")
+    Path("report.md").write_text("mine")
+    assert main(["compare", "twice.yaml"]) == main(["compare", write(), "out=."]) == 2
+    first, second = capsys.readouterr().err.splitlines()
+    assert "duplicate key A" in first
+    assert "report.md: exists" in second
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"strategy": "foreign"},
+        {"grid": {"strategy": ["fedavg", "foreign"]}},
+        {"strategy._target_": "foreign.Mine"},
+        {"strategy": {"_target_": "foreign.Mine"}},
+        {"problem.metrics": [{"_target_": "foreign.Mine"}]},
+        {"local.lr": "${oc.env:HOME}"},
+        {"strategy": "flower", "strategy.app": "."},
+        {"model": "huggingface", "model.name": ".", "model.trust_remote_code": True},
+        {"tracker": "tensorboard"},
+    ],
+)
+def test_a_file_runs_no_code_unless_it_is_trusted(settings: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> None:
+    Path("foreign.py").write_text("open('ran', 'w').close()\n")
+    Path("foreign.yaml").write_text("_target_: foreign.Mine\n")
+    assert main(["compare", write(settings={}, methods={"M": settings})]) == 2
+    assert "add --trust" in capsys.readouterr().err
+    assert not Path("ran").exists()
+
+
+@pytest.mark.usefixtures("started")
+def test_a_trusted_file_may_name_an_own_strategy() -> None:
+    Path("own_of_study.py").write_text("from fedsim.strategies.fedavg import FedAvg\nclass Mine(FedAvg): pass\n")
+    Path("own.yaml").write_text("_target_: own_of_study.Mine\n")
+    assert main(["compare", write(methods={"M": {"strategy": "own"}}), "--trust", "seed=0", "rounds=1"]) == 0
+    assert last_values("runs/study/final").strategy.tolist() == ["Mine"]
+
+
+SMALL = {**STUDY, "seeds": [0], "methods": {"A": {"grid": {"local.lr": [0.01, 0.1]}}}}
+
+
+@pytest.mark.slow
+def test_a_killed_script_continues_to_the_same_table() -> None:
+    Path("script.py").write_text(f"import fedsim\nfedsim.compare({SMALL!r}, out='killed', jobs=1)\n")  # with no guard
+    with subprocess.Popen([sys.executable, "script.py"], start_new_session=True) as process:
+        deadline = time.monotonic() + 600
+        while not any(Path("killed").glob("tuning/*/manifest.json")) and time.monotonic() < deadline:
+            if process.poll() is not None:
+                break
+            time.sleep(0.02)
+        if process.poll() is None:
+            os.killpg(process.pid, signal.SIGKILL)
+    assert any(Path("killed").glob("tuning/*/manifest.json"))
+    continued, whole = fedsim.compare(SMALL, out="killed"), fedsim.compare(SMALL, "hydra/launcher=basic", out="whole")
+    assert models(continued) == models(whole)
+    for name in ("report.csv", "tuning.md"):
+        assert Path("killed", name).read_text() == Path("whole", name).read_text()
+
+
+@pytest.mark.usefixtures("cluster")
+def test_a_cluster_makes_the_same_runs(request: pytest.FixtureRequest) -> None:
+    import ray
+
+    remote = fedsim.compare(SMALL, out="remote", address=ray.get_runtime_context().gcs_address, jobs=1)
+    assert list(pd.read_csv("remote/tuning/index.csv").status) == ["complete"] * 2
+    started = request.getfixturevalue("started")
+    assert models(fedsim.compare(SMALL, out="local")) == models(remote)
+    assert len(started) == 3
+
+
+@pytest.mark.slow
+def test_a_sweep_from_python_returns_its_own_runs() -> None:
+    small: dict[str, Any] = {"problem": "quadratic", "clients": 4, "cohort": 2, "out": Path("a (b), c"), "jobs": 1}
+    runs = fedsim.sweep({"local.lr": np.array([0.01, 0.1])}, "rounds=2", seed=range(1), **small)
+    assert sorted(run.setting("local.lr") for run in runs) == [0.01, 0.1]
+    (again,) = fedsim.sweep("local.lr=0.1", rounds=2, **small)
+    assert again.path in [run.path for run in runs]
+    assert again.path.parent == small["out"]
+
+
+@pytest.mark.parametrize("settings", [{"strategy": fedsim.Strategy}, {"seed": []}, {"jobs": 0}])
+def test_a_sweep_from_python_rejects_what_is_no_setting(settings: dict[str, Any]) -> None:
+    with pytest.raises(fedsim.ConfigError):
+        fedsim.sweep(**settings)
