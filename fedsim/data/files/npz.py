@@ -2,29 +2,41 @@
 
 from __future__ import annotations
 
+import re
 import zipfile
 import zlib
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.core.checks import check_choice, check_path
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.data.dataset import ARRAYS, SCALINGS, Dataset
+from fedsim.data.encoding import EARLIER, Encoding
 from fedsim.data.files.reading import unreadable
+from fedsim.data.files.room import check_room
+from fedsim.data.files.splits import SPLITS, UNUSED_VALIDATION
 from fedsim.data.image_source import ImageSource
+from fedsim.data.summary import listed
 
-if TYPE_CHECKING:
-    pass
+ROLES = {
+    **dict.fromkeys(("x", "images", "image", "data", "features", "inputs"), "x"),
+    **dict.fromkeys(("y", "labels", "label", "targets", "target"), "y"),
+    "client": "client",
+}
+"""Whether an array has inputs, labels or clients, by a word in its name."""
 
 
 class NpzFile(ImageSource):
     """Arrays in one npz file: ``x_train, y_train``, and optionally ``x_test, y_test`` and ``client_train``.
 
     ``client_train`` contains the natural client of each training example, such as its writer, as numbers or texts. If
-    the file has no test examples, a fifth of each class is for testing.
+    the file has no test examples, ``x_val, y_val`` or else a fifth of each class are for testing. The names of Keras
+    (``x, y``) and MedMNIST (``train_images, train_labels``) are allowed, too.
 
     Args:
         path: the npz file. Python objects in it are rejected, because loading them could run code.
@@ -50,38 +62,97 @@ class NpzFile(ImageSource):
         self.scaling = check_choice("scaling", scaling, SCALINGS)
         self.shape = shape
 
-    def load(self, targets: str = "classes") -> Dataset:
-        """Read the examples. ``targets`` is the kind of their labels, see :meth:`fedsim.Dataset.from_arrays`."""
+    def load(self, targets: str = "classes", encoding: Encoding | None = None) -> Dataset:
+        """Read the examples. The arguments are those of :meth:`fedsim.Dataset.from_arrays`."""
         where = f"data.path={self.path}"
-        arrays, others = self._read()
-        needed = ARRAYS if {"x_test", "y_test"} & set(arrays) else ARRAYS[:2]
-        missing = [name for name in needed if name not in arrays]
-        if missing:
-            hint = f"; it has {', '.join(others)}" if others else ""
-            raise ConfigError(f"{where}: no array {missing[0]} in it; it needs {', '.join(needed)}{hint}")
+        with opened_arrays(Path(self.path)) as archive:
+            names, notes = _chosen(where, archive.files, encoding is EARLIER)
+            arrays = read_arrays(archive, names, where)
         clients = arrays.pop("client_train", None)
-        return self._from_arrays(
-            *arrays.values(), clients=clients, targets=targets, shape=self.shape, scaling=self.scaling, name=where
-        )
+        if (y := arrays["y_train"]).ndim == 2 and targets == "classes" and _has_several_labels(y):
+            raise ConfigError(
+                f"{where}: an example has any number of {y.shape[1]} labels in {names['y_train']}; add "
+                "problem.targets=multilabel"
+            )
+        options = {"clients": clients, "targets": targets, "shape": self.shape, "scaling": self.scaling, "name": where}
+        return self._from_arrays(*arrays.values(), **options, encoding=encoding).described(*notes)
 
-    def _read(self) -> tuple[dict[str, NDArray[Any]], list[str]]:
-        """Read the arrays that :meth:`load` uses, in the order of ``ARRAYS``. Also return the names of other arrays."""
-        names = (*ARRAYS, "client_train")
-        try:
-            archive = np.load(self.path, allow_pickle=False)
-            if not isinstance(archive, np.lib.npyio.NpzFile):
-                raise ValueError("it holds one bare array")
-            with archive:
-                arrays = {name: archive[name] for name in names if name in archive.files}
-                others = [name for name in archive.files if name not in names]
-            if not all(isinstance(each, np.ndarray) for each in arrays.values()):
-                raise ValueError("it holds other files than arrays")
-        except (OSError, ValueError, EOFError, zipfile.BadZipFile, zlib.error) as error:
-            reason = str(error).partition("\n")[0]
-            if "allow_pickle" in reason:  # numpy's message for Python objects, and for files of any other format
-                if zipfile.is_zipfile(self.path):
-                    reason = "it holds Python objects; save numbers, and texts with astype(str)"
-                else:
-                    reason = "it is another file"
-            raise unreadable(Path(self.path), "an npz file of plain arrays", reason) from None
-        return arrays, others
+
+def _has_several_labels(y: NDArray[Any]) -> bool:
+    return y.shape[1] > 1 and y.dtype.kind in "fiub" and np.isin(y, (0, 1)).all() and bool((y.sum(1) != 1).any())
+
+
+def standard_name(name: str) -> str | None:
+    """Return ``x_train`` for ``train_images``, ``X_train``, ``trainX`` or ``x``, and so on; None for other names."""
+    words = _words(name)
+    roles, parts = ([table[word] for word in words if word in table] for table in (ROLES, SPLITS))
+    if len(roles) != 1 or len(parts) > 1 or len(words) != 1 + len(parts):
+        return None
+    return f"{roles[0]}_{parts[0] if parts else 'train'}"
+
+
+def _words(name: str) -> list[str]:
+    return re.split(r"[_\- ]", re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=^[XYxy])(?=[TVtv])", "_", name).lower())
+
+
+def _chosen(where: str, names: list[str], as_earlier: bool) -> tuple[dict[str, str], list[str]]:
+    """Return the names of the arrays that are used, in the order of ``ARRAYS``, and notes about the others."""
+    found: dict[str, str] = {}
+    for name in names:
+        standard = name if as_earlier else standard_name(name)
+        # Beside x_train, an array `labels` may hold anything, such as the names of the classes.
+        is_extra = "x_train" in names and name != standard and not any(word in SPLITS for word in _words(name))
+        if standard is None or is_extra or (name != standard and standard in names):
+            continue
+        if found.setdefault(standard, name) != name:
+            raise ConfigError(f"{where}: both {found[standard]} and {name} could be {standard}; keep one of them")
+    if not as_earlier and not {"x_test", "y_test"} & set(found) and {"x_val", "y_val"} <= set(found):
+        found |= {"x_test": found.pop("x_val"), "y_test": found.pop("y_val")}
+    is_tested = {"x_test", "y_test"} & set(names) or {"x_test", "y_test"} <= set(found)
+    needed = ARRAYS if is_tested else ARRAYS[:2]
+    used = {key: found[key] for key in (*needed, "client_train") if key in found}
+    others = [name for name in names if name not in used.values()]
+    if missing := [key for key in needed if key not in used]:
+        hint = f"; it has {', '.join(others)}" if others else ""
+        raise ConfigError(f"{where}: no array {missing[0]} in it; it needs {', '.join(needed)}{hint}")
+    notes = [f"arrays {', '.join(name if name == key else f'{name} as {key}' for key, name in used.items())}"]
+    validation = [found[key] for key in ("x_val", "y_val") if key in found and is_tested]
+    unknown = [name for name in others if name not in validation]
+    for reason, left_out in ((UNUSED_VALIDATION, validation), ("not inputs, labels or clients by name", unknown)):
+        if left_out:
+            notes.append(f"left out {listed(left_out)}: {reason}")
+    if validation:
+        warn_once(f"{where}: {listed(validation)} left out")
+    return used, notes
+
+
+@contextmanager
+def opened_arrays(path: Path) -> Iterator[np.lib.npyio.NpzFile[Any]]:
+    """Open an npz file, and convert the errors of reading it to a :class:`ConfigError`."""
+    try:
+        archive = np.load(path, allow_pickle=False, mmap_mode="r")
+        if not isinstance(archive, np.lib.npyio.NpzFile):
+            raise ValueError("it holds one bare array")
+        with archive:
+            yield archive
+    except ConfigError:
+        raise
+    except (OSError, ValueError, EOFError, MemoryError, zipfile.BadZipFile, zlib.error) as error:
+        reason = error_text(error)
+        if "allow_pickle" in reason:  # numpy's message for Python objects, and for files of any other format
+            if zipfile.is_zipfile(path):
+                reason = "it holds Python objects; save numbers, and texts with astype(str)"
+            else:
+                reason = "it is another file"
+        raise unreadable(path, "an npz file of plain arrays", reason) from None
+
+
+def read_arrays(archive: Any, names: Mapping[str, str], where: str) -> dict[str, NDArray[Any]]:
+    """Read the arrays with some ``names`` in an open npz file, and return them under the keys of these names."""
+    members = [each for each in archive.zip.infolist() if each.filename.removesuffix(".npy") in names.values()]
+    remedy = "save fewer or smaller examples, or read them in batches by Dataset.from_examples"
+    check_room(sum(each.file_size for each in members), f"{where}: its arrays", remedy)
+    arrays = {key: archive[name] for key, name in names.items()}
+    if not all(isinstance(each, np.ndarray) for each in arrays.values()):
+        raise ValueError("it holds other files than arrays")
+    return arrays

@@ -1,0 +1,141 @@
+"""Finds the images in a folder, with their classes and clients, and their division into training and test images."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from fedsim.core.errors import ConfigError
+from fedsim.data.files.pixels import is_image
+from fedsim.data.files.splits import SPLITS, UNUSED_VALIDATION
+from fedsim.data.summary import listed
+
+IMAGE_SUFFIXES = (".bmp", ".gif", ".jpeg", ".jpg", ".pgm", ".png", ".ppm", ".tif", ".tiff", ".webp")
+"""Files with these ends must be images. Other files are images if Pillow identifies their content."""
+
+SYSTEM_NAMES = ("__macosx", "@eadir", "$recycle.bin", "thumbs.db", "desktop.ini", "icon\r")
+"""Entries that file managers hide, although their names do not begin with a dot."""
+
+MAXIMUM_DEPTH = 32
+"""Maximum number of folders within each other that are searched."""
+
+LeftOut = dict[str, list[str]]
+"""The relative paths of the files that are not used, by the reason."""
+
+
+class Labelled(NamedTuple):
+    """An image file, and the names of the folders around it."""
+
+    path: Path
+    folders: tuple[str, ...]
+    """From the outside in: the client if there are clients, the class, and any further folders."""
+
+
+def find_images(root: Path) -> tuple[list[Path], LeftOut]:
+    """Return the sorted paths of the images in a folder and its subfolders, and the other files but hidden ones."""
+    images, left_out = [], defaultdict(list)
+    for path in _entries(root, 0, set()):
+        if os.path.isdir(path):
+            left_out[f"within more than {MAXIMUM_DEPTH} folders, or a second link to a folder"].append(path)
+        elif path.suffix.lower() in IMAGE_SUFFIXES or (os.path.isfile(path) and is_image(path)):
+            images.append(path)
+        else:
+            left_out["no image that Pillow decodes"].append(path)
+    return images, {reason: [str(each.relative_to(root)) for each in paths] for reason, paths in left_out.items()}
+
+
+def _entries(folder: Path, depth: int, seen: set[str]) -> Iterator[Path]:
+    """Yield the visible files below a folder, and the folders that are not searched."""
+    seen.add(os.path.realpath(folder))
+    try:
+        names = sorted(name for name in os.listdir(folder) if name[0] != "." and name.lower() not in SYSTEM_NAMES)
+    except OSError as error:
+        if depth and folder.name == "lost+found":
+            return
+        raise ConfigError(f"data.path={folder}: cannot be read ({error.strerror})") from None
+    for path in (folder / name for name in names):
+        if not os.path.isdir(path):
+            yield path
+            continue
+        # Parts, clients and classes may share a folder by links. Further down, links could multiply without end.
+        target = os.path.realpath(path)
+        is_loop = Path(os.path.realpath(folder)).is_relative_to(target)
+        if is_loop or depth >= MAXIMUM_DEPTH or (depth > 2 and target in seen and path.is_symlink()):
+            yield path
+        else:
+            yield from _entries(path, depth + 1, seen)
+
+
+def labelled_images(root: Path, clients: bool) -> tuple[list[list[Labelled]], LeftOut]:
+    """Return the images for training, followed by those for testing if there are any, and the files left out.
+
+    Raises:
+        ConfigError: if there are no images for training.
+    """
+    paths, left_out = find_images(root)
+    images = [Labelled(path, path.relative_to(root).parts[:-1]) for path in paths]
+    depth = 1 + clients
+    level = _level_of_splits([each.folders for each in images], depth)
+    parts: dict[str, list[Labelled]] = defaultdict(list)
+
+    def leave_out(reason: str, image: Labelled) -> None:
+        left_out.setdefault(reason, []).append(str(image.path.relative_to(root)))
+
+    for image in images:
+        part: str | None = "train"
+        folders = image.folders
+        if level is not None and len(folders) > level:
+            part, folders = SPLITS.get(folders[level].lower()), folders[:level] + folders[level + 1 :]
+        if part is None:
+            leave_out("in none of the folders train, test and val", image)
+        elif len(folders) < depth:
+            leave_out("in no folder of a class", image)
+        else:
+            parts[part].append(Labelled(image.path, folders))
+    if not parts["train"]:
+        raise _no_images(root, clients, describe_left_out(left_out))
+    for image in parts["val"] if parts["test"] else ():
+        leave_out(UNUSED_VALIDATION, image)
+    return [each for each in (parts["train"], parts["test"] or parts["val"]) if each], left_out
+
+
+def _level_of_splits(folders: list[tuple[str, ...]], depth: int) -> int | None:
+    """Return the position of ``train`` or ``test`` among the ``folders`` around images; None if there is no division.
+
+    ``depth`` is the number of other folders that each image needs. A class may be called ``train``, too.
+    """
+    if any(each[0] == "train" for each in folders if len(each) > depth):
+        return 0
+    parts = [{SPLITS.get(each[level].lower()) for each in folders if len(each) > depth} for level in range(depth + 1)]
+    shallow = {SPLITS.get(each[0].lower()) for each in folders if len(each) == depth}
+    if "train" in parts[0] and "train" not in shallow:
+        return 0
+    # Each client, or each class, may have its own division.
+    levels = (level for level, found in enumerate(parts) if "train" in found and None not in found)
+    return None if shallow else next(levels, None)
+
+
+def describe_left_out(left_out: LeftOut) -> list[str]:
+    """Return a line for each reason, with the number of files and the first of them."""
+    return [f"left out {listed(names, 3)}: {reason}" for reason, names in left_out.items()]
+
+
+def released_images(root: Path, clients: bool) -> list[list[Labelled]]:
+    """Return the images that earlier releases used, in the form of :func:`labelled_images`, for their runs."""
+    parts = []
+    for folder in [root / "train", root / "test"] if (root / "train").is_dir() else [root]:
+        paths = sorted(folder.glob("*/*/*" if clients else "*/*"))
+        images = [each for each in paths if each.suffix.lower() in IMAGE_SUFFIXES]
+        if images:
+            parts.append([Labelled(each, each.relative_to(folder).parts[:-1]) for each in images])
+        elif folder.is_dir():
+            raise _no_images(folder, clients)
+    return parts
+
+
+def _no_images(folder: Path, clients: bool, notes: Sequence[str] = ()) -> ConfigError:
+    line = f"data.path={folder}: holds no images, must hold {'CLIENT/' * clients}CLASS/IMAGE.png"
+    return ConfigError("; ".join([line, *notes]))
