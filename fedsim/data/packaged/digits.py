@@ -9,9 +9,10 @@ import torch
 
 from fedsim.data.arrays import fixed_split
 from fedsim.data.dataset import SCALED, Dataset
+from fedsim.data.encoding import Encoding
 from fedsim.data.image_source import ImageSource
 from fedsim.data.packaged.reading import read_csv
-from fedsim.data.scaling import Bytes, standardised
+from fedsim.data.scaling import Bytes, channel_moments, standardised
 
 if TYPE_CHECKING:
     pass
@@ -34,8 +35,12 @@ class Digits:
         cells = read_csv("digits", "datasets/data/digits.csv.gz", (1797, 65)).astype(np.uint8)
         images, labels = cells[:, :-1].reshape(-1, 1, 8, 8), torch.from_numpy(cells[:, -1])
         train, test = fixed_split(cells[:, -1])
-        train_x, test_x = standardised(images[train], images[test])
-        return Dataset(train_x, labels[train], test_x, labels[test], 10, "data=digits", pooled_statistics=SCALED)
+        moments = channel_moments(torch.from_numpy(images[train]))
+        train_x, test_x = standardised(images[train], images[test], moments)
+        fitted = Encoding(scaling="images", moments=moments)
+        return Dataset(
+            train_x, labels[train], test_x, labels[test], 10, "data=digits", pooled_statistics=SCALED, fitted=fitted
+        )
 
 
 def read_mnist5k(data: str) -> tuple[Bytes, Bytes, Bytes, Bytes]:

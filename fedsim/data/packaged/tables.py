@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from fedsim.core.checks import check_choice
 from fedsim.data.arrays import fixed_split
 from fedsim.data.dataset import SCALED, Dataset
+from fedsim.data.encoding import Encoding
 from fedsim.data.packaged.reading import Features, read_bytes, read_csv, read_frame
 
 if TYPE_CHECKING:
@@ -120,12 +121,15 @@ def _two_class_dataset(
     """
     train, test = fixed_split(y)
     numbers, zeros_and_ones = x[:, :number_count], x[:, number_count:]
-    numbers = (numbers - numbers[train].mean(axis=0)) / numbers[train].std(axis=0)
+    mean, deviation = numbers[train].mean(axis=0), numbers[train].std(axis=0)
+    numbers = (numbers - mean) / deviation
+    moments = (*zip(mean.tolist(), deviation.tolist(), strict=True), *[(0.0, 1.0)] * zeros_and_ones.shape[1])
     inputs = torch.from_numpy(np.column_stack([numbers, zeros_and_ones]).astype(np.float32))
     labels, train_ids = torch.from_numpy(y), None if ids is None else torch.from_numpy(ids[train])
     return Dataset(
-        inputs[train], labels[train], inputs[test], labels[test], 2, name, train_ids, pooled_statistics=SCALED
-    )
+        inputs[train], labels[train], inputs[test], labels[test], 2, name, train_ids, pooled_statistics=SCALED,
+        fitted=Encoding(scaling="features", moments=moments),
+    )  # fmt: skip
 
 
 class Schools:

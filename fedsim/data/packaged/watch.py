@@ -14,6 +14,7 @@ from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.randomness import Randomness
 from fedsim.core.safe_pickle import unpickled
 from fedsim.data.dataset import SCALED, Dataset
+from fedsim.data.encoding import Encoding
 from fedsim.data.packaged.reading import Features, package_path, unexpected_file
 from fedsim.data.public import how_to_get
 
@@ -76,6 +77,7 @@ class Watch:
         is_train, is_test = (torch.from_numpy(np.concatenate(each)) for each in (for_training, for_testing))
         deviation, mean = torch.std_mean(x[is_train].double(), dim=(0, 2), correction=0, keepdim=True)
         x = ((x.double() - mean) / deviation).float()
+        moments = tuple(zip(mean.flatten().tolist(), deviation.flatten().tolist(), strict=True))
         return Dataset(
             x[is_train],
             y[is_train],
@@ -85,6 +87,7 @@ class Watch:
             "watch",
             train_ids=ids[is_train],
             pooled_statistics=SCALED,
+            fitted=Encoding(scaling="all", moments=moments),
         )
 
     def _split(self, windows: int, recording: int, person: int) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:

@@ -12,8 +12,9 @@ from numpy.typing import NDArray
 from fedsim.core.checks import check_int, check_number
 from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import SCALED, Dataset
+from fedsim.data.encoding import Encoding
 from fedsim.data.packaged.digits import read_mnist5k
-from fedsim.data.scaling import Bytes, standardised
+from fedsim.data.scaling import Bytes, channel_moments, standardised
 
 if TYPE_CHECKING:
     pass
@@ -51,11 +52,13 @@ class Writers:
         ids = self._writer_of_image(train_y, randomness, part=0)
         train = _redraw(train, ids, styles)
         test = _redraw(test, self._writer_of_image(test_y, randomness, part=1), styles)
-        train_x, test_x = standardised(train[:, None], test[:, None])
+        moments = channel_moments(torch.as_tensor(train[:, None]))
+        train_x, test_x = standardised(train[:, None], test[:, None], moments)
         labels, test_labels = torch.from_numpy(train_y), torch.from_numpy(test_y)
         return Dataset(
-            train_x, labels, test_x, test_labels, 10, "data=writers", torch.from_numpy(ids), pooled_statistics=SCALED
-        )
+            train_x, labels, test_x, test_labels, 10, "data=writers", torch.from_numpy(ids), pooled_statistics=SCALED,
+            fitted=Encoding(scaling="images", moments=moments),
+        )  # fmt: skip
 
     def _writer_of_image(self, labels: Bytes, randomness: Randomness, part: int) -> NDArray[np.int64]:
         """Assign each image to a random writer, and return the writers ``[n]``.
