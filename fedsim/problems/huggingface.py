@@ -124,21 +124,26 @@ class HuggingFace(Model):
                 f"model.name={self.name}: has only adapters; give the name of their model, and continue a run by "
                 "initial=RUN/model.safetensors"
             )
-        self._task = CAUSAL if data.targets == "sequence" else IMAGES if kind == "images" else TEXTS
-        self._targets, self._label_names = data.targets, data.label_names
-        self._config = self._load("AutoConfig")
-        self._tokenizer = self._load_tokenizer() if kind == "texts" else None
+        self.configure(kind, data.targets, data.label_names)
         if self._tokenizer is None:
             return self._scaled(data) if kind == "images" else data
+        classes = len(self._tokenizer) if self._task == CAUSAL else data.classes
+        train, test = (self.tokenized(each, classes) for each in (data.train_x, data.test_x))
+        return replace(data, train_x=train, test_x=test, classes=classes)
+
+    def configure(self, kind: str, targets: str, label_names: tuple[Any, ...] | None) -> None:
+        """Load the configuration and the tokenizer for inputs of one ``kind``: texts, tokens or images."""
+        self._task = CAUSAL if targets == "sequence" else IMAGES if kind == "images" else TEXTS
+        self._targets, self._label_names = targets, label_names
+        self._config = self._load("AutoConfig")
+        self._tokenizer = self._load_tokenizer() if kind == "texts" else None
+
+    def tokenized(self, examples: Any, classes: int | None) -> Any:
+        """Return lazy examples of texts with a ``collate`` that tokenizes them; after :meth:`configure`."""
+        assert isinstance(examples, Examples)
         positions = getattr(self._config, "max_position_embeddings", None) or self.length
         length = min(self.length, self._tokenizer.model_max_length, positions)
-        classes = len(self._tokenizer) if self._task == CAUSAL else data.classes
-
-        def tokenized(examples: Any) -> Any:
-            assert isinstance(examples, Examples)
-            return replace(examples, classes=classes).with_collate(Tokenize(examples, self._tokenizer, length))
-
-        return replace(data, train_x=tokenized(data.train_x), test_x=tokenized(data.test_x), classes=classes)
+        return replace(examples, classes=classes).with_collate(Tokenize(examples, self._tokenizer, length))
 
     def _scaled(self, data: Dataset) -> Dataset:
         """Standardise images as in the model's training, unless the user has chosen their scaling."""

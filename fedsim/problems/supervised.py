@@ -50,6 +50,7 @@ from fedsim.problems.directions import assume_direction, check_better, direction
 from fedsim.problems.evaluation_batches import BatchLimit, read_batches, try_evaluation
 from fedsim.problems.flat_module import FlatModule, aligned_vector
 from fedsim.problems.frozen import saved_state
+from fedsim.problems.interface import ModelInterface, interface_of
 from fedsim.problems.labelled import CLIENTS_AT_ONCE, LabelledProblem
 from fedsim.problems.layers import (
     Chain,
@@ -290,10 +291,14 @@ class Supervised(LabelledProblem):
     @override
     def prepare_data(self, data: Dataset, randomness: Randomness) -> None:
         self._augment, self._relabelling = data.augment, None
+        as_read = data
         if hasattr(self.model, "adapt") and not isinstance(self.model, nn.Module):  # a model with its own tokenizer
             data = self.model.adapt(data)
             self.labels, self.outputs = data.train_y.numpy(), data.outputs
+            if data.moments != as_read.moments:  # those of a pretrained model, which are no statistics of the clients
+                self._encoding, self.pooled_statistics = data.encoding, data.pooled_statistics
         self._prepare_model(data, randomness)
+        self._interface = interface_of(self, as_read, self._outputs(data), self._at_once(), self._has_personal_models)
         self._prepare_examples(data, randomness)
         self._backend = self._choose_backend()
         self._try_user_metrics()
@@ -350,6 +355,11 @@ class Supervised(LabelledProblem):
         if self._derived_target is not None and self.target_metric == self._derived_target:
             self.target_metric = self._derived_target = ("val_loss", "below")
         return call, False
+
+    @property
+    def interface(self) -> ModelInterface:
+        """What is needed beside :attr:`encoding` to predict with the trained module; after :meth:`prepare`."""
+        return self._interface
 
     @property
     def call(self) -> ModuleCall:

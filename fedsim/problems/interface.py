@@ -1,0 +1,93 @@
+"""Describes how the module of a prepared problem is called and what its outputs mean, so that it can be used alone."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields
+from typing import Any
+
+from fedsim.core.errors import ConfigError
+from fedsim.data.dataset import Dataset
+from fedsim.data.examples import Examples
+from fedsim.problems.huggingface_inputs import input_kind
+
+
+@dataclass(frozen=True)
+class ModelInterface:
+    """Plain data that a run saves beside the encoding of its examples.
+
+    Attributes:
+        outputs: number of outputs for one example or position.
+        batch: number of examples that are evaluated at once.
+        takes_integers: whether whole numbers are passed as they are, as for an embedding.
+        keyword, unused, labels: see :class:`~fedsim.problems.calls.ModuleCall`.
+        single_output, classes_first: see :class:`~fedsim.problems.predictions.Predictions`.
+        has_user_loss: whether the loss is a function of the user, which may take probabilities.
+        is_personal: whether each client has its own values of some parameters or running statistics.
+        is_lazy: whether batches were made of single examples.
+        has_collate: whether a function of the user made them.
+        features: keys of the inputs in examples that are mappings; None for all but the label.
+        pretrained_on: ``texts``, ``tokens`` or ``images`` for a model of ``model=huggingface``; otherwise empty.
+        texts: number of texts in an example of such a model.
+        is_parity: whether the model is that of ``problem=logistic``, which tells odd classes from even ones.
+    """
+
+    outputs: int = 1
+    batch: int = 500
+    takes_integers: bool = False
+    keyword: str | None = None
+    unused: tuple[str, ...] = ()
+    labels: str | None = None
+    single_output: str = "logit"
+    classes_first: bool = False
+    has_user_loss: bool = False
+    is_personal: bool = False
+    is_lazy: bool = False
+    has_collate: bool = False
+    features: tuple[str, ...] | None = None
+    pretrained_on: str = ""
+    texts: int = 0
+    is_parity: bool = False
+
+    @classmethod
+    def from_json(cls, content: Any, where: str) -> ModelInterface:
+        """Return the interface whose attributes are in a mapping.
+
+        Raises:
+            ConfigError: if there is none; the message begins with ``where``.
+        """
+        if not isinstance(content, dict):
+            raise ConfigError(f"{where}: is damaged, it does not describe the model")
+        values: dict[str, Any] = {}
+        for each in fields(cls):
+            value = content.get(each.name, each.default)
+            value = tuple(value) if isinstance(value, list) else value
+            allowed = (type(None), str, tuple) if each.default is None else (type(each.default),)
+            if type(value) not in allowed or (each.name in ("outputs", "batch") and not int(value) > 0):
+                raise ConfigError(f"{where}: is damaged, {each.name} is {value!r}")
+            values[each.name] = value
+        return cls(**values)
+
+
+def interface_of(problem: Any, data: Dataset, outputs: int, batch: int, is_personal: bool) -> ModelInterface:
+    """Return the interface of a supervised problem that has built its module, given the data as they were read."""
+    train: Any = data.train_x
+    lazy = train if isinstance(train, Examples) else None
+    kind = input_kind(data) if hasattr(problem.model, "tokenized") else ""
+    first = lazy.first_batch()[0] if lazy is not None and kind == "texts" else None
+    return ModelInterface(
+        outputs=outputs,
+        batch=batch,
+        takes_integers=lazy is None and not problem.train_x.is_floating_point(),
+        keyword=problem.call.keyword,
+        unused=problem.call.unused,
+        labels=problem.call.labels,
+        single_output=problem.to_predictions.single_output,
+        classes_first=problem.to_predictions.classes_first,
+        has_user_loss=callable(problem.loss),
+        is_personal=is_personal,
+        is_lazy=lazy is not None,
+        has_collate=lazy is not None and lazy.collate is not None,
+        features=None if lazy is None else lazy.features,
+        pretrained_on=kind,
+        texts=0 if first is None else len(first.args) + len(first.kwargs),
+    )

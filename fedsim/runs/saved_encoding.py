@@ -1,0 +1,149 @@
+"""Saves the encoding of a run's data with the run, and gives it to runs that continue this one."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import os
+from collections.abc import Mapping
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from fedsim.core.errors import ConfigError, error_text, warn_once
+from fedsim.core.files import read_json, read_yaml
+from fedsim.core.randomness import Randomness
+from fedsim.data.encoding import EARLIER, Encoding
+from fedsim.problems import LabelledProblem, Problem
+from fedsim.problems.convex import LogisticRegression
+from fedsim.problems.interface import ModelInterface
+from fedsim.runs.stored_parts import is_foreign, model_signature, section_of
+
+ENCODING_FILE = "encoding.json"
+
+ENCODED_SETTINGS = ("scaling", "mean", "std", "shape", "features", "exclude", "missing")
+"""Settings of ``data`` whose effect is part of an encoding."""
+
+
+class Saved(NamedTuple):
+    """The content of ``ENCODING_FILE``."""
+
+    encoding: Encoding
+    interface: ModelInterface | None
+    """None if the problem has no model that predicts."""
+    signature: str = ""
+    """Shows which user has chosen the model, if it is not one of fedsim."""
+    model_folder: str = ""
+    """The folder of a pretrained model, relative to the run directory."""
+
+
+def saved_of(problem: Problem) -> Saved | None:
+    """Return the encoding and the interface of a prepared problem; None if it has no examples."""
+    if not isinstance(problem, LabelledProblem) or problem.encoding is None:
+        return None
+    interface = getattr(problem, "interface", None)
+    if isinstance(problem, LogisticRegression):
+        interface = ModelInterface(is_parity=True)
+    return Saved(problem.encoding, interface if isinstance(interface, ModelInterface) else None)
+
+
+def encoding_files(problem: Problem, config: Mapping[str, Any], directory: Path) -> dict[str, str]:
+    """Return the name and the text of the file for a new run; empty if its problem has no examples."""
+    if (saved := saved_of(problem)) is None:
+        return {}
+    content = {"data": saved.encoding.to_json(), "model": saved.interface and asdict(saved.interface)}
+    model = section_of(config, "model")
+    if is_foreign(model):
+        content["signature"] = model_signature(model)
+    if saved.interface and saved.interface.pretrained_on and os.path.isdir(name := str(model.get("name"))):
+        content["model_folder"] = os.path.relpath(os.path.realpath(name), directory.resolve())
+    # One line for each entry, because an encoding may have thousands of numbers.
+    lines = (f"  {json.dumps(key)}: {json.dumps(value)}" for key, value in content.items())
+    return {ENCODING_FILE: "{\n" + ",\n".join(lines) + "\n}\n"}
+
+
+def read_saved(directory: Path) -> Saved | None:
+    """Return what a run has saved; None if it has no such file.
+
+    Raises:
+        ConfigError: if the file is damaged.
+    """
+    path = directory / ENCODING_FILE
+    if not os.path.lexists(path):
+        return None
+    try:
+        content = dict(read_json(path))
+    except (OSError, TypeError, ValueError) as error:
+        raise ConfigError(f"{path}: cannot be read ({error_text(error)})") from None
+    interface = None if content.get("model") is None else ModelInterface.from_json(content["model"], str(path))
+    texts = (str(content.get(key, "")) for key in ("signature", "model_folder"))
+    return Saved(Encoding.from_json(content.get("data"), str(path)), interface, *texts)
+
+
+def prepare_encoded(
+    problem: Problem, clients: int, randomness: Randomness, initial: Any = None, resumed: Any = None
+) -> None:
+    """Prepare a problem with the encoding that its run must use.
+
+    Args:
+        problem: the problem.
+        clients: number of clients.
+        randomness: source of the run's random numbers.
+        initial: the file of the model from which the run starts, or None. If it is in a run directory, the encoding of
+            that run is used. Data that do not fit it get their own encoding, with a warning.
+        resumed: the directory of the run if it is resumed, otherwise None.
+    """
+    if not isinstance(problem, LabelledProblem) or problem.given_encoding is not None:
+        problem.prepare(clients, randomness)
+    elif isinstance(resumed, Path) and (resumed / "config.yaml").exists():
+        saved = read_saved(resumed)
+        # Without `initial`, the same data give the same encoding again, and other data are rejected by their hash.
+        given = EARLIER if saved is None else None if initial is None else saved.encoding
+        _prepare_with(problem, clients, randomness, given)
+    elif (directory := _run_of(initial)) is None or (saved := read_saved(directory)) is None:
+        problem.prepare(clients, randomness)
+    else:
+        try:
+            _prepare_with(problem, clients, randomness, saved.encoding)
+        except ConfigError as error:
+            problem.prepare(clients, randomness)
+            warn_once(
+                f"initial={initial}: the data do not fit the encoding of its run, so they get their own, in which "
+                f"inputs and classes may have other meanings for the model ({error})"
+            )
+        else:
+            _warn_of_unused(problem.data, directory, initial)
+
+
+def _prepare_with(problem: LabelledProblem, clients: int, randomness: Randomness, given: Encoding | None) -> None:
+    problem.given_encoding = given
+    try:
+        problem.prepare(clients, randomness)
+    finally:
+        problem.given_encoding = None  # the object may be used for another run
+
+
+def _run_of(initial: Any) -> Path | None:
+    """Return the run directory that has written a model file; None if it has no saved encoding."""
+    if not isinstance(initial, (str, os.PathLike)):
+        return None
+    folder = Path(os.path.realpath(os.path.expanduser(initial))).parent
+    folder = folder.parent if folder.name in ("own_models", "best_own_models") else folder
+    return folder if os.path.lexists(folder / ENCODING_FILE) else None
+
+
+def _warn_of_unused(source: Any, directory: Path, initial: Any) -> None:
+    """Warn of settings of the data that the encoding of another run has overridden."""
+    try:
+        before = section_of(read_yaml(directory / "config.yaml"), "data")
+    except (OSError, ValueError):
+        before = {}
+    parameters = inspect.signature(type(source).__init__).parameters
+    for key in (each for each in ENCODED_SETTINGS if each in parameters):
+        default = parameters[key].default
+        value, earlier = getattr(source, key, default), before.get(key, default)
+        if value not in (default, earlier, [earlier]):
+            warn_once(
+                f"data.{key}={value}: has no effect, the data get the encoding of the run of initial={initial}; to fit "
+                "a new one, copy this file to another folder"
+            )
