@@ -24,6 +24,7 @@ from fedsim.studies.launch import Launch, complete_runs
 from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.result import FINAL, TUNING, StudyResult, check_study_folder, result_of
 from fedsim.studies.trust import check_names
+from fedsim.sweeps.naming import member_key
 
 Launcher = Callable[[Sequence[PlannedRun], Path, Sequence[str]], None]
 
@@ -188,10 +189,11 @@ class _Stages:
 
     def _sweep(self, runs: Sequence[PlannedRun], stage: str) -> dict[str, Run]:
         """Make runs in a subfolder, and return the complete ones by name."""
-        distinct = list({each.name: each for each in runs}.values())
+        # Two methods may have equal runs, with different names.
+        distinct = list({member_key(each.config, each.choices): each for each in runs}.values())
         if distinct:
             keys = {key.lstrip("+"): None for each in self.study.methods for key in (*each.settings, *each.grid)}
             self.launch(distinct, self.folder / stage, list(keys))
-        complete = complete_runs(distinct, self.folder / stage)
+        complete = complete_runs(runs, self.folder / stage)
         self.failed += [f"{stage}/{each.name}" for each in distinct if each.name not in complete]
         return complete

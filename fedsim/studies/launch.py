@@ -45,7 +45,10 @@ class Launch:
         config = compose([*self._overrides, f"hydra.sweep.dir={quoted(folder, literally=True)}"], RunMode.MULTIRUN)
         with open_dict(config):
             config.hydra.sweeper.params = dict.fromkeys(columns, "")
-        members = [[*each.overrides, f"hydra.sweep.subdir={quoted(each.name)}"] for each in runs]
+        paths = folders_of(runs, folder)
+        members = [
+            [*each.overrides, f"hydra.sweep.subdir={quoted(paths[each.name].name, literally=True)}"] for each in runs
+        ]
         with initialized_hydra() as hydra, without_main_script():
             context = HydraContext(hydra.config_loader, Callbacks(config))
             launcher = Plugins.instance().instantiate_launcher(context, MemberRunner(self._allow_changes), config)
@@ -66,7 +69,7 @@ def without_main_script() -> Iterator[None]:
 
 
 def folders_of(runs: Sequence[PlannedRun], folder: Path) -> dict[str, Path]:
-    """Return the folder of each run by its name. A run that an earlier release has started may have another name."""
+    """Return the folder of each run by its name. A run that exists keeps its folder, whose name may be another one."""
     names = existing_names(folder, [each.config for each in runs])
     return {each.name: folder / names.get(member_key(each.config, each.choices), each.name) for each in runs}
 

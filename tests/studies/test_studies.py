@@ -22,7 +22,7 @@ from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.runs import is_complete
 from fedsim.studies.file import read_study
-from fedsim.studies.launch import Launch
+from fedsim.studies.launch import Launch, folders_of
 from fedsim.studies.plan import Plan, PlannedRun
 
 RATES = [0.01, 0.1, 30]
@@ -50,10 +50,10 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     names = []
 
     def launch(self: Launch, runs: Sequence[PlannedRun], folder: Path, columns: Sequence[str]) -> None:
-        for run in runs:
-            if not is_complete(folder / run.name) and run.config["local"]["lr"] != 0.7:
+        for run, path in zip(runs, folders_of(runs, folder).values(), strict=True):
+            if not is_complete(path) and run.config["local"]["lr"] != 0.7:
                 names.append(run.name)
-                Assembly({**run.config, "out": str(folder / run.name)}, run.choices).run()
+                Assembly({**run.config, "out": str(path)}, run.choices).run()
 
     monkeypatch.setattr(Launch, "__call__", launch)
     return names
