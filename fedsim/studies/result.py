@@ -12,7 +12,7 @@ from typing import Any
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.files import yaml_text
-from fedsim.core.outputs import check_outputs, output
+from fedsim.core.outputs import check_outputs, is_output, output
 from fedsim.plots.style import save
 from fedsim.report import as_csv, as_markdown, as_page, print_rich, printable, text_tables
 from fedsim.report.choice import Choice, choice_table, values_text
@@ -83,6 +83,8 @@ class StudyResult:
         }
         if self.choices:
             texts["tuning.md"] = as_markdown([choice_table(self.choices)])
+        elif is_output(self.path, "tuning.md"):
+            (self.path / "tuning.md").unlink()
         if html:
             texts["report.html"] = as_page(self.comparison, tables, self.warnings, figure)
         for name, text in texts.items():
