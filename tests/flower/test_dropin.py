@@ -29,7 +29,7 @@ from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.scaffold import Scaffold
 
 MODELS = {
-    "list": lambda: ArrayRecord([np.ones((2, 3), np.float32), np.zeros(3, np.float32)]),
+    "list": lambda: ArrayRecord([np.ones((2, 3), np.float32), np.zeros(3, ">f4")]),
     "mixed": lambda: arrays(
         w=np.float32([1, 2]), count=7, scalar=0.1, empty=np.zeros((0, 2)), ids=np.array([2**40, 3]), mask=[True, False]
     ),
@@ -69,7 +69,7 @@ def test_fedavg_equals_flowers(model: str, weights: tuple) -> None:
     of_round = (("train", {"work": 2}), ("evaluate", {"split": "val"}))
     assert sent == [(kind, {**config, "server-round": n}) for n in (1, 2, 3, 4) for kind, config in of_round]
     for name, first in MODELS[model]().items():  # only a mean of integers that is not whole changes its dtype
-        assert ours.arrays[name].dtype == ("float64" if name == "count" else first.dtype)
+        assert ours.arrays[name].dtype == ("float64" if name == "count" else np.dtype(first.dtype).name)
 
 
 def network() -> torch.nn.Module:
@@ -146,6 +146,12 @@ def test_each_round_is_evaluated_on_its_own_model_while_training_goes_on() -> No
     assert len(result.evaluate_metrics_clientapp) >= 6
     assert run.summary["time"] < 9  # no round has waited for the slow node
     assert [each.content["config"]["server-round"] for _, each in grid.sent("evaluate", 102)] == [12]
+
+
+def test_updates_that_wait_at_the_end_have_their_metrics() -> None:
+    result, run = AppGrid(descending()).serve(FedBuff(buffer_size=4), 2)
+    assert (run.summary["version"], list(result.train_metrics_clientapp)) == (1, [1, 2])
+    assert result.train_metrics_clientapp[2]["loss"] == pytest.approx(1.6)
 
 
 def test_work_rate_and_penalty_are_sent_under_their_keys(caplog) -> None:

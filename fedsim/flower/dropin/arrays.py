@@ -52,7 +52,7 @@ class ArrayModel(Problem):
             arrays = {name: _numbers(name, each) for name, each in initial.items()}
         except MessageError as error:
             raise ConfigError(f"initial_arrays: {error}") from None
-        self._dtypes = {name: each.dtype for name, each in arrays.items()}
+        self._dtypes = {name: each.dtype.newbyteorder("=") for name, each in arrays.items()}
         self._constants = {name: initial[name] for name, each in arrays.items() if not _is_in_range(each)}
         """Arrays that are not trained, such as a mask with -inf. No strategy could compute with them."""
         for name in self._constants:

@@ -202,7 +202,7 @@ class AppTasks(Lifecycle):
                 self.sim.host.settle(request.message_id, "rejected" if outcome == "rejected" else "late")
             if self.sim.mailboxes.is_blocked(request.node):
                 self.sim.block(task.client)
-        if outcome != "applied":
+        if outcome not in ("applied", "pending"):
             self.round_replies.pop(task.id, None)
         super()._close(task, outcome, applied_version)
 
