@@ -24,10 +24,10 @@ from fedsim.data.arrays import as_inputs
 from fedsim.data.augmentation import check_augment
 from fedsim.data.batches import LABEL_COLUMNS as LABEL_COLUMNS
 from fedsim.data.batches import inputs_and_target
-from fedsim.data.encoding import EARLIER, Encoding, fit_and_scale
+from fedsim.data.encoding import EARLIER, Encoding, fit_and_scale, shaped_inputs
+from fedsim.data.encoding import SCALINGS as SCALINGS
 from fedsim.data.examples import READ_TWICE as READ_TWICE
 from fedsim.data.examples import Collate, Examples, as_features, first_sha256, is_indexable
-from fedsim.data.frames import frame_column, frame_features, has_categories
 from fedsim.data.hashing import content_sha256
 from fedsim.data.labels import IGNORED, TARGETS, ClientNames, as_labels, number_classes, number_clients, were_merged
 from fedsim.data.scaling import (
@@ -37,6 +37,7 @@ from fedsim.data.scaling import (
     rescaled,
 )
 from fedsim.data.scanning import lazy_fields
+from fedsim.data.tables.settings import ColumnRoles, as_list
 from fedsim.data.targets import labels_and_classes, split_rows
 
 if TYPE_CHECKING:
@@ -45,9 +46,6 @@ if TYPE_CHECKING:
 ARRAYS = ("x_train", "y_train", "x_test", "y_test")
 """Names of users' arrays, in npz files and elsewhere. A :class:`Dataset` has converted tensors, with the names
 ``train_x``, ``train_y``, ``test_x`` and ``test_y``."""
-
-SCALINGS = ("images", "features", "all", "none")
-"""Allowed values of ``scaling``, see :meth:`Dataset.from_arrays`."""
 
 MAXIMUM_RATIO = 100
 """If the largest values of two features differ by more than this factor, a warning is logged, because no learning rate
@@ -243,9 +241,9 @@ class Dataset:
         check_choice("targets", targets, TARGETS)
         if (x_test is None) != (y_test is None):
             raise ConfigError(f"{name}: x_test and y_test belong together, give both or none")
-        inputs = [_shaped_inputs(f"{name}: x_train", x_train, shape)]
+        inputs = [shaped_inputs(f"{name}: x_train", x_train, shape)]
         if x_test is not None:
-            inputs.append(_shaped_inputs(f"{name}: x_test", x_test, shape))
+            inputs.append(shaped_inputs(f"{name}: x_test", x_test, shape))
         merge, given = encoding is EARLIER, None if encoding is EARLIER else encoding
         labels, classes, names = labels_and_classes(name, targets, y_train, y_test, label_names, encoding)
         ids, client_names = (None, None) if clients is None else number_clients(f"{name}: clients", clients, merge)
@@ -457,7 +455,8 @@ class Dataset:
     ) -> Dataset:
         """Create a data set from a pandas data frame with one row per example.
 
-        A column of texts or categories becomes one 0/1 feature for each of its values.
+        A column of texts becomes one 0/1 feature for each of its values in the training rows, a categorical column for
+        each declared category, and a date the days since 1970. Row numbers are no feature.
 
         Args:
             train: rows for training.
@@ -466,32 +465,30 @@ class Dataset:
             test: rows for testing; None splits off a fifth of each class.
             client: column with the natural client of each example; None if there is none.
             features: columns with the inputs of the model; None for all other columns.
-            options: other arguments of :meth:`from_arrays`.
+            options: other arguments of :meth:`from_arrays`; and ``exclude``, ``categories``, ``fill``, ``missing``,
+                ``skip_unlabelled`` and ``day_first`` of :class:`~fedsim.data.files.TableFile`.
         """
-        import pandas as pd  # imported here because it takes half a second
+        # Imported here because pandas takes half a second.
+        from fedsim.data.tables.conversion import Conversion
+        from fedsim.data.tables.earlier import earlier_arguments
+        from fedsim.data.tables.table import Table
 
-        name, frames = options.get("name", "data"), [train] if test is None else [train, test]
-        label = _label_column(name, label, train.columns)
-        label_columns = list(label) if isinstance(label, (list, tuple)) else [label]
-        if features is None:
-            features = [each for each in train.columns if each not in [*label_columns, client]]
-        features = [features] if isinstance(features, str) else list(features)
-        if in_both := [each for each in features if each in label_columns]:
-            raise ConfigError(f"{name}: column {in_both[0]} is the label, so leave it out of the features")
-        # Training and test rows are converted together, so that a text becomes the same feature in both.
-        rows = frame_features(name, pd.concat(frames, ignore_index=True), features)
-        inputs = np.split(rows, [len(train)])  # the second part is empty if there are no test rows
-        arrays: list[Any] = []
-        for frame, x in zip(frames, inputs, strict=False):
-            labels = [frame_column(name, frame, each) for each in label_columns]
-            arrays += [x, labels[0] if len(labels) == 1 else np.column_stack(labels)]
-        if len(label_columns) > 1:
-            options = {"label_names": label_columns, **options}
-        ids = None if client is None else frame_column(name, train, client)
-        data = cls.from_arrays(*arrays, clients=ids, **options)
-        if any(has_categories(frame[each]) for frame in frames for each in features):
-            object.__setattr__(data, "pooled_statistics", (*data.pooled_statistics, "categories"))
-        return data
+        name, frames = (
+            options.get("name", "data"),
+            [each.copy(deep=False) for each in (train, test) if each is not None],
+        )
+        features = None if features is None else as_list(features)
+        remake = partial(cls.from_frame, frames[0], label, *frames[1:], client=client, features=features, **options)
+        settings = {key: options.pop(key) for key in ColumnRoles.__dataclass_fields__ if key in options}
+        roles = ColumnRoles(label, client, features, **settings)
+        if options.get("encoding") is not EARLIER:
+            return cls(**Conversion(roles, **options).fields([Table(name, each) for each in frames]), remake=remake)
+        arrays, clients, inputs = earlier_arguments(name, frames, roles)
+        if len(inputs["label"]) > 1:
+            options = {"label_names": label, **options}
+        data = cls.from_arrays(*arrays, clients=clients, **options).described(**inputs)
+        pooled = ("categories",) if any(each["kind"] == "category" for each in inputs["columns"]) else ()
+        return replace(data, pooled_statistics=(*data.pooled_statistics, *pooled), remake=remake)
 
     @classmethod
     def from_huggingface(
@@ -674,18 +671,6 @@ def _class_names(source: Any, label: str | None) -> Any:
         return getattr(source.features.get(column), "names", None) or None
     names = getattr(source, "classes", None)
     return names if isinstance(names, (list, tuple)) else None
-
-
-def _shaped_inputs(where: str, x: Any, shape: Sequence[int] | None) -> Tensor:
-    """Convert inputs to a tensor with :func:`as_inputs`, of shape ``[n, *shape]`` unless ``shape`` is None."""
-    inputs = as_inputs(where, x)
-    if shape is None:
-        return inputs
-    try:
-        # as_inputs again, because only now it can find channels in the last dimension and move them
-        return as_inputs(where, inputs.reshape(len(inputs), *shape))
-    except (RuntimeError, TypeError):
-        raise ConfigError(f"{where}: examples {list(inputs.shape[1:])} cannot be given shape={shape}") from None
 
 
 # ---- sources and other data of users -----------------------------------------------------------------

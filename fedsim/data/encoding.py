@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
@@ -16,7 +16,8 @@ from fedsim.data.arrays import as_inputs
 from fedsim.data.labels import TARGETS
 from fedsim.data.scaling import Moments, as_bytes, as_pixels, channel_moments, given_moments, standardised, white_value
 
-KINDS_OF_SCALING = ("none", "images", "features", "all", "bytes")
+SCALINGS = ("images", "features", "all", "none")
+"""Allowed values of ``scaling``, see :meth:`fedsim.Dataset.from_arrays`."""
 
 
 @dataclass(frozen=True)
@@ -76,7 +77,7 @@ class Encoding:
         valid = {
             "targets": self.targets in TARGETS,
             "classes": self.classes is None or (type(self.classes) is int and self.classes >= 2),
-            "scaling": self.scaling in KINDS_OF_SCALING,
+            "scaling": self.scaling in (*SCALINGS, "bytes"),
             "moments": self.scaling == "none" or len(self.moments or ()) in counts,
             "white": self.white in (1, 255),
             "inputs": isinstance(self.inputs, Mapping) and isinstance(self.inputs.get("kind"), str),
@@ -145,6 +146,18 @@ class Encoding:
 
 EARLIER = Encoding(inputs={"kind": "fedsim 0.2.0"})
 """Stands for the way in which fedsim 0.2.0 read files, with its mistakes. Runs that it began are resumed with it."""
+
+
+def shaped_inputs(where: str, x: Any, shape: Sequence[int] | None) -> Tensor:
+    """Convert inputs to a tensor with :func:`as_inputs`, of shape ``[n, *shape]`` unless ``shape`` is None."""
+    inputs = as_inputs(where, x)
+    if shape is None:
+        return inputs
+    try:
+        # as_inputs again, because only now it can find channels in the last dimension and move them
+        return as_inputs(where, inputs.reshape(len(inputs), *shape))
+    except (RuntimeError, TypeError):
+        raise ConfigError(f"{where}: examples {list(inputs.shape[1:])} cannot be given shape={shape}") from None
 
 
 def fit_and_scale(

@@ -1,4 +1,4 @@
-"""Converts the columns of data frames to features."""
+"""Converts the columns of data frames to features without fitting an encoding, as fedsim 0.2.0 did."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def _column_features(where: str, column: pd.Series[Any]) -> list[NDArray[Any]]:
 
 def _one_hot(where: str, texts: pd.Series[str]) -> list[NDArray[Any]]:
     """Convert a column of texts to one 0/1 feature ``[rows]`` for each of its values, in sorted order."""
-    values, codes = np.unique(texts.fillna("").to_numpy(dtype=str), return_inverse=True)
+    codes, values = texts.fillna("").astype(object).factorize(sort=True)
     if len(values) > MAXIMUM_CATEGORIES:
         raise ConfigError(
             f"{where} holds {len(values)} different texts; up to {MAXIMUM_CATEGORIES} become features, so leave it out"

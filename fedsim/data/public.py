@@ -232,6 +232,12 @@ def _fetch(url: str, path: Path, size: int, sha256: str) -> None:
         with urlopen(Request(url, headers=headers), timeout=TIMEOUT) as response:
             if response.status != HTTPStatus.PARTIAL_CONTENT:
                 present = 0  # the server sends the whole file, so start again
+            length = response.headers.get("Content-Length", "")
+            if length.isdecimal() and present + int(length) < size and response.status == HTTPStatus.OK:
+                raise FedsimError(
+                    f"{url}: is another file than expected: it has {int(length):,} bytes, not {size:,}; the data may "
+                    "have moved"
+                )
             screen = Console(stderr=True)
             hidden = not screen.is_terminal
             with (
@@ -242,6 +248,9 @@ def _fetch(url: str, path: Path, size: int, sha256: str) -> None:
             ):
                 while present <= size and (content := stream.read(CHUNK)):
                     present += file.write(content)
+            if present < size and response.headers.get_content_type() == "text/html":  # a page may state no length
+                path.unlink()
+                raise FedsimError(f"{url}: is another file than expected, a web page; the data may have moved")
     if present < size:
         raise FedsimError(f"{url}: ended after {present:,} of {size:,} bytes; the same command continues")
     with path.open("rb") as file:

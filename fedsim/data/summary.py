@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from fedsim.data.dataset import Dataset
 
+WARNING = "warning: "
+"""The beginning of a note that was also logged as a warning."""
+
 LISTED = 8
 """Number of names after which a list in a message is cut short."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -11,56 +12,128 @@ import torch
 from fedsim.core.errors import ConfigError
 from fedsim.data.batches import LABEL_COLUMNS
 from fedsim.data.dataset import Dataset
-from fedsim.data.frames import frame_column
-from fedsim.data.labels import IGNORED
+from fedsim.data.encoding import Encoding
+from fedsim.data.labels import IGNORED, number_clients
+from fedsim.data.summary import listed
+from fedsim.data.tables.oddities import check_rows
+from fedsim.data.tables.settings import ColumnRoles, as_list
+from fedsim.data.tables.table import Table
+from fedsim.data.tables.targets import check_classes, identifiers, label_columns, labelled_rows, plain_labels
 
 if TYPE_CHECKING:
     import pandas as pd
 
 
 def text_dataset(
-    frames: Sequence[pd.DataFrame], text: Any, label: Any, client: Any, targets: str, name: str
+    tables: Sequence[Table], text: Any, roles: ColumnRoles, targets: str, name: str, encoding: Encoding | None = None
 ) -> Dataset:
     """Return the texts in the rows for training, and in those for testing if there are any.
 
-    Arguments are those of :class:`~fedsim.data.files.TableFile`.
+    Arguments are those of :class:`~fedsim.data.files.TableFile` and its ``load``.
 
     Raises:
         ConfigError: if a column does not exist, or has missing values.
     """
-    clients = None if client is None else frame_column(name, frames[0], client)
-    options: dict[str, Any] = {"clients": clients, "targets": targets, "name": name}
+    labels = _label_columns(tables[0], roles.label, targets)
+    tables = [labelled_rows(each, labels, roles, targets) for each in tables]
+    train, parts = tables[0], []
+    for table in tables:
+        check_rows(table)
+        examples: list[dict[str, Any]] = text_examples(table, as_list(text))
+        for example, label in zip(examples, _labels(table, labels, roles, targets), strict=False):
+            example["label"] = label
+        parts.append(examples)
+    if targets == "classes" and len(labels) == 1 and encoding is None and not train.holds_lists(labels[0]):
+        check_classes(train, labels[0], roles, has_test=len(tables) > 1)
+    clients = None
+    if roles.client is not None:
+        _complete_texts(train, roles.client)
+        clients = identifiers(train, roles.client, {"false": 0, "true": 1})[train.texts(roles.client)[1]]
+    used = {*labels, *map(train.find, [*as_list(text), *as_list(roles.client)])}
+    if others := [each for each in train.frame.columns if each not in used]:
+        train.notes.append(f"left out: {listed(others, None)} (only the texts are inputs)")
+    data = _dataset(parts, text, labels, clients, targets, name)
+    data = data.described(*dict.fromkeys(note for each in tables for note in each.notes))
+    return data if encoding is None else data.with_encoding(encoding)
+
+
+def earlier_text_dataset(
+    frames: Sequence[pd.DataFrame], text: Any, roles: ColumnRoles, targets: str, name: str
+) -> Dataset:
+    """As :func:`text_dataset`, for the rows and with the labels and clients that fedsim 0.2.0 read."""
+    tables = [Table(name, each) for each in frames]
+    labels, parts = _label_columns(tables[0], roles.label, targets), []
+    for table in tables:
+        values = [table.column(each).astype(str).tolist() for each in as_list(text)]
+        columns = dict(zip(("text", "text_pair"), values, strict=False))
+        if y := [table.column(each) for each in labels]:
+            columns["label"] = (y[0] if len(y) == 1 else np.column_stack(y)).tolist()
+        parts.append([dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)])
+    if roles.client is None:
+        return _dataset(parts, text, labels, None, targets, name)
+    ids, names = number_clients(f"{name}: clients", tables[0].column(roles.client), merge=True)
+    return replace(_dataset(parts, text, labels, ids, targets, name), client_names=names)
+
+
+def text_examples(table: Table, names: Sequence[Any]) -> list[dict[str, str]]:
+    """Return the ``text``, and for two columns the ``text_pair``, of each row."""
+    columns = [_complete_texts(table, each) for each in names]
+    return [dict(zip(("text", "text_pair"), row, strict=False)) for row in zip(*columns, strict=True)]
+
+
+def _label_columns(table: Table, label: Any, targets: str) -> list[Any]:
     if targets == "sequence":
         if label is not None:
             raise ConfigError(f"data.label={label}: has no effect with problem.targets=sequence, which continues texts")
-        options |= {"collate": _without_tokens, "classes": 2}
-    elif label is None and (label := next((each for each in LABEL_COLUMNS if each in frames[0].columns), None)) is None:
+        return []
+    if label is None and all(table.find(each) is None for each in LABEL_COLUMNS):
         raise ConfigError(
-            f"{name}: give data.label, one of {', '.join(map(str, frames[0].columns))}; or problem.targets=sequence "
-            "for a language model"
+            f"{table.where}: give data.label, {table.choices()}; or problem.targets=sequence for a language model"
         )
-    parts = []
-    for frame in frames:
-        values = [_complete_column(name, frame, each).astype(str).tolist() for each in _as_list(text)]
-        columns = dict(zip(("text", "text_pair"), values, strict=False))
-        if label is not None:
-            labels = [_complete_column(name, frame, each) for each in _as_list(label)]
-            columns["label"] = (labels[0] if len(labels) == 1 else np.column_stack(labels)).tolist()
-        parts.append([dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)])
-    if len(_as_list(label)) > 1:
-        options["label_names"] = _as_list(label)
-    return Dataset.from_examples(*parts, **options)
+    return label_columns(table, label)
 
 
-def _as_list(columns: Any) -> list[Any]:
-    return list(columns) if isinstance(columns, (list, tuple)) else [columns]
+def _labels(table: Table, names: Sequence[Any], roles: ColumnRoles, targets: str) -> list[Any]:
+    """Return the label of each row. The hash of the data covers its type, so ``1`` is a number as in a data frame."""
+    if not names:
+        return []
+    if targets != "classes" or len(names) > 1 or table.holds_lists(names[0]):
+        return list(plain_labels(table, names, roles.markers if targets == "numbers" else ()).tolist())
+    if table.column(names[0]).dtype.kind in "iub" or table.files[0].lower().endswith(".parquet"):
+        return table.column(names[0]).tolist()
+    texts, codes = table.texts(names[0])
+    distinct = identifiers(table, names[0], {"false": False, "true": True})
+    if distinct.dtype.kind == "i":  # they are written as 1.0
+        distinct = distinct.astype(np.float64)
+    elif all(each.removeprefix("-").isdecimal() and len(each) < 19 and str(int(each)) == each for each in texts):
+        distinct = distinct.astype(np.int64)
+    return list(distinct[codes].tolist())
 
 
-def _complete_column(name: str, frame: pd.DataFrame, column: Any) -> Any:
-    values = frame_column(name, frame, column)
-    if missing := int(values.isna().sum()):
-        raise ConfigError(f"{name}: column {column} has {missing} missing values; fill them in, or remove their rows")
-    return values
+def _dataset(parts: list[Any], text: Any, labels: list[Any], clients: Any, targets: str, name: str) -> Dataset:
+    options: dict[str, Any] = {"clients": clients, "targets": targets, "name": name}
+    if targets == "sequence":
+        options |= {"collate": _without_tokens, "classes": 2}
+    if len(labels) > 1:
+        options["label_names"] = labels
+    return Dataset.from_examples(*parts, **options).described(kind="texts", text=[str(each) for each in as_list(text)])
+
+
+def _complete_texts(table: Table, name: Any) -> list[str]:
+    texts, codes = table.texts(name)
+    if (
+        is_gap := table.column(name).isna().to_numpy()
+        | (codes == texts.index("") if "" in texts and _is_typed(table) else False)
+    ).any():
+        raise table.error(
+            name, f"has {is_gap.sum()} missing values; fill them in, or remove their rows, first {table.place(is_gap)}"
+        )
+    return [texts[each] for each in codes.tolist()]
+
+
+def _is_typed(table: Table) -> bool:
+    """Return whether an empty text is a missing one. Parquet files and data frames tell them apart."""
+    return bool(table.files) and not table.files[0].lower().endswith(".parquet")
 
 
 def _without_tokens(items: list[dict[str, str]]) -> dict[str, Any]:

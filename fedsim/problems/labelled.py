@@ -14,10 +14,10 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset, as_source, load_and_hash
 from fedsim.data.encoding import Encoding
-from fedsim.data.files import ImageFolder, Leaf, NpzFile, TableFile
+from fedsim.data.files import Femnist, ImageFolder, Leaf, NpzFile, TableFile
 from fedsim.data.images import Embedded
 from fedsim.data.partitions import Dirichlet, DisjointSpread, FlwrDatasets, Iid, LabelTable, Natural, Partition, Spread
-from fedsim.data.summary import summary
+from fedsim.data.summary import WARNING, summary
 from fedsim.problems.base import Problem
 
 CLIENTS_AT_ONCE, EXAMPLES_AT_ONCE = 100, 10**6
@@ -45,6 +45,7 @@ class LabelledProblem(Problem):
     data_depends_on_seed = False
     _can_augment = False
     data_summary: tuple[str, ...] = ()
+    _data_remarks: tuple[str, ...] = ()
     _given_encoding: Encoding | None = None
     _encoding: Encoding | None = None
     _label_names: tuple[Any, ...] | None = None
@@ -88,11 +89,12 @@ class LabelledProblem(Problem):
         self.clients, self.labels, self.outputs = clients, data.train_y.numpy(), data.outputs
         self.pooled_statistics = data.pooled_statistics
         self._encoding = data.encoding
-        self.remarks = tuple(each for each in self.remarks if each not in self.data_summary)  # of an earlier run
+        self.remarks = tuple(each for each in self.remarks if each not in self._data_remarks)  # of an earlier run
         self.prepare_data(data, randomness)
-        is_users = isinstance(self.data, (TableFile, ImageFolder, NpzFile, Leaf, Dataset))
-        self.data_summary = summary(data) if is_users else ()
-        self.remarks = (*self.data_summary, *self.remarks)
+        is_users = isinstance(self.data, (TableFile, ImageFolder, NpzFile, Leaf, Femnist, Dataset))
+        self._data_remarks = summary(data) if is_users else ()
+        self.data_summary = tuple(each for each in self._data_remarks if not each.lstrip().startswith(WARNING))
+        self.remarks = (*self._data_remarks, *self.remarks)
 
     # These two are properties, because a public attribute with an object of fedsim would count as a setting.
 

@@ -174,7 +174,6 @@ def test_columns_of_lists_become_a_feature_for_each_position(tmp_path: Path) -> 
 
 
 WRONG_COLUMNS = {
-    "dates": (pd.date_range("2020", periods=20), "holds dates; turn them into numbers"),
     "mappings": ([{}] * 20, "holds dict items; turn them into numbers"),
     "lists of several lengths": ([[1], [1, 2]] * 10, "holds items of several shapes"),
     "gaps among objects": (pd.Series([1, None] * 10, dtype=object), "has 10 missing values; fill them in"),
@@ -212,14 +211,14 @@ WRONG_TABLES: dict[str, tuple[str, dict[str, Any], str]] = {
         "column b has 1 missing values; fill them in, or leave it out",
     ),
     "several labels": ("a,k,l\n1,1,1\n2,0,1\n", {"label": ["k", "l"]}, "for each example need targets=multilabel"),
-    "missing label": ("a,kind\n1,x\n2,\n", {"label": "kind"}, "y_train has 1 missing values; fill them in"),
+    "missing label": ("a,kind\n1,x\n2,\n", {"label": "kind"}, "column kind has 1 missing labels, the first in row 3"),
     "names": ("a,kind\n" + "\n".join(f"name{n},x" for n in range(101)), {"label": "kind"}, "holds 101 different texts"),
     "units": (DIRTY.format(*["%"] * 60), {"label": "kind"}, "column a has texts for numbers, such as '0%'; write them"),
     "no rows": ("a,kind\n", {"label": "kind"}, "has no rows"),
     "ragged": (
         "a,kind\n1,2,3,4\n1\n1,2,3,4,5,6\n",
         {"label": "kind"},
-        "cannot be read as a csv table (Error tokenizing",
+        "row 2 has 4 cells, but there are 2 columns",
     ),
     "binary": ("\0\1\udcff", {"label": "kind"}, "cannot be read as a csv table ("),
 }
@@ -238,8 +237,8 @@ def test_a_wrong_table_gives_one_line_that_names_it(tmp_path: Path, what: str) -
 def test_other_paths_are_refused(tmp_path: Path) -> None:
     assert refused(TableFile).startswith("path=null: give a CSV or parquet file")
     assert refused(lambda: TableFile("/nowhere.csv")) == "path=/nowhere.csv: no such file"
-    (tmp_path / "rows.xlsx").write_text("")
-    assert refused(TableFile(str(tmp_path / "rows.xlsx")).load).endswith("must end in .csv, .tsv, .txt or .parquet")
+    (tmp_path / "rows.xls").write_text("")
+    assert refused(TableFile(str(tmp_path / "rows.xls")).load).endswith(".txt, .data, .xlsx or .parquet")
     assert refused(TableFile(str(tmp_path)).load).endswith("there is no table in it whose name begins with train")
 
 

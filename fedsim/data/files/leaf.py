@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
 from fedsim.core.checks import check_choice, check_optional_int, check_path
-from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.data.dataset import SCALED, SCALINGS, Dataset
+from fedsim.data.encoding import EARLIER, Encoding
 from fedsim.data.files.image_folder import IMAGE_SUFFIXES, check_size, read_images
 from fedsim.data.files.reading import unreadable
-
-if TYPE_CHECKING:
-    pass
+from fedsim.data.limits import check_fits
+from fedsim.data.summary import WARNING, counted, listed, shown
+from fedsim.data.tables.charsets import read_utf8
 
 
 class Leaf:
@@ -64,12 +67,12 @@ class Leaf:
         self.shape = shape
         self.scaling = check_choice("scaling", scaling, SCALINGS)
 
-    def load(self, targets: str = "classes") -> Dataset:
-        """Read the examples. ``targets`` is the kind of their labels, see :meth:`fedsim.Dataset.from_arrays`."""
-        name = f"data.path={self.path}"
-        train, train_y, users = _leaf_part(self.path, "train")
-        test, test_y, _ = _leaf_part(self.path, "test")
-        label_names = None
+    def load(self, targets: str = "classes", encoding: Encoding | None = None) -> Dataset:
+        """Read the examples. Arguments are those of :meth:`fedsim.Dataset.from_arrays`."""
+        name, notes = f"data.path={self.path}", list[str]()
+        train, train_y, users = _leaf_part(self.path, "train", notes)
+        test, test_y, _ = _leaf_part(self.path, "test", notes)
+        label_names, inputs = None, {"kind": "leaf", "item": self.item, "size": self.size}
         x: Any = [*train, *test]  # converted together, so that a character has the same code in both
         if self.item is not None:
             try:
@@ -77,10 +80,12 @@ class Leaf:
             except (IndexError, TypeError):
                 raise ConfigError(f"data.item={self.item}: an example of {self.path} has no such item") from None
         if self.images is not None:
-            x = read_images([Path(self.images, str(each)) for each in x], self.size)
+            x = read_images([Path(self.images, str(each)) for each in x], self.size, encoding is EARLIER)
         elif any(isinstance(each, str) for each in x):
             character_labels = [each for each in [*train_y, *test_y] if isinstance(each, str) and len(each) == 1]
-            x, characters = self._codes(x, character_labels)
+            known = None if encoding is None else encoding.inputs.get("characters")
+            x, characters = self._codes(x, character_labels, known)
+            inputs |= {"characters": characters, "length": x.shape[1]}  # type: ignore[dict-item]
             if character_labels:  # a class for each character, so that the labels get the same codes as the texts
                 label_names = characters
         elif self.length is not None:
@@ -96,14 +101,18 @@ class Leaf:
             scaling=self.scaling,
             name=name,
             label_names=label_names,
-        )
+            encoding=encoding,
+        ).described(*notes, **inputs)
 
-    def _codes(self, texts: list[Any], character_labels: list[str]) -> tuple[NDArray[np.int64], list[str]]:
+    def _codes(
+        self, texts: list[Any], character_labels: list[str], known: Any = None
+    ) -> tuple[NDArray[np.int64], list[str]]:
         """Convert texts to codes ``[n, length]``. Also return the character of each code, in order.
 
         Args:
             texts: the examples.
             character_labels: labels of one character, which get codes, too.
+            known: the characters of another data set's encoding, whose codes are used; None for those that occur.
         """
         lengths = {len(each) if isinstance(each, str) else -1 for each in texts}  # -1 stands for "not a text"
         if -1 in lengths or (self.length is None and len(lengths) > 1):
@@ -112,8 +121,15 @@ class Leaf:
         if texts[0].lower().endswith(IMAGE_SUFFIXES):
             raise ConfigError(f"data.path={self.path}: the examples name images; give their folder, data.images")
         length = self.length or max(lengths)
+        check_fits(f"data.path={self.path}", f"{len(texts):,} texts of {length:,} characters", 12 * len(texts) * length)
         joined = "".join(each[:length].ljust(length) for each in texts)
         characters = sorted(set(joined).union(character_labels))
+        if known is not None:
+            if new := [repr(each) for each in characters if each not in known]:
+                raise ConfigError(
+                    f"data.path={self.path}: has characters that the model has no code for: {listed(new)}"
+                )
+            characters = sorted(known)
         code_points = np.frombuffer(joined.encode("utf-32-le", "surrogatepass"), dtype="<u4")
         codes = np.searchsorted([ord(each) for each in characters], code_points)
         return codes.reshape(len(texts), length), characters
@@ -130,12 +146,15 @@ def _leaf_folder(path: str | None) -> str:
     return folder
 
 
-def _leaf_part(folder: str, part: str) -> tuple[list[Any], list[Any], list[str]]:
-    """Read the examples in the folder ``train`` or ``test``, their labels, and the user of each example."""
+def _leaf_part(folder: str, part: str, notes: list[str]) -> tuple[list[Any], list[Any], list[str]]:
+    """Read the examples in the folder ``train`` or ``test``, their labels, and the user of each example.
+
+    Lines about files and users that were left out, or read twice, are added to ``notes``.
+    """
     examples: list[Any] = []
     labels: list[Any] = []
     users: list[str] = []
-    for user, x, y in read_leaf(Path(folder, part)):
+    for user, x, y in read_leaf(Path(folder, part), notes):
         examples += x
         labels += y
         users += [user] * len(x)
@@ -144,39 +163,78 @@ def _leaf_part(folder: str, part: str) -> tuple[list[Any], list[Any], list[str]]
     return examples, labels, users
 
 
-def read_leaf(folder: Path) -> Iterator[tuple[str, list[Any], list[Any]]]:
+def read_leaf(folder: Path, notes: list[str] | None = None) -> Iterator[tuple[str, list[Any], list[Any]]]:
     """Yield the name, the examples and the labels of each user, from all json files in a folder, sorted by file name.
 
     A file contains ``{"users": [..], "num_samples": [..], "user_data": {user: {"x": [..], "y": [..]}}}``. Source:
-    Caldas et al. 2018 (arXiv:1812.01097). Users without examples are left out.
+    Caldas et al. 2018 (arXiv:1812.01097). Users without examples are left out. Lines about
+    what was left out, or read twice, are added to ``notes``.
 
     Raises:
         ConfigError: if the folder has no json file, or a file has another format.
     """
-    files = sorted(folder.glob("*.json"))
+    notes = [] if notes is None else notes
+    entries = sorted(each for each in folder.glob("*") if not each.name.startswith("."))
+    files = [each for each in entries if each.suffix == ".json"]
     if not files:
         raise ConfigError(f"data.path={folder}: holds no json file")
-    wanted = "LEAF's json"
+    if others := [each.name for each in entries if each not in files]:
+        notes.append(f"left out in {folder.name}/: {listed(others)} (not named *.json)")
+    seen: dict[tuple[str, bytes], Path] = {}
+    twice: dict[str, None] = {}
+    empty = 0
     for path in files:
-        try:
-            content = json.loads(path.read_bytes())
-        except (OSError, ValueError, RecursionError) as error:
-            raise unreadable(path, wanted, error_text(error)) from None
-        if not isinstance(content, dict) or not {"users", "num_samples", "user_data"} <= set(content):
-            raise unreadable(path, wanted, "it needs the keys users, num_samples and user_data")
-        try:
-            users = list(zip(content["users"], content["num_samples"], strict=True))
-        except (TypeError, ValueError):
-            raise unreadable(path, wanted, "users and num_samples must be lists of one length") from None
-        for user, count in users:
-            try:
-                x, y = list(content["user_data"][user]["x"]), list(content["user_data"][user]["y"])
-            except (KeyError, TypeError) as error:
-                raise unreadable(path, wanted, f"user {user}: {type(error).__name__} {error_text(error)}") from None
-            if not len(x) == len(y) == count:
-                raise unreadable(path, wanted, f"user {user}: has {len(x)} examples, {len(y)} labels, not {count}")
+        for user, x, y in _users(path, notes):
+            key = user, hashlib.sha256(repr((x[:1], x[-1:], y)).encode()).digest()
+            if x and key in seen:
+                twice[path.name if seen[key] == path else f"{seen[key].name} and {path.name}"] = None
+            seen[key] = path
+            empty += not x
             if x:
-                yield str(user), x, y
+                yield user, x, y
+    if twice:
+        _warn(folder, notes, f"{folder.name}/ has a user's examples twice, and uses both: in {listed(twice)}")
+    if empty:
+        notes.append(f"left out in {folder.name}/: {counted(empty, 'user')} without examples")
+
+
+def _users(path: Path, notes: list[str]) -> Iterator[tuple[str, list[Any], list[Any]]]:
+    """Yield the name, the examples and the labels of each user in one file."""
+    wanted = "LEAF's json"
+
+    def as_mapping(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        if doubled := [key for key, count in Counter(key for key, _ in pairs).items() if count > 1]:
+            _warn(path, notes, f"{path.name} has the key {shown(doubled[0])} twice, and only the last is read")
+        return dict(pairs)
+
+    try:
+        content = json.loads(read_utf8(f"data.path={path}", path)[0], object_pairs_hook=as_mapping)
+    except ConfigError:
+        raise
+    except (OSError, ValueError, RecursionError, MemoryError) as error:
+        raise unreadable(path, wanted, error_text(error)) from None
+    if not isinstance(content, dict) or not {"users", "num_samples", "user_data"} <= set(content):
+        raise unreadable(path, wanted, "it needs the keys users, num_samples and user_data")
+    try:
+        users = list(zip(map(str, content["users"]), content["num_samples"], strict=True))
+    except (TypeError, ValueError):
+        raise unreadable(path, wanted, "users and num_samples must be lists of one length") from None
+    for user, count in users:
+        try:
+            x, y = list(content["user_data"][user]["x"]), list(content["user_data"][user]["y"])
+        except (KeyError, TypeError) as error:
+            raise unreadable(path, wanted, f"user {shown(user)}: {type(error).__name__} {error_text(error)}") from None
+        if not len(x) == len(y) == count:
+            reason = f"user {shown(user)}: has {len(x)} examples, {len(y)} labels, not {shown(repr(count))}"
+            raise unreadable(path, wanted, reason)
+        yield user, x, y
+    if isinstance(content["user_data"], dict) and (unlisted := set(content["user_data"]) - dict(users).keys()):
+        _warn(path, notes, f"{path.name} has examples of {listed(sorted(unlisted))}, left out because users lacks them")
+
+
+def _warn(path: Path, notes: list[str], text: str) -> None:
+    warn_once(f"data.path={path}: {text}")
+    notes.append(WARNING + text)
 
 
 class Femnist:
@@ -197,16 +255,18 @@ class Femnist:
 
     def load(self) -> Dataset:
         """Read the images, their labels and their writers."""
-        name = f"data.path={self.path}"
-        train, train_y, writers = _leaf_part(self.path, "train")
-        test, test_y, _ = _leaf_part(self.path, "test")
+        name, notes = f"data.path={self.path}", list[str]()
+        train, train_y, writers = _leaf_part(self.path, "train", notes)
+        test, test_y, _ = _leaf_part(self.path, "test", notes)
         pixels = self._pixels(train)
         # Dataset.from_arrays would round in another order, and results would differ from those of earlier versions.
         mean, std = float(pixels.mean(dtype=np.float64)), float(pixels.std(dtype=np.float64)) or 1.0
         train_x, test_x = (
             torch.from_numpy((x - mean) / std).reshape(-1, 1, 28, 28) for x in (pixels, self._pixels(test))
         )
-        return Dataset(train_x, train_y, test_x, test_y, 62, name, writers, pooled_statistics=SCALED)  # type: ignore[arg-type]
+        fitted = Encoding(scaling="images", moments=((mean, std),), white=1)
+        more: dict[str, Any] = {"pooled_statistics": SCALED, "notes": tuple(notes), "fitted": fitted}
+        return Dataset(train_x, train_y, test_x, test_y, 62, name, writers, **more)  # type: ignore[arg-type]
 
     def _pixels(self, examples: list[Any]) -> NDArray[np.float32]:
         """Convert images, lists of 784 numbers, to grey values ``[n, 784]`` in [0, 1]."""

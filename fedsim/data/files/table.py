@@ -1,48 +1,80 @@
-"""Data from a table file."""
+"""Data from table files."""
 
 from __future__ import annotations
 
-import gzip
-import io
-import re
+from dataclasses import asdict, fields
+from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+from torch import Tensor
 
-from fedsim.core.checks import check_choice, check_path
-from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.checks import check_bool, check_choice, check_int, check_path
+from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import SCALINGS, Dataset
-from fedsim.data.files.reading import unreadable
-from fedsim.data.texts import text_dataset
+from fedsim.data.encoding import EARLIER, Encoding
+from fedsim.data.tables.folders import matches
+from fedsim.data.tables.settings import DECIMALS, FILLS, SEPARATORS, ColumnRoles, FileFormat, as_list
+from fedsim.data.tables.settings import MISSING as MISSING
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # the modules that import pandas are imported on use, because it takes half a second
     import pandas as pd
 
 
 class TableFile:
-    """A table with one row per example, in a CSV or parquet file.
+    """A table with one row per example, in CSV, Excel or parquet files.
 
-    A column of texts becomes one 0/1 feature for each of its values. The values of a CSV file may be separated by
-    commas, semicolons, tabs or vertical bars. Row numbers that pandas has written are not used as a feature.
+    A column of texts becomes one 0/1 feature for each of its values in the training rows, and a date the days since
+    1970. Row numbers are no feature. Separator, decimal mark, character set and header are detected. Names of columns
+    may differ in letter case and spaces.
 
     Args:
-        path: a file whose name ends in ``.csv``, ``.tsv``, ``.txt`` (also with ``.gz``) or ``.parquet``; or a folder
-            with files whose names begin with ``train`` and ``test``. If there is no test file, a fifth of each class is
-            for testing.
+        path: a file whose name ends in ``.csv``, ``.tsv``, ``.txt``, ``.data`` (also with ``.gz``), ``.xlsx`` or
+            ``.parquet``; a pattern such as ``sites/*.csv``; or a folder with files whose names begin with ``train`` and
+            ``test``. If there is no test file, a fifth of each class is for testing.
         label: column that the model learns to predict, or a list of columns; None for the column ``label``, ``labels``,
             ``target`` or ``y``.
-        client: column with the natural client of each example, for ``partition=natural``; None if there is none.
+        client: column with the natural client of each example, for ``partition=natural``; ``file`` if each file is a
+            client; None if there are none.
         features: columns with the inputs of the model; None for all other columns.
         scaling: ``features`` standardises each feature, which most tables need; ``images`` only rows of pixels, ``all``
             all values together, ``none`` nothing: see :meth:`fedsim.Dataset.from_arrays`.
         shape: shape of one example, such as ``[28, 28]``, if the features are pixels; None keeps the rows.
         text: column with texts, or two columns with pairs of texts, for ``model=huggingface``. They are the only
             inputs. With ``problem.targets=sequence`` the model learns to continue them, and needs no label.
+        exclude: columns that are no features.
+        categories: columns whose values are categories, although they look like numbers or dates.
+        fill: what replaces a missing number: the ``median`` or ``mean`` of the training rows, or ``zero``; None
+            rejects missing numbers.
+        missing: values that stand for a missing one, such as ``-999``, in addition to empty cells, ``NA`` and ``?``.
+        skip_unlabelled: whether rows without a label are left out. Otherwise they are rejected.
+        day_first: whether ``01/02/2024`` is in February; None if the dates show it.
+        header: number of the row with the names of the columns; true finds it; false if there is none, and the columns
+            are called 1, 2, 3.
+        columns: names of all columns, for files without a header.
+        separator: ``comma``, ``semicolon``, ``tab``, ``bar``, ``space`` or a character; None detects it.
+        decimal: the decimal mark, ``point`` or ``comma``; None detects it.
+        charset: character set of the files, such as ``cp1250``; None detects it.
+        sheet: name of the sheet in a workbook; None for the first one that has the label.
 
     Raises:
         ConfigError: if there is no such file; from :meth:`load` if the file cannot be read or lacks a column.
     """
+
+    # For subclasses of users that do not call the constructor.
+    exclude: Any = None
+    categories: Any = None
+    fill: Any = None
+    missing: Any = None
+    day_first: Any = None
+    columns: Any = None
+    separator: Any = None
+    decimal: Any = None
+    charset: Any = None
+    sheet: Any = None
+    skip_unlabelled = False
+    header: bool | int = True
 
     def __init__(
         self,
@@ -53,115 +85,139 @@ class TableFile:
         scaling: str = "images",
         shape: list[int] | None = None,
         text: list[str] | str | None = None,
+        exclude: list[str] | str | None = None,
+        categories: list[str] | str | None = None,
+        fill: str | None = None,
+        missing: list[str | float] | str | float | None = None,
+        skip_unlabelled: bool = False,
+        day_first: bool | None = None,
+        header: bool | int = True,
+        columns: list[str] | None = None,
+        separator: str | None = None,
+        decimal: str | None = None,
+        charset: str | None = None,
+        sheet: str | None = None,
     ) -> None:
         if path is None:
             raise ConfigError("path=null: give a CSV or parquet file, or a folder with train.csv and test.csv, say")
         self.path = str(check_path("path", path))
-        if not Path(self.path).exists():
+        if not matches(self.path):
             raise ConfigError(f"path={self.path}: no such file")
         self.label, self.client, self.features = label, client, features
         self.scaling = check_choice("scaling", scaling, SCALINGS)
         self.shape, self.text = shape, text
+        self.exclude, self.categories, self.missing = exclude, categories, missing
+        self.fill = None if fill is None else check_choice("fill", fill, FILLS)
+        self.skip_unlabelled = check_bool("skip_unlabelled", skip_unlabelled)
+        self.day_first = None if day_first is None else check_bool("day_first", day_first)
+        self.header = header if isinstance(header, bool) else check_int("header", header, minimum=1, maximum=10**6)
+        self.columns, self.sheet, self.charset = columns, sheet, _check_charset(charset)
+        is_character = isinstance(separator, str) and len(separator) == 1 and separator not in '"\r\n'
+        self.separator = (
+            separator if separator is None or is_character else check_choice("separator", separator, SEPARATORS)
+        )
+        self.decimal = None if decimal is None else check_choice("decimal", decimal, DECIMALS)
         if text is not None:
             if isinstance(text, (list, tuple)) and len(text) not in (1, 2):
                 raise ConfigError(f"text={text}: must be one column, or two for pairs of texts")
-            unused = {"features": features, "shape": shape, "scaling": None if scaling == "images" else scaling}
-            for key, value in unused.items():
+            unused = {key: getattr(self, key) for key in ("features", "shape", "exclude", "fill", "day_first")}
+            for key, value in (unused | {"scaling": None if scaling == "images" else scaling}).items():
                 if value is not None:
                     raise ConfigError(f"{key}={value}: has no effect with data.text")
 
-    def load(self, targets: str = "classes") -> Dataset:
-        """Read the table. ``targets`` is the kind of the labels, see :meth:`fedsim.Dataset.from_arrays`."""
-        import pandas as pd
+    def load(self, targets: str = "classes", encoding: Encoding | None = None) -> Dataset:
+        """Read the table. Arguments are those of :meth:`fedsim.Dataset.from_arrays`."""
+        from fedsim.data.tables.conversion import Conversion
+        from fedsim.data.tables.earlier import earlier_frames
+        from fedsim.data.tables.parts import read_parts
+        from fedsim.data.texts import earlier_text_dataset, text_dataset
 
-        path = Path(self.path)
-        train_files, test_files = [path], []
-        if path.is_dir():
-            train_files, test_files = (
-                sorted(each for each in path.glob(f"{part}*") if _table_kind(each)) for part in ("train", "test")
-            )
-            if not train_files:
-                raise ConfigError(f"data.path={path}: there is no table in it whose name begins with train")
-        train, *test = (
-            pd.concat([read_table(each) for each in files], ignore_index=True)
-            for files in (train_files, test_files)
-            if files
-        )
+        name = f"data.path={Path(self.path)}"
+        roles = ColumnRoles(**{each.name: getattr(self, each.name) for each in fields(ColumnRoles)})
+        options: dict[str, Any] = {"targets": targets, "shape": self.shape, "scaling": self.scaling, "name": name}
+        if encoding is EARLIER:
+            train, *test = earlier_frames(Path(self.path))
+            if self.text is not None:
+                return earlier_text_dataset([train, *test], self.text, roles, targets, name)
+            options |= {"client": self.client, "features": self.features, "encoding": encoding}
+            return Dataset.from_frame(train, self.label, *test, **options)
+        form = self._format()
+        texts = [*as_list(self.categories), *_categories_of(encoding)]
+        tables = read_parts(self.path, form, roles, [*as_list(self.client), *as_list(self.text)], texts)
         if self.text is not None:
-            return text_dataset([train, *test], self.text, self.label, self.client, targets, f"data.path={path}")
-        return Dataset.from_frame(
-            train,
-            self.label,
-            *test,
-            client=self.client,
-            features=self.features,
-            targets=targets,
-            shape=self.shape,
-            scaling=self.scaling,
-            name=f"data.path={path}",
-        )
+            return text_dataset(tables, self.text, roles, targets, name, encoding)
+        try:
+            data = Dataset(**Conversion(roles, **options, encoding=encoding).fields(tables))
+        except MemoryError:
+            raise ConfigError(f"{name}: does not fit into memory; use fewer rows or columns") from None
+        return data if encoding else data.described(format=asdict(form))
+
+    def _format(self) -> FileFormat:
+        columns = None if self.columns is None else [str(each) for each in as_list(self.columns)]
+        header = False if columns is not None and self.header is True else self.header
+        sheet = None if self.sheet is None else str(self.sheet)
+        return FileFormat(header, columns, self.separator, self.decimal, self.charset, sheet)
 
 
-MISSING = ["", "#N/A", "#NA", "<NA>", "N/A", "NA", "NULL", "NaN", "n/a", "nan", "null"]
-"""Missing values in a CSV file. For pandas, ``None`` is one, too, but it is more often a class or a category."""
+def _check_charset(charset: Any) -> str | None:
+    try:
+        if charset is not None:
+            "a".encode(str(charset))
+    except (LookupError, ValueError):
+        raise ConfigError(f"charset={charset}: unknown name; give one such as utf-8, cp1250 or shift_jis") from None
+    return None if charset is None else str(charset)
 
 
-def _table_kind(path: Path) -> str:
-    """``parquet`` or ``csv``, according to the end of the file's name; empty for files that are no tables."""
-    name = path.name.lower().removesuffix(".gz")
-    if name.endswith((".csv", ".tsv", ".txt")):
-        return "csv"
-    return "parquet" if name.endswith(".parquet") else ""
+def _categories_of(encoding: Encoding | None) -> list[str]:
+    """Return the columns that must stay texts for an encoding, even if a file has only numbers in them."""
+    from fedsim.data.tables.inputs import TableInputs
+
+    if encoding is None or encoding.inputs["kind"] != "table":
+        return []
+    return [each.name for each in TableInputs.of(encoding, "data").features if each.kind == "category"]
 
 
 def read_table(path: Path) -> pd.DataFrame:
-    """Read the table in a CSV or parquet file.
+    """Read the table in a CSV, Excel or parquet file, without a column of row numbers that has no name.
 
     Raises:
         ConfigError: if the file cannot be read, or has no rows.
     """
     import pandas as pd
 
-    kind = _table_kind(path)
-    if not kind:
-        raise ConfigError(f"data.path={path}: must end in .csv, .tsv, .txt or .parquet")
-    try:
-        frame = pd.read_parquet(path) if kind == "parquet" else _read_csv(path)
-    except Exception as error:  # pandas raises many types of errors
-        raise unreadable(path, f"a {kind} table", error_text(error)) from None
-    if not len(frame):
-        raise ConfigError(f"data.path={path}: has no rows")
-    return frame
+    from fedsim.data.tables.folders import table_kind
+    from fedsim.data.tables.oddities import names_rows
+    from fedsim.data.tables.reading import read_file
+
+    table = read_file(path)
+    if table_kind(path) == "parquet":
+        return pd.read_parquet(path)  # with its own index and types
+    unnamed = [each for each in table.frame.columns if each.startswith("Unnamed: ")]
+    numbers = [each for each in unnamed if names_rows(table, each) == "row numbers"]
+    return table.frame.drop(columns=numbers).reset_index(drop=True).infer_objects()
 
 
-def _read_csv(path: Path) -> pd.DataFrame:
-    import pandas as pd
+def encode_table(encoding: Encoding, rows: str | PathLike[str] | pd.DataFrame) -> Tensor:
+    """Return the inputs of a model for the rows of a file or data frame, which need no label.
 
-    content = path.read_bytes()
-    text = (gzip.decompress(content) if path.suffix.lower() == ".gz" else content).decode("utf-8-sig")
-    # Spreadsheets write a first line such as "sep=;", and separators in empty rows.
-    text = re.sub(r"\Asep=.\r?\n|^[,;\t| ]+\r?\n", "", text, flags=re.M)
-    header = text[: text.find("\n")]
-    separator = max(",;\t|", key=header.count)
-    # In countries with a decimal comma, values are separated by semicolons. Such files contain numbers such as 1,5.
-    decimal_comma = separator == ";" and re.search(r"(^|;)-?\d+,\d+(;|$)", text[:100_000], re.M) is not None
-    # By default, pandas before version 3 may read the last digit of a number incorrectly.
-    exact: dict[str, Any] = {} if int(pd.__version__.partition(".")[0]) > 2 else {"float_precision": "round_trip"}
-    frame = pd.read_csv(
-        io.StringIO(text),
-        sep=separator,
-        decimal="," if decimal_comma else ".",
-        skipinitialspace=True,
-        keep_default_na=False,
-        na_values=MISSING,
-        **exact,
-    )
-    frame.columns = frame.columns.str.strip()
-    for name in frame.columns:
-        if frame.columns.is_unique and pd.api.types.infer_dtype(frame[name], skipna=True) == "string":
-            frame[name] = frame[name].str.strip()
-    # A column without a name is empty if rows end with a separator, and has row numbers if pandas has written the file.
-    unnamed = [name for name in frame.columns if str(name).startswith("Unnamed: ")]
-    useless = [each for each in unnamed if frame[each].isna().all() or np.array_equal(frame[each], frame.index)]
-    useful: pd.DataFrame = frame.drop(columns=useless)
-    return useful
+    The columns may have any order. A category that no training row had sets all inputs of its column to 0.
+
+    Raises:
+        ConfigError: if a column is lacking, or a cell does not fit.
+    """
+    from fedsim.data.tables.inputs import TableInputs
+    from fedsim.data.tables.parts import read_new_rows
+
+    inputs = TableInputs.of(encoding, "rows")
+    table = read_new_rows(rows, encoding.inputs, [each.name for each in inputs.features], [], _categories_of(encoding))
+    values = inputs.values(table)
+    return inputs.widened(table, values).encoded(table.where, values, np.arange(len(table)), encoding)
+
+
+def read_texts(encoding: Encoding, rows: str | PathLike[str] | pd.DataFrame) -> list[dict[str, str]]:
+    """Return the ``text``, and for pairs the ``text_pair``, of each row of a file or data frame."""
+    from fedsim.data.tables.parts import read_new_rows
+    from fedsim.data.texts import text_examples
+
+    names = [str(each) for each in as_list(encoding.inputs.get("text"))]
+    return text_examples(read_new_rows(rows, encoding.inputs, names, names, []), names)

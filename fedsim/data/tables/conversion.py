@@ -1,0 +1,222 @@
+"""Converts the tables for training and for testing to the attributes of a data set."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedsim.core.checks import check_choice
+from fedsim.core.errors import ConfigError
+from fedsim.data.encoding import SCALINGS, Encoding, fit_and_scale, fit_moments, shaped_inputs
+from fedsim.data.labels import TARGETS
+from fedsim.data.summary import counted, listed, shown
+from fedsim.data.tables.features import Feature, common_dtype, feature_values, fit_feature, numbers_with_gaps
+from fedsim.data.tables.inputs import TableInputs
+from fedsim.data.tables.oddities import check_rows, names_rows, warn_of_counter
+from fedsim.data.tables.settings import FILLS, ColumnRoles, as_list
+from fedsim.data.tables.table import Table, plain_name
+from fedsim.data.tables.targets import label_columns, labelled_rows, table_clients, table_labels
+from fedsim.data.targets import split_rows
+
+
+@dataclass(frozen=True)
+class Conversion:
+    """Converts tables with the columns ``roles``. Other attributes are arguments of ``Dataset.from_arrays``."""
+
+    roles: ColumnRoles
+    targets: str = "classes"
+    label_names: Any = None
+    shape: Sequence[int] | None = None
+    scaling: str = "images"
+    name: str = "data"
+    augment: Sequence[str] | None = None
+    mean: Any = None
+    std: Any = None
+    encoding: Encoding | None = None
+
+    def __post_init__(self) -> None:
+        check_choice("scaling", self.scaling, SCALINGS)
+        check_choice("targets", self.targets, TARGETS)
+        if self.roles.fill is not None:
+            check_choice("fill", self.roles.fill, FILLS)
+
+    def fields(self, tables: Sequence[Table]) -> dict[str, Any]:
+        """Return the arguments of a data set, given the table for training and, if there is one, that for testing."""
+        if empty := [each for each in tables if not len(each)]:
+            raise ConfigError(f"{empty[0].where}: has no rows")
+        roles, given = self.roles, self.encoding
+        labels = label_columns(tables[0], roles.label)
+        for table in () if roles.skip_unlabelled else tables:
+            check_rows(table)
+        tables = [labelled_rows(each, labels, roles, self.targets) for each in tables]
+        for table in tables if roles.skip_unlabelled else ():
+            check_rows(table)
+        train = tables[0]
+        label_names = None if self.label_names is None else tuple(self.label_names)
+        y, classes, names = table_labels(tables, labels, roles, self.targets, label_names, given)
+        ids, client_names = (None, None) if roles.client is None else table_clients(train, train.require(roles.client))
+        rows = [np.arange(len(each)) for each in tables]
+        if len(tables) == 1:
+            rows = self._split(train, labels, y[0])
+            y, ids = [y[0][each] for each in rows], None if ids is None else ids[rows[0]]
+        inputs, values = self._fitted(tables, labels, rows[0]) if given is None else self._given(tables, labels, given)
+        x, fitted = self._scaled(inputs, [values[0], values[-1]], rows)
+        entries = {**fitted.inputs, **inputs.to_json(), "label": [str(each) for each in labels]}
+        pooled = {
+            "scaling": fitted.scaling not in ("none", "bytes") and self.mean is None,
+            "categories": any(each.kind == "category" for each in inputs.features),
+            "fill values": any(each.fill is not None for each in inputs.features) and roles.fill != "zero",
+        }
+        notes = [
+            _kinds(inputs.features),
+            *train.notes,
+            *(f"{each} (test rows)" for table in tables[1:] for each in table.notes if each not in train.notes),
+        ]
+        return {
+            "train_x": x[0], "train_y": y[0], "test_x": x[1], "test_y": y[1], "classes": classes, "name": self.name,
+            "train_ids": ids, "targets": self.targets, "label_names": names, "client_names": client_names,
+            "pooled_statistics": tuple(key for key, is_pooled in pooled.items() if is_pooled), "augment": self.augment,
+            "moments": fitted.moments if fitted.scaling == "images" else None, "notes": tuple(dict.fromkeys(notes)),
+            "fitted": given or replace(fitted, inputs=entries),
+        }  # fmt: skip
+
+    def _split(self, table: Table, labels: list[Any], y: Tensor) -> list[NDArray[np.int64]]:
+        """Return the positions of the rows for training and for testing."""
+        try:
+            return [each.numpy() for each in split_rows(self.name, self.targets, y, self.encoding is not None)]
+        except ConfigError as error:
+            self._fitted([table], labels, np.arange(len(table)))  # mistakes in the columns are reported first
+            remedy = "a folder with train.csv and test.csv" if table.files else "test"
+            raise ConfigError(str(error).replace("give x_test", f"give {remedy}")) from None
+
+    def _fitted(
+        self, tables: Sequence[Table], labels: list[Any], rows: NDArray[np.int64]
+    ) -> tuple[TableInputs, list[list[NDArray[Any]]]]:
+        """Fit the columns on the training ``rows``. Also return the values of the features in each table."""
+        train, roles = tables[0], self.roles
+        names, left_out = self._feature_columns(train, labels)
+        categories = [train.require(each) for each in as_list(roles.categories)]
+        if unused := [each for each in categories if each not in (*names, *labels)]:
+            raise train.error(unused[0], f"is no feature, so {train.setting('categories', unused[:1])} has no effect")
+        fitted = {name: fit_feature(train, name, rows, roles, name in categories) for name in names}
+        left_out |= {name: "no value in the training rows" for name, each in fitted.items() if each is None}
+        features = [each for each in fitted.values() if each is not None]
+        for table in tables[1:]:
+            left_out |= {each: "only in the test rows" for each in table.frame.columns if train.find(each) is None}
+        _note_left_out(train, left_out)
+        if not features:
+            raise ConfigError(f"{train.where}: there is no column of features")
+        if roles.day_first is not None and not any(each.kind == "date" for each in features):
+            train.warn("day_first has no effect, because no feature holds dates")
+        values = [[feature_values(table, each, roles.markers) for each in features] for table in tables]
+        dtypes = [common_dtype(table, features, each) for table, each in zip(tables, values, strict=True)]
+        self._note_filled(tables, features)
+        return TableInputs(features, roles.markers, np.result_type(*dtypes)), values
+
+    def _given(
+        self, tables: Sequence[Table], labels: list[Any], given: Encoding
+    ) -> tuple[TableInputs, list[list[NDArray[Any]]]]:
+        """As :meth:`_fitted`, for the columns of another encoding."""
+        train, inputs = tables[0], TableInputs.of(given, self.name)
+        used = [train.require(each.name) for each in inputs.features]
+        chosen, left_out = self._feature_columns(train, labels)
+        if unwanted := [each for each in used if each in labels or left_out.get(each, "").startswith(("exc", "not"))]:
+            raise train.error(unwanted[0], "is an input of the model, but no feature with these settings")
+        left_out |= dict.fromkeys(chosen, "no input of the model")
+        _note_left_out(train, {name: reason for name, reason in left_out.items() if name not in used})
+        inputs = replace(inputs, missing=[*inputs.missing, *self.roles.markers])
+        values = [inputs.values(each) for each in tables]
+        for table, each in zip(tables, values, strict=True):
+            inputs = inputs.widened(table, each)
+        return inputs, values
+
+    def _feature_columns(self, table: Table, labels: list[Any]) -> tuple[list[Any], dict[Any, str]]:
+        """Return the columns of the features, and why each other one is left out."""
+        roles = self.roles
+        taken = {*labels, *(table.require(each) for each in as_list(roles.client))}
+        others = [each for each in table.frame.columns if each not in taken]
+        excluded = [
+            table.require(each) if table.find(each) is None else table.find(each) for each in as_list(roles.exclude)
+        ]
+        left_out = {each: "excluded" for each in excluded if each not in taken}
+        if roles.features is not None:
+            names = [each for each in map(table.require, as_list(roles.features)) if each not in excluded]
+            if in_both := [each for each in names if each in labels]:
+                raise table.error(in_both[0], "is the label, so leave it out of the features")
+            return names, {each: "not among the features" for each in others if each not in names} | left_out
+        left_out |= {each: why for each in others if each not in left_out and (why := names_rows(table, each))}
+        names = [each for each in others if each not in left_out]
+        for name in names:
+            warn_of_counter(table, name)
+            for label in labels:
+                if plain_name(name) in (plain_name(label), plain_name(f"{label}.1")):
+                    _check_twin(table, name, label)
+        return names, left_out
+
+    def _note_filled(self, tables: Sequence[Table], features: Sequence[Feature]) -> None:
+        filled: dict[str, int] = {}
+        for table in tables:
+            for each in (each for each in features if each.fill is not None):
+                is_gap = np.isnan(numbers_with_gaps(table, each, self.roles.markers))
+                filled[each.name] = filled.get(each.name, 0) + int(is_gap.sum())
+        if names := [f"{shown(name)} ({count:,})" for name, count in filled.items() if count]:
+            value = "0" if self.roles.fill == "zero" else f"the {self.roles.fill} of the training rows"
+            tables[0].notes.append(f"missing values filled with {value}: {listed(names, 20)}")
+
+    def _scaled(
+        self, inputs: TableInputs, values: list[list[NDArray[Any]]], rows: list[NDArray[np.int64]]
+    ) -> tuple[list[Tensor], Encoding]:
+        """Return the inputs for training and for testing, and an encoding with their scaling."""
+        name, fitted = self.name, self.encoding
+
+        def raw(part: int) -> Tensor:
+            return shaped_inputs(name, inputs.raw(name, values[part], rows[part]), self.shape)
+
+        shaped = {"kind": "table"} | ({} if self.shape is None else {"rows": list(self.shape)})
+        if fitted is None and (self.scaling in ("images", "none") or self.mean is not None or self.std is not None):
+            x, fitted = fit_and_scale(name, raw(0), raw(1), self.scaling, self.mean, self.std)
+            return x, replace(fitted, inputs=shaped)
+        if fitted is None:
+            train = raw(0)
+            fitted = Encoding(
+                shape=tuple(train.shape[1:]),
+                scaling=self.scaling,
+                moments=fit_moments(train, self.scaling),
+                inputs=shaped,
+            )
+            del train  # twice as large as the standardised inputs
+        return [inputs.encoded(name, *each, fitted) for each in zip(values, rows, strict=True)], fitted
+
+
+def _check_twin(table: Table, name: Any, label: Any) -> None:
+    """Reject a feature that repeats the label under its name; warn if only the name is the same."""
+    if table.holds_lists(name) or table.holds_lists(label):
+        return
+    if np.array_equal(table.texts(name)[1], table.texts(label)[1]):
+        raise table.error(name, f"repeats the label {shown(label)}; {table.leave_out(name)}")
+    table.warn(f"column {shown(name)} is a feature, but is named like the label; {table.leave_out(name)}")
+
+
+def _note_left_out(table: Table, reasons: dict[Any, str]) -> None:
+    groups = {why: [name for name in reasons if reasons[name] == why] for why in dict.fromkeys(reasons.values())}
+    if groups:
+        table.notes.append("left out: " + "; ".join(f"{listed(names, None)} ({why})" for why, names in groups.items()))
+
+
+def _kinds(features: Sequence[Feature]) -> str:
+    """Return a line about the features by kind."""
+    parts = []
+    for kind, words in (
+        ("number", "of numbers"),
+        ("date", "of dates"),
+        ("category", "of categories"),
+        ("list", "of lists"),
+    ):
+        if names := [each.name for each in features if each.kind == kind]:
+            parts.append(f"{counted(len(names), 'column')} {words} ({listed(names)})")
+    return f"{counted(sum(each.width for each in features), 'input')} from {', '.join(parts)}"

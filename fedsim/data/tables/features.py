@@ -1,0 +1,258 @@
+"""Fits the encoding of a table's columns on its training rows, and makes the inputs of a model with it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+from numpy.typing import NDArray
+
+from fedsim.data.arrays import as_array
+from fedsim.data.frames import MAXIMUM_CATEGORIES
+from fedsim.data.summary import counted, listed, shown
+from fedsim.data.tables import dates
+from fedsim.data.tables.numbers import GAPS, is_number
+from fedsim.data.tables.settings import MISSING, ColumnRoles
+from fedsim.data.tables.table import Table, as_text, plain_name
+
+FEW = 10
+"""A column with more different numbers than this holds measurements, and no categories."""
+
+SYMBOLS = re.compile(r"[,%$€£¥\s]|^\(|\)$|(?<=\d)-$")
+UNIT = re.compile(r"(?:(USD|EUR|GBP|CHF|JPY) ?)?[-+]?\d[\d.,]* ?([^\d\s.,+-][^\d]{0,11}[23]?)?")
+
+
+@dataclass(frozen=True)
+class Feature:
+    """How one column becomes inputs of a model.
+
+    Attributes:
+        name: the column.
+        kind: ``number``, ``date`` (days since 1970), ``category`` (a 0/1 input for each) or ``list`` (of numbers).
+        width: number of inputs.
+        categories: the text of each input of a category; the empty text stands for a missing value.
+        fill: the value of a missing number or date; None rejects it.
+        day_first: whether 01/02/2024 is in February; None if the dates must show it.
+    """
+
+    name: str
+    kind: str
+    width: int = 1
+    categories: Sequence[str] = ()
+    fill: float | None = None
+    day_first: bool | None = None
+
+
+def fit_feature(
+    table: Table, name: Any, rows: NDArray[np.int64], roles: ColumnRoles, is_category: bool
+) -> Feature | None:
+    """Return the encoding of a column, fitted on ``rows``; None if they have no value in it."""
+    kind = "category" if is_category else _kind(table, name, roles)
+    feature = Feature(str(name), kind, day_first=roles.day_first if kind == "date" else None)
+    if kind == "category":
+        categories = _categories(table, name, rows, roles.markers)
+        return replace(feature, width=len(categories), categories=categories)
+    if kind == "list":
+        return replace(feature, width=int(np.size(table.column(name).dropna().iloc[0])))
+    if kind == "date":
+        values, day_first = _days(table, feature, roles.markers)
+        feature = replace(feature, day_first=day_first)
+    else:
+        values = table.numbers(name, roles.markers)
+    known = values[rows]
+    known = known[~np.isnan(known)] if known.dtype.kind == "f" else known
+    if not len(known):
+        return None
+    if roles.fill is None:
+        return feature
+    average = {"median": np.median, "mean": np.mean, "zero": lambda _: 0.0}[roles.fill]
+    return replace(feature, fill=float(average(known.astype(np.float64))))  # type: ignore[operator]
+
+
+def _kind(table: Table, name: Any, roles: ColumnRoles) -> str:
+    column = table.column(name)
+    if column.dtype == "category":
+        return "category"
+    if column.dtype.kind in "fiubmM":
+        return "date" if column.dtype.kind in "mM" else "number"
+    if table.holds_lists(name):
+        return "list"
+    texts, codes = table.texts(name)
+    stripped = pd.Series([each.strip() for each in texts], dtype=object)
+    is_known = ~stripped.isin([*GAPS, *roles.markers]).to_numpy()
+    if not is_known.any():
+        return "category"
+    known = stripped[is_known].tolist()[:10_000]
+    counts = np.bincount(codes, minlength=len(texts))[is_known][: len(known)]
+    if _are_dates(known):
+        return "date"
+    numeric = is_number(pa.array([SYMBOLS.sub("", each) if len(each) < 99 else "" for each in known], pa.string()))
+    numeric |= is_number(pa.array([each[:99] for each in known], pa.string()))
+    if 2 * counts[numeric].sum() > counts.sum() or (numeric.sum() > FEW and (~numeric).sum() <= 3):
+        return "number"  # Table.numbers() names a cell that is none
+    units = [found.groups() for each in known if len(each) < 99 and (found := UNIT.fullmatch(each))]
+    is_ordinal = any(unit in ("st", "nd", "rd", "th") for _, unit in units)
+    if len(units) > max(1, 0.8 * len(known)) and len(set(units)) <= min(3, len(units) / 2) and not is_ordinal:
+        if len(units) > FEW:
+            return "number"
+        table.warn(
+            f"column {shown(name)} has numbers with units ({listed(known, 3)}), which become categories; write them as "
+            f"numbers, or confirm it by {table.setting('categories', [name])}"
+        )
+    return "category"
+
+
+def _are_dates(texts: list[str]) -> bool:
+    if 2 * sum(bool(dates.WHOLE_DATE.fullmatch(each)) for each in texts) > len(texts):
+        return True
+    if not all(map(dates.looks_like_date, texts)):
+        return False
+    return any(not np.isnan(each).any() for each in dates.readings(texts).values())
+
+
+def _days(table: Table, feature: Feature, markers: Sequence[str]) -> tuple[NDArray[np.float64], bool | None]:
+    """Return a column of dates as days, and whether it has the day first."""
+    name = feature.name
+    if table.column(name).dtype.kind in "mM":
+        return dates.days(table.column(name)), feature.day_first
+    texts, codes = table.texts(name)
+    texts = [each.strip() for each in texts]
+    is_gap = pd.Series(texts, dtype=object).isin([*GAPS, *markers]).to_numpy()
+    readings = dates.readings(texts) or {"": np.full(len(texts), np.nan)}
+    wrong = {form: np.isnan(days) & ~is_gap for form, days in readings.items()}
+    fitting = [form for form in readings if not wrong[form].any()]
+    if not fitting:
+        first = int(min(wrong.values(), key=np.sum).argmax())
+        raise table.error(
+            name,
+            f"holds dates, but '{shown(texts[first])}' in {table.place(codes == first)} is none, or has another "
+            f"format; write them as 2024-12-31, or {table.leave_out(name)}",
+        )
+    fitting = [form for form in fitting if dates.is_day_first(form) == feature.day_first] or fitting
+    differs = ~is_gap & (readings[fitting[0]] != readings[fitting[-1]])
+    if differs.any():
+        first = int(differs.argmax())
+        choices = "data.day_first=true or false" if table.files else "day_first=True or False"
+        raise table.error(
+            name,
+            f"has '{texts[first]}' in {table.place(codes == first)}, whose day may be first or second; set {choices}",
+        )
+    order = dates.is_day_first(fitting[0]) if len(fitting) == 1 else None
+    return np.where(is_gap, np.nan, readings[fitting[0]])[codes], feature.day_first if order is None else order
+
+
+def _categories(table: Table, name: Any, rows: NDArray[np.int64], markers: Sequence[str]) -> list[str]:
+    texts, codes = table.texts(name)
+    found = {"" if texts[each] in markers else texts[each] for each in np.unique(codes[rows]).tolist()}
+    dtype = table.column(name).dtype
+    if isinstance(dtype, pd.CategoricalDtype) and not table.files and len(dtype.categories) < MAXIMUM_CATEGORIES:
+        found |= {as_text(each) for each in dtype.categories} - set(markers)
+    if (count := len({"" if each in markers else each for each in texts})) > MAXIMUM_CATEGORIES:
+        raise table.error(
+            name,
+            f"holds {count} different texts; up to {MAXIMUM_CATEGORIES} become features, so "
+            f"{table.leave_out(name)}, or give it to model=huggingface by data.text",
+        )
+    if len(texts) == len(table) > 2 * FEW:
+        table.warn(f"column {shown(name)} has another text in each row; {table.leave_out(name)}")
+    warn_of_spellings(table, name, sorted(found), "categories")
+    return sorted(found)
+
+
+def warn_of_spellings(table: Table, name: Any, texts: Sequence[str], what: str) -> None:
+    """Warn of texts that differ only in letter case or spaces."""
+    seen: dict[str, str] = {}
+    for text in texts:
+        if (first := seen.setdefault(plain_name(text), text)) != text:
+            table.warn(f"column {shown(name)} has '{shown(first)}' and '{shown(text)}', which are different {what}")
+            return
+
+
+def feature_values(table: Table, feature: Feature, markers: Sequence[str]) -> NDArray[Any]:
+    """Return a column as numbers ``[rows]`` or ``[rows, width]``; for a category its position, or -1 if it is new.
+
+    Raises:
+        ConfigError: if the table has no such column, or if a cell does not fit.
+    """
+    name = feature.name
+    if feature.kind == "category":
+        return _positions(table, feature, markers)
+    if feature.kind == "list":
+        values = as_array(f"{table.where}: column {shown(name)}", table.column(name).tolist()).reshape(len(table), -1)
+        if values.dtype.kind not in "fiub" or values.shape[1] != feature.width or not np.isfinite(values).all():
+            raise table.error(name, f"must hold {feature.width} finite numbers in each row; {table.leave_out(name)}")
+        return values
+    values = numbers_with_gaps(table, feature, markers)
+    if values.dtype.kind != "f":
+        return values.astype(np.int64) if values.dtype == np.uint8 else values  # a table's small numbers are no pixels
+    if (is_infinite := np.isinf(values)).any():
+        raise table.error(
+            name, f"is infinite in {table.place(is_infinite)}; set {table.setting('missing', ['inf'])}, or correct it"
+        )
+    if not (is_gap := np.isnan(values)).any():
+        return values
+    if feature.fill is None:
+        raise table.error(
+            name,
+            f"has {is_gap.sum()} missing values; fill them in, or {table.leave_out(name)}. The first is in "
+            f"{table.place(is_gap)}. Training with {table.setting('fill', 'median')} fills them from the training rows",
+        )
+    return np.where(is_gap, values.dtype.type(feature.fill), values)
+
+
+def numbers_with_gaps(table: Table, feature: Feature, markers: Sequence[str]) -> NDArray[Any]:
+    """Return a column of numbers or dates, with NaN for missing values."""
+    return _days(table, feature, markers)[0] if feature.kind == "date" else table.numbers(feature.name, markers)
+
+
+def _positions(table: Table, feature: Feature, markers: Sequence[str]) -> NDArray[np.int32]:
+    texts, codes = table.texts(feature.name)
+    known = {text: at for at, text in enumerate(feature.categories)}
+    # A file has NA as a missing value, a data frame may have it as a text.
+    gap = next((known[each] for each in MISSING if each in known), -1)
+    found = [known.get(each, known.get(each.strip(), gap if each in (*MISSING, *markers) else -1)) for each in texts]
+    positions: NDArray[np.int32] = np.array(found, dtype=np.int32)[codes]
+    if new := [text or "(empty)" for text, at in zip(texts, found, strict=True) if at < 0]:
+        table.warn(
+            f"column {shown(feature.name)} has values that no training row has ({listed(new, 3)}) in "
+            f"{counted(int((positions < 0).sum()), 'row')}; all its inputs are 0 there"
+        )
+    return positions
+
+
+def common_dtype(table: Table, features: Sequence[Feature], values: Sequence[NDArray[Any]]) -> np.dtype[Any]:
+    """Return the type of the inputs: float32, float64, int64, or uint8 for lists of pixels."""
+    pairs = list(zip(features, values, strict=True))
+    dtype = np.result_type(
+        *{np.dtype(np.int64) if feature.kind == "category" else each.dtype for feature, each in pairs}
+    )
+    if dtype.kind != "f":
+        too_large, dtype = 2**63 - 1, dtype if dtype == np.uint8 else np.dtype(np.int64)
+    else:
+        too_large, dtype = 2**53, np.dtype(np.float32 if dtype.itemsize <= 4 else np.float64)
+    for feature, each in pairs:
+        if each.dtype.kind in "iu" and max(int(each.max()), -int(each.min()) - 1) > too_large:
+            name = shown(feature.name)
+            raise table.error(name, f"has whole numbers that would lose digits as inputs; {table.leave_out(name)}")
+    return dtype
+
+
+def matrix(
+    features: Sequence[Feature], values: Sequence[NDArray[Any]], rows: NDArray[np.int64], dtype: np.dtype[Any]
+) -> NDArray[Any]:
+    """Return the inputs ``[rows, width]`` of some rows, given the results of :func:`feature_values`."""
+    inputs, start = np.zeros((len(rows), sum(each.width for each in features)), dtype), 0
+    for feature, column in zip(features, values, strict=True):
+        chosen = column[rows]
+        if feature.kind == "category":
+            known = np.flatnonzero(chosen >= 0)
+            inputs[known, start + chosen[known]] = 1
+        else:
+            inputs[:, start : start + feature.width] = chosen.reshape(len(rows), feature.width)
+        start += feature.width
+    return inputs

@@ -1,0 +1,125 @@
+"""Finds columns that only number the rows, and rows that are no examples."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import numpy as np
+import pandas as pd
+from numpy.typing import NDArray
+
+from fedsim.core.errors import ConfigError
+from fedsim.data.summary import shown
+from fedsim.data.tables.table import Table, plain_name
+
+UNNAMED = re.compile(r"|unnamed: \d+(\.\d+)?|\.\.\.\d+")
+"""Plain names that pandas and R give to a column without a name."""
+
+COUNTER = re.compile(
+    r"#|id|idx|index|index level \d|level 0|n[or]\.?|s\.? ?no\.?|(row|line) ?(id|no\.?|num|number|names?)?"
+)
+"""Plain names of columns that number the rows."""
+
+TOTAL = re.compile(
+    r"((grand|sub) ?-?)?(totals?|totale|totaal|sum|summe|somme|gesamt(summe)?|average|mean|all)( \w+)?:?"
+)
+
+
+def names_rows(table: Table, name: Any) -> str:
+    """Return ``row numbers`` or ``row names`` if a column holds such, and otherwise the empty text."""
+    is_unnamed = UNNAMED.fullmatch(plain_name(name))
+    if name in table.lacking:
+        return "row numbers" if is_unnamed else ""
+    if not (is_unnamed or COUNTER.fullmatch(plain_name(name))) or table.holds_lists(name):
+        return ""
+    column = table.column(name)
+    is_first = table.frame.columns[0] == name
+    if not _is_whole(column):
+        is_unique = column.dtype.kind == "O" and len(table.texts(name)[0]) == len(table) > 2
+        return "row names" if is_unique and (is_first or not is_unnamed) else ""
+    # Tables that were joined have the same numbers several times, and rows may have been shuffled after that.
+    rises = len(column) > 2 and (np.diff(column.to_numpy(np.float64)) == 1).mean() > 0.9
+    if is_unnamed:
+        return "row numbers" if rises or (is_first and column.nunique() > len(column) / 10) or column.is_unique else ""
+    return "row numbers" if (rises and column.nunique() > 10) or (column.is_unique and len(column) > 2) else ""
+
+
+def warn_of_counter(table: Table, name: Any) -> None:
+    """Warn of a feature without a name, or that may number the rows."""
+    column, plain = table.column(name), plain_name(name)
+    if UNNAMED.fullmatch(plain):
+        table.warn(f"column {shown(name)} has no name, and is a feature; name it, or {table.leave_out(name)}")
+    elif _is_whole(column) and len(column) >= 20:
+        is_id = re.search(r"(?i:[\s_.](id|no|nr|number))$|[a-z]I[dD]$", str(name)) and column.is_unique
+        counts_up = column.iloc[0] in (0, 1) and (np.diff(column.to_numpy(np.float64)) == 1).all()
+        if is_id or (counts_up and table.frame.columns[0] == name):
+            table.warn(f"column {shown(name)} is a feature, but seems to number the rows; {table.leave_out(name)}")
+
+
+def _is_whole(column: pd.Series[Any]) -> bool:
+    if column.dtype.kind not in "fiu" or column.hasnans:
+        return False
+    return column.dtype.kind != "f" or bool((column.iloc[:100] % 1 == 0).all() and (column % 1 == 0).all())
+
+
+def check_rows(table: Table) -> None:
+    """Reject a header among the rows, and a row of totals. Warn of a row that may be one."""
+    names = [each for each in table.frame.columns.drop_duplicates(keep=False) if each not in table.lacking]
+    worded = [each for each in names if _has_texts(table.frame[each])]
+    is_header = np.ones(len(table), dtype=bool)
+    titled = [each for each in names if not UNNAMED.fullmatch(plain_name(each))]
+    if len(titled) > 1 and set(titled) <= set(worded):
+        for name in titled[:5]:
+            is_header &= _rows_with(table, name, re.compile(re.escape(plain_name(name))))
+        if is_header.any():
+            raise ConfigError(f"{table.where}: {table.place(is_header)} repeats the header; delete it")
+    numeric = [each for each in names if table.frame[each].dtype.kind in "fiu"][:30]
+    ends = [len(table) - 1] if table.file_of_row is None else np.flatnonzero(np.diff(table.file_of_row, append=-1))
+    words = {int(at): name for name in worded[:3] for at in _rare(_rows_with(table, name, TOTAL))}
+    for row in sorted({*map(int, ends), *words})[-100:]:
+        sums = _sums(table, numeric, row)
+        if row in words and (sums or _has_own_gap(table, worded, row)):
+            word = shown(table.frame[words[row]].iloc[row])
+            raise ConfigError(
+                f"{table.where}: {table.place(row)} holds totals ('{word}'), and is no example; delete it"
+            )
+        if sums > len(numeric) / 2 or (row in words and row in ends):
+            table.warn(f"{table.place(row)} seems to hold totals, and is used as an example; if so, delete it")
+
+
+def _has_texts(column: pd.Series[Any]) -> bool:
+    if column.dtype.kind != "O":
+        return False
+    return column.dtype != object or pd.api.types.infer_dtype(column, skipna=True) == "string"
+
+
+def _rows_with(table: Table, name: Any, pattern: re.Pattern[str]) -> NDArray[np.bool_]:
+    if table.holds_lists(name):
+        return np.zeros(len(table), dtype=bool)
+    texts, codes = table.texts(name)
+    found = np.array([len(each) < 99 and bool(pattern.fullmatch(each.replace("_", " ").casefold())) for each in texts])
+    return np.asarray(found[codes], dtype=bool)
+
+
+def _rare(mask: NDArray[np.bool_]) -> NDArray[np.int64]:
+    """Return the positions of a mask, unless they are so many that the word is a category."""
+    rows = np.flatnonzero(mask)
+    return rows if len(rows) == 1 else rows[:0]
+
+
+def _sums(table: Table, names: list[Any], row: int) -> int:
+    """Return in how many columns a row has the sum of the rows above it in its file."""
+    start = 0 if table.file_of_row is None else int(np.searchsorted(table.file_of_row, table.file_of_row[row]))
+    count = 0
+    for name in names if row - start >= 4 else ():
+        values = table.frame[name].iloc[start : row + 1].to_numpy(np.float64, na_value=np.nan)
+        if np.count_nonzero(values[:-1]) >= 4 and np.isfinite(values[-1]) and not np.isinf(values).any():
+            count += bool(values[-1] and np.isclose(np.nansum(values[:-1]), values[-1], rtol=1e-4, atol=0))
+    return count
+
+
+def _has_own_gap(table: Table, names: list[Any], row: int) -> bool:
+    """Return whether a row is the only one without a text in some column."""
+    columns = (table.texts(each) for each in names if not table.holds_lists(each))
+    return any(not texts[codes[row]] and (codes == codes[row]).sum() == 1 for texts, codes in columns)

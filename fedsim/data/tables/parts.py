@@ -1,0 +1,134 @@
+"""Reads all files of a data set, or the new rows for a trained model, as tables."""
+
+from __future__ import annotations
+
+import filecmp
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from os import PathLike
+from pathlib import Path
+from typing import Any
+
+import pandas as pd
+
+from fedsim.core.errors import ConfigError, error_text
+from fedsim.data.batches import LABEL_COLUMNS
+from fedsim.data.summary import counted, listed
+from fedsim.data.tables.folders import client_names, find_files, table_kind
+from fedsim.data.tables.oddities import check_rows
+from fedsim.data.tables.reading import read_file
+from fedsim.data.tables.settings import ColumnRoles, FileFormat, as_list
+from fedsim.data.tables.table import Table, joined, plain_name
+
+FILE = "file"
+"""The value of ``data.client`` with which each file is a client, unless a column has this name."""
+
+APPLIES_TO = {
+    "header": ("csv", "xlsx"), "columns": ("csv", "xlsx"), "decimal": ("csv", "xlsx"),
+    "separator": ("csv",), "charset": ("csv",), "sheet": ("xlsx",),
+}  # fmt: skip
+
+
+def read_parts(
+    path: str, form: FileFormat, roles: ColumnRoles, verbatim: Sequence[Any], texts: Sequence[Any]
+) -> list[Table]:
+    """Return the table for training, and that for testing if there is one.
+
+    ``verbatim`` and ``texts`` are those of :func:`~fedsim.data.tables.reading.read_file`. The labels are added.
+    """
+    where = f"data.path={Path(path)}"
+    train, test, left_out = find_files(path, roles.client == FILE)
+    files = [*train, *test]
+    for key, kinds in APPLIES_TO.items():
+        value = getattr(form, key)
+        if value is not getattr(FileFormat, key) and not any(table_kind(each) in kinds for each in files):
+            raise ConfigError(f"data.{key}={value}: has no effect with {table_kind(files[0])} files")
+    verbatim = [*verbatim, *as_list(roles.label)]
+    default = LABEL_COLUMNS if roles.label is None else ()
+    tables = [read_file(each, form, verbatim, texts, one_of=default) for each in files]
+    # A file in which a column of categories happens to have only numbers has lost their spelling.
+    worded = {plain_name(name) for each in tables for name in each.frame.select_dtypes(exclude=["number", "bool"])}
+    for at, table in enumerate(tables):
+        if mixed := [each for each in table.frame.select_dtypes(["number", "bool"]) if plain_name(each) in worded]:
+            tables[at] = read_file(files[at], form, verbatim, [*texts, *mixed], one_of=default)
+    for table, name in zip(tables, _short_names(files), strict=True):
+        table.files = [name]
+    if roles.client == FILE and all(each.find(FILE) is None for each in tables):
+        for at, name in enumerate(client_names(train)):
+            tables[at] = replace(tables[at], frame=tables[at].frame.assign(**{FILE: name}))
+    parts = [joined(where, each) for each in (tables[: len(train)], tables[len(train) :]) if each]
+    if len(files) > 1:
+        names = [each.files[0] for each in tables]
+        tested = f"; for testing {listed(names[len(train) :])}" if test else ""
+        parts[0].notes.insert(0, f"{counted(len(train), 'file')} for training ({listed(names[: len(train)])}){tested}")
+        _warn_of_copies(parts[0], train)
+    if left_out:
+        parts[0].notes.append(f"left out: {left_out}")
+    return parts
+
+
+def _short_names(files: Sequence[Path]) -> list[str]:
+    names = [each.name for each in files]
+    return names if len(set(names)) == len(names) else [str(each) for each in files]
+
+
+def _warn_of_copies(table: Table, files: Sequence[Path]) -> None:
+    """Warn of training files with the same bytes, or with the same name in two formats."""
+    by_size: dict[int, list[Path]] = {}
+    by_stem: dict[Path, Path] = {}
+    for file in files:
+        similar = by_size.setdefault(file.stat().st_size, [])
+        twin = next((each for each in similar[:20] if filecmp.cmp(each, file, shallow=False)), None)
+        twin = twin or by_stem.setdefault(Path(str(file).removesuffix(".gz")).with_suffix(""), file)
+        if twin != file:
+            table.warn(f"{twin.name} and {file.name} seem to have the same rows, which are then used twice")
+        similar.append(file)
+
+
+def read_new_rows(
+    rows: Any, inputs: Mapping[str, Any], needed: Sequence[str], verbatim: Sequence[str], texts: Sequence[str]
+) -> Table:
+    """Return a data frame, or the rows of a file, as a table with the columns ``needed``.
+
+    A file is read with the settings of the training files, in ``inputs``, if it does not show these columns by itself.
+    """
+    if isinstance(rows, pd.DataFrame):
+        table = Table("rows", rows)
+    elif isinstance(rows, (str, PathLike)):
+        table = _read_new_file(Path(rows), inputs, needed, verbatim, texts)
+    else:
+        raise ConfigError(f"rows={type(rows).__name__}: the model was trained on a table; give a file or a data frame")
+    if not len(table):
+        raise ConfigError(f"{table.where}: has no rows")
+    check_rows(table)
+    return table
+
+
+def _read_new_file(
+    path: Path, inputs: Mapping[str, Any], needed: Sequence[str], verbatim: Sequence[str], texts: Sequence[str]
+) -> Table:
+    if not path.exists():
+        raise ConfigError(f"{path}: no such file")
+    try:
+        saved = FileFormat(**inputs.get("format", {}))
+        labels = [str(each) for each in inputs.get("label", ())]
+        unlabelled = None if saved.columns is None else [each for each in saved.columns if each not in labels]
+    except TypeError as error:
+        raise ConfigError(f"{path}: the saved encoding of the table is damaged ({error_text(error)})") from None
+    forms = [FileFormat(decimal=saved.decimal, charset=saved.charset), FileFormat(decimal=saved.decimal), saved]
+    forms += [replace(saved, columns=list(each)) for each in (unlabelled, needed) if each and saved.header is False]
+    if saved.header is False and saved.columns is None:  # a first row of data could pass for the names 1, 2, 3
+        forms = [replace(saved, columns=list(needed)), saved]
+    outcomes: list[Table | ConfigError] = []
+    for form in [each for at, each in enumerate(forms) if each not in forms[:at]]:
+        try:
+            table = read_file(path, form, verbatim, texts, where=str(path), expected=needed)
+        except ConfigError as error:
+            outcomes.append(error)
+            continue
+        if all(table.find(each) is not None for each in needed):
+            return table
+        outcomes.append(table)
+    if isinstance(outcomes[0], ConfigError):
+        raise outcomes[0]
+    return outcomes[0]

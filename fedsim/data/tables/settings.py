@@ -1,0 +1,54 @@
+"""The settings that say how a table is read, and what its columns are for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+MISSING = ["", "#N/A", "#NA", "<NA>", "N/A", "NA", "NULL", "NaN", "n/a", "nan", "null"]
+"""Missing values in a CSV file. For pandas, ``None`` is one, too, but it is more often a class or a category."""
+
+FILLS = ("median", "mean", "zero")
+
+SEPARATORS = {"comma": ",", "semicolon": ";", "tab": "\t", "bar": "|", "space": " "}
+DECIMALS = {"point": ".", "comma": ","}
+
+
+@dataclass(frozen=True)
+class FileFormat:
+    """What a file may not show by itself. Attributes are arguments of :class:`~fedsim.data.files.TableFile`."""
+
+    header: bool | int = True
+    columns: Sequence[str] | None = None
+    separator: str | None = None
+    decimal: str | None = None
+    charset: str | None = None
+    sheet: str | None = None
+
+
+@dataclass(frozen=True)
+class ColumnRoles:
+    """What the columns are for. Attributes are arguments of :class:`~fedsim.data.files.TableFile`."""
+
+    label: Any = None
+    client: Any = None
+    features: Any = None
+    exclude: Any = None
+    categories: Any = None
+    fill: str | None = None
+    missing: Any = None
+    day_first: bool | None = None
+    skip_unlabelled: bool = False
+
+    @property
+    def markers(self) -> list[str]:
+        """The texts that stand for missing values, in addition to the usual ones."""
+        return [str(each) for each in as_list(self.missing)]
+
+
+def as_list(names: Any) -> list[Any]:
+    """Return a setting that is None, one name or several names as a list."""
+    if names is None:
+        return []
+    return list(names) if isinstance(names, Iterable) and not isinstance(names, str) else [names]

@@ -1,0 +1,237 @@
+"""The class :class:`Table`: a data frame whose messages name the file, column and row."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+from numpy.typing import NDArray
+
+from fedsim.core.checks import suggest
+from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.shell import override
+from fedsim.data.summary import WARNING, listed, shown
+from fedsim.data.tables.numbers import GAPS, as_numbers, is_number, without
+
+
+def plain_name(name: Any) -> str:
+    """Return a name without the differences of letter case, spaces and underscores."""
+    return re.sub(r"[\s_\ufeff]+", " ", unicodedata.normalize("NFKC", str(name))).strip().casefold()
+
+
+def as_text(value: Any) -> str:
+    """Return a cell as text. Whole numbers have no ``.0``, which they get in a column with gaps."""
+    is_whole = isinstance(value, (float, np.floating)) and float(value).is_integer()
+    return str(int(value)) if is_whole else str(value)
+
+
+@dataclass
+class Table:
+    """Rows from files or from a data frame.
+
+    Attributes:
+        where: what messages begin with.
+        frame: the rows. Those of files have their number in the file as index.
+        files: names of the files; empty for a data frame.
+        file_of_row: position in ``files`` of each row's file; None for at most one file.
+        lacking: for each column that not all files have, the first file without it.
+        decimal: the decimal mark of the files; None if unknown.
+        notes: lines for the summary of the data.
+    """
+
+    where: str
+    frame: pd.DataFrame
+    files: Sequence[str] = ()
+    file_of_row: NDArray[np.int64] | None = None
+    lacking: dict[Any, str] = field(default_factory=dict)
+    decimal: str | None = None
+    notes: list[str] = field(default_factory=list)
+
+    def __len__(self) -> int:
+        return len(self.frame)
+
+    @cached_property
+    def _by_plain_name(self) -> dict[str, list[Any]]:
+        names: dict[str, list[Any]] = {}
+        for each in self.frame.columns.unique():
+            names.setdefault(plain_name(each), []).append(each)
+        return names
+
+    @cached_property
+    def _texts(self) -> dict[Any, tuple[list[str], NDArray[Any]]]:
+        return {}
+
+    def find(self, name: Any) -> Any:
+        """Return the name that a column has in this table; None if there is none, or several fit equally well."""
+        similar = self._by_plain_name.get(plain_name(name), [])
+        exact = [each for each in similar if str(each) == str(name)]
+        return exact[0] if exact else similar[0] if len(similar) == 1 else None
+
+    def require(self, name: Any) -> Any:
+        """As :meth:`find`, but raise a :class:`ConfigError` unless all files have the column."""
+        found = self.find(name)
+        if found is None:
+            raise ConfigError(f"{self.where}: there is no column {shown(name)}, {self.choices(name)}")
+        if found in self.lacking:
+            raise ConfigError(f"{self.where}: there is no column {shown(found)} in {self.lacking[found]}")
+        return found
+
+    def choices(self, name: Any = None) -> str:
+        """Return the end of a message that lists the columns, with a hint if they are no names."""
+        names = [shown(each) for each in self.frame.columns]
+        text = f"one of {listed(names, 30)}" if name is None or len(names) > 30 else suggest(shown(name), names)
+        has_no_names = self.files and 2 * is_number(pa.array(names, pa.string())).sum() > len(names)
+        is_numbered = names == [str(each + 1) for each in range(len(names))]
+        return text + ("; if the file has no header, set data.header=false" if has_no_names and not is_numbered else "")
+
+    def column(self, name: Any) -> pd.Series[Any]:
+        """Return a column."""
+        column = self.frame[self.require(name)]
+        if column.ndim > 1:
+            raise ConfigError(f"{self.where}: there are {column.shape[1]} columns {shown(name)}")
+        return column.infer_objects() if column.dtype == object else column
+
+    def holds_lists(self, name: Any) -> bool:
+        """Return whether the cells of a column are lists or arrays."""
+        column = self.column(name)
+        if column.dtype.kind != "O" or isinstance(column.dtype, (pd.StringDtype, pd.CategoricalDtype)):
+            return False
+        return any(isinstance(each, (list, tuple)) or np.ndim(each) for each in column.dropna().iloc[:1])
+
+    def texts(self, name: Any) -> tuple[list[str], NDArray[Any]]:
+        """Return the different cells of a column as texts, empty for missing ones, and each row's position in them.
+
+        The texts are in the order of their first rows. Their memory does not depend on the number of rows.
+        """
+        if name not in self._texts:
+            column = self.column(name)
+            try:
+                codes, distinct = pd.factorize(column, use_na_sentinel=False)
+            except (TypeError, NotImplementedError):
+                kind = type(column.dropna().iloc[0]).__name__
+                raise self.error(
+                    name, f"holds {kind} items; turn them into numbers, or {self.leave_out(name)}"
+                ) from None
+            texts = [
+                "" if gap else as_text(each) for each, gap in zip(distinct.tolist(), pd.isna(distinct), strict=True)
+            ]
+            merged, different = pd.factorize(np.array(texts, dtype=object))
+            self._texts[name] = different.tolist(), merged.astype(np.int32)[codes]
+        return self._texts[name]
+
+    def numbers(self, name: Any, missing: Sequence[str] = ()) -> NDArray[Any]:
+        """Return a column as numbers, with NaN for gaps and for the values ``missing``.
+
+        Raises:
+            ConfigError: if a cell is no number.
+        """
+        column = self.column(name)
+        if column.dtype.kind in "fiub":
+            is_plain = isinstance(column.dtype, np.dtype) or not column.hasnans
+            values = np.asarray(column) if is_plain else column.to_numpy(np.float64, na_value=np.nan)
+        else:
+            texts, codes = self.texts(name)
+            cells = without(pa.array([each.strip() for each in texts], pa.large_string()), [*GAPS, *missing])
+            if (distinct := as_numbers(cells, self.decimal)) is None:
+                raise self._no_numbers(name, cells, codes)
+            values = distinct[codes]
+        markers = pd.to_numeric(pd.Series(missing, dtype=object), errors="coerce").dropna() if missing else ()
+        is_marker = np.isin(values, markers) if len(markers) else np.False_
+        return np.where(is_marker, np.nan, values) if is_marker.any() else values
+
+    def _no_numbers(self, name: Any, cells: Any, codes: NDArray[Any]) -> ConfigError:
+        is_other = ~is_number(cells) & np.asarray(cells.is_valid())
+        texts = cells.fill_null("").to_pylist()
+        if is_other.any():
+            first = int(is_other.argmax())
+            marker = f"name missing values by {self.setting('missing', [texts[first]])}, " if is_other.sum() < 4 else ""
+            return self.error(
+                name,
+                f"has texts for numbers, such as '{shown(texts[first])}'; write them as numbers, {marker}set "
+                f"{self.setting('categories', [name])}, or {self.leave_out(name)}. It is in "
+                f"{self.place(codes == first)}",
+            )
+        if not any("," in each for each in texts):
+            return self.error(name, f"has whole numbers beyond 2^63; {self.leave_out(name)}")
+        first = next(at for at, each in enumerate(texts) if "," in each)
+        is_mixed = as_numbers(cells, ",") is None
+        remedy = (
+            "use one decimal mark" if is_mixed or not self.files else "set data.decimal=comma or data.decimal=point"
+        )
+        return self.error(
+            name,
+            f"has '{shown(texts[first])}' in {self.place(codes == first)}, whose comma may mark decimals or "
+            f"thousands; {remedy}",
+        )
+
+    def rows(self, keep: NDArray[np.bool_]) -> Table:
+        """Return the table with some of its rows."""
+        files = None if self.file_of_row is None else self.file_of_row[keep]
+        return replace(self, frame=self.frame[keep], file_of_row=files)
+
+    def place(self, row: int | NDArray[np.bool_]) -> str:
+        """Return the words for a row in a message, given its position or a mask whose first row is meant."""
+        position = int(row.argmax()) if isinstance(row, np.ndarray) else row
+        file = "" if self.file_of_row is None else f" of {self.files[self.file_of_row[position]]}"
+        return f"row {shown(self.frame.index[position])}{file}"
+
+    def setting(self, key: str, value: str | Iterable[Any]) -> str:
+        """Return a setting as a word of the command line, or for a data frame as an argument."""
+        if not self.files:
+            return f"{key}={value if isinstance(value, str) else [shown(each) for each in value]!r}"
+        if isinstance(value, str):
+            return f"data.{key}={value}"
+        names = [shown(each) for each in value]
+        if all(re.fullmatch(r"\w+", each, re.A) for each in names):
+            return f"'data.{key}=[{','.join(names)}]'"
+        return override(f"data.{key}", names[0])
+
+    def leave_out(self, name: Any) -> str:
+        """Return the advice to leave a column out."""
+        return f"leave it out by {self.setting('exclude', [name])}"
+
+    def error(self, name: Any, text: str) -> ConfigError:
+        """Return an error about a column."""
+        return ConfigError(f"{self.where}: column {shown(name)} {text}")
+
+    def warn(self, text: str) -> None:
+        """Log a warning, and keep it for the log of the run."""
+        warn_once(f"{self.where}: {text}")
+        self.notes.append(WARNING + text)
+
+
+def joined(where: str, tables: Sequence[Table]) -> Table:
+    """Return the rows of several files, whose columns may differ in order, letter case and spaces."""
+    if len(tables) == 1:
+        return tables[0]
+    frames: list[pd.DataFrame] = []
+    names: dict[str, Any] = {}
+    for table in tables:
+        known = {table.find(each): each for each in names.values()}
+        frames.append(table.frame.rename(columns=known))
+        names |= {str(each): each for each in frames[-1].columns}
+    pairs = list(zip(tables, frames, strict=True))[::-1]
+    return Table(
+        where,
+        pd.concat(frames),
+        [table.files[0] for table in tables],
+        np.repeat(np.arange(len(tables)), [len(each) for each in tables]),
+        {name: table.files[0] for table, frame in pairs for name in names.values() if name not in frame.columns},
+        tables[0].decimal if len({each.decimal for each in tables}) == 1 else None,
+        _joined_notes(tables),
+    )
+
+
+def _joined_notes(tables: Sequence[Table]) -> list[str]:
+    files: dict[str, list[str]] = {}
+    for table in tables:
+        for note in table.notes:
+            files.setdefault(note, []).append(table.files[0])
+    return [note if len(names) == len(tables) else f"{note} ({listed(names)})" for note, names in files.items()]

@@ -1,0 +1,203 @@
+"""Reads the labels and the clients of a table."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedsim.core.errors import ConfigError
+from fedsim.data.batches import LABEL_COLUMNS
+from fedsim.data.encoding import Encoding
+from fedsim.data.labels import ClientNames, number_clients
+from fedsim.data.limits import check_fits
+from fedsim.data.summary import counted, listed, shown
+from fedsim.data.tables.features import warn_of_spellings
+from fedsim.data.tables.numbers import GAPS, is_number
+from fedsim.data.tables.settings import ColumnRoles, as_list
+from fedsim.data.tables.table import Table
+from fedsim.data.targets import labels_and_classes
+
+MANY_CLASSES = 1000
+"""Number of different numbers from which a label is probably a measurement."""
+
+REGRESSION = "problem=regression learns numbers"
+
+
+def label_columns(table: Table, label: Any) -> list[Any]:
+    """Return the columns ``label``; for None the first of ``LABEL_COLUMNS``, preferably in exactly this spelling."""
+    if label is not None:
+        return [table.require(each) for each in as_list(label)]
+    found = [each for each in LABEL_COLUMNS if each in table.frame.columns] or [*map(table.find, LABEL_COLUMNS)]
+    if not (found := [each for each in found if each is not None]):
+        raise ConfigError(
+            f"{table.where}: give the column of the label, {table.choices()}" + " (data.label)" * bool(table.files)
+        )
+    return [table.require(found[0])]
+
+
+def labelled_rows(table: Table, names: Sequence[Any], roles: ColumnRoles, targets: str) -> Table:
+    """Return the table without rows that lack a label, if ``roles`` allows this; otherwise reject such rows."""
+    is_gap = np.zeros(len(table), dtype=bool)
+    for name in names:
+        is_gap |= _lacks_label(table, name, roles.markers, targets)
+        if is_gap.any() and (not roles.skip_unlabelled or is_gap.all()):
+            setting = "data.skip_unlabelled=true" if table.files else "skip_unlabelled=True"
+            remedy = "fill them in" + ("" if is_gap.all() else f", or leave these rows out by {setting}")
+            raise table.error(name, f"has {is_gap.sum()} missing labels, the first in {table.place(is_gap)}; {remedy}")
+    if not is_gap.any():
+        return table
+    table.notes.append(f"left out: {counted(int(is_gap.sum()), 'row')} without a label, first {table.place(is_gap)}")
+    return table.rows(~is_gap)
+
+
+def _lacks_label(table: Table, name: Any, markers: Sequence[str], targets: str) -> NDArray[np.bool_]:
+    column = table.column(name)
+    if table.holds_lists(name) or (column.dtype.kind in "fiub" and targets != "numbers"):
+        return column.isna().to_numpy()
+    if targets == "numbers":
+        return np.asarray(np.isnan(table.numbers(name, markers)))
+    texts, codes = table.texts(name)
+    numeric = is_number(pa.array(texts, pa.large_string()))
+    is_gap = np.array([each in GAPS or each in markers for each in texts]) & ~numeric
+    if not (numeric | is_gap).all() or numeric.sum() < 2:  # among words, NA may be North America
+        is_gap &= np.array([not each or each in markers for each in texts])
+    return np.asarray(is_gap[codes])
+
+
+def plain_labels(table: Table, names: Sequence[Any], markers: Sequence[str]) -> Any:
+    """Return labels that are numbers or lists: ``[rows]`` for one column, otherwise ``[rows, columns]``."""
+    columns = []
+    for name in names:
+        texts = [] if table.holds_lists(name) or table.column(name).dtype.kind != "O" else table.texts(name)[0]
+        if _are_truths(texts):
+            columns.append(np.array([each.lower() == "true" for each in texts])[table.texts(name)[1]])
+        else:
+            columns.append(table.column(name) if table.holds_lists(name) else table.numbers(name, markers))
+    return columns[0] if len(columns) == 1 else np.column_stack(columns)
+
+
+def table_labels(
+    tables: Sequence[Table],
+    names: Sequence[Any],
+    roles: ColumnRoles,
+    targets: str,
+    label_names: Any,
+    given: Encoding | None,
+) -> tuple[list[Tensor], int | None, tuple[Any, ...] | None]:
+    """Return the result of :func:`~fedsim.data.targets.labels_and_classes` for the training and the test table."""
+    train, name = tables[0], names[0]
+    where = f"{train.where}: column {listed(names)}"
+    if targets != "classes" or len(names) > 1 or train.holds_lists(name):
+        y = [plain_labels(each, names, roles.markers if targets == "numbers" else ()) for each in tables]
+        label_names = names if label_names is None and len(names) > 1 else label_names
+        if given is not None and targets == "classes" and len(names) > 1:
+            label_names = None
+        return labels_and_classes(where, targets, y[0], y[1] if y[1:] else None, label_names, given)
+    if given is None and label_names is None:
+        check_classes(train, name, roles, has_test=len(tables) > 1)
+    known = given.known_labels if given else label_names
+    spellings = {str(each).lower(): each for each in reversed([*(known or ()), *train.texts(name)[0]])}
+    if known is not None and not any(isinstance(each, str) for each in known):
+        spellings = {"false": 0, "true": 1}
+    distinct = [identifiers(each, name, spellings) for each in tables]
+    try:
+        labels, classes, found = labels_and_classes(
+            where, targets, distinct[0], (*distinct, None)[1], label_names, given
+        )
+    except ConfigError:
+        if len(tables) > 1 and len(distinct[0]) > 100 and is_number(pa.array(train.texts(name)[0])).all():
+            raise train.error(
+                name, f"has {len(distinct[0]):,} numbers, and the test rows others; {REGRESSION}"
+            ) from None
+        raise
+    return (
+        [y[torch.from_numpy(each.texts(name)[1]).long()] for y, each in zip(labels, tables, strict=True)],
+        classes,
+        found,
+    )
+
+
+def identifiers(table: Table, name: Any, truths: dict[str, Any]) -> NDArray[Any]:
+    """Return the different cells of a column of labels or ids as they are written, in the order of ``table.texts``.
+
+    Whole numbers that are written as ``1.0`` become numbers, and ``true`` and ``false`` their entry in ``truths``.
+    """
+    texts, kind = table.texts(name)[0], table.column(name).dtype.kind
+    if _are_truths(texts):
+        spellings = {"false": 0, "true": 1} if kind == "b" else truths
+        return np.array([spellings.get(each.lower(), each) for each in texts])
+    if all(re.fullmatch(r"[-+]?\d+([.,]\d*([eE][-+]?\d+)?)?", each) for each in texts):
+        numbers = np.array([float(each.replace(",", ".")) for each in texts])
+        is_float = any("." in each or "," in each for each in texts)
+        is_exact = (numbers % 1 == 0).all() and np.abs(numbers).max() < 2 ** (53 if is_float else 63)
+        if is_exact and (kind in "fiu" or is_float):
+            return numbers.astype(np.int64) if is_float else np.array([int(each) for each in texts])
+    longest = max(map(len, texts))
+    check_fits(
+        table.where, f"the texts in column {shown(name)}", 32 * longest * len(texts), "they are no classes or ids"
+    )
+    return np.array(texts)
+
+
+def _are_truths(texts: Sequence[str]) -> bool:
+    return 0 < len(texts) <= 6 and all(each.lower() in ("true", "false") for each in texts)
+
+
+def check_classes(table: Table, name: Any, roles: ColumnRoles, has_test: bool) -> None:
+    """Reject labels that are measurements or names, and warn of labels that are probably mistakes."""
+    texts, codes = table.texts(name)
+    is_chosen = name in [table.find(each) for each in as_list(roles.categories)]
+    counts, numeric = np.bincount(codes), is_number(pa.array(texts, pa.large_string()))
+    fractions = [
+        each
+        for each, number in zip(texts, numeric, strict=True)
+        if number and re.search(r"[.,]\d*[1-9]\d*$|[eE]-", each)
+    ]
+    confirm = f"if they are classes, set {table.setting('categories', [name])}"
+    if numeric.all() and fractions and not is_chosen:
+        text = f"has labels that are not whole, such as {fractions[0]}; {REGRESSION}; {confirm}"
+        if len(texts) > min(20, len(table) / 5):
+            raise table.error(name, text)
+        table.warn(f"column {shown(name)} {text}")
+    if counts.max() < 5 and not has_test and len(texts) > 20:
+        hint = REGRESSION if numeric.all() else "is it the label?"
+        raise table.error(
+            name, f"has {len(texts):,} different labels in {len(table):,} rows, too few of each for a test set; {hint}"
+        )
+    if numeric.all() and len(texts) >= min(MANY_CLASSES, max(50, len(table) / 5)) and not is_chosen:
+        table.warn(f"column {shown(name)} has {len(texts):,} different numbers, each of which is a class; {REGRESSION}")
+    if not _are_truths(texts):
+        warn_of_spellings(table, name, texts, "classes")
+    is_stray = np.array([each in GAPS for each in texts]) | ((counts <= 2) & (np.median(counts) >= 8))
+    if numeric.sum() > 2 * (~numeric).sum():
+        is_stray |= ~numeric
+    if is_stray.any() and not is_chosen:
+        strays = [f"'{shown(texts[at])}' ({counted(int(counts[at]), 'row')})" for at in np.flatnonzero(is_stray)]
+        table.warn(
+            f"column {shown(name)} has the stray labels {listed(strays)}, first in "
+            f"{table.place(is_stray[codes])}; each is a class"
+        )
+
+
+def table_clients(table: Table, name: Any) -> tuple[Tensor, ClientNames | None]:
+    """Return the result of :func:`~fedsim.data.labels.number_clients` for a column."""
+    if table.holds_lists(name):
+        return number_clients(f"{table.where}: column {shown(name)}", table.column(name))
+    texts, codes = table.texts(name)
+    if "" in texts:
+        is_gap = codes == texts.index("")
+        raise table.error(name, f"has {is_gap.sum()} missing clients, the first in {table.place(is_gap)}; fill them in")
+    warn_of_spellings(table, name, texts, "clients")
+    if gaps := [each for each in texts if each in GAPS]:
+        table.warn(f"column {shown(name)} has '{gaps[0]}', which is taken as the name of a client")
+    numbers, names = number_clients(
+        f"{table.where}: column {shown(name)}", identifiers(table, name, {"false": 0, "true": 1})
+    )
+    return numbers[torch.from_numpy(codes).long()], names
