@@ -61,26 +61,33 @@ class IntervalWeights:
         self.last = np.full(clients, -1, dtype=np.int64)
         """The last round in which each client took part."""
 
+    def estimate(self, client: int, round: int) -> float:
+        """Return omega_n^t for a round after the last one in which the client took part."""
+        full = self._full_intervals(client, round)
+        return self._mean_with(client, full, self.cutoff or 0) if full else float(self.omega[client])
+
     def take_part(self, client: int, round: int) -> float:
         """Return omega_n^t of a client that takes part in this round, and count the interval that ends with it.
 
         Rounds are numbered from 0, and must be given in order.
         """
-        length = round - int(self.last[client])
+        full = self._full_intervals(client, round)
+        self.omega[client] = omega = self.estimate(client, round)
+        self.intervals[client] += full
+        # The last interval ends now, and counts from the next round on.
+        self.omega[client] = self._mean_with(client, 1, round - int(self.last[client]) - full * (self.cutoff or 0))
+        self.intervals[client] += 1
         self.last[client] = round
-        if self.cutoff is not None and length > self.cutoff:
-            full = (length - 1) // self.cutoff
-            self._add(client, full, self.cutoff)  # these intervals of K rounds ended before this round
-            length -= full * self.cutoff
-        omega = float(self.omega[client])
-        self._add(client, 1, length)  # this interval ends now, and counts from the next round on
         return omega
 
-    def _add(self, client: int, number: int, length: int) -> None:
-        """Add a number of intervals of ``length`` rounds to the client's mean."""
+    def _full_intervals(self, client: int, round: int) -> int:
+        """Return how many intervals of K rounds have ended since the client took part, and before this round."""
+        return 0 if self.cutoff is None else (round - int(self.last[client]) - 1) // self.cutoff
+
+    def _mean_with(self, client: int, number: int, length: int) -> float:
+        """Return the client's mean with a number of further intervals of ``length`` rounds."""
         before = self.intervals[client]
-        self.omega[client] = (before * self.omega[client] + number * length) / (before + number)
-        self.intervals[client] = before + number
+        return float((before * self.omega[client] + number * length) / (before + number))
 
 
 class FedAU(FedAvg):
@@ -109,6 +116,11 @@ class FedAU(FedAvg):
         weights = [w[reply.client] * self.estimates.take_part(reply.client, t) for reply in replies]
         step = weighted_sum([reply["delta"] for reply in replies], weights)
         return fed.model + self.server(self.server_lr * step)  # self.server is the server's optimizer
+
+    def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
+        """Return w_n omega_n^t, so that the updates of a large model are added up as they arrive."""
+        w = objective_weights(fed.samples, self.weighting)
+        return {"delta": w[reply.client] * self.estimates.estimate(reply.client, self.draws - 1)}
 
 
 class KnownProbability(FedAvg):
@@ -167,9 +179,15 @@ class KnownProbability(FedAvg):
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Return x^{t+1} = x^t + eta_g sum_n w_n Delta_n / p_n."""
+        step = weighted_sum([reply["delta"] for reply in replies], self._weights(fed, replies))
+        return fed.model + self.server(self.server_lr * step)  # self.server is the server's optimizer
+
+    def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
+        """Return w_n / p_n, so that the updates of a large model are added up as they arrive."""
+        return {"delta": self._weights(fed, [reply])[0]}
+
+    def _weights(self, fed: Federation, replies: Sequence[Reply]) -> list[float]:
         # `probability` includes the draw of clients, in contrast to the share of time that a client is online.
         drawn = self.selection_probability if self.probability is None else 1.0
         w = objective_weights(fed.samples, self.weighting)
-        weights = [w[reply.client] / (self.p[reply.client] * drawn) for reply in replies]
-        step = weighted_sum([reply["delta"] for reply in replies], weights)
-        return fed.model + self.server(self.server_lr * step)  # self.server is the server's optimizer
+        return [w[reply.client] / (self.p[reply.client] * drawn) for reply in replies]

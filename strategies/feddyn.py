@@ -114,3 +114,7 @@ class FedDyn(Synchronous):
             deltas = [reply["delta"] for reply in replies]
             self.total = self.total + weighted_sum(deltas, [p[reply.client] for reply in replies])
         return (fed.model + mean_update(replies, self.weighting) + self.total).to(fed.layout.dtype)
+
+    def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
+        """Return w_i. The p_i differ from them by one factor, so the updates of a large model need only one sum."""
+        return {"delta": self.expected_weight(fed, reply, self.weighting)}

@@ -150,6 +150,8 @@ class FedHyper(FedAvg):
         rate = self.server_rate.follow(agreement)
         return fed.model + self.server(rate * step)  # self.server is the server's optimizer
 
+    weights_on_arrival = FedAvg.weights_on_arrival  # `aggregate` needs only the mean update
+
     @override
     def metrics(self, fed: Federation) -> Mapping[str, float]:
         """Return the rates that are not constant, and how often they were clipped."""

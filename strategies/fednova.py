@@ -68,3 +68,9 @@ class FedNova(FedAvg):
         weights = [weight * tau / (taus[count] or 1.0) for weight, count in zip(w, steps, strict=True)]
         step = weighted_sum([reply["delta"] for reply in replies], weights)
         return fed.model + self.server(self.server_lr * step)  # self.server is the server's optimizer
+
+    def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
+        """Return w_i / tau_i, so that the updates of a large model are added up as they arrive."""
+        rule = self.jobs["train"]
+        tau_i = gradient_weights(reply.task.steps, rule.momentum, rule.prox * self.rate)[-1]
+        return {"delta": self.expected_weight(fed, reply, self.weighting) / (tau_i or 1.0)}

@@ -21,17 +21,23 @@ from fedsim.communication.privacy import GaussianNoise
 from fedsim.core.vectors import RunningSum, weighted_sum
 from fedsim.data.partitions import Dirichlet
 from fedsim.devices import Faults
+from fedsim.devices.availability import Bernoulli
 from fedsim.optimizers import AdamW, adaptive
 from fedsim.pool import InlinePool
 from fedsim.simulation import large_models
 from fedsim.simulation.selection import Oort, Selection
+from fedsim.strategies.fedau import FedAU, KnownProbability
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedavg_m import FedAvgMomentumVR
 from fedsim.strategies.fedbuff import FedBuff
+from fedsim.strategies.feddyn import FedDyn
+from fedsim.strategies.fedhyper import FedHyper
+from fedsim.strategies.fednova import FedNova
 from fedsim.strategies.scaffold import Scaffold
 from fedsim.strategies.scaffold_m import ScaffoldMomentumVR
 
 LOCAL = fedsim.LocalSGD(steps=1, batch_size=4)
+SOMETIMES = fedsim.System(availability=Bernoulli(0.5, slot=0.1))
 
 
 @pytest.fixture
@@ -72,6 +78,9 @@ KNOWN_WEIGHTS: dict[str, Callable[..., fedsim.Run]] = {
     "scaffold": lambda **more: simulate(Scaffold(LOCAL, weighting="samples"), **more),
     "fedavg_m": lambda **more: simulate(FedAvgMomentumVR(LOCAL), **more),
     "scaffold_m": lambda **more: simulate(ScaffoldMomentumVR(LOCAL), **more),
+    "fedau": lambda **more: simulate(FedAU(LOCAL, cutoff=2), system=SOMETIMES, **more),
+    "known": lambda **more: simulate(KnownProbability(LOCAL), system=SOMETIMES, **more),
+    "fedhyper": lambda **more: simulate(FedHyper(LOCAL), **more),
     "channel": lambda **more: simulate(FedAvg(LOCAL), compression=TopK(share=0.3), attack=SignFlip(), **more),
     "oort": lambda **more: simulate(FedAvg(LOCAL), selection=Oort(), **more),
 }
@@ -79,6 +88,8 @@ OTHER_WEIGHTS: dict[str, Callable[..., fedsim.Run]] = {
     "late": lambda **more: simulate(FedAvg(LOCAL, round=fedsim.Round(1.6, stragglers="late")), **more),
     "dropouts": lambda **more: simulate(Scaffold(LOCAL), system=fedsim.System(faults=Faults(dropout=0.3)), **more),
     "samples": lambda **more: simulate(FedBuff(LOCAL, weighting="samples"), **more),
+    "fednova": lambda **more: simulate(FedNova(LOCAL.replace(steps=[1, 2, 3] * 4, momentum=0.5)), **more),
+    "feddyn": lambda **more: simulate(FedDyn(LOCAL, weighting="samples"), **more),
     "private": lambda **more: simulate(FedAvg(LOCAL, "uniform"), privacy=GaussianNoise(clip=0.1, quantile=0.5), **more),
     "private buffer": lambda **more: simulate(FedBuff(LOCAL), privacy=GaussianNoise(clip=0.1), **more),
 }
