@@ -70,6 +70,9 @@ STORED_BYTES = 100 * 1024
 """Tensors of at least this size are stored in Ray once, for all groups that use them. Smaller tensors are sent with
 each group."""
 
+EXAMPLES = ("train_x", "val_x", "test_x", "features")
+"""Attributes of problems with examples, which training only reads. Workers use these tensors without a copy."""
+
 SHORT_SECONDS = 0.008
 """Submitted tasks whose total time is shorter are trained by the driver."""
 
@@ -233,7 +236,9 @@ class RayPool(Pool):
         ray = import_ray()
         # All workers use the driver's kernel. Only with `mixed`, "auto" is resolved by each worker.
         kernel = self.kernel if self.mixed else kernel_for(self.kernel)
-        trainer_arguments = pack_with_code((problem, dict(jobs), randomness, self.device, kernel))
+        found = (vars(problem).get(name) for name in EXAMPLES)
+        data = [each for each in found if type(each) is Tensor and each.nbytes >= STORED_BYTES]
+        trainer_arguments = pack_with_code((problem, dict(jobs), randomness, self.device, kernel), data)
         self._connection = connect(ray, self.address, self.workers)
         self._ray = ray
         self.why_no_workers = ""
@@ -245,7 +250,8 @@ class RayPool(Pool):
             self._actor_class = ray.remote(Worker).options(**resources, max_restarts=0, max_task_retries=0)
             # Results of a GPU do not depend on the CPU, so no worker is excluded.
             self._required_arithmetic = None if self.mixed or self.device != "cpu" else arithmetic_with(self.kernel)
-            self._arguments = ray.put(trainer_arguments), self.kernel, self._required_arithmetic
+            stored = [ray.put(pack(each)) for each in data]
+            self._arguments = ray.put(trainer_arguments), self.kernel, self._required_arithmetic, *stored
             self._probe = new_region()
             self._handles = [WorkerHandle(number, *self._start_actor()) for number in range(count)]
             if self.device == "cpu":

@@ -18,6 +18,7 @@ from fedsim.pool.transport import (
     pack,
     unpack,
     unpack_with_code,
+    view_of,
 )
 from fedsim.training.backend import trainer_for
 from fedsim.training.native import kernel_for
@@ -47,14 +48,16 @@ class Worker:
         trainer_arguments: the packed arguments of :func:`trainer_for`. They are the same for all workers.
         kernel: the setting ``kernel`` of the pool.
         required: the driver uses only workers with this arithmetic; None allows any.
+        data: the tensors that were left out of ``trainer_arguments``, each packed by itself. They stay in Ray's object
+            store, which all workers of a machine share.
     """
 
-    def __init__(self, trainer_arguments: Parts, kernel: str, required: dict[str, str] | None) -> None:
+    def __init__(self, trainer_arguments: Parts, kernel: str, required: dict[str, str] | None, *data: Parts) -> None:
         torch.set_num_threads(1)
         self._arithmetic = arithmetic_with(kernel)
         # The driver does not use a worker with other library versions, which might even fail to unpack the problem.
         if required is None or self._arithmetic == required:
-            self._trainer = trainer_for(*unpack_with_code(trainer_arguments))
+            self._trainer = trainer_for(*unpack_with_code(trainer_arguments, [view_of(each) for each in data]))
         self._regions: dict[RegionAddress, Region] = {}
 
     def info(self, probe: RegionAddress | None) -> WorkerInfo:

@@ -17,6 +17,7 @@ import os
 import pickle
 import secrets
 import sys
+import warnings
 import weakref
 from collections.abc import Callable, Sequence
 from functools import cache
@@ -77,6 +78,15 @@ def unpack(parts: Parts, separate: Sequence[Tensor] = ()) -> Any:
     return _Unpickler(io.BytesIO(code.data), copies, separate).load()
 
 
+def view_of(parts: Parts) -> Tensor:
+    """Return a packed tensor without a copy. It must only be read, because other processes may use the same memory."""
+    code, *buffers = parts
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "The given NumPy array is not writable")  # torch has no read-only tensors
+        tensor: Tensor = _Unpickler(io.BytesIO(code.data), buffers, ()).load()
+    return tensor
+
+
 @cache
 def _pickler_class() -> Callable[..., Any]:
     """Return the class that pickles a value into parts. It is defined in a function because importing Ray is slow."""
@@ -130,8 +140,10 @@ def _to_tensor(memory: NDArray[np.uint8], dtype: torch.dtype, shape: torch.Size)
 # ---- Values with the code of the user's modules --------------------------------------------------------
 
 
-def pack_with_code(value: Any) -> Parts:
+def pack_with_code(value: Any, separate: Sequence[Tensor] = ()) -> Parts:
     """Return as parts ``value`` and the code of all classes and functions that it uses from the user's modules.
+
+    The arguments are those of :func:`pack`.
 
     Raises:
         ConfigError: if ``value`` contains an object that cannot be pickled.
@@ -144,7 +156,7 @@ def pack_with_code(value: Any) -> Parts:
     for module in modules.values():
         cloudpickle.register_pickle_by_value(module)
     try:
-        return pack((folders, value))
+        return pack((folders, value), separate)
     except (TypeError, AttributeError, pickle.PicklingError) as error:
         raise ConfigError(f"pool=ray: the problem or a local rule cannot be sent to workers: {error}") from None
     finally:
@@ -152,9 +164,9 @@ def pack_with_code(value: Any) -> Parts:
             cloudpickle.unregister_pickle_by_value(module)
 
 
-def unpack_with_code(parts: Parts) -> Any:
+def unpack_with_code(parts: Parts, separate: Sequence[Tensor] = ()) -> Any:
     """Return the value that :func:`pack_with_code` has packed, and make the user's other modules importable."""
-    folders, value = unpack(parts)
+    folders, value = unpack(parts, separate)
     # Added at the end, so that a file of the user cannot replace a library.
     sys.path += [folder for folder in folders if folder not in sys.path]
     return value
