@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 import torch
@@ -9,14 +10,8 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.core.checks import check_bool, check_number
-from fedsim.core.vectors import widened
+from fedsim.core.vectors import aligned_stack, widened
 from fedsim.optimizers.base import Memory, Optimizer
-
-BLOCK = 2**16
-"""Number of parameters of a large model for which AdamW computes all terms before it goes on to the next ones."""
-
-LARGE = 2**19
-"""AdamW computes in blocks for models with at least this many parameters."""
 
 
 @dataclass
@@ -63,30 +58,33 @@ class AdamW(Optimizer):
 
     @override
     def direction(self, gradient: Tensor, x: Tensor, memory: Memory) -> Tensor:
-        if x.shape[1] >= LARGE and x.device.type == "cpu" and type(self) is AdamW:
-            return self._direction_in_blocks(gradient, x, memory)
         gradient = widened(gradient)
         m, m_ones = self._mean("m", gradient, self.beta1, memory)
         v, v_ones = self._mean("v", gradient * gradient, self.beta2, memory)
         return self._decayed(m / m_ones.to(m) / ((v / v_ones.to(m)).sqrt() + self.eps), x)
 
-    def _direction_in_blocks(self, gradient: Tensor, x: Tensor, memory: Memory) -> Tensor:
-        """Return the bits of :meth:`direction`, but change ``m`` and ``v`` in place, a block at a time.
-
-        The formula as it is written makes 14 new vectors, and each passes through main memory. A block stays in the
-        processor's cache. ``experiments/benchmarks/large_model.py`` measures the time.
-        """
-        for name, beta in (("m_ones", self.beta1), ("v_ones", self.beta2)):
-            memory[name] = beta * memory[name] + (1 - beta)
-        m_ones, v_ones = memory["m_ones"].to(memory["m"]), memory["v_ones"].to(memory["m"])
-        direction = torch.empty_like(x)
-        vectors = gradient, x, memory["m"], memory["v"], direction
-        for g, part, m, v, out in zip(*(torch.split(each, BLOCK, dim=1) for each in vectors), strict=True):
-            g = widened(g)
-            m.mul_(self.beta1).add_((1 - self.beta1) * g)
-            v.mul_(self.beta2).add_((g * g).mul_(1 - self.beta2))
-            out.copy_(self._decayed((m / m_ones).div_((v / v_ones).sqrt_().add_(self.eps)), part))
-        return direction
+    @override
+    def fused_step(self, gradient: Tensor, x: Tensor, memory: Memory, lr: Tensor) -> Tensor | None:
+        # The formula as it is written makes 14 new vectors; see the rows with Adam in experiments/benchmarks.
+        if type(self) is not AdamW or "direction" in vars(self) or x.device.type != "cpu":
+            return None
+        m, v = memory["m"], memory["v"]
+        if not (x.dtype == gradient.dtype == m.dtype and m[0].is_contiguous() and v[0].is_contiguous()):
+            return None
+        k, new = len(gradient), aligned_stack(len(x), x).copy_(x)
+        m_ones = memory["m_ones"][:k, 0].mul_(self.beta1).add_(1 - self.beta1).tolist()
+        v_ones = memory["v_ones"][:k, 0].mul_(self.beta2).add_(1 - self.beta2).tolist()
+        # Torch computes its corrections from the number of steps. After infinitely many there are none, so that those
+        # of the memory can be put into the rate, eps and the decay.
+        steps = [torch.tensor(math.inf)]
+        for row, rate in enumerate(lr[:k, 0].tolist()):  # each client alone, to get the same bits in any stack
+            root = math.sqrt(v_ones[row])
+            torch._fused_adamw_(
+                [new[row]], [gradient[row].contiguous()], [m[row]], [v[row]], [], steps, lr=rate * root / m_ones[row],
+                beta1=self.beta1, beta2=self.beta2, weight_decay=self.weight_decay * m_ones[row] / root,
+                eps=self.eps * root, amsgrad=False, maximize=False,
+            )  # fmt: skip
+        return new
 
     def _mean(self, name: str, value: Tensor, beta: float, memory: Memory) -> tuple[Tensor, Tensor]:
         """Update the running means of ``value [n, d]`` and of the constant 1, and return both."""

@@ -54,6 +54,17 @@ class Optimizer:
         """
         return gradient
 
+    def fused_step(self, gradient: Tensor, x: Tensor, memory: Memory, lr: Tensor) -> Tensor | None:
+        """Return ``x - lr * direction(...)`` as a new tensor, if there is faster code for it; otherwise do nothing.
+
+        Args:
+            gradient: ``[k, d]``, of the first ``k`` clients. Only their rows of the result and of ``memory`` change.
+            x: the parameters before the step, ``[n, d]``.
+            memory: the memory of all ``n`` clients, which is changed in place.
+            lr: learning rates, ``[n, 1]``.
+        """
+        return None
+
 
 @dataclass
 class Nesterov(Optimizer):

@@ -22,7 +22,6 @@ from fedsim.core.vectors import RunningSum, weighted_sum
 from fedsim.data.partitions import Dirichlet
 from fedsim.devices import Faults
 from fedsim.devices.availability import Bernoulli
-from fedsim.optimizers import AdamW, adaptive
 from fedsim.pool import InlinePool
 from fedsim.simulation import large_models
 from fedsim.simulation.selection import Oort, Selection
@@ -224,17 +223,3 @@ def test_a_running_sum_rejects_weights_that_it_cannot_give() -> None:
     for vectors, weights in ((summands, [1, 1]), (summands[:1], [1])):
         with pytest.raises(ValueError, match="all waiting updates"):
             weighted_sum(vectors, weights)
-
-
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_adamw_has_the_same_bits_in_blocks(dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch) -> None:
-    x, *gradients = torch.randn(4, 2, 1000, generator=torch.Generator().manual_seed(0)).to(dtype)
-
-    def directions() -> list[Tensor]:
-        memory = AdamW().start(x)
-        return [*(AdamW().direction(each, x, memory) for each in gradients), *memory.values()]
-
-    whole = directions()
-    monkeypatch.setattr(adaptive, "LARGE", 1)
-    monkeypatch.setattr(adaptive, "BLOCK", 384)
-    torch.testing.assert_close(directions(), whole, rtol=0, atol=0)
