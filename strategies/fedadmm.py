@@ -44,6 +44,7 @@ from typing_extensions import override
 from fedsim import (
     ConfigError,
     Context,
+    Correction,
     Draw,
     Federation,
     Layout,
@@ -113,6 +114,10 @@ class AugmentedSGD(LocalSGD):
     def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
         """Return g + y, to which :class:`LocalSGD` adds the proximal term."""
         return super().direction(ctx, x, batch) + ctx.state["dual"]
+
+    def as_correction(self, ctx: Context) -> Correction | None:
+        """Declare the same direction for compiled steps."""
+        return Correction(plus=ctx.state["dual"])
 
     def finish(self, ctx: Context, x: Tensor) -> dict[str, Tensor]:
         """Store y^+ = y + rho (w^+ - theta) and w^+, and return Delta.

@@ -29,7 +29,18 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim import Context, Federation, LocalSGD, Reply, Round, Task, check_number, mean_direction, mean_steps
+from fedsim import (
+    Context,
+    Correction,
+    Federation,
+    LocalSGD,
+    Reply,
+    Round,
+    Task,
+    check_number,
+    mean_direction,
+    mean_steps,
+)
 
 from .fedavg import FedAvg
 
@@ -69,6 +80,10 @@ class MomentumSteps(LocalSGD):
         """Return beta g_i(x) + (1 - beta) g^t."""
         gradient = self.own_gradient(ctx, x, batch)
         return where_shared(ctx, self.beta * gradient + (1 - self.beta) * ctx.message["momentum"], gradient)
+
+    def as_correction(self, ctx: Context) -> Correction | None:
+        """Declare the same direction for compiled steps."""
+        return Correction(self.beta, plus=(1 - self.beta) * ctx.message["momentum"]) if ctx.private is None else None
 
 
 class FedAvgMomentum(FedAvg):

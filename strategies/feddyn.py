@@ -33,6 +33,7 @@ from torch import Tensor
 
 from fedsim import (
     Context,
+    Correction,
     Federation,
     Layout,
     LocalSGD,
@@ -67,6 +68,10 @@ class DynamicSteps(LocalSGD):
     def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
         """Return g_i(x) + alpha h_i, to which :class:`LocalSGD` adds the proximal term."""
         return super().direction(ctx, x, batch) + self.alpha * ctx.state["total"]
+
+    def as_correction(self, ctx: Context) -> Correction | None:
+        """Declare the same direction for compiled steps."""
+        return Correction(plus=self.alpha * ctx.state["total"])
 
     def finish(self, ctx: Context, x: Tensor) -> dict[str, Tensor]:
         """Set h_i <- h_i + Delta_i, and return Delta_i, or Delta_i + h_i."""

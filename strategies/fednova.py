@@ -54,6 +54,8 @@ def gradient_weights(steps: int, momentum: float, prox: float) -> list[float]:
 class FedNova(FedAvg):
     """FedAvg with normalised updates, so that clients with more local steps have no larger weight."""
 
+    needs_local_steps = True
+
     def __init__(self, local: LocalSGD | None = None, **settings: Any) -> None:
         super().__init__(local, **settings)
         self.jobs["train"].require_sgd("updates are divided by the weights of their gradients, which SGD alone defines")

@@ -30,6 +30,7 @@ from torch import Tensor
 
 from fedsim import (
     Context,
+    Correction,
     Federation,
     Layout,
     LocalSGD,
@@ -90,6 +91,10 @@ class ScaffoldSteps(LocalSGD):
     def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
         """Return g_i(y) - c_i + c."""
         return self.counted_gradient(ctx, x, batch) - ctx.state["control"] + ctx.message["control"]
+
+    def as_correction(self, ctx: Context) -> Correction | None:
+        """Declare the same direction for compiled steps."""
+        return Correction(minus=ctx.state["control"], plus=ctx.message["control"], total=self.gradient_sum)
 
     def finish(self, ctx: Context, x: Tensor) -> dict[str, Tensor]:
         """Store c_i^+, and return Delta_i and c_i^+ - c_i."""

@@ -32,6 +32,7 @@ from typing_extensions import override
 
 from fedsim import (
     Context,
+    Correction,
     Federation,
     LocalSGD,
     PlainStep,
@@ -68,6 +69,11 @@ class ScaffoldMomentumSteps(ScaffoldSteps):
         """Return beta (g_i(x) - c_i) + (beta c + (1 - beta) g^t)."""
         gradient = self.counted_gradient(ctx, x, batch)
         return where_shared(ctx, self.beta * (gradient - ctx.state["control"]) + ctx.message["correction"], gradient)
+
+    def as_correction(self, ctx: Context) -> Correction | None:
+        """Declare the same direction for compiled steps."""
+        shared = Correction(self.beta, ctx.state["control"], ctx.message["correction"], self.gradient_sum)
+        return shared if ctx.private is None else None
 
 
 class ScaffoldMomentum(Scaffold):

@@ -10,8 +10,8 @@ different numbers of local steps. They are sorted by this number, largest first,
 training are always the first ``ctx.running`` rows.
 """
 
-from fedsim.client.context import Context, StepTerms, TensorSpec
+from fedsim.client.context import Context, Correction, StepTerms, TensorSpec
 from fedsim.client.loss import LossContext, ModelOnBatch
 from fedsim.client.sgd import LocalSGD
 
-__all__ = ["Context", "LocalSGD", "LossContext", "ModelOnBatch", "StepTerms", "TensorSpec"]
+__all__ = ["Context", "Correction", "LocalSGD", "LossContext", "ModelOnBatch", "StepTerms", "TensorSpec"]

@@ -39,6 +39,19 @@ class StepTerms(NamedTuple):
         return self != StepTerms()
 
 
+class Correction(NamedTuple):
+    """A direction of the form ``scale * (g - minus) + plus``, with ``g`` the gradient of a step.
+
+    The vectors are ``[n, d]`` or None, and ``minus`` and ``plus`` are the same in all steps of a task.
+    """
+
+    scale: float = 1.0
+    minus: Tensor | None = None
+    plus: Tensor | None = None
+    total: Tensor | None = None
+    """Each step adds its ``g`` to this tensor, in place."""
+
+
 ExampleChange = Callable[[Tensor, Callable[[Tensor], Tensor]], Tensor]
 """A function that returns changed examples ``[n, ...]``. Its arguments are the examples, and a function that returns
 the gradient of the loss with respect to such examples."""
@@ -194,7 +207,7 @@ class Context(ABC):
         k = self.running
         return torch.cat([torch.addcmul(x[:k], self.lr[:k], direction[:k], value=-1.0), x[k:]])
 
-    # The trainer overrides the next three methods with faster ones, which never store a gradient.
+    # The trainer overrides the next four methods with faster ones, which never store a gradient.
 
     def descend(self, x: Tensor, batch: Any) -> None:
         """Make one plain step in place: ``x <- x - lr * grad(x, batch)``."""
@@ -211,6 +224,13 @@ class Context(ABC):
         for batch in self.batches():
             self.descend(x, batch)
         return x
+
+    def descend_corrected(self, x: Tensor, terms: StepTerms, declare: Callable[[], Correction | None]) -> Tensor | None:
+        """Make all steps from ``x`` on along the direction that ``declare`` returns, and return the final parameters.
+
+        If the steps must be made one by one, this method changes nothing and returns None.
+        """
+        return None
 
     def whole_update(self, terms: StepTerms) -> Tensor | None:
         """Make all steps of :class:`LocalSGD` from ``start`` on, and return the change of the parameters ``[n, d]``.

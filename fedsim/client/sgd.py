@@ -5,7 +5,8 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
-from functools import cache
+from functools import cache, partial
+from inspect import isfunction
 from typing import Any, ClassVar, TypeGuard, TypeVar
 
 import numpy as np
@@ -14,7 +15,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from typing_extensions import override
 
-from fedsim.client.context import Context, StepTerms, TensorSpec
+from fedsim.client.context import Context, Correction, StepTerms, TensorSpec
 from fedsim.client.loss import LossContext
 from fedsim.core.checks import (
     check_bool,
@@ -294,10 +295,13 @@ class LocalSGD(Overridable):
 
     def make_steps(self, ctx: Context, x: Tensor) -> Tensor:
         """Make all steps from ``x [n, d]`` on, and return the final parameters ``[n, d]``; may overwrite ``x``."""
+        end = None
         if self.uses_sgd and not self.redefines(LocalSGD, "one_step", "direction", "apply_gradient"):
             end = ctx.descend_all(x, self._terms())
-            if end is not None:
-                return end
+        elif self.uses_sgd and self._is_declared():
+            end = ctx.descend_corrected(x, self._terms(), partial(self.as_correction, ctx))
+        if end is not None:
+            return end
         memory = self.optimizer.start(x)
         if self.keep_optimizer:
             for name, each in ctx.state.items():
@@ -336,6 +340,8 @@ class LocalSGD(Overridable):
         if self.momentum:
             g = memory["v"] = self.momentum * memory["v"] + g if "v" in memory else g
         if not self.uses_sgd:
+            if (new := self.optimizer.fused_step(g[: ctx.running], x, memory, ctx.lr)) is not None:
+                return new
             g = self._optimizer_direction(ctx, x, g, memory)
         return ctx.step_along(x, g)
 
@@ -356,6 +362,33 @@ class LocalSGD(Overridable):
     def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
         """Return the direction ``[n, d]`` in which one step descends from ``x``: the gradient over the batch."""
         return ctx.grad(x, batch)
+
+    def as_correction(self, ctx: Context) -> Correction | None:
+        """Return :meth:`direction` as a :class:`Correction` of the plain gradient; None if it has no such form.
+
+        This is optional, and only makes a rule faster: compiled code can then make all steps of a task in one call,
+        without :meth:`direction`. It is called after :meth:`begin`. A class that overrides ``direction``, or another
+        method that is part of it, switches this off, unless it defines ``as_correction`` again.
+        """
+        return None
+
+    def _is_declared(self) -> bool:
+        """Return whether :meth:`as_correction` describes all code that the steps would call."""
+        classes = type(self).__mro__
+        owner = next(each for each in classes if "as_correction" in vars(each))
+        if "direction" not in vars(owner) or self.redefines(LocalSGD, "one_step", "apply_gradient", "client_loss"):
+            return False
+        # Any method that a declaring class adds may be part of its direction.
+        declaring = [each for each in owner.__mro__ if "as_correction" in vars(each) and each is not LocalSGD]
+        added = {name for each in declaring for name, value in vars(each).items() if isfunction(value)}
+        names = {"direction", "as_correction"} | (added - set(dir(LocalSGD)))
+        for each in classes:
+            defined, originals = names & vars(each).keys(), vars(each).get("_originals")
+            if defined and each not in (*declaring, LocalSGD):
+                return False
+            if originals is not None and any(vars(each)[name] is not originals.get(name) for name in defined):
+                return False  # a function was assigned to a class of fedsim
+        return not names & vars(self).keys()
 
     def client_loss(self, module: nn.Module, batch: Any, client: LossContext) -> Tensor:
         """Return the loss of one client over a mini-batch, in torch operations: the problem's loss.

@@ -5,11 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+import torch
 from torch import Tensor
 from typing_extensions import override
 
 from fedsim.client import Context, LocalSGD
 from fedsim.core.checks import check_number
+from fedsim.core.vectors import aligned_stack
 
 
 @dataclass
@@ -49,4 +51,5 @@ class SAM(LocalSGD):
             return gradient
         # The norm of a tiny gradient is 0, because its squares are. Dividing by less than 1e-12 could make a huge step.
         norm = gradient.norm(dim=-1, keepdim=True).clamp_min(1e-12)
-        return super().direction(ctx, x + self.rho * (gradient / norm), batch)
+        uphill = torch.div(gradient, norm, out=aligned_stack(len(x), x)).mul_(self.rho).add_(x)
+        return super().direction(ctx, uphill, batch)

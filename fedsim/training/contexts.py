@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.client import Context, LocalSGD, StepTerms
+from fedsim.client import Context, Correction, LocalSGD, StepTerms
 from fedsim.client.context import ConvexBound, ExampleChange, ExampleChoice
 from fedsim.core.randomness import Draw, Randomness
 from fedsim.core.vectors import aligned_stack, is_aligned
@@ -352,6 +352,17 @@ class NativeContext(EngineContext):
             x = aligned_stack(len(x), x).copy_(x)
         self._engine.descend_all(x, self._stack_batches.blocks(x), self.lr, self._start_like(x), terms)
         self.step = int(self.steps[0]) - 1  # the first task has the most steps
+        return x
+
+    @override
+    def descend_corrected(self, x: Tensor, terms: StepTerms, declare: Callable[[], Correction | None]) -> Tensor | None:
+        correction = declare()
+        if correction is None or not self._engine.can_correct(x, terms, correction):
+            return None
+        x = aligned_stack(len(x), x).copy_(x)  # steps that are made one by one do not change `x` either
+        blocks = self._stack_batches.blocks(x)
+        self._engine.descend_corrected(x, blocks, self.lr, self._start_like(x), terms, correction)
+        self.step = int(self.steps[0]) - 1
         return x
 
     @override

@@ -261,6 +261,7 @@ NO_HOOKS = {
     "trains_alone",
     "training_functions",
     "client_loss",  # needs a torch module, and has tests of its own
+    "as_correction",  # only called together with a direction of the same class
 }
 """Public methods of a local rule that are for strategies and trainers to call."""
 

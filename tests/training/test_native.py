@@ -344,7 +344,11 @@ def test_a_module_that_is_missing_or_of_another_text_is_not_used(monkeypatch: py
         ),
         ("import_module", missing, "there was no C compiler when fedsim was installed"),
         ("import_module", of_another_processor, "the compiled module cannot be loaded: wrong ELF class"),
-        ("import_module", lambda name: SimpleNamespace(REVISION=3, variants=list), "the processor has no AVX2"),
+        (
+            "import_module",
+            lambda name: SimpleNamespace(REVISION=built.REVISION, variants=list),
+            "the processor has no AVX2",
+        ),
     ):
         with monkeypatch.context() as patch:
             patch.setattr(built, name, value)

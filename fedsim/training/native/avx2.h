@@ -3,15 +3,25 @@
 #define VARIANT(name) name##_avx2
 #define FOR_VARIANT __attribute__((target("avx2,fma")))
 #define INLINE static inline __attribute__((always_inline, target("avx2,fma")))
-/* Most rows, and most blocks of sixteen columns, of a tile of results that stays in registers. */
-#define TILE_ROWS 3
-#define TILE_BLOCKS 2
+/* The largest tiles of results. Each keeps twelve of the sixteen registers for its sums, and needs three for factors. */
+#define DOT_ROWS 2
+#define DOT_OUTPUTS 6
+#define SUM_ROWS 6
+#define SUM_BLOCKS 1
 
 typedef struct {
     __m256 a, b;
 } VARIANT(lanes);
 #define LANES VARIANT(lanes)
 #define EACH(made_a, made_b) ((LANES){made_a, made_b})
+
+/* A part is the lanes of one register. */
+#define PARTS 2
+#define PART __m256
+#define part_zero _mm256_setzero_ps
+#define part_load _mm256_loadu_ps
+#define part_multiply_add _mm256_fmadd_ps
+#define joined EACH
 
 static const int32_t first_of_avx2[32] = {-1, -1, -1, -1, -1, -1, -1, -1, -1, -1, -1, -1, -1, -1, -1, -1};
 /* The mask of the first `count` lanes, from lane `from` on. */
@@ -21,6 +31,8 @@ INLINE __m256i VARIANT(mask)(int count, int from) {
 
 INLINE LANES VARIANT(load)(const float *from) { return EACH(_mm256_loadu_ps(from), _mm256_loadu_ps(from + 8)); }
 INLINE LANES VARIANT(load_first)(const float *from, int count) {
+    if (count == 16)
+        return VARIANT(load)(from);
     return EACH(_mm256_maskload_ps(from, VARIANT(mask)(count, 0)),
                 _mm256_maskload_ps(from + 8, VARIANT(mask)(count, 8)));
 }
@@ -29,6 +41,10 @@ INLINE void VARIANT(store)(float *to, LANES x) {
     _mm256_storeu_ps(to + 8, x.b);
 }
 INLINE void VARIANT(store_first)(float *to, int count, LANES x) {
+    if (count == 16) { /* AMD's processors need dozens of cycles for a store with a mask */
+        VARIANT(store)(to, x);
+        return;
+    }
     _mm256_maskstore_ps(to, VARIANT(mask)(count, 0), x.a);
     _mm256_maskstore_ps(to + 8, VARIANT(mask)(count, 8), x.b);
 }

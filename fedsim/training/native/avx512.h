@@ -3,12 +3,22 @@
 #define VARIANT(name) name##_avx512
 #define FOR_VARIANT __attribute__((target("avx512f,avx512dq,avx512vl,avx2,fma")))
 #define INLINE static inline __attribute__((always_inline, target("avx512f,avx512dq,avx512vl,avx2,fma")))
-/* Most rows, and most blocks of sixteen columns, of a tile of results that stays in registers. */
-#define TILE_ROWS 5
-#define TILE_BLOCKS 5
+/* The largest tiles of results. Each keeps 25 of the 32 registers for its sums, and needs six for factors. */
+#define DOT_ROWS 5
+#define DOT_OUTPUTS 5
+#define SUM_ROWS 5
+#define SUM_BLOCKS 5
 
 typedef __m512 VARIANT(lanes);
 #define LANES VARIANT(lanes)
+
+/* A part is the lanes of one register. */
+#define PARTS 1
+#define PART __m512
+#define part_zero _mm512_setzero_ps
+#define part_load _mm512_loadu_ps
+#define part_multiply_add _mm512_fmadd_ps
+#define joined(first, last) (first)
 
 INLINE LANES VARIANT(load)(const float *from) { return _mm512_loadu_ps(from); }
 INLINE LANES VARIANT(load_first)(const float *from, int count) {

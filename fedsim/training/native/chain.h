@@ -3,8 +3,8 @@
 #pragma once
 #include <stdint.h>
 
-/* Increase this number, and REVISION in __init__.py, when the bits of results or a function's arguments change. */
-#define REVISION 3
+/* Increase this number, and REVISION in loading.py, when the bits of results or a function's arguments change. */
+#define REVISION 4
 
 enum activation { NO_ACTIVATION, RELU, TANH };
 enum loss { CROSS_ENTROPY, BINARY, SQUARED };
@@ -31,6 +31,14 @@ typedef struct {
     float weight_decay, prox, momentum;
 } extras_t;
 
+/* A local rule's change of each gradient g to scale * (g - minus) + plus. The vectors are [clients, parameters], and each
+ * may be NULL. */
+typedef struct {
+    float scale;
+    const float *minus, *plus;
+    float *total; /* each g is added to it */
+} correction_t;
+
 /* The arguments of train(): some local steps of several clients. Clients with more steps come first. */
 typedef struct {
     int64_t clients, steps, size;
@@ -48,6 +56,7 @@ typedef struct {
     int64_t subtracts_start;  /* whether to subtract `start` from x after the steps */
     uint8_t *finite;          /* [clients], written with `subtracts_start`: whether the difference is finite */
     const extras_t *extras;   /* NULL for plain steps */
+    const correction_t *correction; /* NULL for none; needs `extras` without a limit of the norm */
     float *velocity;          /* [clients, x_stride], with momentum; 0 before a client's first step */
     int (*interrupted)(void); /* returns whether to stop */
 } training_t;

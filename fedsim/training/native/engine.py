@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.client import StepTerms
+from fedsim.client import Correction, StepTerms
 from fedsim.problems.layers import Chain
 from fedsim.training.batches import Batch, Block
 from fedsim.training.interfaces import MAX_CLIENTS, MIN_CLIENTS, Engine
@@ -25,6 +25,8 @@ ACTIVATIONS = (None, "relu", "tanh")
 
 NO_TERMS = (0, 0.0, 0.0, 0.0, 0.0, 0)
 """The result of :func:`_terms_for_c` for plain steps, which only subtract the gradient times the learning rate."""
+
+NO_CORRECTION = (0, 1.0, 0, 0, 0)
 
 
 class NativeEngine(Engine):
@@ -107,6 +109,28 @@ class NativeEngine(Engine):
         for block in blocks:
             self._run(block, x, lr, start=start, terms=_terms_for_c(terms, velocity))
 
+    def descend_corrected(
+        self, x: Tensor, blocks: Iterable[Block], lr: Tensor, start: Tensor, terms: StepTerms, correction: Correction
+    ) -> None:
+        """Make all local steps of a stack in place, with a correction for which :meth:`can_correct` is true.
+
+        The other arguments are those of :meth:`descend_all`.
+        """
+        velocity = self._velocity(x, terms)
+        vectors = [_address(each)[0] for each in (correction.minus, correction.plus, correction.total)]
+        for block in blocks:
+            self._run(
+                block, x, lr, start=start, terms=_terms_for_c(terms, velocity),
+                correction=(1, correction.scale, *vectors),
+            )  # fmt: skip
+
+    @staticmethod
+    def can_correct(x: Tensor, terms: StepTerms, correction: Correction) -> bool:
+        """Return whether C can apply a correction to the steps of the stack ``x``. It does not check the vectors."""
+        vectors = [each for each in (correction.minus, correction.plus, correction.total) if each is not None]
+        are_dense = all(each.shape == x.shape and each.dtype == x.dtype and each.is_contiguous() for each in vectors)
+        return are_dense and terms.clip is None  # the norm would be that of the corrected gradient
+
     def update(self, x: Tensor, blocks: Iterable[Block], lr: Tensor, start: Tensor, terms: StepTerms) -> list[bool]:
         """Make all local steps from ``start`` on, and write the change of the parameters into ``x [n, d]``.
 
@@ -141,7 +165,7 @@ class NativeEngine(Engine):
     def _run(
         self, block: Block, x: Tensor, lr: Tensor | None = None, out: Tensor | None = None,
         start: Tensor | None = None, from_start: bool = False, finite: Tensor | None = None,
-        terms: tuple[float, ...] = NO_TERMS,
+        terms: tuple[float, ...] = NO_TERMS, correction: tuple[float, ...] = NO_CORRECTION,
     ) -> None:  # fmt: skip
         """Call C for a block of steps.
 
@@ -155,6 +179,7 @@ class NativeEngine(Engine):
             finite: ``[n]``, bool. If given, ``start`` is subtracted from ``x`` after the steps, and ``finite`` receives
                 for each client whether the difference is finite.
             terms: result of :func:`_terms_for_c`.
+            correction: whether there is one, its scale, and the addresses of its three vectors.
         """
         scale = (block.scale if self._loss_factor == 1 else self._loss_factor * block.scale).contiguous()
         examples = block.examples.to(torch.int64).contiguous()
@@ -165,6 +190,7 @@ class NativeEngine(Engine):
         compiled().train(
             self._chain, tuple(examples.shape), (examples.data_ptr(), scale.data_ptr(), block.running.data_ptr()),
             0 if rates is None else rates.data_ptr(), _address(x), _address(out), (*_address(start), *ends), terms,
+            correction,
         )  # fmt: skip
 
     def _check(self, x: Tensor, clients: int) -> None:

@@ -30,27 +30,38 @@
  * the result is added to `out`. */
 INLINE void VARIANT(dot_tile)(int rows, int outputs, const float *const *a, const float *w, int64_t w_stride,
                               int64_t first, int64_t length, float *out, int64_t out_stride) {
-    LANES total[TILE_ROWS][TILE_BLOCKS];
+    /* The lanes are independent. With one register of them at a time, a tile of twice the size fits. */
+    PART parts[PARTS][DOT_ROWS][DOT_OUTPUTS];
+    const int64_t end = first + length, i = end - length % 16;
+    UNROLL
+    for (int part = 0; part < PARTS; part++) {
+        UNROLL
+        for (int m = 0; m < rows; m++) {
+            UNROLL
+            for (int n = 0; n < outputs; n++)
+                parts[part][m][n] = part_zero();
+        }
+        for (int64_t k = first + part * 16 / PARTS; k < i; k += 16) {
+            PART left[DOT_ROWS];
+            UNROLL
+            for (int m = 0; m < rows; m++)
+                left[m] = part_load(a[m] + k);
+            UNROLL
+            for (int n = 0; n < outputs; n++) {
+                PART right = part_load(w + n * w_stride + k);
+                __asm__("" : "+v"(right)); /* or the compiler loads it again for each row */
+                UNROLL
+                for (int m = 0; m < rows; m++)
+                    parts[part][m][n] = part_multiply_add(left[m], right, parts[part][m][n]);
+            }
+        }
+    }
+    LANES total[DOT_ROWS][DOT_OUTPUTS];
     UNROLL
     for (int m = 0; m < rows; m++) {
         UNROLL
         for (int n = 0; n < outputs; n++)
-            total[m][n] = broadcast(0.0f);
-    }
-    int64_t i = first;
-    const int64_t end = first + length;
-    for (; i + 16 <= end; i += 16) {
-        LANES right[TILE_BLOCKS];
-        UNROLL
-        for (int n = 0; n < outputs; n++)
-            right[n] = load(w + n * w_stride + i);
-        UNROLL
-        for (int m = 0; m < rows; m++) {
-            LANES left = load(a[m] + i);
-            UNROLL
-            for (int n = 0; n < outputs; n++)
-                total[m][n] = multiply_add(left, right[n], total[m][n]);
-        }
+            total[m][n] = joined(parts[0][m][n], parts[PARTS - 1][m][n]);
     }
     if (i < end) {
         int rest = (int)(end - i);
@@ -75,7 +86,7 @@ INLINE void VARIANT(dot_tile)(int rows, int outputs, const float *const *a, cons
 INLINE void VARIANT(sum_tile)(int rows, int blocks, int some, int subtracts, const float *a, int64_t a_row_stride,
                               int64_t a_term_stride, int64_t terms, const float *const *b, int64_t column, float *out,
                               int64_t out_stride) {
-    LANES total[TILE_ROWS][TILE_BLOCKS];
+    LANES total[SUM_ROWS][SUM_BLOCKS];
     UNROLL
     for (int m = 0; m < rows; m++) {
         UNROLL
@@ -83,7 +94,7 @@ INLINE void VARIANT(sum_tile)(int rows, int blocks, int some, int subtracts, con
             total[m][n] = broadcast(0.0f);
     }
     for (int64_t k = 0; k < terms; k++) {
-        LANES right[TILE_BLOCKS];
+        LANES right[SUM_BLOCKS];
         const float *row = b[k] + column;
         UNROLL
         for (int n = 0; n < blocks; n++)
@@ -110,12 +121,19 @@ INLINE void VARIANT(sum_tile)(int rows, int blocks, int some, int subtracts, con
     }
 }
 
-#if TILE_ROWS == 5 && TILE_BLOCKS == 5
-#define EACH_ROWS(TILE, n) TILE(1, n) TILE(2, n) TILE(3, n) TILE(4, n) TILE(5, n)
-#define EACH_TILE(TILE) EACH_ROWS(TILE, 1) EACH_ROWS(TILE, 2) EACH_ROWS(TILE, 3) EACH_ROWS(TILE, 4) EACH_ROWS(TILE, 5)
-#else
-#define EACH_ROWS(TILE, n) TILE(1, n) TILE(2, n) TILE(3, n)
-#define EACH_TILE(TILE) EACH_ROWS(TILE, 1) EACH_ROWS(TILE, 2)
+/* EACH_ROWS(rows, TILE, n) expands to TILE(1, n) ... TILE(rows, n), and EACH_TILE to all tiles up to a size. */
+#ifndef EACH_TILE
+#define ROWS_2(TILE, n) TILE(1, n) TILE(2, n)
+#define ROWS_3(TILE, n) ROWS_2(TILE, n) TILE(3, n)
+#define ROWS_5(TILE, n) ROWS_3(TILE, n) TILE(4, n) TILE(5, n)
+#define ROWS_6(TILE, n) ROWS_5(TILE, n) TILE(6, n)
+#define COLUMNS_1(ROWS, TILE) ROWS(TILE, 1)
+#define COLUMNS_4(ROWS, TILE) ROWS(TILE, 1) ROWS(TILE, 2) ROWS(TILE, 3) ROWS(TILE, 4)
+#define COLUMNS_5(ROWS, TILE) COLUMNS_4(ROWS, TILE) ROWS(TILE, 5)
+#define COLUMNS_6(ROWS, TILE) COLUMNS_5(ROWS, TILE) ROWS(TILE, 6)
+#define NUMBERED(name, number) name##number
+#define EACH_ROWS(rows, TILE, n) NUMBERED(ROWS_, rows)(TILE, n)
+#define EACH_TILE(rows, columns, TILE) NUMBERED(COLUMNS_, columns)(NUMBERED(ROWS_, rows), TILE)
 #endif
 
 static inline int64_t VARIANT(lesser)(int64_t a, int64_t b) { return a < b ? a : b; }
@@ -128,16 +146,16 @@ FOR_VARIANT static void VARIANT(product)(const float *const *a, int64_t rows, co
         const int64_t span = VARIANT(lesser)(length - first, SPAN);
         for (int64_t chunk = 0; chunk < rows; chunk += CHUNK) {
             const int64_t end = VARIANT(lesser)(rows, chunk + CHUNK);
-            for (int64_t n = 0; n < outputs; n += TILE_BLOCKS) {
-                for (int64_t m = chunk; m < end; m += TILE_ROWS) {
+            for (int64_t n = 0; n < outputs; n += DOT_OUTPUTS) {
+                for (int64_t m = chunk; m < end; m += DOT_ROWS) {
                     const float *right = w + n * length;
                     float *to = out + m * out_stride + n;
-                    switch (8 * VARIANT(lesser)(end - m, TILE_ROWS) + VARIANT(lesser)(outputs - n, TILE_BLOCKS)) {
+                    switch (8 * VARIANT(lesser)(end - m, DOT_ROWS) + VARIANT(lesser)(outputs - n, DOT_OUTPUTS)) {
 #define TILE(i, j)                                                                                                     \
     case 8 * i + j:                                                                                                    \
         VARIANT(dot_tile)(i, j, a + m, right, length, first, span, to, out_stride);                                    \
         break;
-                        EACH_TILE(TILE)
+                        EACH_TILE(DOT_ROWS, DOT_OUTPUTS, TILE)
 #undef TILE
                     }
                 }
@@ -149,17 +167,17 @@ FOR_VARIANT static void VARIANT(product)(const float *const *a, int64_t rows, co
 /* Compute sum_tile() for all tiles of out [rows, columns]. */
 INLINE void VARIANT(tiles)(int subtracts, const float *a, int64_t a_row_stride, int64_t a_term_stride, int64_t terms,
                            const float *const *b, int64_t rows, int64_t columns, float *out, int64_t out_stride) {
-    for (int64_t m = 0; m < rows; m += TILE_ROWS) {
-        int64_t some_rows = VARIANT(lesser)(rows - m, TILE_ROWS), n = 0;
+    for (int64_t m = 0; m < rows; m += SUM_ROWS) {
+        int64_t some_rows = VARIANT(lesser)(rows - m, SUM_ROWS), n = 0;
         const float *left = a + m * a_row_stride;
         float *to = out + m * out_stride;
-        for (; n + 16 <= columns; n += 16 * TILE_BLOCKS) {
-            switch (8 * some_rows + VARIANT(lesser)((columns - n) / 16, TILE_BLOCKS)) {
+        for (; n + 16 <= columns; n += 16 * SUM_BLOCKS) {
+            switch (8 * some_rows + VARIANT(lesser)((columns - n) / 16, SUM_BLOCKS)) {
 #define TILE(i, j)                                                                                                     \
     case 8 * i + j:                                                                                                    \
         VARIANT(sum_tile)(i, j, 0, subtracts, left, a_row_stride, a_term_stride, terms, b, n, to, out_stride);         \
         break;
-                EACH_TILE(TILE)
+                EACH_TILE(SUM_ROWS, SUM_BLOCKS, TILE)
 #undef TILE
             }
         }
@@ -171,7 +189,7 @@ INLINE void VARIANT(tiles)(int subtracts, const float *a, int64_t a_row_stride, 
         VARIANT(sum_tile)(i, 1, (int)(columns - n), subtracts, left, a_row_stride, a_term_stride, terms, b, n, to,     \
                           out_stride);                                                                                 \
         break;
-                EACH_ROWS(TILE, 1)
+                EACH_ROWS(SUM_ROWS, TILE, 1)
 #undef TILE
             }
         }
@@ -182,7 +200,7 @@ INLINE void VARIANT(tiles)(int subtracts, const float *a, int64_t a_row_stride, 
 INLINE void VARIANT(sums)(int subtracts, const float *a, int64_t a_row_stride, int64_t a_term_stride, int64_t terms,
                           const float *const *b, int64_t rows, int64_t columns, float *out, int64_t out_stride,
                           stripe_t *stripe) {
-    if (terms * columns <= STRIPE || rows <= 4 * TILE_ROWS) {
+    if (terms * columns <= STRIPE || rows <= 4 * SUM_ROWS) {
         VARIANT(tiles)(subtracts, a, a_row_stride, a_term_stride, terms, b, rows, columns, out, out_stride);
         return;
     }

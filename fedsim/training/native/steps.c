@@ -226,18 +226,22 @@ static int interrupted(void) {
 
 static PyObject *train(PyObject *module, PyObject *args) {
     PyObject *capsule;
-    unsigned long long rows, scale, running, rate, x, out, start, finite, velocity;
+    unsigned long long rows, scale, running, rate, x, out, start, finite, velocity, minus, plus, total;
     long long clients, steps, size, x_stride, out_stride, start_stride, copies_start, subtracts_start, has_extras;
+    long long is_corrected;
+    float factor;
     extras_t extras;
-    if (!PyArg_ParseTuple(args, "O(LLL)(KKK)K(KL)(KL)(KLLLK)(LffffK)", &capsule, &steps, &clients, &size, &rows, &scale,
-                          &running, &rate, &x, &x_stride, &out, &out_stride, &start, &start_stride, &copies_start,
-                          &subtracts_start, &finite, &has_extras, &extras.clip, &extras.weight_decay, &extras.prox,
-                          &extras.momentum, &velocity)) {
+    if (!PyArg_ParseTuple(args, "O(LLL)(KKK)K(KL)(KL)(KLLLK)(LffffK)(LfKKK)", &capsule, &steps, &clients, &size, &rows,
+                          &scale, &running, &rate, &x, &x_stride, &out, &out_stride, &start, &start_stride,
+                          &copies_start, &subtracts_start, &finite, &has_extras, &extras.clip, &extras.weight_decay,
+                          &extras.prox, &extras.momentum, &velocity, &is_corrected, &factor, &minus, &plus, &total)) {
         return NULL;
     }
     const prepared_t *prepared = PyCapsule_GetPointer(capsule, CAPSULE_NAME);
     if (!prepared)
         return NULL;
+    const correction_t correction = {factor, (const float *)(uintptr_t)minus, (const float *)(uintptr_t)plus,
+                                     (float *)(uintptr_t)total};
     const training_t training = {
         .clients = clients,
         .steps = steps,
@@ -255,7 +259,8 @@ static PyObject *train(PyObject *module, PyObject *args) {
         .copies_start = copies_start,
         .subtracts_start = subtracts_start,
         .finite = (uint8_t *)(uintptr_t)finite,
-        .extras = has_extras ? &extras : NULL,
+        .extras = has_extras || is_corrected ? &extras : NULL,
+        .correction = is_corrected ? &correction : NULL,
         .velocity = (float *)(uintptr_t)velocity,
         .interrupted = interrupted,
     };
@@ -363,7 +368,8 @@ static PyMethodDef methods[] = {
     {"train", train, METH_VARARGS,
      "train(chain, (steps, clients, size), (rows, scale, running), rate, (x, stride), (out, stride), (start, stride, "
      "copies_start, subtracts_start, finite), "
-     "(has_extras, clip, weight_decay, prox, momentum, velocity)): see training_t."},
+     "(has_extras, clip, weight_decay, prox, momentum, velocity), (is_corrected, scale, minus, plus, total)): "
+     "see training_t."},
     {"forward", forward, METH_VARARGS,
      "forward((variant, (inputs, outputs, weight, bias), size, x, (a, stride)), out): out [size, padded outputs] = "
      "a W^T + b."},

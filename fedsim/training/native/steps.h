@@ -214,6 +214,34 @@ FOR_VARIANT static void VARIANT(step_with_extras)(float *x, const float *gradien
     }
 }
 
+/* The same after a correction of the gradient, for the client whose vectors begin at `first`. Products and sums are
+ * rounded one by one, as by torch in the rule's direction() and in LocalSGD.apply_gradient(), which gives their bits. */
+FOR_VARIANT static void VARIANT(corrected_step)(float *x, const float *gradient, const float *start, float *velocity,
+                                                float rate, extras_t extras, correction_t by, int64_t first,
+                                                int64_t length) {
+    for (int64_t i = 0; i < length; i += 16) {
+        const int some = (int)VARIANT(lesser)(length - i, 16);
+        const LANES here = load_first(x + i, some);
+        LANES g = load_first(gradient + i, some);
+        if (by.total)
+            store_first(by.total + first + i, some, add(load_first(by.total + first + i, some), g));
+        if (by.minus)
+            g = subtract(g, load_first(by.minus + first + i, some));
+        g = multiply(broadcast(by.scale), g);
+        if (by.plus)
+            g = add(g, load_first(by.plus + first + i, some));
+        if (extras.weight_decay)
+            g = add(g, multiply(broadcast(extras.weight_decay), here));
+        if (extras.prox)
+            g = add(g, multiply(broadcast(extras.prox), subtract(here, load_first(start + i, some))));
+        if (velocity) {
+            g = add(multiply(broadcast(extras.momentum), load_first(velocity + i, some)), g);
+            store_first(velocity + i, some, g);
+        }
+        store_first(x + i, some, multiply_add(broadcast(-rate), g, here));
+    }
+}
+
 /* x <- x - start. Returns whether the whole result is finite. */
 INLINE uint8_t VARIANT(subtract_start)(float *x, const float *start, int64_t length) {
     LANES zero_if_finite = broadcast(0.0f);
@@ -248,8 +276,13 @@ FOR_VARIANT static int VARIANT(train)(const chain_t *chain, const training_t *tr
             }
             if (training->extras) {
                 VARIANT(step)(chain, x, scratch->gradient, training->rows + at, scale, size, scratch);
-                VARIANT(step_with_extras)(x, scratch->gradient, start, velocity, training->rate[client],
-                                          training->extras, length);
+                if (training->correction) {
+                    VARIANT(corrected_step)(x, scratch->gradient, start, velocity, training->rate[client],
+                                            *training->extras, *training->correction, client * length, length);
+                } else {
+                    VARIANT(step_with_extras)(x, scratch->gradient, start, velocity, training->rate[client],
+                                              training->extras, length);
+                }
                 continue;
             }
             if (training->rate) {
@@ -283,10 +316,16 @@ FOR_VARIANT static int VARIANT(train)(const chain_t *chain, const training_t *tr
 #undef power_of_two
 #undef lane_sum
 #undef UNROLL
-#undef EACH_ROWS
-#undef EACH_TILE
-#undef TILE_ROWS
-#undef TILE_BLOCKS
+#undef DOT_ROWS
+#undef DOT_OUTPUTS
+#undef SUM_ROWS
+#undef SUM_BLOCKS
+#undef PARTS
+#undef PART
+#undef part_zero
+#undef part_load
+#undef part_multiply_add
+#undef joined
 #undef LANES
 #undef VARIANT
 #undef FOR_VARIANT

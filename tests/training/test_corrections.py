@@ -1,0 +1,129 @@
+"""A rule that declares its direction is trained by one call of C, with the results of single steps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+import fedsim
+from fedsim import Context, Correction, LocalSGD
+from fedsim.data.partitions import Dirichlet
+from fedsim.local_rules import SAM
+from fedsim.strategies.fedadmm import FedADMM
+from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.fedavg_m import FedAvgMomentum, FedAvgMomentumVR
+from fedsim.strategies.feddyn import FedDyn
+from fedsim.strategies.scaffold import Scaffold, ScaffoldSteps
+from fedsim.strategies.scaffold_m import ScaffoldMomentum, ScaffoldMomentumVR
+from fedsim.training.native import NativeEngine, instruction_sets
+
+pytestmark = pytest.mark.skipif(not instruction_sets(), reason="was not built, or this processor has no AVX2")
+
+LOCAL = LocalSGD(batch_size=4, epochs=2)
+EXTRAS = LOCAL.replace(momentum=0.5, weight_decay=0.01, prox=0.1, lr=0.03)
+
+
+@pytest.fixture
+def calls(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Gets an entry for each stack that C trains with a correction."""
+    made, usual = [], NativeEngine.descend_corrected
+    monkeypatch.setattr(NativeEngine, "descend_corrected", lambda *given: (made.append(1), usual(*given))[1])
+    return made
+
+
+def simulate(strategy: fedsim.Strategy, **settings: Any) -> dict[str, Tensor]:
+    """Train clients of different sizes, so that they make different numbers of steps."""
+    torch.manual_seed(0)
+    data = torch.randn(120, 21), torch.arange(120) % 3
+    model = nn.Sequential(nn.Linear(21, 7), nn.ReLU(), nn.Linear(7, 3))
+    problem = fedsim.Classification(data, model, Dirichlet(), **settings)
+    return fedsim.simulate(strategy, problem, stop=fedsim.Stop(rounds=4), clients=6, cohort=4, eval_every=0).model
+
+
+@dataclass
+class Pushed(LocalSGD):
+    """A user's rule with a declaration."""
+
+    def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
+        return 0.5 * super().direction(ctx, x, batch) + 0.01 * ctx.start
+
+    def as_correction(self, ctx: Context) -> Correction:
+        return Correction(0.5, plus=0.01 * ctx.start)
+
+
+DECLARED: dict[str, Callable[[], fedsim.Strategy]] = {
+    "scaffold": lambda: Scaffold(LOCAL),
+    "scaffold with extras": lambda: Scaffold(EXTRAS, option="I"),
+    "scaffold_m": lambda: ScaffoldMomentum(LOCAL),
+    "fedavg_m": lambda: FedAvgMomentum(LOCAL),
+    "feddyn": lambda: FedDyn(EXTRAS),
+    "fedadmm": lambda: FedADMM(LOCAL, warm_start=True),
+    "own": lambda: FedAvg(Pushed()),
+}
+
+
+@pytest.mark.parametrize("name", DECLARED)
+def test_a_declared_direction_gives_the_bits_of_single_steps(
+    name: str, calls: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fused = simulate(DECLARED[name]())
+    assert calls
+    monkeypatch.setattr(NativeEngine, "can_correct", lambda *_: False)
+    torch.testing.assert_close(fused, simulate(DECLARED[name]()), rtol=0, atol=0)
+
+
+class OwnGradient(ScaffoldSteps):
+    def own_gradient(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
+        return 2 * super().own_gradient(ctx, x, batch)
+
+
+class OwnStep(Pushed):
+    def apply_gradient(self, ctx: Context, x: Tensor, g: Tensor, memory: dict) -> Tensor:
+        return super().apply_gradient(ctx, x, g.sign(), memory)
+
+
+class Doubled(Pushed):
+    def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
+        return 2 * super().direction(ctx, x, batch)
+
+
+def scaffold_with(rule: LocalSGD) -> Scaffold:
+    strategy = Scaffold(LOCAL)
+    strategy.jobs["train"] = rule
+    return strategy
+
+
+OTHERS: dict[str, Callable[[], fedsim.Strategy]] = {
+    "wrapped sam": lambda: Scaffold(SAM()),
+    "wrapped declaration": lambda: FedADMM(Pushed()),
+    "clipped": lambda: Scaffold(LOCAL.replace(clip=0.1)),
+    "scaffold_m_vr": lambda: ScaffoldMomentumVR(LOCAL),
+    "fedavg_m_vr": lambda: FedAvgMomentumVR(LOCAL),
+    "part of the direction": lambda: scaffold_with(OwnGradient()),
+    "step": lambda: FedAvg(OwnStep()),
+    "direction": lambda: FedAvg(Doubled()),
+}
+
+
+@pytest.mark.parametrize("name", OTHERS)
+def test_other_code_in_a_step_switches_the_declaration_off(name: str, calls: list[int]) -> None:
+    simulate(OTHERS[name]())
+    assert not calls
+
+
+@pytest.mark.parametrize("name", ["direction", "counted_gradient"])
+def test_an_assigned_function_switches_it_off(name: str, calls: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
+    usual = getattr(ScaffoldSteps, name)
+    monkeypatch.setattr(ScaffoldSteps, name, lambda *given: usual(*given))
+    simulate(Scaffold(LOCAL))
+    assert not calls
+
+
+def test_private_parameters_keep_their_own_rate(calls: list[int]) -> None:
+    simulate(ScaffoldMomentum(LOCAL), private="head", client_test=0.2)
+    assert not calls
