@@ -74,6 +74,13 @@ These parameters are not settings: the command line has ``local.lr=0.1``, not ``
 # ---- files ---------------------------------------------------------------------------------------
 
 
+LATER_CHOICES = {
+    ("experiment", "finetune"), ("model", "huggingface"), ("strategy", "centralized"), ("strategy", "fedlc"),
+    ("strategy", "local"), ("strategy", "moon"), ("tracker", "mlflow"), ("tracker", "wandb"),
+}  # fmt: skip
+"""Choices that earlier releases lacked. A user's file of such a name takes precedence, as it ran before."""
+
+
 def choices(group: str, folder: Path) -> dict[str, Path]:
     """Return the yaml file of each choice in a group, by its name. If fedsim and the user have one, it is fedsim's.
 
@@ -85,15 +92,19 @@ def choices(group: str, folder: Path) -> dict[str, Path]:
     user_files = [
         path for suffix in reversed(SUFFIXES) for place in places for path in sorted(place.glob(f"*{suffix}"))
     ]
+    theirs = {path.stem: path for path in user_files if _is_choice(group, path)}
     return {
-        **{path.stem: path for path in user_files if _is_choice(group, path)},
+        **theirs,
         **{path.stem: path for path in sorted((CONFIG_FOLDER / group).glob("*.yaml"))},
+        **{name: path for name, path in theirs.items() if (group, name) in LATER_CHOICES},
     }
 
 
 def choice_file(group: str, name: str, folder: Path) -> Path | None:
     """Return the yaml file of a choice: fedsim's, or else the user's; None if neither exists."""
     ours = CONFIG_FOLDER / group / f"{name}.yaml"
+    if (group, name) in LATER_CHOICES and (theirs := _user_choice_file(group, name, folder)):
+        return theirs
     return ours if ours.is_file() else _user_choice_file(group, name, folder)
 
 
@@ -145,7 +156,7 @@ def check_unambiguous(mentioned: set[str], choice_by_group: Mapping[str, str], f
         ConfigError: naming the user's file.
     """
     for group, name in choice_by_group.items():
-        if group not in mentioned and name == default_name(group):
+        if (group not in mentioned and name == default_name(group)) or (group, name) in LATER_CHOICES:
             continue
         theirs, ours = (
             _user_choice_file(group, name, folder),

@@ -14,6 +14,8 @@ from fedsim.configuration.yaml_files import read_settings
 from fedsim.runs import preset_values
 from fedsim.runs.own_defaults import choice_class
 
+PRETRAINED = CONFIG_FOLDER / "model/huggingface.yaml"
+
 
 def with_experiment(given: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     """Return a command's values by key, with those of its experiment in place of the key ``experiment``.
@@ -42,7 +44,7 @@ def own_default_overrides(given: Mapping[str, Any], folder: Path) -> list[str]:
         folder: the user's folder, which may contain further choices.
     """
     path = choice_file("strategy", str(given.get("strategy")), folder)
-    if given.get("model") == "huggingface":
+    if given.get("model") == "huggingface" and choice_file("model", "huggingface", folder) == PRETRAINED:
         return [] if {"experiment", "model._target_"} & given.keys() else _pretrained_overrides(given, path)
     if path is None or {"problem", "experiment", "initial", "strategy._target_"} & given.keys():
         return []

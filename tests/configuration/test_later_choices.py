@@ -1,0 +1,22 @@
+"""A user's choice keeps working when fedsim gains one of the same name."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from fedsim.configuration.choices import LATER_CHOICES, choices
+from fedsim.configuration.compose import compose_run
+
+TARGETS = {"strategy": "fedsim.strategies.fedavg.FedAvg", "tracker": "fedsim.Tracker"}
+
+
+@pytest.mark.parametrize(("group", "name"), sorted(LATER_CHOICES))
+def test_the_users_file_is_taken(group: str, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    path = tmp_path / "conf" / group / f"{name}.yaml"
+    path.parent.mkdir(parents=True)
+    path.write_text(f"_target_: {TARGETS[group]}\n")
+    assert compose_run([f"{group}={name}"], tmp_path)[0][group]["_target_"] == TARGETS[group]
+    assert choices(group, tmp_path)[name] == path
