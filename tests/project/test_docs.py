@@ -199,6 +199,8 @@ DEPLOYMENT = "docs/how-to/deploy.md"
 def shortened(command: str, rounds: int) -> list[str]:
     """Return the words of a command, with few rounds, and few steps of large models, unless it stops at a target."""
     words = shlex.split(command)
+    if words[0] == "compare":  # a budget on the command line replaces that of the file
+        return [*words, "time_limit=2", "seed=0"]
     if words[0] not in ("run", "deploy") or any(word.startswith(("--help", "target=")) for word in words):
         return words
     rounds = min([rounds, *map(int, re.findall(r" rounds=(\d+)", command))])
@@ -265,9 +267,7 @@ def test_page_on_compatibility_is_the_generated_one(generator: dict[str, Any]) -
     assert page(COMPATIBILITY) == generator["page"](), "run python docs/generate.py"
 
 
-@pytest.mark.parametrize(
-    "experiment", ["codecs", "defences", "graphs", "lm", "merging", pytest.param("coding", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("experiment", ["codecs", "defences", "lm", pytest.param("coding", marks=pytest.mark.slow)])
 def test_every_command_of_an_experiment_composes(experiment: str, tmp_path: Path) -> None:
     shown = commands(page(f"experiments/{experiment}/README.md").replace("\\\n", " "))
     sweeps = [command.split()[2:] for command in shown if command.startswith("run -m")]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from functools import cache
 from importlib import import_module
 from typing import Any
@@ -47,8 +48,12 @@ def why_not() -> str:
 
 @cache
 def instruction_sets() -> tuple[str, ...]:
-    """Return the instruction sets that the C code can use on this machine, the fastest first; empty without C code."""
-    return () if compiled() is None else tuple(compiled().variants())
+    """Return the instruction sets that the C code can use on this machine, the fastest first; empty without C code.
+
+    ``ATEN_CPU_CAPABILITY=avx2``, which limits torch, limits the C code, too.
+    """
+    found = () if compiled() is None else tuple(compiled().variants())
+    return tuple(each for each in found if each == "avx2" or os.environ.get("ATEN_CPU_CAPABILITY") != "avx2")
 
 
 def kernel_for(setting: str) -> str:
