@@ -124,5 +124,6 @@ def _training(sim: Simulation) -> Need:
     has_local_workers = pool.trains_in_background and getattr(pool, "address", "") is None
     workers = (getattr(pool, "workers", None) or cores()) if has_local_workers else 1
     vectors = SERVER_VECTORS + workers * (TRAINING_VECTORS + _optimizer_vectors(sim))
+    vectors += bool(sim.evaluation.every and sim.evaluation.best.metric)  # the best model
     remedy = "lower pool.workers" if workers > 1 else "train fewer parameters, or take a smaller model"
     return Need(vectors * layout.size * layout.dtype.itemsize, f"{vectors} copies of the model", remedy)

@@ -182,7 +182,7 @@ class Recorder:
             write(directory.path / SIGNATURE_FILE, [sign(config).encode()])
 
     def _prepare_models(self, sim: Simulation) -> None:
-        folder = self.directory and self.directory.path
+        folder = None if self.directory is None else self.directory.path
         self._models = SavedModels(sim, folder, self.identity.get(FROZEN_HASH), self.schedule.own_models)
 
     def _show_warnings(self) -> None:

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fedsim.core.budget import tensor_of
 from fedsim.runs.directory import BEST
-from fedsim.runs.model_files import final_tensors, write_model, write_pretrained
+from fedsim.runs.model_files import COPIED_BYTES, final_tensors, write_model, write_pretrained
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.evaluation import personal_models
 
@@ -64,13 +64,13 @@ class SavedModels:
             logger.warning("the best personal models are not saved: checkpoint.own_models was false at their time")
 
     def in_memory(self) -> dict[str, dict[str, Tensor]]:
-        """Return the state dicts ``model`` and, if there is one, ``best_model``. Call :meth:`write_all` first."""
+        """Return the state dicts ``model`` and ``best_model``, unless that is large and in a file; after ``write_all``."""
         models = {"model": self.sim.current, f"{BEST}model": self.sim.evaluation.best.model}
         tensors: dict[str, dict[str, Tensor]] = {}
         for name, model in models.items():
             if tensors and model is self.sim.current:
                 tensors[name] = tensors["model"]
-            elif model is not None:
+            elif model is not None and not (tensors and self.folder and model.nbytes > COPIED_BYTES):
                 file = self.folder and self.folder / f"{name}.safetensors"
                 tensors[name] = final_tensors(self.sim.problem, model, file)
         return tensors

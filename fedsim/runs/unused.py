@@ -82,6 +82,8 @@ def check_unused(
             value, default = (cohort, DEFAULT_COHORT) if key == "cohort" else read(key)
             if value == default or (key == "cohort" and cohort == clients):
                 continue
+            if key == "cohort" and part_name == "strategy":  # the reason may be a default that the user never set
+                reason += f" ({type(part).__name__})"
             line = f"{key}={'null' if value is None else value}: has no effect {reason}; leave it out"
             if key in CHANNEL_PARTS:
                 raise ConfigError(line)

@@ -18,6 +18,7 @@ import contextlib
 import io
 import math
 import os
+import re
 import signal
 import sys
 import tempfile
@@ -206,7 +207,8 @@ class ProcessLauncher(Launcher):
             if name in members and members[name].values != values:  # `member_name` cuts long names
                 name = f"{name}~{number}"
             with open_dict(config):
-                config.hydra.sweep.dir, config.hydra.sweep.subdir = str(self.folder), name
+                config.hydra.sweep.dir = re.sub(r"(\\*)\$\{", r"\1\1\\${", str(self.folder))  # no reference to a key
+                config.hydra.sweep.subdir = name
             in_order.append(members.setdefault(name, Member(name, overrides, config, values, choices)))
         return in_order
 

@@ -94,7 +94,8 @@ def optional_keys(probes: Sequence[Member], composer: Compose) -> set[str]:
 
 def fit(member: Member, composer: Compose, may_drop: MayDrop | None = None) -> Fitted:
     """Leave out overrides of one member until its parts can be built; arguments as in :func:`without_unused`."""
-    kept, dropped = list(member), {}
+    kept = list(member)
+    dropped: dict[str, ConfigError] = {}
     while True:
         try:
             config = composer(kept)

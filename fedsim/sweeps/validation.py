@@ -79,7 +79,7 @@ def check_members(
         members = without_unused(members, composer=compose)
     configs = []
     data_cache: dict[str, dict[str, Any]] = {}
-    objective = None
+    objective: Objective | None = None
     for member in members:
         with naming_the_method(member, members):
             configs.append(compose(member))
