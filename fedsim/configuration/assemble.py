@@ -37,6 +37,7 @@ from fedsim.runs.checkpoint import CheckpointSchedule
 from fedsim.runs.directory import check_free
 from fedsim.runs.limits import LIMITS
 from fedsim.runs.migrations import OLD_BEHAVIOUR
+from fedsim.runs.saved_encoding import prepare_encoded
 from fedsim.runs.simulate import (
     MAXIMUM_CLIENTS,
     Observer,
@@ -223,7 +224,7 @@ class Assembly:
         Raises:
             ConfigError: naming the setting that is wrong.
         """
-        self.problem.prepare(self.clients, Randomness(self.seed))
+        prepare_encoded(self.problem, self.clients, Randomness(self.seed), self.initial)
 
     def channel(self, layout: Layout, randomness: Randomness) -> Channel:
         """Return the channel of a deployment, which applies attacks, noise and compression to models and updates.

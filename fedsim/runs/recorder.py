@@ -35,10 +35,12 @@ from fedsim.runs.limits import FINAL_STATE, LIMITS, cut_short
 from fedsim.runs.loading import IDENTITY_FILE, load
 from fedsim.runs.parts import objects_of, with_nested
 from fedsim.runs.results import Run, read_mapping
+from fedsim.runs.saved_encoding import encoding_files
 from fedsim.runs.saved_models import SavedModels
 from fedsim.runs.serialization import CheckpointError
 from fedsim.runs.stored_names import is_fedsim
 from fedsim.runs.summary import client_table, summarise
+from fedsim.runs.trained_model import remember
 from fedsim.runs.trust import SIGNATURE_FILE, is_trusted, sign
 from fedsim.simulation.engine import Simulation
 
@@ -115,6 +117,7 @@ class Recorder:
                 {
                     IDENTITY_FILE: json.dumps(self.identity, indent=2),
                     SIGNATURE_FILE: sign(config),
+                    **encoding_files(sim.problem, self.config, self.directory.path),
                     "config.yaml": config,  # last, because a run with this file can be resumed
                 }
             )
@@ -383,7 +386,8 @@ class Recorder:
         logs = {"metrics": sim.evaluation.log, "events": sim.tasks.log, "links": sim.links.log}
         tables = {name: log.table() for name, log in logs.items()}
         path = None if self.directory is None else self.directory.path
-        in_memory = {"summary": summary, "clients": clients, **tables, **self._models.in_memory()}
+        in_memory: dict[str, Any] = {"summary": summary, "clients": clients, **tables, **self._models.in_memory()}
+        in_memory["remembered"] = remember(sim.problem)
         return Run(path, self.config, manifest, in_memory=in_memory)
 
     def close(self) -> None:

@@ -64,7 +64,7 @@ class SavedModels:
             logger.warning("the best personal models are not saved: checkpoint.own_models was false at their time")
 
     def in_memory(self) -> dict[str, dict[str, Tensor]]:
-        """Return the state dicts ``model`` and ``best_model``, unless that is large and in a file; after ``write_all``."""
+        """Return the state dicts ``model`` and ``best_model``, unless the latter is large and in a file."""
         models = {"model": self.sim.current, f"{BEST}model": self.sim.evaluation.best.model}
         tensors: dict[str, dict[str, Tensor]] = {}
         for name, model in models.items():

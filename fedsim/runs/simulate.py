@@ -43,6 +43,7 @@ from fedsim.runs.recorder import Recorder
 from fedsim.runs.reference import prepare_training
 from fedsim.runs.results import Run
 from fedsim.runs.resuming import check_resumable
+from fedsim.runs.saved_encoding import prepare_encoded
 from fedsim.runs.target import check_patience, check_target
 from fedsim.runs.tracking import Tracker, TrackerObserver
 from fedsim.runs.unused import DEFAULT_COHORT, check_unused
@@ -170,7 +171,7 @@ def simulate(
 
     with one_thread():
         with seeded(randomness("global generators: prepare").torch_seed()):  # user code may draw from them
-            problem.prepare(clients, randomness)
+            prepare_encoded(problem, clients, randomness, initial, out if resume else None)
             system.prepare(clients, randomness, problem.class_counts)
             strategy.check(clients)
         check_stop(problem, stop, eval_every)

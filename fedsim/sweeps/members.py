@@ -75,7 +75,7 @@ def data_key(assembly: Assembly) -> str:
 
     The seed is left out, because most data do not depend on it. They are then loaded once for all seeds.
     """
-    return repr([assembly.config[key] for key in ("problem", "data", "partition", "model", "clients")])
+    return repr([assembly.config[key] for key in ("problem", "data", "partition", "model", "clients", "initial")])
 
 
 class Action(Enum):
