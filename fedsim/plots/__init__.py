@@ -6,14 +6,13 @@ figure that is as wide as a column of a paper::
     plots.staleness("runs/mine").figure.savefig("staleness.pdf")
 
 ``runs`` is a run directory, a folder with runs, a :class:`~fedsim.Run`, several of these, or a mapping from labels to
-any of these. Runs that differ only in their seed form a *group*. The functions in ``curves`` draw a line for each
-group. The functions in ``clients`` show the tasks and data of the clients of one group.
+any of these. Runs that differ only in their seed form a *group*. The functions in ``curves`` and ``distributions``
+draw a line for each group. Those in ``clients`` and ``timeline`` show the clients of one run.
 """
 
-from fedsim.plots.clients import client_timeline, participation, partition, topology
+from fedsim.plots.clients import participation, partition, topology
 from fedsim.plots.command import FIGURES, draw, main
 from fedsim.plots.curves import (
-    client_accuracy,
     consensus,
     metric_against,
     metric_against_bytes,
@@ -21,15 +20,18 @@ from fedsim.plots.curves import (
     metric_against_time,
     metric_against_updates,
     overview,
-    staleness,
 )
+from fedsim.plots.distributions import client_accuracy, staleness
+from fedsim.plots.options import CurveOptions
 from fedsim.plots.style import COLOURS, FONT, GREY
+from fedsim.plots.timeline import client_timeline
 
 __all__ = [
     "COLOURS",
     "FIGURES",
     "FONT",
     "GREY",
+    "CurveOptions",
     "client_accuracy",
     "client_timeline",
     "consensus",

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any, Unpack
 
 from matplotlib.artist import Artist
 from matplotlib.axes import Axes
@@ -14,16 +16,19 @@ from matplotlib.figure import Figure
 from fedsim.core.checks import check_choice, check_number
 from fedsim.core.errors import ConfigError, FedsimError, error_text
 from fedsim.core.outputs import check_outputs
-from fedsim.plots.clients import client_timeline, participation, partition, timeline_legend, topology
+from fedsim.plots.clients import distinct_partitions, participation, partition, topology
 from fedsim.plots.curves import (
-    client_accuracy,
+    XAxis,
     consensus,
+    draw_curves,
     metric_against_bytes,
     metric_against_rounds,
     metric_against_time,
     metric_against_updates,
-    staleness,
 )
+from fedsim.plots.distributions import client_accuracy, staleness
+from fedsim.plots.names import shown_label
+from fedsim.plots.options import CurveOptions, check_options, set_limits
 from fedsim.plots.style import (
     CHARACTERS_PER_INCH,
     COLUMN,
@@ -36,7 +41,17 @@ from fedsim.plots.style import (
     save,
     wrapped,
 )
-from fedsim.runs.groups import Groups, as_groups, common_folder, prefer_evaluated, prefer_finished
+from fedsim.plots.timeline import client_timeline, timeline_legend
+from fedsim.runs.groups import (
+    Groups,
+    Labels,
+    as_groups,
+    common_folder,
+    prefer_evaluated,
+    prefer_finished,
+    relabelled,
+    without_references,
+)
 
 
 @dataclass(frozen=True)
@@ -53,6 +68,8 @@ class FigureType:
         minimum_width: minimum width of a panel (inches).
         legend: for a figure with a panel for each group: returns the entries of the legend, given the panels. None for
             no legend.
+        x: for curves of a metric, the column on the x axis.
+        options: names of the :class:`~fedsim.plots.CurveOptions` that the figure takes.
     """
 
     draw: Callable[..., Axes]
@@ -63,14 +80,22 @@ class FigureType:
     height: float = 2.2
     minimum_width: float = 1.6
     legend: Callable[[Iterable[Axes]], Sequence[Artist]] | None = None
+    x: XAxis | None = None
+    options: Sequence[str] = ()
 
+
+def _curves(draw: Callable[..., Axes], about: str, x: XAxis, takes_metric: bool = True) -> FigureType:
+    return FigureType(draw, about, takes_metric=takes_metric, x=x, options=tuple(CurveOptions.__annotations__))
+
+
+LIMITS = ("xlim", "ylim")
 
 FIGURES: dict[str, FigureType] = {
-    "time": FigureType(metric_against_time, "a metric against virtual time", takes_metric=True),
-    "rounds": FigureType(metric_against_rounds, "a metric against rounds", takes_metric=True),
-    "updates": FigureType(metric_against_updates, "a metric against updates received", takes_metric=True),
-    "bytes": FigureType(metric_against_bytes, "a metric against traffic, up plus down", takes_metric=True),
-    "staleness": FigureType(staleness, "staleness of the applied updates"),
+    "time": _curves(metric_against_time, "a metric against virtual time", "time"),
+    "rounds": _curves(metric_against_rounds, "a metric against rounds", "round"),
+    "updates": _curves(metric_against_updates, "a metric against updates received", "updates"),
+    "bytes": _curves(metric_against_bytes, "a metric against traffic, up plus down", "bytes"),
+    "staleness": FigureType(staleness, "staleness of the applied updates", options=LIMITS),
     "timeline": FigureType(
         client_timeline,
         "tasks of each client and versions of the model over time",
@@ -78,6 +103,7 @@ FIGURES: dict[str, FigureType] = {
         height=3,
         minimum_width=2.6,
         legend=timeline_legend,
+        options=("xlim",),
     ),
     "participation": FigureType(
         participation, "updates applied from each client over time", one_group=True, needs_clients=True
@@ -86,9 +112,13 @@ FIGURES: dict[str, FigureType] = {
         partition, "training examples of each class at each client", one_group=True, needs_clients=True
     ),
     "client_accuracy": FigureType(
-        client_accuracy, "final accuracy on held-out examples of clients", takes_metric=True, needs_clients=True
+        client_accuracy,
+        "final accuracy on held-out examples of clients",
+        takes_metric=True,
+        needs_clients=True,
+        options=LIMITS,
     ),
-    "consensus": FigureType(consensus, "distance of the peers' models from their mean"),
+    "consensus": _curves(consensus, "distance of the peers' models from their mean", "time", takes_metric=False),
     "topology": FigureType(topology, "messages between peers", one_group=True, needs_clients=True, height=2.6),
 }
 """The figures of ``fedsim plot``, by name."""
@@ -102,6 +132,8 @@ def main(
     metric: str | None = None,
     width: float = COLUMN,
     overwrite: bool = False,
+    labels: Labels | None = None,
+    **options: Unpack[CurveOptions],
 ) -> int:
     """Draw a figure of the runs in ``directories`` and write it to files.
 
@@ -113,6 +145,8 @@ def main(
         metric: column to draw, for figures of a metric.
         width: width of the figure in inches.
         overwrite: also replace files that the user has written or changed. Figures of fedsim are always replaced.
+        labels: new labels of groups.
+        options: the band, and limits and scales of the axes.
 
     Returns:
         The exit status 0.
@@ -126,6 +160,7 @@ def main(
     kind = FIGURES[name]
     if metric is not None and not kind.takes_metric:
         raise ConfigError(f"metric={metric}: the figure {name} does not show a metric; leave it out")
+    _check_options(name, options)
     if out is not None and Path(out).suffix.lower().lstrip(".") not in FORMATS:
         raise ConfigError(f"out={out}: must end with .png, .pdf or .svg")
     folder = common_folder(directories) if out is None else Path(out).parent
@@ -133,15 +168,24 @@ def main(
         raise ConfigError("out: the runs have no common folder; name a file for the figure with --out")
     names = [f"figures/{name}.png", f"figures/{name}.pdf"] if out is None else [Path(out).name]
     check_outputs(folder, names, overwrite)
-    groups = as_groups(directories, unfinished=not kind.needs_clients)
-    figure = draw(name, groups, metric=metric, width=width)
+    groups = relabelled(as_groups(directories, unfinished=not kind.needs_clients), labels)
+    figure = draw(name, groups, metric=metric, width=width, **options)
     for each in names:
         save(figure, folder, each)
     print(f"figure: {' '.join(str(folder / each) for each in names)}")
     return 0
 
 
-def draw(name: str, groups: Groups, *, metric: str | None = None, width: float = COLUMN) -> Figure:
+def _check_options(name: str, options: Mapping[str, Any]) -> None:
+    check_options(options)
+    for key, value in options.items():
+        if value is not None and key not in FIGURES[name].options:
+            raise ConfigError(f"{key}={value}: has no effect on the figure {name}; leave it out")
+
+
+def draw(
+    name: str, groups: Groups, *, metric: str | None = None, width: float = COLUMN, **options: Unpack[CurveOptions]
+) -> Figure:
     """Return a figure of several groups.
 
     Args:
@@ -149,31 +193,49 @@ def draw(name: str, groups: Groups, *, metric: str | None = None, width: float =
         groups: runs by label.
         metric: column to draw, for figures of a metric.
         width: width of the figure in inches.
+        options: the band, and limits and scales of the axes.
 
     Raises:
-        ConfigError: if the runs have no data for the figure.
+        ConfigError: if the runs have no data for the figure, or it does not take an option.
     """
     kind = FIGURES[name]
+    _check_options(name, options)
     if kind.needs_clients:
         groups = prefer_finished(groups)
     elif kind.takes_metric:
         groups = prefer_evaluated(groups)
+    if name in ("consensus", "topology"):  # in a comparison with methods that have a server, only the peers are drawn
+        groups = {label: runs for label, runs in groups.items() if runs[0].has_metric("consensus")} or groups
     if kind.one_group:
-        figure, panels = _figure_with_panels(kind, groups, width)
+        groups = without_references(groups)
+        with _readable_records(groups):
+            figure, panels = _figure_with_panels(
+                kind, distinct_partitions(groups) if name == "partition" else groups, width, options
+            )
         if kind.legend is not None:
             add_legend(figure, kind.legend(panels))
-    else:
-        figure = new_figure(width, kind.height)
-        _draw_on(figure.subplots(), kind, groups, metric)
-        add_group_legend(figure, groups)
+        return figure
+    figure, band = new_figure(width, kind.height if width <= 5.5 else 0.4 * width), ""
+    ax = figure.subplots()
+    with _readable_records(groups):
+        if kind.x is not None:
+            metric = metric if kind.takes_metric else name
+            band = draw_curves(ax, prefer_evaluated(groups), kind.x, metric, options)
+        else:
+            kind.draw(groups, ax, **({} if metric is None else {"metric": metric}))
+            set_limits(ax, options)
+    add_group_legend(figure, ax.get_legend_handles_labels()[1], band)
     return figure
 
 
-def _figure_with_panels(kind: FigureType, groups: Groups, width: float) -> tuple[Figure, Sequence[Axes]]:
+def _figure_with_panels(
+    kind: FigureType, groups: Groups, width: float, options: CurveOptions
+) -> tuple[Figure, Sequence[Axes]]:
     """Return a figure with a panel for each group, and the panels, without a legend."""
     columns = _columns_of_panels(kind, groups, width)
     rows = math.ceil(len(groups) / columns)
-    titles = [wrapped(label, _title_width(width / columns)) if len(groups) > 1 else "" for label in groups]
+    titles = [shown_label(label, runs) if len(groups) > 1 else "" for label, runs in groups.items()]
+    titles = [wrapped(title, _title_width(width / columns)) for title in titles]
     title_height = 0.14 * max(title.count("\n") for title in titles)  # of the second and further lines
     panel_height = kind.height * (1 if columns == 1 else 0.75)  # narrow panels are lower
     figure = new_figure(width, (panel_height + title_height) * rows)
@@ -182,7 +244,7 @@ def _figure_with_panels(kind: FigureType, groups: Groups, width: float) -> tuple
     for cell in cells[len(groups) :]:
         cell.remove()
     for number, (panel, label, title) in enumerate(zip(panels, groups, titles, strict=True)):
-        _draw_on(panel, kind, {label: groups[label]})
+        kind.draw({label: groups[label]}, panel, **({"span": span} if (span := options.get("xlim")) else {}))
         panel.set_title(literal(title), fontsize=FONT)
         # All panels have the same kinds of axes, so labels are only needed at the edges of the figure.
         if number % columns:
@@ -205,14 +267,11 @@ def _columns_of_panels(kind: FigureType, groups: Groups, width: float) -> int:
     return columns
 
 
-def _draw_on(ax: Axes, kind: FigureType, groups: Groups, metric: str | None = None) -> None:
-    """Draw a figure on axes.
-
-    Raises:
-        FedsimError: if the tables of the runs have unexpected content.
-    """
+@contextlib.contextmanager
+def _readable_records(groups: Groups) -> Iterator[None]:
+    """Context in which tables with unexpected content lead to a FedsimError that names the groups."""
     try:
-        kind.draw(groups, ax, **({} if metric is None else {"metric": metric}))
+        yield
     except FedsimError:
         raise
     except (LookupError, TypeError, ValueError, AttributeError, ArithmeticError) as error:

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import io
 import math
+import sys
 import textwrap
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 import matplotlib
+import numpy as np
 from matplotlib.artist import Artist
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.font_manager import FontProperties
 from matplotlib.layout_engine import ConstrainedLayoutEngine
 from matplotlib.lines import Line2D
+from matplotlib.textpath import TextToPath
 from matplotlib.ticker import AutoMinorLocator, MaxNLocator, ScalarFormatter
 
 from fedsim.core.errors import ConfigError
@@ -41,18 +46,38 @@ GREY = "#444444"
 MEGABYTE = 1e6
 """Number of bytes in a megabyte, the unit of traffic in figures and tables."""
 FORMATS = ("png", "pdf", "svg")
+ROUND_STEPS = (1, 2, 5, 10)
+"""Distances between ticks, apart from a power of ten."""
+ZERO_WIDTH_SPACE = "\u200b"
+
+
+class _NotebookFigure(Figure):
+    """A figure that a notebook shows as a picture, even if pyplot has not been used."""
+
+    def _repr_png_(self) -> bytes:
+        return as_png(self, dpi=150)
 
 
 def new_figure(width: float, height: float) -> Figure:
     """Return an empty figure of this size in inches. It need not be closed, because pyplot does not manage it."""
+    return _NotebookFigure(figsize=(width, height), layout=_layout())
+
+
+def _layout() -> ConstrainedLayoutEngine:
     # The padding separates the last tick of a panel from the first tick of the next one.
-    return Figure(figsize=(width, height), layout=ConstrainedLayoutEngine(w_pad=0.05, h_pad=0.04, wspace=0.03))
+    return ConstrainedLayoutEngine(w_pad=0.05, h_pad=0.04, wspace=0.03)
 
 
 def axes_for(ax: Axes | None, height: float = 2.3) -> Axes:
     """Return ``ax`` if it is given, and otherwise the axes of a new figure, one column wide and ``height`` inches
     high."""
-    return new_figure(COLUMN, height).subplots() if ax is None else ax
+    if ax is not None:
+        return ax
+    if "ipykernel" in sys.modules and sys.modules["IPython"].get_ipython() is not None:
+        from matplotlib import pyplot  # a notebook shows and closes the figures of pyplot at the end of each cell
+
+        return pyplot.figure(figsize=(COLUMN, height), dpi=150, layout=_layout()).subplots()
+    return new_figure(COLUMN, height).subplots()
 
 
 def figure_of(ax: Axes) -> Figure:
@@ -74,7 +99,7 @@ def line_style(index: int) -> tuple[str, tuple[float, ...]]:
 def group_line(index: int, label: str) -> Line2D:
     """Return a line without points in the style of a group, to add to axes or a legend."""
     colour, dashes = line_style(index)
-    line = Line2D([], [], color=colour, linewidth=1.4, label=literal(label), zorder=3, dash_capstyle="butt")
+    line = Line2D([], [], color=colour, linewidth=1.4, label=artist_label(label), zorder=3, dash_capstyle="butt")
     if dashes:
         line.set_linestyle((0, dashes))
     return line
@@ -85,53 +110,72 @@ def literal(label: str) -> str:
     return label.replace("$", r"\$")
 
 
+def artist_label(label: str) -> str:
+    """Return a label that matplotlib shows as it is. Its legends leave out labels that begin with an underscore."""
+    return (ZERO_WIDTH_SPACE if label.startswith("_") else "") + literal(label)
+
+
 def wrapped(label: str, inches: float) -> str:
     """Add line breaks to a label, so that no line is longer than ``inches``."""
     width = max(8, int(inches * CHARACTERS_PER_INCH))
     return "\n".join(textwrap.wrap(label, width, break_on_hyphens=False)) or label
 
 
-def add_legend(figure: Figure, handles: Sequence[Artist]) -> None:
-    """Add a legend below all panels. The height of the figure grows by the height of the legend."""
-    if not handles:
+def add_legend(figure: Figure, handles: Sequence[Artist], title: str = "") -> None:
+    """Add a legend below all panels, with a title if one is given. The figure grows by the height of the legend."""
+    if not handles and not title:
         return
     width, height = figure.get_size_inches()
-    for handle in handles:
-        handle.set_label(wrapped(str(handle.get_label()), width - 0.5))
-    lines = [str(handle.get_label()).split("\n") for handle in handles]
-    longest = max(len(line) for label in lines for line in label)
-    entry_width = longest + 9  # in characters; the line beside the label and the gap to the next column take 9
-    columns = max(1, min(len(handles), int(width * CHARACTERS_PER_INCH / entry_width)))
-    rows = math.ceil(len(handles) / columns)
-    columns = math.ceil(len(handles) / rows)  # so that the last row is about as long as the other rows
-    lines_per_row = max(len(label) for label in lines)
-    figure.set_size_inches(width, height + 0.05 + (0.135 * lines_per_row + 0.035) * rows)
-    figure.legend(handles=list(handles), loc="outside lower center", ncols=columns, fontsize=FONT - 0.5, frameon=False,
-                  handlelength=2.6, columnspacing=1.4, labelspacing=0.3, borderpad=0.1)  # fmt: skip
+    labels = [wrapped(str(handle.get_label()).removeprefix(ZERO_WIDTH_SPACE), width - 0.5) for handle in handles]
+    legend = figure.legend(
+        handles, [" "] * len(handles), loc="outside lower center", ncols=_legend_columns(labels, width),
+        title=wrapped(title, width), fontsize=FONT - 1, title_fontsize=FONT - 1.5, frameon=False, handlelength=2.0,
+        handletextpad=0.5, columnspacing=1.0, labelspacing=0.3, borderpad=0.1, borderaxespad=0.2,
+    )  # fmt: skip
+    legend.get_title().set_color(GREY)
+    for text, label in zip(legend.get_texts(), labels, strict=True):
+        text.set_text(label)  # only now, because of labels that begin with an underscore
+    figure.set_size_inches(width, height + legend.get_window_extent().height / figure.dpi + 0.05)
 
 
-def add_group_legend(figure: Figure, labels: Iterable[str]) -> None:
-    """Add a legend of the groups, if there are several."""
-    lines = [group_line(index, label) for index, label in enumerate(labels)]
-    add_legend(figure, lines if len(lines) > 1 else [])
+def _legend_columns(labels: Sequence[str], width: float) -> int:
+    """Return the smallest number of columns with which a legend has as few rows as ``width`` inches allow."""
+    font = FontProperties(size=FONT - 1)
+    measure = TextToPath().get_text_width_height_descent
+    # In points. The line beside a label and the gap to the next column take 3.5 times the size of the font.
+    widths = [max(measure(line, font, False)[0] for line in label.split("\n")) + 3.5 * (FONT - 1) for label in labels]
+    for rows in range(1, len(labels)):
+        columns = math.ceil(len(labels) / rows)
+        if sum(max(column) for column in np.array_split(widths, columns)) <= 72 * width - 4:
+            return columns
+    return 1
+
+
+def add_group_legend(figure: Figure, labels: Iterable[str], title: str = "") -> None:
+    """Add a legend of the groups, if there are several, with the lines of the first panel that shows all of them."""
+    lines: Sequence[Artist] = [group_line(index, label) for index, label in enumerate(labels)]
+    drawn = (ax.get_legend_handles_labels()[0] for ax in figure.axes)
+    lines = next((handles for handles in drawn if len(handles) == len(lines)), lines)
+    add_legend(figure, lines if len(lines) > 1 else [], title)
 
 
 def format_axes(ax: Axes, *, from_zero: bool = True) -> None:
     """Set a thin frame on the left and below, and few ticks. With ``from_zero``, the x axis starts at 0."""
     ax.spines[["top", "right"]].set_visible(False)
     format_frame(ax)
-    ax.tick_params(which="minor", length=1.5, width=0.4, color=GREY)
+    ax.tick_params(which="minor", labelsize=FONT - 2, length=1.5, width=0.4, color=GREY)
     ax.grid(axis="y", color="#DDDDDD", linewidth=0.5, zorder=0)
     ax.set_axisbelow(True)
-    if from_zero:
-        ax.set_xlim(left=0)
-    ax.xaxis.set_major_locator(MaxNLocator(5))
-    formatter = ScalarFormatter(useMathText=True)
-    formatter.set_powerlimits((-3, 5))
-    ax.xaxis.set_major_formatter(formatter)
-    ax.xaxis.get_offset_text().set_fontsize(FONT - 1)
+    if ax.get_xscale() == "linear":
+        if from_zero:
+            ax.set_xlim(left=0)
+        ax.xaxis.set_major_locator(MaxNLocator(6, steps=ROUND_STEPS))
+        formatter = ScalarFormatter(useMathText=True)
+        formatter.set_powerlimits((-3, 5))
+        ax.xaxis.set_major_formatter(formatter)
+        ax.xaxis.get_offset_text().set_fontsize(FONT - 1)
     if ax.get_yscale() == "linear":
-        ax.yaxis.set_major_locator(MaxNLocator(5))
+        ax.yaxis.set_major_locator(MaxNLocator(8, steps=ROUND_STEPS))
         ax.yaxis.set_minor_locator(AutoMinorLocator(2))
 
 
@@ -141,6 +185,13 @@ def format_frame(ax: Axes) -> None:
         spine.set_linewidth(0.6)
         spine.set_color(GREY)
     ax.tick_params(labelsize=FONT - 1, width=0.6, length=2.5, color=GREY)
+
+
+def as_png(figure: Figure, dpi: int = 200) -> bytes:
+    """Return the content of a PNG file of a figure."""
+    stream = io.BytesIO()
+    figure.savefig(stream, format="png", dpi=dpi)
+    return stream.getvalue()
 
 
 def save(figure: Figure, folder: Path, name: str) -> None:

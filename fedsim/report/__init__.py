@@ -3,22 +3,28 @@
 The runs of a *group* differ only in their seed. A report shows how much time, how many rounds and how much traffic each
 group needs to reach a *target*, such as an accuracy of 0.8.
 
-``command`` is the command, and ``comparison`` computes the numbers. ``tables`` turns the numbers into readable tables,
-``formats`` writes them for the terminal, as Markdown and as CSV, and ``page`` as a page.
+``command`` is the command, ``result`` a report as an object, and ``comparison`` computes the numbers. ``tables`` turns
+them into readable tables, which ``terminal``, ``formats`` (Markdown, CSV), ``latex`` and ``page`` (HTML) write.
 """
 
 from fedsim.report.command import main, parse_levels
-from fedsim.report.formats import as_csv, as_markdown, print_rich, printable
+from fedsim.report.formats import as_csv, as_markdown
+from fedsim.report.latex import as_latex
 from fedsim.report.page import as_page
+from fedsim.report.result import Report, make_report
 from fedsim.report.tables import TextTable, heading, text_tables
+from fedsim.report.terminal import print_rich, printable
 
 __all__ = [
+    "Report",
     "TextTable",
     "as_csv",
+    "as_latex",
     "as_markdown",
     "as_page",
     "heading",
     "main",
+    "make_report",
     "parse_levels",
     "print_rich",
     "printable",

@@ -11,6 +11,7 @@ The runs of a *group* differ only in their seed. There are three steps:
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -22,9 +23,10 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.log import METRIC_COLUMNS
 from fedsim.problems.directions import DIRECTIONS, assume_direction, direction
 from fedsim.runs import Run, main_metric, print_warning
-from fedsim.runs.groups import Groups, Interval, distinctions, over_seeds
+from fedsim.runs.groups import Groups, Interval, distinctions, over_seeds, without_references
 from fedsim.runs.guarantee import Guarantee, guarantee_of
 from fedsim.runs.loading import Warn
+from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats
 from fedsim.simulation.divergence import explosion
 
@@ -106,7 +108,8 @@ def choose_target(
     better = better or _direction_in(runs, metric, warn)
     if level is not None:
         return Target(metric, column, check_level(groups, metric, level), is_automatic=False, better=better)
-    setting, *other_settings = {run.config.get("target") for run in runs}
+    groups = without_references(groups)  # they need no time to reach a target
+    setting, *other_settings = {run.config.get("target") for run in runs if not is_reference(run.config)} or {None}
     setting_refers_to = "distance" if "distance" in common else main
     if setting is not None and not other_settings and metric.removeprefix("val_") == setting_refers_to:
         return Target(metric, column, check_number("target", setting), is_automatic=False, better=better)
@@ -251,7 +254,7 @@ def _results(run: Run, target: Target) -> dict[str, float]:
     best_row = np.nanargmax(selection) if target.larger_is_better else np.nanargmin(selection)
     results = {"final": float(values[-1]), "best": float(values[best_row])}
     row = first_reaching(run, target)
-    if row is not None:
+    if row is not None and not is_reference(run.config):  # the time and traffic of a reference mean nothing
         columns = {"time": "time", "rounds": "round", "bytes": "bytes"}
         results |= {name: float(run.column(column)[row]) for name, column in columns.items()}
     return results
@@ -303,12 +306,27 @@ def totals(runs: Sequence[Run]) -> Totals:
 SIMILAR_WORK = 1.1
 """If groups differ by more than this factor in examples per update, there is a warning about unequal local work."""
 
+METHOD_SETTINGS = (
+    "strategy",
+    "local",
+    "optimizer",
+    "schedule",
+    "round",
+    "server",
+    "aggregator",
+    "topology",
+    "selection",
+    "cohort",
+)
+"""Settings and parts that are chosen for each method. All others are conditions, such as the partition."""
+
 
 def unequal_conditions(groups: Groups) -> list[str]:
     """Return warnings if groups differ in their problem, weighting, batch size or local work.
 
     Such a difference may be the true reason for a result that is attributed to the method.
     """
+    groups = without_references(groups)
     firsts = [runs[0] for runs in groups.values()]  # the runs of a group have the same settings
     lines = []
     problems = sorted({str(run.setting("problem._target_")).rpartition(".")[2] for run in firsts} - {"None"})
@@ -329,6 +347,9 @@ def unequal_conditions(groups: Groups) -> list[str]:
         examples_per_update[label] = samples / updates if updates else 0.0
     known = [examples for examples in examples_per_update.values() if examples > 0]
     if known and max(known) > SIMILAR_WORK * min(known):
+        if len(examples_per_update) > 10:
+            extremes = (choose(examples_per_update.items(), key=lambda each: each[1]) for choose in (min, max))
+            examples_per_update = dict(extremes)
         texts = "; ".join(f"{label}: {examples:.0f}" for label, examples in examples_per_update.items())
         lines.append(f"groups differ in local work (examples per update: {texts})")
     return lines
@@ -360,7 +381,9 @@ def find_baselines(groups: Groups, name: str, warn: Warn = print_warning) -> dic
     Args:
         groups: runs by label.
         name: the label of a group, which becomes the baseline of all other groups; or the name of a strategy. In this
-            case, the baseline of a group is the group with this strategy and otherwise the same settings.
+            case, the baseline of a group is the group with this strategy and otherwise the same settings. Without such
+            a group, settings that are tuned for each method may differ. If the strategy has only one group, that is
+            the baseline of all.
         warn: receives one line for each group that cannot be compared.
 
     Raises:
@@ -388,26 +411,30 @@ def _matching_baselines(groups: Groups, name: str) -> dict[str, str]:
     if name in groups:
         return dict.fromkeys(groups, name)
     settings = distinctions(groups)  # for each group the settings in which the groups differ
-    baselines = [label for label in groups if settings[label].get("strategy") == name]
+    baselines = [label for label in groups if settings[label].get("strategy") == name.lower()]
     if not baselines:
         strategies = [values["strategy"] for values in settings.values() if "strategy" in values]
         known = dict.fromkeys([*groups, *strategies])
         raise ConfigError(f"baseline={name}: no such group, {suggest(name, known)}")
-    other_settings = {
-        label: {key: value for key, value in values.items() if key.partition(".")[0] != "strategy"}
-        for label, values in settings.items()
-    }
-    matches = {}
-    for label in groups:
-        fitting = [baseline for baseline in baselines if other_settings[baseline] == other_settings[label]]
-        if len(fitting) > 1:
-            raise ConfigError(f"baseline={name}: fits several groups ({'; '.join(fitting)}), give the label of one")
-        if fitting:
-            matches[label] = fitting[0]
-    return matches
+    matches: dict[str, str] = {}
+    for ignored in (("strategy",), METHOD_SETTINGS):
+        conditions = {
+            label: frozenset(item for item in values.items() if item[0].partition(".")[0] not in ignored)
+            for label, values in settings.items()
+        }
+        baselines_with = defaultdict(list)
+        for baseline in baselines:
+            baselines_with[conditions[baseline]].append(baseline)
+        for label in groups:
+            fitting = baselines_with[conditions[label]]
+            if len(fitting) > 1 and ignored == ("strategy",):
+                raise ConfigError(f"baseline={name}: fits several groups ({'; '.join(fitting)}), give the label of one")
+            if len(fitting) == 1:
+                matches.setdefault(label, fitting[0])
+    return dict.fromkeys(groups, baselines[0]) if len(baselines) == 1 else matches
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, repr=False)
 class Comparison:
     """All numbers of a report."""
 
@@ -439,6 +466,10 @@ class Comparison:
         clocks = {run.clock for runs in self.groups.values() for run in runs}
         return f"{clocks.pop()} s" if len(clocks) == 1 else "s"
 
+    def __repr__(self) -> str:
+        finals = (f"{label!r}: {each.final.mean:.4g}" for label, each in self.summaries[0].items())
+        return f"Comparison(final {self.target.metric}: {{{', '.join(finals)}}})"
+
 
 def compare(groups: Groups, targets: Sequence[Target], baselines: Mapping[str, str]) -> Comparison:
     """Compute all numbers of a report.
@@ -448,7 +479,7 @@ def compare(groups: Groups, targets: Sequence[Target], baselines: Mapping[str, s
         targets: one or several levels of the same metric.
         baselines: the result of :func:`find_baselines`.
     """
-    worst = {label: _worst_tenth(runs, targets[0]) for label, runs in groups.items()}
+    worst = {label: _worst_tenth(runs, targets[0]) for label, runs in without_references(groups).items()}
     diverged = {
         label: {str(run.seed): how for run in runs if (how := how_diverged(run))} for label, runs in groups.items()
     }

@@ -1,18 +1,13 @@
-"""Writes a report for the terminal, as Markdown, or as CSV for programs."""
+"""Writes a report as Markdown, or as CSV for programs."""
 
 from __future__ import annotations
 
 import csv
 import io
 import math
-import sys
+import re
 from collections.abc import Sequence
 from typing import Any
-
-from rich import box
-from rich.console import Console
-from rich.table import Table
-from rich.text import Text
 
 from fedsim.core.errors import one_line
 from fedsim.report.comparison import (
@@ -21,13 +16,34 @@ from fedsim.report.comparison import (
     Target,
 )
 from fedsim.report.tables import TextTable
+from fedsim.runs.reference import is_reference
+
+MARKUP = re.compile(r"\\(?=[^\w\s])|\\(?=_|$)|\||&(?=#?\w+;)|](?=[(\[])|(?<![^\W_])_|_(?![^\W_])")
+"""Characters that Markdown would read as markup. An underscore within a word, as in ``buffer_size``, is none."""
+
+PAIRED_MARKUP = "*`$~"
+"""Characters that are markup if a text has two of them."""
+
+FORMULA_STARTS = ("=", "+", "-", "@", "\t", "\r")
+"""A spreadsheet reads a field that begins with one of these as a formula."""
+
+TEXT_COLUMNS = (
+    "group",
+    "baseline",
+    "metric",
+    "best_selected_by",
+    "target_judged_on",
+    "weighting",
+    "neighbours",
+    "epsilon_caveat",
+)
 
 
 def as_markdown(tables: Sequence[TextTable]) -> str:
     """Return tables as Markdown with aligned columns."""
     texts = []
     for table in tables:
-        rows = [[text.replace("|", r"\|").replace("<", "&lt;") for text in row] for row in [table.columns, *table.rows]]
+        rows = [[_markdown_text(text) for text in row] for row in [table.columns, *table.rows]]
         first_width, *widths = (max(3, *map(len, column)) for column in zip(*rows, strict=True))
         aligned = [
             [first.ljust(first_width), *(text.rjust(width) for text, width in zip(others, widths, strict=True))]
@@ -36,15 +52,30 @@ def as_markdown(tables: Sequence[TextTable]) -> str:
         # The line below the names of the columns. Its colons tell Markdown how the columns are aligned.
         aligned.insert(1, [":" + "-" * (first_width - 1), *("-" * (width - 1) + ":" for width in widths)])
         lines = [f"| {' | '.join(row)} |" for row in aligned]
-        lines += ["\n" + note.replace("<", "&lt;") for note in table.notes]
-        texts.append("\n".join([table.heading, "", *lines]) + "\n")
+        lines += ["\n" + _markdown_line(note) for note in table.notes]
+        texts.append("\n".join([_markdown_line(table.heading), "", *lines]) + "\n")
     return "\n".join(texts)
 
 
-def as_csv(comparison: Comparison) -> str:
+def _markdown_text(text: str) -> str:
+    """Return a text in which nothing is markup. Only what needs it is escaped, so that the source stays readable."""
+    text = MARKUP.sub(r"\\\g<0>", one_line(text))
+    for mark in PAIRED_MARKUP:
+        if text.count(mark) > 1:
+            text = text.replace(mark, f"\\{mark}")
+    return re.sub("<(?!=)", "&lt;", text)
+
+
+def _markdown_line(text: str) -> str:
+    """Return a text for a paragraph, whose first characters could make it a heading, a list or a quotation."""
+    return re.sub(r"^(\d+(?=[.)]\s)|(?=[#>+*\[-]))", r"\1\\", _markdown_text(text.lstrip()))
+
+
+def as_csv(comparison: Comparison, for_spreadsheets: bool = True) -> str:
     """Return the numbers of a report as CSV, in seconds and bytes, with a row for each target and group.
 
-    Fields are empty for numbers that do not exist.
+    Fields are empty for numbers that do not exist. With ``for_spreadsheets``, a text that would be read as a formula
+    gets an apostrophe in front.
     """
     columns = ["group", "seeds", "metric", "final", "final_half_width", "best", "best_half_width", "best_selected_by"]
     columns += ["target", "target_judged_on", "target_chosen_from_data", "reached"]
@@ -72,6 +103,9 @@ def as_csv(comparison: Comparison) -> str:
                     row[f"{name}_difference"] = _raw(value.mean)
                     row[f"{name}_difference_half_width"] = _raw(value.half)
                     row[f"{name}_pairs"] = value.n
+            for name in TEXT_COLUMNS:
+                if for_spreadsheets and str(row.get(name)).lstrip(" ").startswith(FORMULA_STARTS):
+                    row[name] = f"'{row[name]}"
             writer.writerow(row)
     return stream.getvalue()
 
@@ -96,7 +130,7 @@ def _csv_row(comparison: Comparison, label: str, target: Target, summary: Summar
             "target": target.level,
             "target_judged_on": target.selection_column,
             "target_chosen_from_data": str(target.is_automatic).lower(),
-            "reached": summary.time.n,
+            "reached": "" if is_reference(comparison.groups[label][0].config) else summary.time.n,
         }
     if label in comparison.worst:
         row["final_worst_tenth"] = _raw(comparison.worst[label].mean)
@@ -111,32 +145,3 @@ def _csv_row(comparison: Comparison, label: str, target: Target, summary: Summar
 def _raw(value: float) -> str:
     """Return a number with all its digits; empty for nan."""
     return "" if math.isnan(value) else repr(value)
-
-
-def print_rich(tables: Sequence[TextTable]) -> None:
-    """Print tables to a terminal, or to a pipe in their full width."""
-    terminal = sys.stdout.isatty()
-    # Without a width, rich wraps lines at 80 characters if the output is a pipe.
-    console = Console(file=sys.stdout, width=None if terminal else 10_000, no_color=not terminal, highlight=False)
-    for each in tables:
-        table = Table(box=box.SIMPLE_HEAD if terminal else box.ASCII2, header_style="bold")
-        longest_label = max(len(row[0]) for row in each.rows)
-        table.add_column(Text(each.columns[0]), overflow="fold", min_width=min(longest_label, 24))
-        for name in each.columns[1:]:
-            table.add_column(Text(name), justify="right", overflow="fold")
-        for row in each.rows:
-            table.add_row(*(Text(printable(text)) for text in row))  # in a str, rich would read [brackets] as markup
-        console.print(Text(printable(each.heading)), soft_wrap=True)
-        console.print(table)
-        for note in each.notes:
-            console.print(Text(printable(note)), soft_wrap=True)
-
-
-def printable(text: str) -> str:
-    """Return a text without control characters, and in ASCII if standard output cannot encode all characters."""
-    text = "".join(each if each.isprintable() or each == "\n" else one_line(each) for each in text)
-    try:
-        text.encode(sys.stdout.encoding or "utf-8")
-    except (UnicodeEncodeError, LookupError):
-        return text.replace("±", "+/-").encode("ascii", "backslashreplace").decode("ascii")
-    return text

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import io
 from collections.abc import Sequence
 from html import escape
 from itertools import islice
@@ -13,9 +12,12 @@ from matplotlib.figure import Figure
 from fedsim import plots
 from fedsim.core import __version__
 from fedsim.core.errors import FedsimError
+from fedsim.plots.curves import MAXIMUM_LEGEND
+from fedsim.plots.style import as_png
 from fedsim.report.comparison import (
     Comparison,
 )
+from fedsim.report.description import methods_table, shared_table
 from fedsim.report.tables import TextTable
 from fedsim.runs.groups import (
     Groups,
@@ -30,15 +32,15 @@ STYLE = """
 body { font: 15px/1.5 system-ui, sans-serif; color: #1b1f24; background: #fff; max-width: 62rem; margin: 2rem auto;
   padding: 0 1.2rem; }
 h1 { font-size: 1.5rem; margin-bottom: .2rem; } h2 { font-size: 1.1rem; margin: 2.2rem 0 .4rem; }
-p, li { max-width: 50rem; } .quiet { color: #5a6370; }
+h1, p, li { overflow-wrap: anywhere; } p, li { max-width: 50rem; } .quiet { color: #5a6370; }
 .wide { overflow-x: auto; }
 table { border-collapse: collapse; font-size: .87rem; font-variant-numeric: tabular-nums; margin: .5rem 0; }
 caption { text-align: left; color: #5a6370; padding-bottom: .4rem; }
 th, td { padding: .28rem .8rem .28rem 0; text-align: right; vertical-align: top; white-space: nowrap; }
-th:first-child, td:first-child { text-align: left; }
+th:first-child, td:first-child { text-align: left; white-space: normal; min-width: 7rem; }
 thead th { border-bottom: 1.5px solid #1b1f24; font-weight: 600; white-space: normal; vertical-align: bottom; }
 tbody tr + tr td { border-top: 1px solid #e4e7eb; }
-.left th, .left td { text-align: left; }
+.left th, .left td { text-align: left; white-space: normal; }
 .warnings { border-left: 4px solid #d55e00; background: #fdf3ec; padding: .5rem 1rem .5rem 1.8rem; margin: .8rem 0; }
 figure { margin: 1.4rem 0; } figure img { max-width: 100%; width: 44rem; height: auto; }
 figcaption { color: #5a6370; font-size: .9rem; }
@@ -46,29 +48,38 @@ code { font-size: .85em; }
 """
 
 
-def as_page(comparison: Comparison, tables: Sequence[TextTable], warnings: Sequence[str], overview: Figure) -> str:
-    """Return the HTML page of a report, a single file with all figures.
+def as_page(
+    comparison: Comparison,
+    tables: Sequence[TextTable],
+    warnings: Sequence[str],
+    overview: Figure,
+    notes: Sequence[str] = (),
+    options: plots.CurveOptions | None = None,
+) -> str:
+    """Return the HTML page of a report, a single file with all figures. It begins with what was run.
 
     Args:
         comparison: the numbers of the report.
         tables: the tables of the report.
         warnings: lines about groups and runs.
         overview: the figure of the report. The page also has all other figures for which the runs have data.
+        notes: lines about how the runs came about.
+        options: those of the overview. All but ``xlim`` hold for the other curves of its metric, too.
     """
     groups = comparison.groups
     runs = sum(map(len, groups.values()))
     count = f"{runs} run{'s' if runs > 1 else ''} in {len(groups)} group{'s' if len(groups) > 1 else ''}"
     title = " · ".join(groups) if len(groups) <= 4 else f"{len(groups)} groups"  # labels can be long
     body = [f"<h1>{escape(title)}</h1>", f'<p class="quiet">{count}; fedsim {escape(__version__)}</p>']
+    body += ["<h2>What was run</h2>", *(f"<p>{escape(note)}</p>" for note in notes)]
+    for table in (methods_table(groups), shared_table(groups)):
+        body += [_html_table(table.columns, table.rows, table.heading, left=True)] if table.rows else []
     if warnings:
         items = "".join(f"<li>{escape(line)}</li>" for line in warnings)
         body += ["<h2>Warnings</h2>", f'<ul class="warnings">{items}</ul>']
-    body.append("<h2>Results</h2>")
-    for table in tables:
-        body.append(_html_table(table.columns, table.rows, table.heading))
-        body += [f'<p class="quiet">{escape(note)}</p>' for note in table.notes]
-    body += ["<h2>Figures</h2>", _html_figure(overview, f"{comparison.target.metric}, mean and 95 % band over seeds")]
-    body += _other_figures(comparison)
+    body += ["<h2>Results</h2>", *_html_tables(tables)]
+    body += ["<h2>Figures</h2>", _html_figure(overview, comparison.target.metric)]
+    body += _other_figures(comparison, options or {})
     body += ["<h2>Settings that differ between groups</h2>", _settings_table(groups)]
     body += ["<h2>Runs</h2>", _runs_table(groups)]
     head = f'<meta charset="utf-8"><title>fedsim report: {escape(title)}</title><style>{STYLE}</style>'
@@ -77,19 +88,38 @@ def as_page(comparison: Comparison, tables: Sequence[TextTable], warnings: Seque
     return f'<!DOCTYPE html>\n<html lang="en">\n<head>{head}{viewport}</head>\n<body>\n{inner}\n</body>\n</html>\n'
 
 
-def _other_figures(comparison: Comparison) -> list[str]:
+def as_cell(tables: Sequence[TextTable], notes: Sequence[str], figure: Figure) -> str:
+    """Return the output of a notebook's cell. It has no style sheet, which would change the whole notebook."""
+    parts = [*(f"<p>{escape(note)}</p>" for note in notes), *_html_tables(tables), _html_image(figure, "curves", 120)]
+    inner = "".join(parts)
+    # The classes keep MathJax from reading the text between two dollar signs as a formula.
+    return f'<div class="tex2jax_ignore mathjax_ignore">{inner}</div>'
+
+
+def _html_tables(tables: Sequence[TextTable]) -> list[str]:
+    parts = []
+    for table in tables:
+        parts.append(_html_table(table.columns, table.rows, table.heading))
+        parts += [f'<p class="quiet">{escape(note)}</p>' for note in table.notes]
+    return parts
+
+
+def _other_figures(comparison: Comparison, options: plots.CurveOptions) -> list[str]:
     """Return all figures of ``fedsim plot`` in HTML, except for those in the overview and those without data."""
     groups, figures = comparison.groups, []
     for name, kind in plots.FIGURES.items():
         if name in ("time", "bytes"):  # part of the overview
             continue
-        shown = dict(islice(groups.items(), MAXIMUM_PANELS)) if kind.one_group else groups
+        shown = dict(islice(groups.items(), MAXIMUM_PANELS if kind.one_group else MAXIMUM_LEGEND))
         metric = comparison.target.metric if name in ("rounds", "updates") else None
+        own: plots.CurveOptions = (
+            {**options, "xlim": None} if metric else {"band": options.get("band")} if kind.x else {}
+        )
         try:
-            figure = plots.draw(name, shown, metric=metric, width=5.5)
+            figure = plots.draw(name, shown, metric=metric, width=5.5, **own)
         except FedsimError:  # the runs have no data for this figure, such as peers or classes
             continue
-        remark = f" (the first {MAXIMUM_PANELS} groups)" if len(shown) < len(groups) else ""
+        remark = f" (the first {len(shown)} groups)" if len(shown) < len(groups) else ""
         figures.append(_html_figure(figure, f"{name}: {kind.about}{remark}"))
     return figures
 
@@ -112,12 +142,13 @@ def _runs_table(groups: Groups) -> str:
 
 
 def _html_figure(figure: Figure, caption: str) -> str:
+    return f"<figure>{_html_image(figure, caption, 200)}<figcaption>{escape(caption)}</figcaption></figure>"
+
+
+def _html_image(figure: Figure, description: str, dpi: int) -> str:
     """Return a figure in HTML, with the content of the picture in its address."""
-    stream = io.BytesIO()
-    figure.savefig(stream, format="png", dpi=200)
-    picture = base64.b64encode(stream.getvalue()).decode("ascii")
-    text = escape(caption)
-    return f'<figure><img alt="{text}" src="data:image/png;base64,{picture}"><figcaption>{text}</figcaption></figure>'
+    picture = base64.b64encode(as_png(figure, dpi)).decode("ascii")
+    return f'<img alt="{escape(description)}" src="data:image/png;base64,{picture}">'
 
 
 def _html_table(columns: Sequence[str], rows: Sequence[Sequence[str]], caption: str, left: bool = False) -> str:

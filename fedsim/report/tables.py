@@ -12,11 +12,13 @@ from fedsim.report.comparison import (
     Summary,
     Target,
 )
+from fedsim.runs import Run
 from fedsim.runs.groups import (
     Interval,
     distinctions,
     strategy_name,
 )
+from fedsim.runs.reference import is_reference
 
 NONE = "-"
 """Text for a number that does not exist."""
@@ -73,7 +75,7 @@ def _result_tables(comparison: Comparison) -> list[TextTable]:
     if len(comparison.targets) > 1:
         caption = "to each target, over the seeds that reached it"
         effort_rows = [
-            [label, f"{each.level:g}", *_effort(summaries[label], len(runs))]
+            [label, f"{each.level:g}", *_effort(summaries[label], runs)]
             for label, runs in groups.items()
             for each, summaries in zip(comparison.targets, comparison.summaries, strict=True)
         ]
@@ -83,7 +85,7 @@ def _result_tables(comparison: Comparison) -> list[TextTable]:
         if target.level is not None:
             columns += effort_columns
             for row, (label, runs) in zip(rows, groups.items(), strict=True):
-                row += _effort(comparison.summaries[0][label], len(runs))
+                row += _effort(comparison.summaries[0][label], runs)
     return [TextTable(heading(comparison), columns, rows), *efforts]
 
 
@@ -91,9 +93,9 @@ def _effort_columns(comparison: Comparison) -> list[str]:
     return [f"time to target [{comparison.time_unit}]", "rounds to target", "traffic to target [MB]"]
 
 
-def _effort(summary: Summary, seeds: int) -> list[str]:
+def _effort(summary: Summary, runs: Sequence[Run]) -> list[str]:
     """Return time, rounds and traffic until a group reached the target, and how many of its seeds did so."""
-    reached = f"{summary.time.n}/{seeds}"
+    reached = NONE if is_reference(runs[0].config) else f"{summary.time.n}/{len(runs)}"
     return [_seconds(summary.time), _count(summary.rounds), _megabytes(summary.bytes), reached]
 
 
@@ -113,6 +115,9 @@ def _totals_table(comparison: Comparison) -> TextTable:
         ]
         for label, total in comparison.totals.items()
     ]
+    for row in rows:
+        if is_reference(comparison.groups[row[0]][0].config):  # its time and traffic mean nothing
+            row[1] = row[5] = NONE
     caption = "whole runs, mean ± half-width of the 95 % t-interval over seeds"
     return TextTable(caption, [*columns, "weighting"], rows)
 
@@ -140,7 +145,7 @@ def _difference_table(comparison: Comparison) -> TextTable:
 def heading(comparison: Comparison) -> str:
     """Return one line with the metric, the meaning of the numbers, the target, and the settings that differ."""
     groups, target = comparison.groups, comparison.target
-    strategies = {strategy_name(run) for runs in groups.values() for run in runs}
+    strategies = {strategy_name(runs[0]) for runs in groups.values()}
     strategy = strategies.pop() if len(strategies) == 1 else ""  # labels only name strategies that differ
     prefix = f"{strategy}: " if strategy and list(groups) != [strategy] else ""
     if target.level is None:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import shlex
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
 from fedsim.core.errors import ConfigError, FedsimError, one_line
 from fedsim.core.files import read_json, read_text, read_yaml
+from fedsim.core.shell import override
 from fedsim.runs.migrations import FormatError, format_of, upgrade
 from fedsim.runs.results import Run, read_mapping
 
@@ -81,7 +81,9 @@ def load_unfinished(path: Path) -> Run:
         raise ConfigError(f"{path}: does not exist")
     check_format(path)
     if (path / "multirun.yaml").exists() and not (path / MARKER).exists():
-        raise ConfigError(f"{path}: is a sweep; to continue it, run the same `fedsim run -m ... out={path}` again")
+        raise ConfigError(
+            f"{path}: is a sweep; to continue it, run the same `fedsim run -m ... {override('out', path)}` again"
+        )
     if not (path / MARKER).is_file():
         raise ConfigError(f"{path}: is not a run directory (it has no {MARKER})")
     if is_complete(path):
@@ -99,8 +101,8 @@ def load_unfinished(path: Path) -> Run:
     if not (isinstance(versions, Mapping) and isinstance(choices, Mapping) and identity.get("config_sha256")):
         raise ConfigError(f"{path / IDENTITY_FILE}: is damaged; run it again with overwrite=true")
     if identity.get("clock") == "wall" and not (path / DEPLOYMENT_FILE).exists():
-        model = shlex.quote(str(path / "model.safetensors"))
-        raise ConfigError(f"{path}: a deployment cannot be resumed; start another one from its model: initial={model}")
+        initial = override("initial", path / "model.safetensors")
+        raise ConfigError(f"{path}: a deployment cannot be resumed; start another one from its model: {initial}")
     return Run(path, *upgrade(contents["config.yaml"], identity, path), finished=False)
 
 

@@ -132,8 +132,10 @@ def test_versions_on_the_timeline_are_as_many_as_the_server_made(buffered: list[
 
 
 def test_participation_sums_to_the_results_applied_from_each_client(buffered: list[Run]) -> None:
-    drawn = np.asarray(plots.participation(buffered).images[0].get_array())
-    wanted = np.mean([run.clients["applied"] for run in buffered], axis=0)
+    """Client 3 of another seed is another client, so only one seed is drawn."""
+    ax = plots.participation(buffered[::-1])
+    drawn, wanted = np.asarray(ax.images[0].get_array()), buffered[0].clients["applied"]
+    assert ax.get_ylabel() == "client (seed 0)"
     np.testing.assert_allclose(drawn.sum(axis=1), wanted)
     assert wanted.sum() > 0
 

@@ -106,12 +106,10 @@ def test_time_to_target_is_the_first_row_of_the_validation_column_that_meets_it(
     assert aim.best_name == "accuracy at best val_accuracy"
 
 
-def test_metrics_of_an_apps_own_are_named_by_the_user(tmp_path: Path) -> None:
+def test_metrics_of_an_apps_own_can_be_named_by_the_user(tmp_path: Path) -> None:
     write_run(tmp_path / "a", table={"client_eval_acc": [0.1, 0.7, 0.8], "train_loss": [3.0, 2.0, 1.0]})
     groups = groups_of(tmp_path)
-    for target in (None, 0.75):
-        with pytest.raises(ConfigError, match=r"name one with --metric \(client_eval_acc, train_loss\)$"):
-            choose_target(groups, level=target)
+    assert choose_target(groups).metric == "client_eval_acc"
     aim = choose_target(groups, metric="client_eval_acc", level=0.75)
     assert summarise(next(iter(groups.values())), aim).time.mean == 20.0
     assert choose_target(groups, metric="client_eval_acc").level == 0.8
@@ -234,7 +232,8 @@ def test_the_first_metric_of_the_problem_is_reported_and_has_the_runs_target(tmp
         (["time", "loss", "auc", "client_loss", "client_auc"], "auc"),  # without validation data
         (["loss", "val_loss", "nodes_loss", "consensus", "epsilon"], "loss"),
         (["loss", "accuracy", "gap", "distance"], "accuracy"),
-        (["train_loss", "eval_acc"], None),
+        (["train_loss", "eval_acc"], "eval_acc"),  # of a Flower app
+        (["first", "second"], None),
     ],
 )
 def test_the_main_metric_belongs_to_the_problem(columns: list[str], main: str | None) -> None:

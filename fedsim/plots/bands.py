@@ -1,0 +1,87 @@
+"""The curve of a group: the mean over its seeds between evaluations, and a band that shows how the seeds differ."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Literal
+
+import numpy as np
+
+from fedsim.runs import Run
+from fedsim.runs.groups import Groups, t_interval
+from fedsim.runs.results import Floats
+
+Band = Literal["range", "interval", "stderr", "seeds", "none"]
+"""What is drawn around a mean. The default is ``range``: the t-interval of three seeds is about 2.6 times as wide."""
+
+BAND_NAMES = {
+    "range": "mean and range of {} seeds",
+    "interval": "mean and 95 % t-interval of {} seeds",
+    "stderr": "mean ± standard error of {} seeds",
+    "seeds": "mean of {} seeds; thin lines: single seeds",
+    "none": "mean of {} seeds",
+}
+"""The text in a figure that explains each band."""
+
+
+def band_name(groups: Groups, band: Band) -> str:
+    """Return the text that explains lines and bands; empty if every group has one run."""
+    fewest, most = min(map(len, groups.values())), max(map(len, groups.values()))
+    return "" if most == 1 else BAND_NAMES[band].format(most if fewest == most else f"{fewest} to {most}")
+
+
+def mean_and_band(by_run: Floats, band: Band, geometric: bool = False) -> tuple[Floats, Floats, Floats]:
+    """Return the mean of values ``[runs, points]``, and the lower and upper ends of the band, nan for a single run.
+
+    With ``geometric``, they are computed from logarithms.
+    """
+    with np.errstate(all="ignore"):  # the logarithm of 0 leaves a gap in the line
+        values = np.log(by_run) if geometric else by_run
+        mean, half = t_interval(values)
+        if band == "stderr" and len(values) > 1:
+            half = values.std(axis=0, ddof=1) / math.sqrt(len(values))
+        low, high = mean - half, mean + half
+        if band == "range" and len(values) > 1:
+            low, high = values.min(axis=0), values.max(axis=0)
+        return (np.exp(mean), np.exp(low), np.exp(high)) if geometric else (mean, low, high)
+
+
+def evaluations(run: Run, x: str, metric: str) -> tuple[Floats, Floats]:
+    """Return the positions of a run's evaluations on the x axis, strictly ascending, and the values of a metric."""
+    xs, values = (np.asarray(run.column(name), dtype=np.float64) for name in (x, metric))
+    # Not every evaluation has every metric. Missing values at the end are those of a model that has diverged, unless
+    # the metric is one of the clients' held-out examples.
+    kept = ~np.isnan(values)
+    if "client_" not in metric:
+        kept[np.flatnonzero(kept)[-1] :] = True
+    xs, values = xs[kept], values[kept]
+    is_last = np.append(np.diff(xs) > 0, True)  # of several evaluations at one position, the last one counts
+    return xs[is_last], values[is_last]
+
+
+def common_points(
+    positions: Sequence[Floats],
+    max_points: int | None = None,
+    limits: tuple[float | None, float | None] = (None, None),
+    logarithmic: bool = False,
+) -> Floats:
+    """Return the positions at which any run was evaluated, between the first and the last evaluation of every run.
+
+    Args:
+        positions: those of each run, ascending.
+        max_points: if there are more points, this number of equidistant points is returned instead.
+        limits: of the axis. Only the nearest point beyond each limit is kept, so that the line reaches the frame.
+        logarithmic: whether the axis is logarithmic, and so has no place for 0.
+    """
+    points = np.unique(np.concatenate(positions))
+    points = points[(points >= max(xs[0] for xs in positions)) & (points <= min(xs[-1] for xs in positions))]
+    if logarithmic:
+        points = points[points > 0]
+    if limits[0] is not None:
+        points = points[max(0, int(np.searchsorted(points, limits[0], side="right")) - 1) :]
+    if limits[1] is not None:
+        points = points[: np.searchsorted(points, limits[1]) + 1]
+    if max_points is not None and points.size > max_points:
+        return (np.geomspace if logarithmic else np.linspace)(points[0], points[-1], max_points)
+    return points

@@ -1,0 +1,213 @@
+"""The timeline of a run: when each client downloads, computes, uploads or gossips, and when the server publishes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+import numpy as np
+import pandas as pd
+from matplotlib.axes import Axes
+from matplotlib.collections import PolyCollection
+from matplotlib.lines import Line2D
+from matplotlib.patches import Patch
+
+from fedsim.core.errors import ConfigError
+from fedsim.plots.options import Limits
+from fedsim.plots.single_run import first_run
+from fedsim.plots.style import FONT, GREY, add_legend, axes_for, figure_of, format_axes, literal
+from fedsim.runs import Run
+from fedsim.runs.groups import Runs
+from fedsim.runs.results import Floats
+
+STAGES = {"download": "#56B4E9", "compute": "#0072B2", "wait": "#CC79A7", "upload": "#E69F00"}
+"""The stages of a task in order, with their colours. A client waits if it cannot upload immediately."""
+TIMES = ["dispatched", "started", "computed", "upload_started", "arrived"]
+"""Columns of the table ``events`` with the beginning of each stage, and the end of the last stage."""
+GOSSIP = "#009E73"
+"""Colour of the time in which a peer sends to other peers."""
+BAR_HEIGHT = 0.72
+"""Height of the bars, as a share of a row."""
+IDLE = "#EEEEEE"
+"""Colour of the time in which a client has no task."""
+LOST = "#D55E00"
+"""Colour of the crosses that mark lost tasks (see :func:`lost_tasks`)."""
+DEFAULT_TASKS = 6
+"""By default, a timeline ends when the first client has finished this number of tasks."""
+
+
+def client_timeline(runs: Runs, ax: Axes | None = None, *, span: Limits | None = None, max_rows: int = 30) -> Axes:
+    """Draw when each client downloads, computes, uploads and is idle, in the run of one group with the lowest seed.
+
+    Each client has a row. Marks above the rows show when the server has published each version of the model. A cross
+    marks a lost task: at the arrival of its update if this was late or rejected, and otherwise at the beginning of the
+    stage in which the task was lost. The last stage of an unfinished task is drawn until the end of the run.
+    Peers have a narrow bar while a message that they have sent is on its way.
+
+    Args:
+        runs: see :mod:`fedsim.plots`.
+        ax: axes to draw on; default: a new figure with a legend.
+        span: start and end in virtual seconds; default: from 0 until the first client has finished six tasks.
+        max_rows: maximum number of rows. If more clients have tasks in the span, some are selected at equal distances.
+
+    Raises:
+        ConfigError: for several groups.
+    """
+    run = first_run(runs, "client_timeline")
+    first, last = span or (None, None)
+    first = first or 0.0
+    last = first + _default_end(run) if last is None else last
+    if last <= first:
+        raise ConfigError(f"span={first:g},{last:g}: the start must be before the end")
+    drawn = axes_for(ax, 2.6)
+    stages = pd.concat([task_stages(run), gossip_stages(run)], ignore_index=True)
+    stages = stages[(stages["end"] > first) & (stages["begin"] < last)]
+    clients = np.unique(stages["client"].to_numpy())
+    chosen = np.unique(np.linspace(0, len(clients) - 1, min(max_rows, len(clients))).round().astype(np.int64))
+    rows = {int(client): row for row, client in enumerate(clients[chosen])}
+    drawn.barh(range(len(rows)), last - first, left=first, height=BAR_HEIGHT, color=IDLE, zorder=1)
+    for stage in (*STAGES, "gossip"):
+        drawn.add_collection(_bars(stages, stage, rows))
+    lost = lost_tasks(run)
+    crosses = lost[lost["client"].isin(rows) & lost["time"].between(first, last)]
+    heights = [rows[client] for client in crosses["client"]]
+    drawn.plot(crosses["time"], heights, "x", color=LOST, markersize=4, markeredgewidth=1.3, zorder=4)
+    drawn.set_xlabel(literal(f"{run.clock} time (s)"), fontsize=FONT)
+    drawn.set_ylabel("client", fontsize=FONT)
+    format_axes(drawn, from_zero=False)
+    drawn.grid(visible=False)
+    drawn.set_xlim(first, last)
+    # Peers have no server. The times of their tasks do not tell when a round ends.
+    versions = np.zeros(0) if (stages["stage"] == "gossip").any() else server_versions(run)
+    _mark_versions(drawn, versions, first, last, len(rows))
+    step = max(1, math.ceil(len(rows) / 15))  # the numbers of more than 15 rows would not be legible
+    drawn.set_yticks(range(0, len(rows), step), [str(client) for client in list(rows)[::step]])
+    drawn.tick_params(axis="y", which="minor", left=False)
+    if ax is None:
+        add_legend(figure_of(drawn), timeline_legend([drawn]))
+    return drawn
+
+
+def timeline_legend(panels: Iterable[Axes]) -> list[Patch | Line2D]:
+    """Return the entries of the legend for timelines on these axes, without stages that are not drawn."""
+    panels = list(panels)
+    drawn = {bars.get_label() for panel in panels for bars in panel.collections if bars.get_paths()}
+    colours = {**STAGES, "gossip": GOSSIP}
+    entries: list[Patch | Line2D] = [Patch(color=colours[stage], label=stage) for stage in colours if stage in drawn]
+    entries.append(Patch(color=IDLE, label="idle"))
+    if any(np.size(line.get_xdata()) for panel in panels for line in panel.lines if line.get_marker() == "x"):
+        entries.append(Line2D([], [], color=LOST, marker="x", linestyle="none", ms=4, mew=1.3, label="lost"))
+    if "version" in drawn:
+        entries.append(Line2D([], [], color=GREY, marker="|", linestyle="none", markersize=6, label="version"))
+    return entries
+
+
+def gossip_stages(run: Run) -> pd.DataFrame:
+    """Return a table like :func:`task_stages` with a row for each time that a peer sends, to one or several peers.
+
+    The stage ends when the last of these messages arrives.
+    """
+    links = run.links[(run.links["src"] >= 0) & (run.links["dst"] >= 0)]  # the server has the id -1
+    ends = links.groupby(["src", "sent"])["arrived"].max().dropna()
+    table = ends.rename_axis(["client", "begin"]).reset_index(name="end")
+    return table.astype({"client": "int64", "begin": "float64", "end": "float64"}).assign(task=-1, stage="gossip")
+
+
+def task_stages(run: Run) -> pd.DataFrame:
+    """Return a table with a row for each stage of each task: ``client, task, stage, begin, end``, in seconds.
+
+    If a task is unfinished, its last stage ends at the end of the run. Stages without a duration, and stages in which a
+    task was lost, have no row.
+    """
+    events = run.events
+    end_of_run = max(float(run.column("time")[-1]), float(events[TIMES].max().max()))
+    times = events[TIMES].to_numpy(dtype=np.float64, copy=True)
+    unfinished = (events["outcome"] == "pending").to_numpy() & np.isnan(times[:, -1])
+    first_missing = (~np.isnan(times)).sum(axis=1)  # in each row, the missing times are the last ones
+    times[unfinished, first_missing[unfinished]] = end_of_run
+    tables = []
+    for number, stage in enumerate(STAGES):
+        begin, end = times[:, number], times[:, number + 1]
+        is_shown = end > begin  # False if one of the times is missing
+        columns = {name: events[name].to_numpy()[is_shown] for name in ("client", "task")}
+        tables.append(pd.DataFrame({**columns, "stage": stage, "begin": begin[is_shown], "end": end[is_shown]}))
+    return pd.concat(tables, ignore_index=True)
+
+
+def lost_tasks(run: Run) -> pd.DataFrame:
+    """Return a table with a row for each task whose update did not arrive, was late or was rejected.
+
+    Its columns are ``client, task, time``. The time is the last known time of the task, in seconds.
+    """
+    events = run.events
+    has_not_arrived = events["arrived"].isna() & (events["outcome"] != "pending")
+    tasks = events[has_not_arrived | events["outcome"].isin(["late", "rejected"])]
+    return pd.DataFrame({"client": tasks["client"], "task": tasks["task"], "time": tasks[TIMES].max(axis=1)})
+
+
+def server_versions(run: Run) -> Floats:
+    """Return the times at which the server published the versions 1, 2, ... of the model (s).
+
+    The server publishes a version when the last update that it uses for this version arrives.
+    """
+    applied = run.events[run.events["outcome"] == "applied"]
+    times: Floats = applied.groupby("applied_version")["arrived"].max().sort_index().to_numpy()
+    return times
+
+
+def _default_end(run: Run) -> float:
+    """Return when the first client has finished ``DEFAULT_TASKS`` tasks, or else the end of the run (s)."""
+    arrived = run.events.dropna(subset=["arrived"]).sort_values("arrived")
+    times = arrived.loc[arrived.groupby("client").cumcount() == DEFAULT_TASKS - 1, "arrived"]
+    return float(times.min()) if len(times) else float(run.column("time")[-1]) or 1.0
+
+
+def _bars(stages: pd.DataFrame, stage: str, rows: dict[int, int]) -> PolyCollection:
+    """Return the bars of one stage, given the row of each client."""
+    stages = stages[(stages["stage"] == stage) & stages["client"].isin(rows)]
+    left, right = stages["begin"].to_numpy(), stages["end"].to_numpy()
+    middle = np.array([rows[client] for client in stages["client"]], dtype=np.float64)
+    height = BAR_HEIGHT if stage in STAGES else BAR_HEIGHT / 2  # some peers gossip while they compute
+    top, bottom = middle - height / 2, middle + height / 2
+    corners = [[left, top], [left, bottom], [right, bottom], [right, top]]
+    boxes = np.moveaxis(np.array(corners), -1, 0)  # [bars, corners, x and y]
+    # The edge keeps a message visible that takes no time, or very little.
+    colour, edge = (STAGES[stage], 0.0) if stage in STAGES else (GOSSIP, 0.6)
+    bars = PolyCollection(list(boxes), facecolors=colour, edgecolors=colour, linewidths=edge, zorder=2)
+    bars.set_label(stage)
+    return bars
+
+
+def _mark_versions(ax: Axes, times: Floats, first: float, last: float, rows: int) -> None:
+    """Mark above the rows when each version was published, and set the limits of the y axis.
+
+    Versions also get a number and a vertical line, unless they are too close to the version before.
+
+    Args:
+        ax: axes to draw on.
+        times: result of :func:`server_versions`.
+        first: start of the timeline (s).
+        last: end of the timeline (s).
+        rows: number of rows.
+    """
+    # The unit of the y axis is a row, so lengths grow with the number of rows to look equal in all figures. The axis
+    # points down: row 0 is the highest row, its upper edge is at -0.5, and the marks above it have smaller coordinates.
+    mark_height = 0.03 * rows
+    marks_bottom = -0.5 - 0.01 * rows
+    marks_top = marks_bottom - mark_height
+    numbers_bottom = marks_bottom - 1.2 * mark_height
+    numbers_top = numbers_bottom - (0.06 * rows + 0.1)
+    shown = np.flatnonzero((times >= first) & (times <= last))
+    ax.vlines(times[shown], marks_top, marks_bottom, color=GREY, linewidth=0.7, zorder=3, label="version")
+    cell = ax.get_subplotspec()
+    panel_inches = figure_of(ax).get_figwidth() / (1 if cell is None else cell.get_gridspec().ncols)
+    maximum_numbers = max(2.0, 4 * (panel_inches - 0.6))  # four numbers per inch of the axes
+    minimum_gap = (last - first) / maximum_numbers
+    last_numbered = -np.inf
+    for index in shown:
+        time = times[index]
+        if time - last_numbered >= minimum_gap:
+            last_numbered = time
+            ax.vlines(time, marks_bottom, rows - 0.5, color=GREY, linewidth=0.4, linestyle=(0, (2, 2)), zorder=3)
+            ax.text(time, numbers_bottom, f"{index + 1}", fontsize=FONT - 2, color=GREY, ha="center", va="bottom")
+    ax.set_ylim(rows - 0.4, numbers_top)

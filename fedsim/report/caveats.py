@@ -1,0 +1,37 @@
+"""Warnings about runs whose numbers do not mean what they seem to: budgets cut short, reversed metrics, divergence."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from fedsim.report.comparison import Comparison, reversed_metrics
+from fedsim.runs.groups import Groups
+from fedsim.runs.limits import cut_short
+from fedsim.runs.origins import named_groups
+
+
+def run_warnings(groups: Groups) -> list[str]:
+    """Return one line for each kind of problem, with the groups that have it."""
+    affected: dict[str, dict[str, None]] = defaultdict(dict)
+    for label, runs in groups.items():
+        for run in runs:
+            if line := cut_short(run.config, run.manifest.get("choices"), run.summary.get("stopped")):
+                affected[line][label] = None
+            # Later formats store the directions that a problem has stated.
+            if run.manifest.get("format", 1) in (0, 1) and (names := reversed_metrics(run)):
+                line = (
+                    f"an earlier fedsim took the direction of {', '.join(names)} the wrong way round, so the target "
+                    "and the columns *_worst of its runs are wrong; run them again"
+                )
+                affected[line][label] = None
+    return [f"{named_groups(list(labels))}: {line}" for line, labels in affected.items()]
+
+
+def divergence_warnings(comparison: Comparison) -> list[str]:
+    """Return a line for each group with runs that have diverged."""
+    lines = []
+    for label, by_seed in comparison.diverged.items():
+        seeds = "; ".join(f"seed {seed}: {how}" for seed, how in by_seed.items())
+        noise = "its noise by a smaller privacy.clip, or " if label in comparison.guarantees else ""
+        lines.append(f"group {label}: diverged ({seeds}); lower {noise}its learning rate, such as local.lr")
+    return lines

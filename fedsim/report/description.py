@@ -1,0 +1,72 @@
+"""Describes what was run: the methods with their seeds and budgets, and the settings that all of them share."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from fedsim.plots.names import method_name, method_of
+from fedsim.report.tables import NONE, TextTable
+from fedsim.runs import Run
+from fedsim.runs.compared_settings import settings_of, short_name
+from fedsim.runs.groups import Groups, distinctions, without_references
+from fedsim.runs.labels import is_within, unused_keys
+from fedsim.runs.limits import LIMITS
+
+PARTS = (
+    "problem", "data", "partition", "model", "local", "optimizer", "schedule", "compute", "network", "availability",
+    "faults", "compression", "privacy", "attack",
+)  # fmt: skip
+"""The parts that a description names, in its order."""
+
+DEFAULT_CHOICES = ("none", "optimizer", "schedule", "faults", "compression", "privacy", "attack")
+"""Names of parts that do nothing. Runs from Python have the name of the class."""
+
+
+def methods_table(groups: Groups) -> TextTable:
+    """Return a table with the method, the seeds, the limits and the own settings of each group."""
+    rows = []
+    for (label, runs), own in zip(groups.items(), distinctions(groups).values(), strict=True):
+        limits = {key: runs[0].setting(key) or runs[0].setting(f"stop.{key}") for key in LIMITS}
+        budget = ", ".join(f"{key}={str(value).removesuffix('.0')}" for key, value in limits.items() if value)
+        endings = dict.fromkeys(str(run.summary.get("stopped", NONE)) if run.finished else "unfinished" for run in runs)
+        settings = [
+            f"{key}={text}" for key, text in own.items() if key.removeprefix("stop.") not in ("strategy", *LIMITS)
+        ]
+        seeds = ", ".join(str(run.seed) for run in runs)
+        row = [label, method_name(method_of(runs[0])), seeds, budget, ", ".join(endings), ", ".join(settings)]
+        rows.append([text or NONE for text in row])
+    return TextTable("methods", ["group", "method", "seeds", "limits", "stopped by", "own settings"], rows)
+
+
+def shared_table(groups: Groups) -> TextTable:
+    """Return a table of the parts that all groups share, each with its shared settings."""
+    first, *others = (_description(runs[0]) for runs in without_references(groups).values())
+    rows = []
+    for part, (name, settings) in first.items():
+        if all(part in each and each[part][0] == name for each in others):
+            shared = [text for text in settings if all(text in each[part][1] for each in others)]
+            rows.append([part, name, ", ".join(shared)])
+    return TextTable("shared by all groups", ["part", "choice", "settings"], rows)
+
+
+def _description(run: Run) -> dict[str, tuple[str, list[str]]]:
+    """Return the name and the settings of each part that has an effect."""
+    settings, unused = settings_of(run), unused_keys([run])
+    found = {key: (str(run.config[key]), list[str]()) for key in ("clients", "cohort") if key in run.config}
+    for part in PARTS:
+        # Runs from Python have a part within its owner.
+        places = (part, f"problem.{part}", f"{part}.train", f"local.train.{part}")
+        key = next((each for each in places if f"{each}._target_" in settings.values), None)
+        section = run.setting(key) if key else None
+        if key is None or not isinstance(section, Mapping):
+            continue
+        names = [name for name, value in section.items() if isinstance(value, int | float | str | list)]
+        texts = [
+            f"{name}={settings.as_text(f'{key}.{name}') if f'{key}.{name}' in settings.values else section[name]}"
+            for name in names
+            if name != "_target_" and not is_within(f"{key}.{name}", unused)
+        ]
+        name = short_name(key, settings, run)
+        if name not in DEFAULT_CHOICES or (part == "faults" and section.get("dropout")):
+            found[part] = name, texts
+    return {part: each for part, each in found.items() if part not in unused}

@@ -1,0 +1,195 @@
+"""A whole report as an object, for the command line, for studies and for notebooks."""
+
+from __future__ import annotations
+
+import io
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Unpack
+
+from matplotlib.figure import Figure
+
+from fedsim import plots
+from fedsim.core.checks import check_choice
+from fedsim.core.outputs import check_outputs, output
+from fedsim.plots import CurveOptions
+from fedsim.plots.curves import XAxis
+from fedsim.plots.names import shown_label
+from fedsim.plots.style import save
+from fedsim.report.caveats import divergence_warnings, run_warnings
+from fedsim.report.comparison import Comparison, check_level, choose_target, compare, find_baselines, unequal_conditions
+from fedsim.report.formats import as_csv, as_markdown
+from fedsim.report.latex import as_latex
+from fedsim.report.page import as_cell, as_page
+from fedsim.report.tables import TextTable, text_tables
+from fedsim.report.terminal import as_text, print_rich, printable
+from fedsim.runs.groups import Labels, Runs, as_groups, prefer_evaluated, prefer_finished, relabelled
+from fedsim.runs.loading import Warn, print_warning
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+FORMATS = ("rich", "markdown", "csv", "latex")
+
+
+@dataclass(frozen=True, repr=False)
+class Report:
+    """The tables and the figure of a comparison, as :func:`make_report` returns them. A notebook shows both."""
+
+    comparison: Comparison
+    """All numbers."""
+    warnings: Sequence[str] = ()
+    notes: Sequence[str] = ()
+    """Lines about how the runs came about, for the top of the page and for notebooks."""
+    extra_tables: Sequence[TextTable] = ()
+    """Tables that follow those of the comparison."""
+
+    @property
+    def tables(self) -> list[TextTable]:
+        """The tables as texts."""
+        return [*text_tables(self.comparison), *self.extra_tables]
+
+    @property
+    def frame(self) -> pd.DataFrame:
+        """The numbers with the columns of ``report.csv``."""
+        import pandas as pd
+
+        text = as_csv(self.comparison, for_spreadsheets=False)
+        texts = {"group": str, "baseline": str}  # a label such as 0.1 or NA stays text
+        return pd.read_csv(
+            io.StringIO(text), dtype=texts, keep_default_na=False, na_values=[""], float_precision="round_trip"
+        )
+
+    def figure(self, x: Sequence[XAxis] = ("time", "bytes"), **options: Unpack[CurveOptions]) -> Figure:
+        """Return the metric against each of ``x``, with lines at the targets; see :func:`fedsim.plots.overview`."""
+        comparison, target = self.comparison, self.comparison.target
+        levels = [each.level for each in comparison.targets if each.level is not None]
+        groups = {
+            f"{shown_label(label, runs)} (diverged)" if label in comparison.diverged else label: runs
+            for label, runs in prefer_evaluated(comparison.groups, lambda _: None, target.metric).items()
+        }
+        x = [x] if isinstance(x, str) else x
+        return plots.overview(
+            groups, target.metric, targets=levels, target_metric=target.selection_column, x=x, **options
+        )
+
+    def text(self, format: str = "rich") -> str:
+        """Return the tables as ``rich`` for a terminal, ``markdown``, ``csv`` or ``latex``."""
+        check_choice("format", format, FORMATS)
+        if format == "csv":
+            return as_csv(self.comparison)
+        if format == "latex":
+            names = {label: shown_label(label, runs) for label, runs in self.comparison.groups.items()}
+            return as_latex([_renamed(table, names) for table in self.tables])
+        return as_text(self.tables) if format == "rich" else as_markdown(self.tables)
+
+    def print(self, format: str = "rich") -> None:
+        """Print the tables in one of the formats of :meth:`text`."""
+        if format == "rich":
+            print_rich(self.tables)
+        else:
+            sys.stdout.write(printable(self.text(format)))
+
+    def write(
+        self,
+        folder: str | os.PathLike[str],
+        *,
+        html: bool = False,
+        latex: bool = False,
+        overwrite: bool = False,
+        x: Sequence[XAxis] = ("time", "bytes"),
+        **options: Unpack[CurveOptions],
+    ) -> None:
+        """Write ``report.png``, ``.pdf``, ``.csv`` and ``.md`` to a folder, and on request ``.html`` and ``.tex``.
+
+        ``x`` and ``options`` are for :meth:`figure`.
+
+        Raises:
+            ConfigError: if a file exists that the user has written or changed, unless ``overwrite`` is set.
+            FedsimError: if a file cannot be written.
+        """
+        folder = Path(folder)
+        check_outputs(folder, file_names(html, latex), overwrite)
+        figure = self.figure(x, **options)
+        save(figure, folder, "report.png")
+        save(figure, folder, "report.pdf")
+        texts = {"csv": self.text("csv"), "md": self.text("markdown")} | ({"tex": self.text("latex")} if latex else {})
+        if html:
+            texts["html"] = as_page(self.comparison, self.tables, self.warnings, figure, self.notes, options)
+        for kind, text in texts.items():
+            with output(folder, f"report.{kind}") as draft:
+                draft.write_text(text, encoding="utf-8", newline="\n")
+
+    def __repr__(self) -> str:
+        return "\n".join([*self.notes, self.text()]).rstrip()
+
+    def _repr_html_(self) -> str:
+        return as_cell(self.tables, self.notes, self.figure())
+
+
+def _renamed(table: TextTable, names: Mapping[str, str]) -> TextTable:
+    """Return a table with other names for its groups."""
+    has_labels = [name in ("group", "baseline") for name in table.columns]
+    rows = [[names.get(text, text) if has_labels[i] else text for i, text in enumerate(row)] for row in table.rows]
+    return replace(table, rows=rows)
+
+
+def file_names(html: bool, latex: bool) -> list[str]:
+    """Return the names of the files that :meth:`Report.write` writes."""
+    return [f"report.{kind}" for kind in ("png", "pdf", "csv", "md", *["html"] * html, *["tex"] * latex)]
+
+
+def make_report(
+    runs: Runs,
+    *,
+    target: float | Sequence[float] | None = None,
+    metric: str | None = None,
+    baseline: str | None = None,
+    better: str | None = None,
+    labels: Labels | None = None,
+    warn: Warn = print_warning,
+    warnings: Sequence[str] = (),
+    notes: Sequence[str] = (),
+    extra_tables: Sequence[TextTable] = (),
+) -> Report:
+    """Compare groups of runs. No files are written.
+
+    Args:
+        runs: runs, their directories, or a mapping from the label of each group to these.
+        target: level of the metric that groups should reach, or several levels; default: see :func:`choose_target`.
+        metric: column to compare; default: see :func:`choose_target`.
+        baseline: label of a group, or name of a strategy, from which differences are computed; default: none.
+        better: ``larger`` or ``smaller``, the better values of the metric; default: see :func:`choose_target`.
+        labels: new labels, by the label of a group or the name of a strategy.
+        warn: receives each warning.
+        warnings: earlier warnings for the page, which ``warn`` does not receive.
+        notes: see :class:`Report`.
+        extra_tables: see :class:`Report`.
+
+    Raises:
+        ConfigError: if an argument is wrong, or there are no runs.
+    """
+    lines = list(warnings)
+
+    def note(line: str) -> None:
+        lines.append(line)
+        warn(line)
+
+    found = as_groups(runs, note)
+    groups = relabelled(found, labels)
+    if baseline not in groups:  # the label from before the renaming
+        baseline = dict(zip(found, groups, strict=True)).get(baseline or "", baseline)
+    complete = prefer_finished(groups)
+    levels = target if isinstance(target, Sequence) else [] if target is None else [target]
+    first = choose_target(complete, metric=metric, level=levels[0] if levels else None, better=better, warn=note)
+    targets = [first, *(replace(first, level=check_level(complete, first.metric, level)) for level in levels[1:])]
+    for line in (*unequal_conditions(complete), *run_warnings(groups)):
+        note(line)
+    comparison = compare(groups, targets, {} if baseline is None else find_baselines(complete, baseline, note))
+    for line in divergence_warnings(comparison):
+        note(line)
+    prefer_evaluated(groups, note, first.metric)  # names the groups that the figure lacks
+    return Report(comparison, lines, notes, extra_tables)

@@ -1,0 +1,126 @@
+"""Lays tables out for a terminal: at most 120 columns wide, with no number broken or cut off."""
+
+from __future__ import annotations
+
+import io
+import re
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+
+from rich import box
+from rich.cells import cell_len
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from fedsim.core.errors import one_line
+from fedsim.report.tables import TextTable
+
+MAXIMUM_WIDTH = 120
+"""Maximum length of a line, in a pipe as well as in a terminal."""
+
+LONGEST_WORD = 28
+"""Longer words of a label are broken."""
+
+FRAME = 3
+"""Number of characters between two columns."""
+
+
+def print_rich(tables: Sequence[TextTable]) -> None:
+    """Print tables to a terminal or a pipe."""
+    terminal = sys.stdout.isatty()
+    console = Console(file=sys.stdout, no_color=not terminal, highlight=False)
+    console.width = min(console.width, MAXIMUM_WIDTH) if terminal else MAXIMUM_WIDTH
+    _print(console, tables, box.SIMPLE_HEAD if terminal else box.ASCII2)
+
+
+def as_text(tables: Sequence[TextTable]) -> str:
+    """Return tables as :func:`print_rich` prints them to a pipe."""
+    stream = io.StringIO()
+    console = Console(file=stream, width=MAXIMUM_WIDTH, color_system=None, force_jupyter=False)
+    _print(console, tables, box.ASCII2)
+    return stream.getvalue()
+
+
+def _print(console: Console, tables: Sequence[TextTable], frame: box.Box) -> None:
+    for whole in tables:
+        console.print(Text(printable(whole.heading)))  # in a str, rich would read [brackets] as markup
+        shown = replace(whole, rows=[[printable(text) for text in row] for row in whole.rows])
+        for each, widths in fitted(shown, console.width - 1, FRAME):
+            table = Table(box=frame, header_style="bold")
+            for index, (name, width) in enumerate(zip(each.columns, widths, strict=True)):
+                header = Text("\n".join(lines_of(printable(name), width)))
+                table.add_column(header, justify="right" if index else "left", overflow="fold", width=width)
+            for row in each.rows:
+                table.add_row(*(Text("\n".join(lines_of(*each))) for each in zip(row, widths, strict=True)))
+            console.print(table)
+        for note in whole.notes:
+            console.print(Text(printable(note)))
+
+
+def fitted(table: TextTable, width: int, gap: int) -> list[tuple[TextTable, list[int]]]:
+    """Return a table in as few pieces as fit into a width, each with the widths of its columns in characters.
+
+    Names of columns and labels get line breaks first. If that is not enough, the columns are divided between several
+    tables, which repeat the columns that identify a row.
+
+    Args:
+        table: the whole table.
+        width: number of characters in a line.
+        gap: number of characters that each column needs besides its text.
+    """
+    columns = list(zip(table.columns, *table.rows, strict=True))
+    least = [max(cell_len(word) for text in column for word in _words(text)) for column in columns]
+    least = [min(each, LONGEST_WORD) if index == 0 else min(each, 2 * LONGEST_WORD) for index, each in enumerate(least)]
+    repeated = [0, *(index for index, name in enumerate(table.columns) if name == "target")]
+    pieces = [list(repeated)]
+    for index in range(len(columns)):
+        if index not in repeated:
+            # The columns from the time to the target onwards stay together if they can.
+            coming = range(index, len(columns) if table.columns[index].startswith("time to target") else index + 1)
+            if pieces[-1] != repeated and sum(least[each] + gap for each in (*pieces[-1], *coming)) > width:
+                pieces.append(list(repeated))
+            pieces[-1].append(index)
+    result = []
+    for piece in map(sorted, pieces):
+        widths = {index: least[index] for index in piece}
+        for first_row in (1, 0):  # the room that is left goes to the cells, and then to the names of the columns
+            for index in piece:
+                room = max(0, width - sum(widths.values()) - gap * len(piece))
+                wanted = max(map(cell_len, columns[index][first_row:]), default=0)
+                widths[index] += max(0, min(room, wanted - widths[index]))
+        rows = [[row[index] for index in piece] for row in table.rows]
+        result.append((replace(table, columns=[table.columns[i] for i in piece], rows=rows), list(widths.values())))
+    return result
+
+
+def _words(text: str) -> list[str]:
+    """Return the pieces between which a line may break. Numbers with intervals, and [units], stay whole."""
+    if re.fullmatch(r"\S+( (±|\+/-) \S+)?( \(\d+\))?", text):
+        return [text]
+    return re.findall(r"\[[^]]{,20}](?!\S)|[\d.]+ [a-z]{,12}(?:,|$)(?!\S)|\S+", text) or [""]
+
+
+def lines_of(text: str, width: int) -> list[str]:
+    """Return a text in lines of at most ``width`` characters, unless a word is longer."""
+    if cell_len(text) <= width:
+        return [text]
+    first, *others = _words(text)
+    lines = [first]
+    for word in others:
+        if cell_len(f"{lines[-1]} {word}") <= width:
+            lines[-1] += f" {word}"
+        else:
+            lines.append(word)
+    return lines
+
+
+def printable(text: str) -> str:
+    """Return a text without control characters, and in ASCII if standard output cannot encode all characters."""
+    text = "".join(each if each.isprintable() or each == "\n" else one_line(each) for each in text)
+    try:
+        text.encode(sys.stdout.encoding or "utf-8")
+    except (UnicodeEncodeError, LookupError):
+        return text.replace("±", "+/-").encode("ascii", "backslashreplace").decode("ascii")
+    return text

@@ -1,0 +1,171 @@
+"""The settings by which reports compare runs: all that affect results, apart from the seed."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from fedsim.core.checks import parse_scalar
+from fedsim.legacy.stored import with_file_hashes
+from fedsim.runs.added_settings import Completer
+from fedsim.runs.python_models import WEIGHTS, model_settings
+from fedsim.runs.results import EXECUTION_KEYS, Run, preset_values
+
+UNSET = "unset"
+"""Text for a setting that a run does not have."""
+
+DATA_HASH = "data_sha256"
+"""Key of the hash of the data in a manifest."""
+
+DATA_PATHS = ("data.path", "problem.data.path")
+"""Keys of the path of the data; the second one is used by runs that were started in Python."""
+
+RANDOMNESS = "fedsim.core.randomness.Randomness"
+"""Stored name of the source of a run's random numbers."""
+
+DEVICE_MODELS = ("compute", "network", "availability")
+"""Parts that may read a trace from a file."""
+
+
+class ComparedSettings(NamedTuple):
+    """The settings of a run that affect its results, except the seed.
+
+    The hash of a file replaces its path, so that runs are equal if their files have equal content.
+    """
+
+    values: dict[str, Any]
+    """Values by dotted key, such as ``local.lr``. The class of the strategy has the key ``strategy._target_``."""
+    texts: dict[str, str]
+    """Texts that are shown instead of values, by key: a hash is shown with eight digits and the path of its file."""
+    preset: dict[str, str]
+    """The settings of the preset that was chosen as strategy, such as ``{"local.prox": "0.01"}`` for fedprox and
+    ``{"server": "adam"}`` for fedadam. Empty without a preset."""
+
+    def as_json(self, key: str) -> str:
+        """Return a value as JSON, for comparisons."""
+        return json.dumps(self.values[key], default=str) if key in self.values else UNSET
+
+    def as_text(self, key: str) -> str:
+        """Return a value as it is shown to the user."""
+        return _text(self.texts.get(key, self.values.get(key, UNSET)))
+
+    def kind(self, part: str) -> list[str]:
+        """Return values that are equal for objects of the same kind: class, name, and plain value, if any.
+
+        Args:
+            part: key of the object, such as ``strategy``.
+        """
+        return [self.as_json(key) for key in (f"{part}._target_", f"{part}.name", part)]
+
+    def changed_from_preset(self) -> dict[str, str]:
+        """Return the settings of the preset that have other values in this run, as texts by key."""
+        return {
+            key: self.as_text(key)
+            for key, text in self.preset.items()
+            # A key without a dot is a choice such as server=adam. A run cannot change it: the command line rejects
+            # strategy=fedadam server=momentum. A text with ${ refers to another setting.
+            if "." in key and "${" not in text and self.as_text(key) != _text(_plain(parse_scalar(text)))
+        }
+
+
+def comparable_settings(runs: Sequence[Run], all_runs: Iterable[Run] | None = None) -> list[ComparedSettings]:
+    """Return the settings of each run. Older runs get those that were added since, with the old behaviour.
+
+    Args:
+        runs: the runs to compare.
+        all_runs: all runs of the report, if ``runs`` has only one of each group.
+    """
+    complete = Completer((run.config, run.manifest) for run in runs)
+    stored = [(complete(run.config, run.manifest), run.manifest) for run in runs]
+    settings = [
+        settings_of(replace(run, manifest=with_file_hashes(each, stored)), each[0])
+        for run, each in zip(runs, stored, strict=True)
+    ]
+    for each, model in zip(settings, model_settings(runs, all_runs or runs), strict=True):
+        for key in [key for key in each.values if model and key.startswith(WEIGHTS)]:
+            del each.values[key]
+        for key, (value, text) in model.items():
+            each.values[key], each.texts[key] = value, text
+    _remove_copies_of_seed(runs, settings)
+    return settings
+
+
+def _remove_copies_of_seed(runs: Sequence[Run], settings: Sequence[ComparedSettings]) -> None:
+    """Remove settings such as ``strategy.seed`` that equal the seed in every run that has them."""
+    is_copy: dict[str, bool] = defaultdict(lambda: True)
+    for run, each in zip(runs, settings, strict=True):
+        for key, value in each.values.items():
+            if key.endswith(("seed", ".random_state")):
+                is_copy[key] &= value == run.seed
+    for key in filter(is_copy.get, is_copy):
+        for each in settings:
+            each.values.pop(key, None)
+
+
+def settings_of(run: Run, config: Mapping[str, Any] | None = None) -> ComparedSettings:
+    """Return the settings of a run, from its manifest and its own or another configuration."""
+    manifest = run.manifest
+    values = _flat(
+        {key: value for key, value in (config or run.config).items() if key not in ("seed", *EXECUTION_KEYS)}
+    )
+    # Runs from Python store the seed again in the parts that draw random numbers, such as the noise of privacy.
+    for key in [key for key, value in values.items() if value == RANDOMNESS]:
+        values.pop(key.removesuffix("_target_") + "seed", None)
+    texts = {}
+    # If the data depend on the seed, their hashes would separate the runs of a group.
+    if DATA_HASH in manifest and not manifest.get("data_depends_on_seed"):
+        paths = [str(path) for key in DATA_PATHS if (path := values.pop(key, None)) is not None]
+        values[DATA_HASH] = str(manifest[DATA_HASH])
+        texts[DATA_HASH] = " ".join([values[DATA_HASH][:8], *(f"({path})" for path in paths)])
+    trace_hashes = dict(manifest.get("traces") or {})  # by the class name of the device model
+    for part in DEVICE_MODELS:
+        class_name = str(values.get(f"{part}._target_")).rpartition(".")[2]
+        trace_hash = trace_hashes.get(class_name)
+        if trace_hash is not None:
+            key = f"{part}.path"
+            texts[key] = f"{str(trace_hash)[:8]} ({values.get(key)})"
+            values[key] = str(trace_hash)
+    values["clock"] = run.clock
+    preset = preset_values(manifest.get("choices"))
+    if preset:
+        values["strategy.name"] = manifest["choices"].get("strategy")
+    return ComparedSettings(values, texts, preset)
+
+
+def _text(value: Any) -> str:
+    return value if isinstance(value, str) else json.dumps(value, default=str)
+
+
+def _flat(mapping: Mapping[Any, Any], prefix: str = "") -> dict[str, Any]:
+    """Return nested mappings as one mapping with dotted keys."""
+    flat: dict[str, Any] = {}
+    for key, value in mapping.items():
+        name = f"{prefix}{key}"
+        flat |= _flat(value, f"{name}.") if isinstance(value, Mapping) and value else {name: _plain(value)}
+    return flat
+
+
+def _plain(value: Any) -> Any:
+    """Return a value with whole floats as integers, because 1.0 and 1 are the same setting."""
+    if isinstance(value, list):
+        return [_plain(each) for each in value]
+    return int(value) if isinstance(value, float) and value.is_integer() else value
+
+
+def short_name(part: str, settings: ComparedSettings, run: Run) -> str:
+    """Return a short name for a part of a run, such as ``strategy``.
+
+    This is the part's setting ``name``, else the name by which it was chosen on the command line, else its class.
+    """
+    choices = run.manifest.get("choices")
+    names = [settings.values.get(f"{part}.name"), settings.values.get(part)]
+    names += [choices.get(part)] if isinstance(choices, Mapping) else []
+    names += [run.manifest.get("strategy")] if part == "strategy" else []
+    name = next((each for each in names if isinstance(each, str) and each), None)
+    if name is not None:
+        return name.lower()
+    class_name = str(settings.values.get(f"{part}._target_", "none")).rpartition(".")[2].lower()
+    return class_name.removesuffix(part.rpartition(".")[2]) or class_name  # "constant" for the network ConstantNetwork

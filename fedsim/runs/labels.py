@@ -1,0 +1,175 @@
+"""The labels of groups: the strategy and the settings in which a group differs from others, or the user's text."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+from fedsim.core.checks import suggest
+from fedsim.core.errors import ConfigError, one_line
+from fedsim.runs.compared_settings import DATA_HASH, ComparedSettings, settings_of, short_name
+from fedsim.runs.reference import is_reference
+from fedsim.runs.results import Run
+
+
+def strategy_name(run: Run) -> str:
+    """Return the short name of a run's strategy; empty if the configuration has no strategy."""
+    return short_name("strategy", settings_of(run), run) if "strategy" in run.config else ""
+
+
+def automatic_labels(groups: Sequence[Sequence[Run]], settings: Sequence[ComparedSettings]) -> list[str]:
+    """Return a unique label for each group, with the strategy and the settings in which the groups differ.
+
+    Labels also name settings that differ from the preset. The label ``average_all`` would be wrong for
+    ``strategy=average_all strategy.cutoff=50``, which is FedAU.
+
+    Args:
+        groups: the runs of each group.
+        settings: the settings of each group.
+    """
+    labels, counts = [], Counter[str]()
+    for (run, *_), own, distinguishing in zip(groups, settings, distinguishing_settings(groups, settings), strict=True):
+        name = distinguishing.pop("strategy", "")
+        if not name and not distinguishing:  # as for a single group
+            name = strategy_name(run)
+        named = own.changed_from_preset() | distinguishing
+        texts = [f"{key.removeprefix('strategy.')}={text}" for key, text in named.items()]
+        label = one_line(", ".join([name, *texts] if name else texts) or "all runs")
+        if not run.finished:
+            label += f", seed {run.seed} (unfinished)"
+        counts[label] += 1  # for example if two classes have the same name
+        while counts[label] > 1:
+            label = f"{label} #{counts[label]}"
+            counts[label] += 1
+        labels.append(label)
+    return labels
+
+
+def distinguishing_settings(
+    groups: Sequence[Sequence[Run]], settings: Sequence[ComparedSettings]
+) -> list[dict[str, str]]:
+    """Return for each group the settings that distinguish it from the others and have an effect, as texts by key.
+
+    The settings of a part, such as the strategy, are only compared between runs in which the part is of the same kind.
+    For example, FedBuff's buffer size distinguishes two runs of FedBuff. It does not distinguish a run of FedBuff from
+    a run of FedAvg, which has no buffer.
+    """
+    keys = dict.fromkeys(key for each in settings for key in each.values)  # in their order, which a set would lose
+    parts = {key.removesuffix("._target_") for key in keys if key.endswith("._target_")}
+    # Class and name of a part are compared together: the key `strategy` replaces `strategy._target_`, `strategy.name`.
+    replaced = {f"{part}.{last}": part for part in parts for last in ("_target_", "name")}
+    firsts, unused = [runs[0] for runs in groups], [unused_keys(runs) for runs in groups]
+    texts: list[dict[str, str]] = [{} for _ in groups]
+    for key in dict.fromkeys(replaced.get(key, key) for key in keys):
+        values = [repr(each.kind(key)) if key in parts else each.as_json(key) for each in settings]
+        if len(set(values)) == 1:
+            continue
+        circles = [_circles(key, run, own, parts) for run, own in zip(firsts, settings, strict=True)]
+        values_in = defaultdict(set)
+        for value, own_circles in zip(values, circles, strict=True):
+            for circle in own_circles:
+                values_in[circle].add(value)
+        for index, (run, own) in enumerate(zip(firsts, settings, strict=True)):
+            if any(len(values_in[circle]) > 1 for circle in circles[index]) and not is_within(key, unused[index]):
+                texts[index][key] = short_name(key, own, run) if key in parts else own.as_text(key)
+    return texts
+
+
+def _circles(key: str, run: Run, settings: ComparedSettings, parts: Collection[str]) -> list[tuple[Any, ...]]:
+    """Return values of which two runs have one in common if a setting may distinguish these runs.
+
+    It may not if the setting belongs to parts of different kinds, or if different presets set it. In these cases, the
+    parts or the presets distinguish the runs. A reference has a budget and rates of its own, so it is only compared
+    with runs of its strategy.
+
+    Args:
+        key: dotted key of the setting, or of a part.
+        run: one of the runs.
+        settings: its settings.
+        parts: dotted keys of all parts that have a class.
+    """
+    names = key.split(".")
+    owners = [".".join(names[:depth]) for depth in range(1, len(names))]  # "a" and "a.b" for the key "a.b.c"
+    if key == DATA_HASH:  # it replaces a path, which is a setting of one of these parts
+        owners = ["problem", "data", "problem.data"]
+    if key != "strategy" and is_reference(run.config):
+        owners.append("strategy")
+    kinds = repr([settings.kind(owner) for owner in owners if owner in parts])
+    with_same_preset = (kinds, settings.as_json("strategy.name"))
+    return [with_same_preset] if is_within(key, settings.preset) else [with_same_preset, (kinds,)]
+
+
+def is_within(key: str, keys: Collection[str]) -> bool:
+    """Return whether a key is one of ``keys`` or belongs to one, as ``server.lr`` belongs to ``server``."""
+    return any(f"{key}.".startswith(f"{each}.") for each in keys)
+
+
+def unused_keys(runs: Sequence[Run]) -> set[str]:
+    """Return the keys of the settings and parts that have no effect in a group."""
+    for run in runs:
+        if isinstance(recorded := run.manifest.get("unused"), list):
+            keys = set(map(str, recorded))
+            # Runs from Python have a part within its owner.
+            return keys | {key.replace("local.", "local.train.") for key in keys} | {f"strategy.{key}" for key in keys}
+    # Earlier releases have not recorded them. Their tables show at least whether there were peers.
+    run = runs[0]
+    has_links = "links" in run.in_memory or (run.path is not None and (run.path / "links.parquet").exists())
+    return set() if run.has_metric("consensus") or has_links else {"topology"}
+
+
+def new_labels(groups: Mapping[str, Sequence[Run]], labels: Mapping[str, str]) -> dict[str, str]:
+    """Return the label that each group gets, by its present label.
+
+    Args:
+        groups: runs by label.
+        labels: the user's text for a group's label, or for the name of a strategy. If several groups have this
+            strategy, each keeps the settings in its label.
+
+    Raises:
+        ConfigError: if no group has such a label or strategy, a text is empty, or two groups would get the same label.
+    """
+    strategies = {label: strategy_name(runs[0]) for label, runs in groups.items()}
+    renamed = {label: label for label in groups}
+    for name, text in sorted(labels.items(), key=lambda each: each[0] in groups):  # a whole label takes precedence
+        if not isinstance(text, str) or not text.strip():
+            raise ConfigError(f"label {name}={text}: needs a text after =")
+        members = [name] if name in groups else [label for label in groups if strategies[label] == name]
+        if not members:
+            known = dict.fromkeys([*groups, *strategies.values()])
+            raise ConfigError(f"label {name}={text}: no such group or strategy, {suggest(name, known)}")
+        for label in members:
+            renamed[label] = text if len(members) == 1 else f"{text}, {label.removeprefix(f'{name}, ')}"
+    text, count = Counter(renamed.values()).most_common(1)[0]
+    if count > 1:
+        raise ConfigError(f"label {text}: {count} groups would have it; give each its own label")
+    return renamed
+
+
+def parse_labels(words: Sequence[str], groups: Mapping[str, Sequence[Run]]) -> dict[str, str]:
+    """Convert the values of ``--label``, such as ``fedavg=Baseline``, to the argument of :func:`new_labels`.
+
+    Both sides may contain ``=``. The left side is the longest label or strategy with which the word begins.
+
+    Raises:
+        ConfigError: if a word has no ``=``, or names a group again.
+    """
+    known = {*groups, *(strategy_name(runs[0]) for runs in groups.values())}
+    labels: dict[str, str] = {}
+    for word in words:
+        name = max((each for each in known if word.startswith(f"{each}=")), key=len, default=word.rpartition("=")[0])
+        if "=" not in word and len(groups) == 1:
+            name = next(iter(groups))
+        elif "=" not in word:
+            raise ConfigError(f"label={word}: must be GROUP=TEXT, such as {next(iter(groups))}={word}")
+        if name in labels:
+            raise ConfigError(f"label {word}: {name} already has the label {labels[name]}; leave one out")
+        labels[name] = word.removeprefix(f"{name}=")
+    return labels
+
+
+def sort_key(label: str) -> list[tuple[int, float, str]]:
+    """Return a key that sorts numbers in labels by value: 2 before 10, and 0.05 before 0.5."""
+    pieces = re.split(r"(\d+(?:\.\d+)?(?:e[+-]?\d+)?)", label)  # text, number, text, number, ..., text
+    return [(0, float(piece), "") if index % 2 else (1, 0.0, piece) for index, piece in enumerate(pieces)]

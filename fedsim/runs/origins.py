@@ -1,0 +1,88 @@
+"""Warnings about runs that come from different releases, libraries, code or processors."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from fedsim.runs.compared_settings import DATA_HASH, settings_of
+from fedsim.runs.results import Run
+
+MAXIMUM_NAMED = 3
+"""Maximum number of groups that a warning names."""
+
+
+def named_groups(labels: Sequence[str]) -> str:
+    """Return the beginning of a warning about some groups, such as ``groups fedavg; fedbuff``."""
+    more = f" and {len(labels) - MAXIMUM_NAMED} more" if len(labels) > MAXIMUM_NAMED else ""
+    return f"group{'s' if len(labels) > 1 else ''} {'; '.join(labels[:MAXIMUM_NAMED])}{more}"
+
+
+def origin_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
+    """Return a warning for each version or processor in which runs differ; only one if they differ in fedsim's code."""
+    warnings: list[str] = []
+    within: dict[str, list[str]] = {}  # the groups whose runs differ, by the name of the entry
+    for label, runs in groups.items():
+        known = [str(run.manifest[DATA_HASH])[:8] for run in runs if DATA_HASH in run.manifest]
+        hashes = set(known)
+        if 1 < len(hashes) < len(known):  # if the data depended on the seed, all runs would differ
+            warnings.append(f"group {label}: runs differ in data, not only in the seed ({', '.join(sorted(hashes))})")
+        for name in _differences([_origin(run) for run in runs]):
+            within.setdefault(name, []).append(label)
+    origins = [_origin(run) for runs in groups.values() for run in runs]
+    texts = _differences(origins)
+    if "code" in texts and "code" not in within:
+        # Runs with classes of users always differ in code, so only runs without such classes are compared.
+        del texts["code"]
+        fedsim_runs = filter(_has_only_fedsim_classes, (runs[0] for runs in groups.values()))
+        texts |= _differences([{"code": _origin(run).get("code")} for run in fedsim_runs])
+    # Another release comes with other code, formats and often other libraries, which is one fact for the reader.
+    releases = [len({str(each[key]) for each in origins if key in each}) for key in ("fedsim", "code") if key in texts]
+    for names in [list(texts)] if max(releases, default=1) > 1 else [[name] for name in texts]:
+        labels = list(dict.fromkeys(label for name in names for label in within.get(name, ())))
+        subject = f"{named_groups(labels)}: runs" if labels else "groups"
+        warnings.append(f"{subject} differ in {', '.join(texts[name] for name in names)}")
+    if mixed := [label for label, runs in groups.items() if _mixes_kinds_of_rounds(runs)]:
+        warnings.append(
+            f"{named_groups(mixed)}: the first release counted `cohort` updates as a round, and later ones count "
+            "the server's rounds; for equal work, set updates= instead of rounds="
+        )
+    return warnings
+
+
+def _mixes_kinds_of_rounds(runs: Sequence[Run]) -> bool:
+    """Return whether there is a run of format 0, and a later one with other updates in as many rounds."""
+    later = [run for run in runs if "translated_from" not in run.manifest]
+    if len(later) in (0, len(runs)):
+        return False
+    first = next(run for run in runs if run not in later).totals
+    has_same_rounds = [run.totals for run in later if run.totals.get("round") == first.get("round")]
+    return any(each.get("updates") != first.get("updates") for each in has_same_rounds)
+
+
+def _differences(origins: Sequence[Mapping[str, Any]]) -> dict[str, str]:
+    """Return a text such as ``torch (2.12.0, 2.13.0)`` for each entry that has several values, by name."""
+    texts = {}
+    for name in dict.fromkeys(name for origin in origins for name in origin):
+        values = sorted({str(origin.get(name)) for origin in origins})
+        if len(values) > 1:
+            texts[name] = f"{name} ({', '.join(values)})"
+    return texts
+
+
+def _origin(run: Run) -> dict[str, Any]:
+    """Return versions of libraries, properties of the processor, and eight digits of the hash of the code of a run."""
+    manifest = run.manifest
+    versions, execution = manifest.get("versions"), manifest.get("execution")
+    origin = {name: manifest[name] for name in ("fedsim", "python", "machine") if name in manifest}
+    origin |= dict(versions) if isinstance(versions, Mapping) else {}
+    origin["instruction set"] = manifest.get("instruction_set")
+    origin["matrix products"] = manifest.get("matrix_products")
+    origin["kernel"] = execution.get("kernel") if isinstance(execution, Mapping) else None
+    return origin | ({"code": str(manifest["code_sha256"])[:8]} if "code_sha256" in manifest else {})
+
+
+def _has_only_fedsim_classes(run: Run) -> bool:
+    """Return whether all classes in the configuration of a run are defined in fedsim."""
+    classes = [str(value) for key, value in settings_of(run).values.items() if key.rpartition(".")[2] == "_target_"]
+    return all(each.startswith("fedsim.") for each in classes)
