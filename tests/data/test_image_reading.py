@@ -16,7 +16,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.data import Dataset, ImageFolder, NpzFile
 from fedsim.data.dataset import load_and_hash
 from fedsim.data.encoding import EARLIER
-from fedsim.data.files import read_images, room
+from fedsim.data.files import read_images
 
 PIXELS = np.random.default_rng(0).integers(0, 256, (10, 6, 4), dtype=np.uint8)
 
@@ -203,9 +203,8 @@ def test_other_arrays_are_named(tmp_path: Path) -> None:
 def test_data_beyond_the_memory_are_rejected_before_they_are_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(room, "usable_memory", lambda: 1e8)
-    monkeypatch.setattr("psutil.swap_memory", lambda: type("Swap", (), {"total": 0}))
-    with pytest.raises(ConfigError, match=r"10 images of 2000 by 2000 pixels need 0\.2 GB .* data\.lazy=true"):
+    monkeypatch.setattr("fedsim.data.limits.memory_limit", lambda: 1e8)
+    with pytest.raises(ConfigError, match=r"10 images of 2000 by 2000 pixels need at least 0\.2 GB .* data\.lazy=true"):
         ImageFolder(str(save(tmp_path, "cat", "dog")), size=2000).load()
     header = io.BytesIO()
     np.lib.format.write_array_header_1_0(header, {"descr": "<f8", "fortran_order": False, "shape": (2**50, 2)})

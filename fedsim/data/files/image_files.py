@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.data.files.pixels import Decoded, DecodingStep, decode, read_header
 from fedsim.data.files.reading import unreadable
-from fedsim.data.files.room import check_room
+from fedsim.data.limits import check_fits
 from fedsim.data.scaling import Moments, moments_of_counts
 
 
@@ -66,10 +66,10 @@ class ImageFiles:
             self._check_size(position, pixels.shape[1:], images[0].shape[1:])
             if len(pixels) > channels:
                 channels = max(len(pixels), self.channels or 1)
-                what = f"{name}: {len(self):,} images of {pixels.shape[1]} by {pixels.shape[2]} pixels"
+                what = f"{len(self):,} images of {pixels.shape[1]} by {pixels.shape[2]} pixels"
                 # A byte for each value, and its standardised float.
                 needed = 5 * len(self) * channels * prod(pixels.shape[1:])
-                check_room(needed, what, "give a smaller data.size, or data.lazy=true")
+                check_fits(name, what, needed, "give a smaller data.size, or data.lazy=true")
         has_floats = any(each.dtype != np.uint8 for each in images)
         return np.stack([_converted(each, channels, has_floats) for each in images])
 

@@ -18,9 +18,9 @@ from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.data.dataset import ARRAYS, SCALINGS, Dataset
 from fedsim.data.encoding import EARLIER, Encoding
 from fedsim.data.files.reading import unreadable
-from fedsim.data.files.room import check_room
 from fedsim.data.files.splits import SPLITS, UNUSED_VALIDATION
 from fedsim.data.image_source import ImageSource
+from fedsim.data.limits import check_fits
 from fedsim.data.summary import listed
 
 ROLES = {
@@ -151,7 +151,7 @@ def read_arrays(archive: Any, names: Mapping[str, str], where: str) -> dict[str,
     """Read the arrays with some ``names`` in an open npz file, and return them under the keys of these names."""
     members = [each for each in archive.zip.infolist() if each.filename.removesuffix(".npy") in names.values()]
     remedy = "save fewer or smaller examples, or read them in batches by Dataset.from_examples"
-    check_room(sum(each.file_size for each in members), f"{where}: its arrays", remedy)
+    check_fits(where, "its arrays", sum(each.file_size for each in members), remedy)
     arrays = {key: archive[name] for key, name in names.items()}
     if not all(isinstance(each, np.ndarray) for each in arrays.values()):
         raise ValueError("it holds other files than arrays")
