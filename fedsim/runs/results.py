@@ -100,6 +100,34 @@ class Run:
             raise FedsimError(f"{self.path or 'run'}: has no best model: it needs validation data and evaluations")
         return read_model_file(self.path / "best_model.safetensors")
 
+    def predict(
+        self, inputs: Any, *, best: bool = False, client: int | str | None = None, module: Any = None,
+        data: Any = None, trust: bool = False,
+    ) -> pd.DataFrame:  # fmt: skip
+        """Apply the model to new examples, which are encoded as the training examples were.
+
+        Args:
+            inputs: the path of a table, of an image, of a folder of images, or of an npy or npz file; a data frame; an
+                array ``[n, ...]`` of raw values; or a list of texts, pairs of texts, images, or paths of images.
+            best: use :attr:`best_model` instead of the final model.
+            client: use the personal model of a client or peer, given by its name in the data or by its number.
+            module: for a run from Python that was read from its directory, the user's module or a function that makes
+                it. For ``model=huggingface``, the folder or name of the pretrained model if it has moved.
+            data: for a run of an earlier release, its training data, or their path if they have moved.
+            trust: run the code that the run's configuration names, even if another user has written it.
+
+        Returns:
+            A row for each example. Classes have the columns ``prediction`` and ``probability_CLASS``; several labels
+            ``prediction_LABEL`` and ``probability_LABEL``; numbers ``prediction``, or several ``prediction_NAME``.
+            Image files are named in the column ``file``.
+
+        Raises:
+            ConfigError: if the examples do not fit, or the model cannot be built; the message says what to pass.
+        """
+        from fedsim.runs.prediction import predict
+
+        return predict(self, inputs, best, client, module, data, trust)
+
     @cached_property
     def metrics(self) -> pd.DataFrame:
         """One row per evaluation."""

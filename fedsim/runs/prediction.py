@@ -1,0 +1,174 @@
+"""Applies the model of a run to new examples."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Protocol
+
+import pandas as pd
+import torch
+from torch import Tensor, nn
+
+from fedsim.core.errors import ConfigError, FedsimError, error_text
+from fedsim.core.files import shown
+from fedsim.data.batches import map_tensors, tensors_in
+from fedsim.data.encoding import Encoding
+from fedsim.problems.calls import ModuleCall, described, part_of
+from fedsim.problems.huggingface import HuggingFace
+from fedsim.problems.interface import ModelInterface
+from fedsim.problems.modules import evaluation_mode
+from fedsim.problems.trial_batch import floating_dtype
+from fedsim.runs.model_files import read_model_file
+from fedsim.runs.new_inputs import read_inputs
+from fedsim.runs.predicted_table import predicted_table
+from fedsim.runs.saved_encoding import Saved, read_saved
+from fedsim.runs.stored_parts import section_of
+from fedsim.runs.trained_model import Remembered, build_module, is_parity, load_weights, model_of, saved_from_data
+
+
+class TrainedRun(Protocol):
+    """The attributes of :class:`fedsim.Run` that predictions use."""
+
+    @property
+    def path(self) -> Path | None: ...  # noqa: D102
+    @property
+    def config(self) -> Mapping[str, Any]: ...  # noqa: D102
+    @property
+    def manifest(self) -> Mapping[str, Any]: ...  # noqa: D102
+    @property
+    def in_memory(self) -> Mapping[str, Any]: ...  # noqa: D102
+    @property
+    def model(self) -> dict[str, Tensor]: ...  # noqa: D102
+    @property
+    def best_model(self) -> dict[str, Tensor]: ...  # noqa: D102
+    @property
+    def clients(self) -> pd.DataFrame: ...  # noqa: D102
+
+
+def predict(run: TrainedRun, inputs: Any, best: bool, client: Any, module: Any, data: Any, trust: bool) -> pd.DataFrame:
+    """Return the table of :meth:`fedsim.Run.predict`, which describes the arguments."""
+    remembered: Remembered = run.in_memory.get("remembered") or Remembered(None)
+    saved = remembered.saved or (None if run.path is None else read_saved(run.path))
+    _check_predicts(run, saved, data)
+    given, trust = remembered.model if module is None else module, trust or remembered.saved is not None
+    model = None if is_parity(run.config) else model_of(run.config, saved, given, trust, run.path)
+    saved = saved or saved_from_data(run.config, run.manifest, model, data, trust, _name(run))
+    encoding, interface = saved.encoding, saved.interface
+    assert interface is not None
+    if interface.texts and encoding.targets == "sequence":
+        raise ConfigError(
+            f"{_name(run)}: is a language model, which predicts no classes; load its folder pretrained with "
+            "transformers or peft to generate text"
+        )
+    tensors = _tensors(run, interface, best, client)
+    built = build_module(model, encoding, interface, run.config)
+    is_trained = isinstance(model, HuggingFace) and run.path is not None and Path(model.name) == run.path / "pretrained"
+    load_weights(built, tensors, run.manifest, _name(run), is_trained)
+    try:
+        new = read_inputs(inputs, encoding, interface, model, remembered.collate)
+        with evaluation_mode(built):
+            outputs = (_outputs(built, each, encoding, interface) for each in new.batches)
+            table = pd.concat([predicted_table(each, encoding, interface) for each in outputs], ignore_index=True)
+    except ConfigError as error:  # the readers name a file by the setting of a run
+        raise ConfigError(str(error).removeprefix("data.path=")) from error.__cause__
+    if new.files is not None:
+        table.insert(0, "file", new.files)
+    if isinstance(inputs, (pd.DataFrame, pd.Series)) and len(inputs) == len(table):
+        table.index = inputs.index
+    return table
+
+
+def _name(run: TrainedRun) -> str:
+    return "run" if run.path is None else shown(run.path)
+
+
+def _check_predicts(run: TrainedRun, saved: Saved | None, data: Any) -> None:
+    """Reject a run whose model does not map examples to labels, and training data that are not needed."""
+    if saved is None:
+        is_app = "app" in section_of(run.config, "strategy")
+        has_model = not is_app and (is_parity(run.config) or "loss" in section_of(run.config, "problem"))
+    else:
+        has_model = saved.interface is not None
+    if not has_model:
+        raise ConfigError(
+            f"{_name(run)}: has no model that predicts examples; that needs problem=classification, regression or "
+            "logistic"
+        )
+    if saved is not None and data is not None:
+        raise ConfigError(f"--data: has no effect, {_name(run)} has saved the encoding of its data; leave it out")
+
+
+def _tensors(run: TrainedRun, interface: ModelInterface, best: bool, client: Any) -> Mapping[str, Tensor]:
+    """Return the state dict of the chosen model."""
+    where = _name(run)
+    folder = Path(run.path or "", "best_own_models" if best else "own_models")
+    has_own_models = run.path is not None and folder.is_dir()
+    if client is None and interface.is_personal:
+        remedy = "choose one by --client (in Python: client=)"
+        raise ConfigError(
+            f"{where}: each client has a personal model, and the server's is incomplete; "
+            + (remedy if has_own_models else f"run it with checkpoint.own_models=true, and {remedy}")
+        )
+    try:
+        if client is None:
+            return run.best_model if best else run.model
+        if not has_own_models:
+            raise ConfigError(
+                f"--client={client}: {where} has no folder {folder.name}; runs with personal models or peers write it "
+                "with checkpoint.own_models=true"
+            )
+        number = _client_number(run.clients, client)
+        if not (path := folder / f"{number}.safetensors").exists():
+            raise ConfigError(f"--client={client}: has no model in {folder}, because it has not trained one")
+        return read_model_file(path)
+    except FedsimError as error:  # a run without the model is wrong input
+        raise ConfigError(str(error)) from None
+
+
+def _client_number(clients: pd.DataFrame, client: Any) -> int:
+    """Return the number of a client, given its name in the data, or else its number."""
+    names = [str(each) for each in clients.get("natural_client", ())]
+    if str(client) in names:
+        return names.index(str(client))
+    if str(client).isdecimal() and int(client) < len(clients):
+        return int(client)
+    known = f"one of {', '.join(names[:8])}{' ..' * (len(names) > 8)}, or " if names else ""
+    raise ConfigError(f"--client={client}: must be {known}a number from 0 to {len(clients) - 1}")
+
+
+def _outputs(module: nn.Module, inputs: Any, encoding: Encoding, interface: ModelInterface) -> Tensor:
+    """Return the outputs of a module in evaluation mode for one batch."""
+    dtype = floating_dtype(module)
+    if interface.is_lazy or not isinstance(inputs, Tensor):
+        inputs = map_tensors(inputs, lambda each: each.to(dtype) if each.is_floating_point() else each)
+    elif not interface.takes_integers:
+        inputs = encoding.as_floats(inputs, dtype)
+    elif inputs.is_floating_point() and inputs.frac().any():
+        raise ConfigError("inputs: have fractions, but the model takes whole numbers")
+    else:
+        inputs = inputs.long()
+    call = ModuleCall(interface.keyword, interface.unused)
+    try:
+        try:
+            returned = call.returned(module, inputs, torch.empty(0))
+        except TypeError:
+            if interface.labels is None:
+                raise
+            targets = _any_targets(inputs, encoding, interface)
+            returned = replace(call, labels=interface.labels).returned(module, inputs, targets)
+    except Exception as error:  # user code may raise anything
+        raise ConfigError(f"inputs: the model cannot take {described(inputs)} ({error_text(error)})") from error
+    outputs = returned if isinstance(returned, Tensor) else part_of(returned, "logits")
+    if not isinstance(outputs, Tensor):
+        raise ConfigError(f"model: {type(module).__name__} returns no tensor and no logits, so it predicts nothing")
+    return outputs
+
+
+def _any_targets(inputs: Any, encoding: Encoding, interface: ModelInterface) -> Tensor:
+    """Return targets for a module that cannot be called without them."""
+    first = next(tensors_in(inputs))
+    if encoding.classes is not None:
+        return torch.zeros(first.shape[: 2 if encoding.targets == "sequence" else 1], dtype=torch.int64)
+    return torch.zeros(len(first), interface.outputs).squeeze(1)
