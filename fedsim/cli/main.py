@@ -16,6 +16,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from fedsim.cli.report_flags import add_figure_flags
 from fedsim.core import __version__
 from fedsim.core.checks import check_path
 from fedsim.core.errors import ConfigError, FedsimError, Interrupted, one_line
@@ -32,7 +33,7 @@ examples:
   fedsim plot timeline runs/2026-01-31_12-00-00     one figure: what the clients did when
   fedsim predict runs/2026-01-31_12-00-00 new.csv   classes and probabilities for new rows or images
   fedsim deploy strategy=fedbuff rounds=2 --local 2  a real run on Flower, with processes on this machine
-  fedsim run --help                                 all settings, with their choices and units
+  fedsim list all                                   all settings, with their choices and units
 """
 
 COMPARE_EPILOG = """\
@@ -41,7 +42,7 @@ a study:
   budget: {time_limit: 60}                       # or updates, bytes, rounds; there is no other limit
   seeds: [0, 1, 2]                               # of the final runs
   tuning: {seeds: [100], by: final}              # by: final, late, best, mean, or time to the target
-  target: 0.7                                    # also optional: metric, better, baseline
+  target: 0.7                                    # also optional: metric, better, baseline, figure
   methods:
     FedAvg: {strategy: fedavg, grid: {local.lr: [0.03, 0.1, 0.3]}}
     FedBuff: {strategy: fedbuff, local.lr: 0.1}
@@ -65,7 +66,7 @@ each client gets a random device of the trace, the same one for compute, network
 """
 
 PLOT_EPILOG = """\
-figures with a curve for each group of runs that differ only in the seed: mean and 95 % interval
+figures with a curve for each group of runs that differ only in the seed: mean and range
   time             a metric against virtual time
   rounds           a metric against rounds
   updates          a metric against updates received
@@ -74,11 +75,11 @@ figures with a curve for each group of runs that differ only in the seed: mean a
   client_accuracy  final accuracy on held-out examples of clients (problem.client_test=0.2)
   consensus        distance of the peers' models from their mean
 
-figures with a panel for each group
-  timeline         tasks of each client and versions of the model over time; the group's first run
+figures with a panel for each group: its run with the lowest seed
+  timeline         tasks of each client and versions of the model over time
   participation    updates applied from each client over time
-  partition        training examples of each class at each client; the group's first run
-  topology         messages between peers; the group's first run
+  partition        training examples of each class at each client
+  topology         messages between peers
 
 examples:
   fedsim plot time runs/mine                                    runs/mine/figures/time.png and .pdf
@@ -308,7 +309,9 @@ def _add_report(commands: argparse._SubParsersAction[_Parser]) -> None:
     report.add_argument(
         "directories", type=_path, nargs="+", metavar="DIR", help="a run, or a folder with runs below it"
     )
-    report.add_argument("--format", default="rich", help="rich (default), markdown or csv")
+    report.add_argument(
+        "--format", default="rich", help="rich (default), markdown, csv, or latex, which also writes report.tex"
+    )
     report.add_argument("--out", type=_path, help="folder for the figure and the tables")
     report.add_argument(
         "--target",
@@ -323,6 +326,14 @@ def _add_report(commands: argparse._SubParsersAction[_Parser]) -> None:
     report.add_argument(
         "--baseline", metavar="GROUP", help="compare all other groups with this one, such as fedavg, paired by seed"
     )
+    report.add_argument(
+        "--best",
+        action="append",
+        metavar="KEY,...",
+        help="of groups that differ only in these settings, such as local.lr, keep the best on validation data",
+    )
+    report.add_argument("--by", help="what --best goes by: final (default), late, best, mean, or time to the target")
+    add_figure_flags(report)
     report.add_argument("--overwrite", action="store_true", help=OVERWRITE)
     report.add_argument("--html", action="store_true", help="also write report.html, a page with tables and figures")
 
@@ -345,6 +356,7 @@ def _add_plot(commands: argparse._SubParsersAction[_Parser]) -> None:
     plot.add_argument("--overwrite", action="store_true", help=OVERWRITE)
     plot.add_argument("--metric", help="column to draw; default accuracy, distance or loss")
     plot.add_argument("--width", type=float, default=3.3, metavar="INCHES", help="3.3 (default) is one column")
+    add_figure_flags(plot)
 
 
 def _add_predict(commands: argparse._SubParsersAction[_Parser]) -> None:
@@ -370,7 +382,9 @@ def _add_predict(commands: argparse._SubParsersAction[_Parser]) -> None:
 def _add_list_and_data(commands: argparse._SubParsersAction[_Parser]) -> None:
     listing = commands.add_parser("list", help="list the choices of all groups or of one, or the runs in a folder")
     listing.set_defaults(function="fedsim.cli.help:show")
-    listing.add_argument("group", nargs="?", help="a group, such as strategy or compute, or a folder of runs")
+    listing.add_argument(
+        "group", nargs="?", help="a group, such as strategy or compute; all for every setting; or a folder of runs"
+    )
     listing.add_argument("--format", default="plain", help="plain (default), or markdown: a table of the strategies")
     data = commands.add_parser("data", help="public data sets: where to get them, and their download")
     data.set_defaults(function="fedsim.cli.help:show_data")

@@ -1,11 +1,11 @@
-"""The command ``fedsim compare`` and the function :func:`compare`: the steps of a study, in their order."""
+"""The command ``fedsim compare`` and the function :func:`compare`: they check their arguments and start a study."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,20 +13,17 @@ from fedsim.configuration.assemble import new_folder
 from fedsim.configuration.compose import parse, read_words, swept_values
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.checks import check_bool, check_choice, check_optional_int, check_path, parse_scalar
-from fedsim.core.errors import ConfigError, FedsimError, Interrupted
+from fedsim.core.errors import ConfigError, Interrupted
 from fedsim.core.shell import override
-from fedsim.report.choice import Candidate, Choice, choose, criterion_for
-from fedsim.report.command import FORMATS
-from fedsim.runs import Run, print_warning
+from fedsim.report import printable
+from fedsim.report.result import FORMATS
 from fedsim.studies.cluster import ClusterLaunch
-from fedsim.studies.file import LIMITS, read_study
-from fedsim.studies.launch import Launch, complete_runs
-from fedsim.studies.plan import Plan, PlannedRun
-from fedsim.studies.result import FINAL, TUNING, StudyResult, check_study_folder, result_of
+from fedsim.studies.file import read_study
+from fedsim.studies.launch import Launch
+from fedsim.studies.plan import Plan
+from fedsim.studies.result import CHOSEN_FILE, StudyResult, check_study_folder
+from fedsim.studies.stages import Launcher, Stages
 from fedsim.studies.trust import check_names
-from fedsim.sweeps.naming import member_key
-
-Launcher = Callable[[Sequence[PlannedRun], Path, Sequence[str]], None]
 
 
 def compare(
@@ -83,7 +80,7 @@ def compare(
         raise ConfigError(f"address={address}: gives each run one core of the cluster; leave out pool=ray or address")
     folder = folder or new_folder()
     try:
-        result = _Stages(plan, folder, launch).run()
+        result = Stages(plan, folder, launch).run()
     except Interrupted as interruption:
         how = f"run the same command again with {override('out', folder)}"
         raise Interrupted(f"interrupted; to continue, {how}", interruption.signal) from None
@@ -95,9 +92,13 @@ def main(study: str, overrides: Sequence[str], format: str = "rich", **options: 
     """Run ``fedsim compare`` with the ``options`` of :func:`compare`. Return 1 if a run has failed, else 0."""
     check_choice("format", format, FORMATS)
     # With the formats for other programs, standard output contains only the tables.
-    with contextlib.redirect_stdout(sys.stdout if format == "rich" else sys.stderr):
+    messages = sys.stdout if format == "rich" else sys.stderr
+    with contextlib.redirect_stdout(messages):
         result = compare(study, *overrides, **options)
-    result.print(format)
+    result.report.print(format)
+    files = f"figure: {result.path / 'report.png'} (also report.pdf, report.csv, report.md, report.tex, {CHOSEN_FILE})"
+    page = [f"page: {result.path / 'report.html'}"] if options.get("html") else []
+    print(printable("\n".join([*result.report.notes, *page, files])), file=messages)
     return 1 if result.failed else 0
 
 
@@ -126,74 +127,3 @@ def _launcher(hydra_overrides: Sequence[str], jobs: int | None, address: str | N
     if hydra_overrides:
         raise ConfigError(f"{hydra_overrides[0]}: has no effect with address={address}; leave out one of the two")
     return ClusterLaunch(address, jobs)
-
-
-class _Stages:
-    """Runs the two sweeps of a study, and collects their warnings and failures."""
-
-    def __init__(self, plan: Plan, folder: Path, launch: Launcher) -> None:
-        self.plan, self.study, self.folder, self.launch = plan, plan.study, folder, launch
-        self.warnings: list[str] = []
-        self.failed: list[str] = []
-
-    def warn(self, line: str) -> None:
-        if line not in self.warnings:
-            self.warnings.append(line)
-            print_warning(line)
-
-    def run(self) -> StudyResult:
-        choices = self._tune()
-        chosen = {each.label: each.points[0] for each in self.study.methods if each.label not in choices}
-        chosen |= {label: dict(each.best.values) for label, each in choices.items() if each.best is not None}
-        planned = {
-            each.label: self.plan.runs(each, chosen[each.label], self.study.seeds)
-            for each in self.study.methods
-            if each.label in chosen
-        }
-        complete = self._sweep([run for runs in planned.values() for run in runs], FINAL)
-        groups = {}
-        for method in self.study.methods:
-            runs = [complete[each.name] for each in planned.get(method.label, ()) if each.name in complete]
-            if not runs:
-                self.warn(f"{method.label}: is left out, because its runs have failed")
-                continue
-            groups[method.label] = runs
-            if len(runs) < len(self.study.seeds):
-                self.warn(f"{method.label}: only {len(runs)} of {len(self.study.seeds)} seeds are complete")
-            if reasons := {str(run.summary.get("stopped")) for run in runs} - set(LIMITS):
-                self.warn(f"{method.label}: runs ended before their budget, stopped by {', '.join(sorted(reasons))}")
-        if not groups:
-            raise FedsimError(f"{self.folder}: no method has a complete run")
-        return result_of(self.study, self.folder, groups, chosen, choices, self.warnings, self.failed)
-
-    def _tune(self) -> dict[str, Choice]:
-        """Run all grids, and return the choice of each method that has one, by label."""
-        study = self.study
-        methods = [each for each in study.methods if len(each.points) > 1]
-        planned = [[self.plan.runs(each, point, study.tuning_seeds) for point in each.points] for each in methods]
-        complete = self._sweep([run for of_method in planned for runs in of_method for run in runs], TUNING)
-        if methods and not complete:
-            raise FedsimError(f"{self.folder / TUNING}: all runs have failed")
-        if not methods:
-            return {}
-        level = study.targets[0] if study.targets else None
-        criterion = criterion_for(list(complete.values()), study.by, study.metric, study.better, level, self.warn)
-        choices = {}
-        for method, of_method in zip(methods, planned, strict=True):
-            candidates = []
-            for point, runs in zip(method.points, of_method, strict=True):
-                results = [complete[each.name] for each in runs if each.name in complete]
-                candidates.append(Candidate(point, results, failed=len(runs) - len(results)))
-            choices[method.label] = choose(method.label, candidates, criterion, self.warn)
-        return choices
-
-    def _sweep(self, runs: Sequence[PlannedRun], stage: str) -> dict[str, Run]:
-        """Make runs in a subfolder, and return the complete ones by name."""
-        # Two methods may have equal runs, with different names.
-        distinct = list({member_key(each.config, each.choices): each for each in runs}.values())
-        if distinct:
-            keys = {key.lstrip("+"): None for each in self.study.methods for key in (*each.settings, *each.grid)}
-            self.launch(distinct, self.folder / stage, list(keys))
-        complete = complete_runs(runs, self.folder / stage)
-        self.failed += [f"{stage}/{each.name}" for each in distinct if each.name not in complete]
-        return complete

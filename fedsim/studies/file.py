@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from itertools import product
 from math import prod
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import numpy as np
 
@@ -18,10 +18,12 @@ from fedsim.configuration.choices import GROUPS
 from fedsim.configuration.compose import MAX_MEMBERS
 from fedsim.core.checks import check_choice, check_int, check_number, parse_scalar, suggest
 from fedsim.core.errors import ConfigError
+from fedsim.plots.curves import XAxis
+from fedsim.plots.options import CurveOptions, check_options
 from fedsim.problems.directions import DIRECTIONS
 from fedsim.report.choice import CRITERIA
 
-STUDY_KEYS = ("settings", "budget", "seeds", "tuning", "target", "metric", "better", "baseline", "methods")
+STUDY_KEYS = ("settings", "budget", "seeds", "tuning", "target", "metric", "better", "baseline", "figure", "methods")
 
 LIMITS = ("time_limit", "updates", "bytes", "rounds")
 """The settings of which one is the budget."""
@@ -81,6 +83,7 @@ class Study:
     metric: str | None
     better: str | None
     baseline: str | None
+    figure: Mapping[str, Any]
 
     def with_values(self, chosen: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
         """Return the content of a file for this study, with the ``chosen`` values of each label in place of grids."""
@@ -91,7 +94,9 @@ class Study:
         }
         baseline = self.baseline if self.baseline in methods else None
         values = (dict(self.settings), dict(self.budget), list(self.seeds), None, list(self.targets))
-        content = zip(STUDY_KEYS, (*values, self.metric, self.better, baseline, methods), strict=True)
+        content = zip(
+            STUDY_KEYS, (*values, self.metric, self.better, baseline, dict(self.figure), methods), strict=True
+        )
         return {key: value for key, value in content if value}
 
 
@@ -130,6 +135,7 @@ def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
         metric=None if metric is None else str(metric),
         better=None if better is None else check_choice("better", better, DIRECTIONS),
         baseline=next((each.label for each in methods if not each.epochs), None),
+        figure=_figure(content.get("figure")),
     )
     if content.get("baseline") is not None:
         labels = [each.label for each in methods]
@@ -216,6 +222,15 @@ def _budget(value: Any) -> dict[str, float]:
         else check_int(f"budget.{key}", each, minimum=1)
         for key, each in budget.items()
     }
+
+
+def _figure(value: Any) -> dict[str, Any]:
+    figure = _mapping("figure", value, ("x", *CurveOptions.__annotations__))
+    check_options({key: each for key, each in figure.items() if key != "x"})
+    if "x" in figure:
+        axes = figure["x"] if isinstance(figure["x"], list) and figure["x"] else [figure["x"]]
+        figure["x"] = [check_choice("figure.x", each, get_args(XAxis)) for each in axes]
+    return figure
 
 
 def _seeds(key: str, value: Any) -> list[int]:

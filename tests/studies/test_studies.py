@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import subprocess
@@ -21,6 +20,7 @@ import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.runs import is_complete
+from fedsim.runs.groups import as_groups
 from fedsim.studies.file import read_study
 from fedsim.studies.launch import Launch, folders_of
 from fedsim.studies.plan import Plan, PlannedRun
@@ -79,7 +79,7 @@ def models(result: Any) -> dict[str, list[str]]:
 
 
 def test_choice_and_table_agree_with_the_files_of_the_runs(started: list[str]) -> None:
-    result = fedsim.compare(write())
+    result = fedsim.compare(write(figure={"x": "updates", "xlim": [0, 9]}))
     tuning, final = last_values("runs/study/tuning"), last_values("runs/study/final")
     assert sorted(zip(tuning.lr, tuning.seed, strict=True)) == [(lr, 100) for lr in RATES]
     best = tuning.lr[tuning.distance.idxmin()]
@@ -89,6 +89,10 @@ def test_choice_and_table_agree_with_the_files_of_the_runs(started: list[str]) -
     table = pd.read_csv("runs/study/report.csv")
     assert list(table.final) == pytest.approx(list(by_seed.mean()))
     assert table.final_difference[1] == pytest.approx((by_seed.FedBuff - by_seed.FedAvg).mean())
+    assert list(result.table.group) == ["=Avg & co", "Buff"]
+    assert [each.get_xlim() for each in result.figure().axes] == [(0, 9)]
+    assert f"local.lr={best}" in repr(result)
+    assert "=Avg &amp; co" in result._repr_html_()
 
     started.clear()
     assert models(fedsim.compare("runs/study/chosen.yaml", out="runs/study")) == models(result)
@@ -111,7 +115,7 @@ def test_a_changed_study_reuses_equal_runs_and_shows_no_others(
     output = capsys.readouterr()
     assert "Renamed: not all runs are complete, so these cannot be chosen: local.lr=0.7" in output.err
     assert "Broken: is left out" in output.err
-    assert json.loads(Path("runs/study/groups.json").read_text())["Buff"] == [f"final/{started[0]}"]
+    assert [run.setting("local.lr") for run in as_groups("runs/study")["Buff"]] == [0.02]
     assert [line.partition(",")[0] for line in output.out.splitlines()] == ["group", "Renamed", "Buff"]
 
 
@@ -157,6 +161,8 @@ def method(**settings: Any) -> dict[str, Any]:
         ({"seeds": [1, 1]}, "seeds: has 1 twice"),
         ({"tuning": {"seeds": [1]}}, "1 is a final seed, too"),
         ({"tuning": {"by": "time"}}, "tuning.by=time: needs a target"),
+        ({"figure": {"ylim": [1, 0]}}, "ylim=1,0"),
+        ({"figure": {"x": "seconds"}}, "figure.x=seconds"),
         ({"baseline": "buff"}, "did you mean 'Buff'"),
         ({"metric": "distanse"}, "did you mean 'distance'"),
         ({"settings": {"rounds": 5}}, "write it under budget"),

@@ -1,0 +1,114 @@
+"""The stages of a study: the tuning, the final runs and the report."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from fedsim.core.errors import FedsimError
+from fedsim.report import make_report
+from fedsim.report.choice import Candidate, Choice, choose, criterion_for, values_text
+from fedsim.runs import Run, print_warning
+from fedsim.studies.file import LIMITS
+from fedsim.studies.launch import complete_runs
+from fedsim.studies.plan import Plan, PlannedRun
+from fedsim.studies.result import FINAL, TUNING, StudyResult
+from fedsim.sweeps.naming import member_key
+
+Launcher = Callable[[Sequence[PlannedRun], Path, Sequence[str]], None]
+"""Makes runs in a folder. The last argument has the settings that get a column in its ``index.csv``."""
+
+
+class Stages:
+    """Runs the two sweeps of a study, and collects their warnings and failures."""
+
+    def __init__(self, plan: Plan, folder: Path, launch: Launcher) -> None:
+        self.plan, self.study, self.folder, self.launch = plan, plan.study, folder, launch
+        self.warnings: list[str] = []
+        self.failed: list[str] = []
+
+    def _warn(self, line: str) -> None:
+        if line not in self.warnings:
+            self.warnings.append(line)
+            print_warning(line)
+
+    def run(self) -> StudyResult:
+        """Make all runs that are not complete, and return the result.
+
+        Raises:
+            FedsimError: if no method has a complete run.
+        """
+        study, choices = self.study, self._tune()
+        chosen = {each.label: each.points[0] for each in study.methods if each.label not in choices}
+        chosen |= {label: dict(each.best.values) for label, each in choices.items() if each.best is not None}
+        chosen = {each.label: chosen[each.label] for each in study.methods if each.label in chosen}
+        groups = self._final_runs(chosen)
+        if not groups:
+            raise FedsimError(f"{self.folder}: no method has a complete run")
+        seeds = f"seed{'s' if len(study.tuning_seeds) > 1 else ''} {', '.join(map(str, study.tuning_seeds))}"
+        report = make_report(
+            groups,
+            target=study.targets,
+            metric=study.metric,
+            better=study.better,
+            baseline=study.baseline if study.baseline in groups and len(groups) > 1 else None,
+            warnings=self.warnings,
+            notes=[
+                f"{label}: {values_text(chosen[label])}, chosen by {each.criterion} with {seeds}"
+                for label, each in choices.items()
+                if label in chosen
+            ],
+        )
+        return StudyResult(study, self.folder, report, chosen, choices, self.failed)
+
+    def _final_runs(self, chosen: Mapping[str, Mapping[str, Any]]) -> dict[str, list[Run]]:
+        """Run the chosen settings with the final seeds, and return the complete runs by label."""
+        study = self.study
+        methods = [each for each in study.methods if each.label in chosen]
+        planned = {each.label: self.plan.runs(each, chosen[each.label], study.seeds) for each in methods}
+        complete = self._sweep([run for runs in planned.values() for run in runs], FINAL)
+        groups = {}
+        for label in (each.label for each in study.methods):
+            runs = [complete[each.name] for each in planned.get(label, ()) if each.name in complete]
+            if not runs:
+                self._warn(f"{label}: is left out, because its runs have failed")
+                continue
+            groups[label] = runs
+            if len(runs) < len(study.seeds):
+                self._warn(f"{label}: only {len(runs)} of {len(study.seeds)} seeds are complete")
+            if reasons := {str(run.summary.get("stopped")) for run in runs} - set(LIMITS):
+                self._warn(f"{label}: runs ended before their budget, stopped by {', '.join(sorted(reasons))}")
+        return groups
+
+    def _tune(self) -> dict[str, Choice]:
+        """Run all grids, and return the choice of each method that has one, by label."""
+        study = self.study
+        methods = [each for each in study.methods if len(each.points) > 1]
+        if not methods:
+            return {}
+        planned = [[self.plan.runs(each, point, study.tuning_seeds) for point in each.points] for each in methods]
+        complete = self._sweep([run for of_method in planned for runs in of_method for run in runs], TUNING)
+        if not complete:
+            raise FedsimError(f"{self.folder / TUNING}: all runs have failed")
+        level = study.targets[0] if study.targets else None
+        criterion = criterion_for(list(complete.values()), study.by, study.metric, study.better, level, self._warn)
+        choices = {}
+        for method, of_method in zip(methods, planned, strict=True):
+            candidates = []
+            for point, runs in zip(method.points, of_method, strict=True):
+                results = [complete[each.name] for each in runs if each.name in complete]
+                candidates.append(Candidate(point, results, failed=len(runs) - len(results)))
+            choices[method.label] = choose(method.label, candidates, criterion, self._warn)
+        return choices
+
+    def _sweep(self, runs: Sequence[PlannedRun], stage: str) -> dict[str, Run]:
+        """Make runs in a subfolder, and return the complete ones by name."""
+        # Two methods may have equal runs, with different names.
+        distinct = list({member_key(each.config, each.choices): each for each in runs}.values())
+        if distinct:
+            keys = {key.lstrip("+"): None for each in self.study.methods for key in (*each.settings, *each.grid)}
+            self.launch(distinct, self.folder / stage, list(keys))
+        complete = complete_runs(runs, self.folder / stage)
+        self.failed += [f"{stage}/{each.name}" for each in distinct if each.name not in complete]
+        return complete
