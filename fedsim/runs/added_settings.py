@@ -135,6 +135,8 @@ class Completer:
     def __init__(self, newer: Iterable[Stored]) -> None:
         self._known: dict[tuple[bool, str, str], dict[str, _Section]] = {}
         """The distinct sections of these runs, by :func:`_place`."""
+        self._offered: dict[tuple[bool, str, str], set[str]] = {}
+        """The names of the values that they can give, by the same key."""
         for config, manifest in newer:
             for key, section in sections(config):
                 implied = {
@@ -146,6 +148,7 @@ class Completer:
                 computed = {name: value for name, value in section.items() if name in names}
                 known = _Section(section if key else {}, implied, computed, manifest.get("code_sha256"))
                 self._known.setdefault(_place(config, key, section), {})[repr(known)] = known
+                self._offered.setdefault(_place(config, key, section), set()).update(implied, computed)
 
     def __call__(self, config: Mapping[str, Any], manifest: Mapping[str, Any]) -> dict[str, Any]:
         """Return a copy of a run's configuration with the implied value of each setting that it lacks."""
@@ -153,6 +156,8 @@ class Completer:
         # With the same code, an attribute that only the other run has was assigned by the user, and is a difference.
         code = None if manifest.get("changed_on_resume") else manifest.get("code_sha256")
         for key, section in list(sections(completed)):
+            if self._offered.get(_place(config, key, section), set()) <= section.keys():
+                continue  # keeps reports linear in the number of groups
             known = self._known.get(_place(config, key, section), {}).values()
             offers = [
                 (each.settings, each.implied | ({} if each.code_sha256 == code else each.computed)) for each in known

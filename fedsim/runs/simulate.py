@@ -46,6 +46,7 @@ from fedsim.runs.resuming import check_resumable
 from fedsim.runs.saved_encoding import prepare_encoded
 from fedsim.runs.target import check_patience, check_target
 from fedsim.runs.tracking import Tracker, TrackerObserver
+from fedsim.runs.traits import traits_of
 from fedsim.runs.unused import DEFAULT_COHORT, check_unused
 from fedsim.simulation import Stop
 from fedsim.simulation.compatibility import Combination, check
@@ -371,7 +372,7 @@ def identity_of(
 
     With ``initial``, it includes the hash of the initial model.
     """
-    identity = identify(config, choices, objects_of(sim), sim.pool.identity(), sim.problem)
+    identity = identify(config, choices, objects_of(sim), sim.pool.identity(), sim.problem) | traits_of(sim, config)
     return identity if initial is None else identity | initial_identity(sim.problem, sim.current)
 
 

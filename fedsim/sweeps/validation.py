@@ -100,8 +100,11 @@ def check_members(
 def warn_of_own_defaults(overrides: Sequence[str], varied: Mapping[str, Sequence[str]]) -> None:
     """Warn if some strategies of a sweep bring settings of their own, which would decide the comparison."""
     given = {each.key_or_group: each.value() for each in parse(overrides)}
-    for name in varied.get("strategy", ()):
-        if own := own_default_overrides({**given, "strategy": name}, Path.cwd()):
+    names = varied.get("strategy", ())
+    brought = {name: own_default_overrides({**given, "strategy": name}, Path.cwd()) for name in names}
+    for name, defaults in brought.items():
+        # Those of a model are the same for all strategies.
+        if own := [each for each in defaults if not all(each in other for other in brought.values())]:
             warn_once(f"strategy={name}: brings {' '.join(own)}; for equal settings in all runs, give problem=")
 
 
