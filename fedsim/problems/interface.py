@@ -59,10 +59,10 @@ class ModelInterface:
             raise ConfigError(f"{where}: is damaged, it does not describe the model")
         values: dict[str, Any] = {}
         for each in fields(cls):
-            value = content.get(each.name, each.default)
+            value: Any = content.get(each.name, each.default)
             value = tuple(value) if isinstance(value, list) else value
             allowed = (type(None), str, tuple) if each.default is None else (type(each.default),)
-            if type(value) not in allowed or (each.name in ("outputs", "batch") and not int(value) > 0):
+            if type(value) not in allowed or (each.name in ("outputs", "batch") and value < 1):
                 raise ConfigError(f"{where}: is damaged, {each.name} is {value!r}")
             values[each.name] = value
         return cls(**values)

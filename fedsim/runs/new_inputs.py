@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from math import prod
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -22,11 +23,13 @@ from fedsim.data.batches import LABEL_COLUMNS, inputs_and_target
 from fedsim.data.encoding import Encoding
 from fedsim.data.examples import Examples, is_indexable
 from fedsim.data.files.image_files import ImageFiles, raw_pixels
-from fedsim.data.files.image_paths import describe_left_out, find_images
+from fedsim.data.files.image_paths import describe_left_out, find_images, visible_files
 from fedsim.data.files.npz import opened_arrays, read_arrays, standard_name
 from fedsim.data.files.pixels import is_image
 from fedsim.data.files.table import encode_table, read_table, read_texts
 from fedsim.data.scaling import rescaled
+from fedsim.data.summary import listed
+from fedsim.data.tables.folders import table_kind
 from fedsim.problems.evaluation_batches import READ_AT_ONCE
 from fedsim.problems.interface import ModelInterface
 
@@ -40,7 +43,7 @@ class NewInputs(NamedTuple):
     batches: Iterable[Any]
     """The inputs of the module, a tensor or :class:`~fedsim.data.batches.Inputs` each."""
     files: list[str] | None = None
-    """The file of each example, if these are image files."""
+    """The file of each example, if these are image files or the rows of several files."""
 
 
 def read_inputs(given: Any, encoding: Encoding, interface: ModelInterface, model: Any, collate: Any) -> NewInputs:
@@ -59,13 +62,15 @@ def read_inputs(given: Any, encoding: Encoding, interface: ModelInterface, model
     if isinstance(given, (list, tuple, pd.DataFrame, pd.Series, np.ndarray, Tensor)) and not len(given):
         raise ConfigError("inputs: there are no examples to predict")
     if interface.texts:
-        return NewInputs(_text_batches(_texts(given, encoding, interface.texts), encoding, interface, model))
+        texts, files = _of_each_table(given, lambda each: _texts(each, encoding, interface.texts))
+        return NewInputs(_text_batches(list(chain(*texts)), encoding, interface, model), files)
     if "characters" in encoding.inputs and _are_texts(given):
         given = _character_codes(_texts(given, encoding, 1), encoding)
     if isinstance(given, (str, os.PathLike)):
         given = _existing(given)
     if encoding.inputs["kind"] == "table":
-        return NewInputs(torch.split(encode_table(encoding, _table(given)), interface.batch))
+        tables, files = _of_each_table(given, lambda each: encode_table(encoding, _table(each)))
+        return NewInputs((batch for each in tables for batch in torch.split(each, interface.batch)), files)
     if (images := _images(given)) is not None:
         batches = _image_batches(images, encoding, interface)
         return NewInputs(batches, [str(each) for each in images] if isinstance(images[0], Path) else None)
@@ -81,6 +86,20 @@ def _existing(given: Any) -> Path:
     if not os.path.exists(path):
         raise ConfigError(f"{path}: no such file or folder")
     return path
+
+
+def _of_each_table(given: Any, read: Callable[[Any], Any]) -> tuple[list[Any], list[str] | None]:
+    """Return the examples in each table of a folder, and the file of each example; other inputs are one table."""
+    if not isinstance(given, (str, os.PathLike)) or not os.path.isdir(given):
+        return [read(given)], None
+    paths = list(visible_files(Path(given)))
+    tables = [each for each in paths if table_kind(each) and each.stem.lower() != "readme" and each.name[:2] != "~$"]
+    if not tables:
+        raise ConfigError(f"{given}: holds no table, and the run was trained on one")
+    if others := sorted(set(paths) - set(tables)):
+        warn_once(f"{given}: left out {listed((each.relative_to(given) for each in others), 3)}: no table")
+    parts = [read(each) for each in tables]
+    return parts, [str(path) for path, part in zip(tables, parts, strict=True) for _ in range(len(part))]
 
 
 def _table(given: Any) -> Any:
@@ -116,7 +135,7 @@ def _texts(given: Any, encoding: Encoding, count: int) -> list[dict[str, str]]:
 
 def _are_texts(given: Any) -> bool:
     if isinstance(given, (str, os.PathLike)):
-        return Path(given).suffix.lower() not in (".npy", ".npz")
+        return os.path.splitext(given)[1].lower() not in (".npy", ".npz")
     return isinstance(given, (list, tuple, pd.Series)) and all(isinstance(each, str) for each in given)
 
 
@@ -234,7 +253,7 @@ def _read_array(path: Path) -> Any:
             return np.load(path, allow_pickle=False, mmap_mode="r")
         except (OSError, ValueError, EOFError) as error:
             raise ConfigError(f"{path}: cannot be read as a plain array ({error_text(error)})") from None
-    if path.suffix.lower() in (".csv", ".tsv", ".txt", ".gz", ".parquet", ".xlsx"):
+    if table_kind(path):
         return read_table(path)
     if path.suffix.lower() != ".npz":
         raise ConfigError(f"{path}: is no image that Pillow decodes, and no .npy file, .npz file or table")
@@ -255,6 +274,8 @@ def _array_batches(given: Any, encoding: Encoding, size: int) -> Iterable[Tensor
             inputs = (inputs_and_target(each)[0] for each in items)  # a data set of pairs (x, y)
             given = [np.asarray(next(iter((*each.args, *each.kwargs.values())))) for each in inputs]
     array = given if isinstance(given, Tensor) else as_array("inputs", given)
-    if tuple(array.shape) == encoding.shape and len(encoding.shape) == 1:
+    shape, wanted = tuple(array.shape), encoding.shape
+    is_picture = len(wanted) == 3 and shape in ((*wanted[1:], wanted[0]), *[wanted[1:]] * (wanted[0] == 1))
+    if shape == wanted or is_picture:  # one example
         array = array[None]
     return torch.split(encoding.encode(array), size)

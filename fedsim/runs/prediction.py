@@ -11,7 +11,7 @@ import pandas as pd
 import torch
 from torch import Tensor, nn
 
-from fedsim.core.errors import ConfigError, FedsimError, error_text
+from fedsim.core.errors import ConfigError, FedsimError, error_text, warn_once
 from fedsim.core.files import shown
 from fedsim.data.batches import map_tensors, tensors_in
 from fedsim.data.encoding import Encoding
@@ -39,6 +39,8 @@ class TrainedRun(Protocol):
     def manifest(self) -> Mapping[str, Any]: ...  # noqa: D102
     @property
     def in_memory(self) -> Mapping[str, Any]: ...  # noqa: D102
+    @property
+    def summary(self) -> Mapping[str, Any]: ...  # noqa: D102
     @property
     def model(self) -> dict[str, Tensor]: ...  # noqa: D102
     @property
@@ -113,6 +115,11 @@ def _tensors(run: TrainedRun, interface: ModelInterface, best: bool, client: Any
         )
     try:
         if client is None:
+            if "global_consensus" in run.summary.get("metrics", ()):
+                warn_once(
+                    f"{where}: its metrics are those of the clients' own models; this is their mean, which was not "
+                    "evaluated. Choose one by --client (in Python: client=)"
+                )
             return run.best_model if best else run.model
         if not has_own_models:
             raise ConfigError(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -21,7 +21,7 @@ from fedsim.runs.stored_parts import is_foreign, model_signature, section_of
 
 ENCODING_FILE = "encoding.json"
 
-ENCODED_SETTINGS = ("scaling", "mean", "std", "shape", "features", "exclude", "missing")
+ENCODED_SETTINGS = ("scaling", "mean", "std", "shape", "features", "exclude", "categories", "fill")
 """Settings of ``data`` whose effect is part of an encoding."""
 
 
@@ -51,7 +51,7 @@ def encoding_files(problem: Problem, config: Mapping[str, Any], directory: Path)
     """Return the name and the text of the file for a new run; empty if its problem has no examples."""
     if (saved := saved_of(problem)) is None:
         return {}
-    content = {"data": saved.encoding.to_json(), "model": saved.interface and asdict(saved.interface)}
+    content: dict[str, Any] = {"data": saved.encoding.to_json(), "model": saved.interface and asdict(saved.interface)}
     model = section_of(config, "model")
     if is_foreign(model):
         content["signature"] = model_signature(model)
@@ -107,12 +107,15 @@ def prepare_encoded(
             _prepare_with(problem, clients, randomness, saved.encoding)
         except ConfigError as error:
             problem.prepare(clients, randomness)
-            warn_once(
+            warnings = [
                 f"initial={initial}: the data do not fit the encoding of its run, so they get their own, in which "
                 f"inputs and classes may have other meanings for the model ({error})"
-            )
+            ]
         else:
-            _warn_of_unused(problem.data, directory, initial)
+            warnings = list(_unused_settings(problem.data, directory, initial))
+        for each in warnings:
+            warn_once(each)
+        problem.remarks = (*problem.remarks, *warnings)  # for run.log, which is not open yet
 
 
 def _prepare_with(problem: LabelledProblem, clients: int, randomness: Randomness, given: Encoding | None) -> None:
@@ -132,8 +135,8 @@ def _run_of(initial: Any) -> Path | None:
     return folder if os.path.lexists(folder / ENCODING_FILE) else None
 
 
-def _warn_of_unused(source: Any, directory: Path, initial: Any) -> None:
-    """Warn of settings of the data that the encoding of another run has overridden."""
+def _unused_settings(source: Any, directory: Path, initial: Any) -> Iterator[str]:
+    """Yield a warning for each setting of the data that the encoding of another run has overridden."""
     try:
         before = section_of(read_yaml(directory / "config.yaml"), "data")
     except (OSError, ValueError):
@@ -142,8 +145,13 @@ def _warn_of_unused(source: Any, directory: Path, initial: Any) -> None:
     for key in (each for each in ENCODED_SETTINGS if each in parameters):
         default = parameters[key].default
         value, earlier = getattr(source, key, default), before.get(key, default)
-        if value not in (default, earlier, [earlier]):
-            warn_once(
+        if _items(value) not in (_items(default), _items(earlier)):
+            yield (
                 f"data.{key}={value}: has no effect, the data get the encoding of the run of initial={initial}; to fit "
                 "a new one, copy this file to another folder"
             )
+
+
+def _items(value: Any) -> list[Any]:
+    """Return a setting in a form in which the order of columns does not count."""
+    return sorted(value, key=str) if isinstance(value, (list, tuple)) else [value]

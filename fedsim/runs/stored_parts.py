@@ -99,7 +99,7 @@ def import_named(dotted: str, key: str) -> Any:
         ConfigError: if this fails; ``key`` is the setting in the message.
     """
     module, _, name = dotted.rpartition(".")
-    if not dotted.startswith("fedsim.") and os.getcwd() not in sys.path:
+    if module and not dotted.startswith("fedsim.") and os.getcwd() not in sys.path:
         sys.path.append(os.getcwd())  # at the end, so that no file there takes the place of a library
     try:
         return getattr(import_module(module), name)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import io
+import os
 import pickle
 import shutil
+import signal
 import sys
 from pathlib import Path
 from typing import Any
@@ -22,9 +24,10 @@ from torch import nn
 import fedsim
 from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError
-from fedsim.data import Dataset, Iid
+from fedsim.data import Dataset, Iid, NpzFile
 from fedsim.data.arrays import fixed_split
 from fedsim.data.packaged import BreastCancer
+from fedsim.data.packaged.reading import read_csv
 from fedsim.problems.models import Logistic
 from fedsim.strategies.fedavg import FedAvg
 
@@ -111,8 +114,10 @@ def test_the_command_keeps_text_as_text_and_files_of_the_user(capsys: pytest.Cap
     assert main(["predict", "run", "rows/test.csv"]) == 0
     printed = pd.read_csv(io.StringIO(capsys.readouterr().out), dtype={"prediction": str}, keep_default_na=False)
     assert set(printed["prediction"]) == {"007", "'=1+1", "NA"}
-    assert main(["predict", "run", "rows/test.csv", "--out", "new.parquet"]) == 0
-    pd.testing.assert_frame_equal(pd.read_parquet("new.parquet"), exact)
+    assert main(["predict", "run", "rows", "--out", "new.parquet"]) == 0
+    written = pd.read_parquet("new.parquet")
+    assert written.pop("file").tolist() == ["rows/test.csv"] * 30 + ["rows/train.csv"] * 80
+    pd.testing.assert_frame_equal(written[:30], exact)
     for words, message in {
         "run rows/test.csv --out rows/train.csv": "exists, and is not as fedsim has written it",
         "run rows/test.csv --client 0": "checkpoint.own_models=true",
@@ -142,6 +147,9 @@ def test_initial_reuses_the_encoding(caplog: pytest.LogCaptureFixture) -> None:
     TEST[TEST["colour"] == "red"].assign(age=TEST["age"] + 9).to_csv("rows/train.csv", index=False)
     other_order = "data=table data.path=rows data.features=[weight,age,colour] initial=run/model.safetensors"
     assert trained(other_order, "next").metrics["loss"].iloc[0] == pytest.approx(first.summary["metrics"]["loss"])
+    assert "has no effect" not in caplog.text
+    trained(f"{other_order} data.scaling=all", "scaled")
+    assert "data.scaling=all: has no effect" in Path("scaled/run.log").read_text()
     np.savez("other.npz", x=np.zeros((30, 4)), y=np.repeat(["a", "b", "c"], 10))
     trained("data=npz data.path=other.npz initial=run/model.safetensors", "other")
     assert "the data do not fit the encoding of its run" in caplog.text
@@ -163,7 +171,7 @@ def test_images(settings: str) -> None:
     for same in (
         "pets/test/cat/12.png",
         [Image.fromarray(PIXELS[12])],
-        *([] if "size" in settings else [PIXELS[12:13]]),
+        *([] if "size" in settings else [PIXELS[12:13], PIXELS[12]]),
     ):
         assert run.predict(same)["probability_cat"][0] == pytest.approx(predicted["probability_cat"][0], rel=1e-5)
     assert len(run.predict(Image.new("L", (50, 20)))) == 1
@@ -189,7 +197,8 @@ def test_texts_of_leaf() -> None:
 
 
 def test_public_tables_take_raw_values() -> None:
-    x, y = pytest.importorskip("sklearn.datasets").load_breast_cancer(return_X_y=True)
+    table = read_csv("breast_cancer", "datasets/data/breast_cancer.csv", (569, 31), skip=1)
+    x, y = table[:, :30], table[:, 30].astype(int)
     run, test = simulated(BreastCancer(), Logistic()), fixed_split(y)[1]
     check_classes(run.predict(x[test]), y[test], run.summary["metrics"])
 
@@ -247,6 +256,26 @@ def test_code_of_a_stranger_needs_trust(monkeypatch: pytest.MonkeyPatch, capsys:
     Path("run/config.yaml").write_text(config)
     assert main(["predict", "run", "rows/test.csv", "--trust"]) == 0
     del sys.modules["named_by_a_run"]
+
+
+def test_a_run_is_resumed_with_the_encoding_that_it_began_with() -> None:
+    def stop(sim: Any) -> None:
+        if sim.round:
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    def simulate(out: str, **more: Any) -> fedsim.Run:
+        problem = fedsim.Classification(NpzFile("b.npz", "features"), Logistic(), Iid())
+        options = {"stop": fedsim.Stop(rounds=3), "clients": 2, "cohort": 2, "initial": "run/model.safetensors"}
+        return fedsim.simulate(FedAvg(), problem, out=out, **options, **more)
+
+    x, y = PIXELS[:, 0, 0] / 9, np.arange(20) % 2
+    np.savez("b.npz", x=2 * x, y=y)
+    simulated(Dataset.from_arrays(x, y, scaling="features"), Logistic(), "run")
+    whole = simulate("whole")
+    with pytest.raises(KeyboardInterrupt):
+        simulate("stopped", observer=stop)
+    Path("run/encoding.json").unlink()
+    assert simulate("stopped", resume=True).manifest["model_sha256"] == whole.manifest["model_sha256"]
 
 
 def test_runs_of_an_earlier_release_fit_the_encoding_again() -> None:

@@ -127,11 +127,11 @@ class ImageFolder(ImageSource):
         name, given = f"data.path={self.path}", None if encoding is EARLIER else encoding
         if given is not None and given.scaling not in ("images", "all"):
             raise ConfigError(f"data.lazy=true: needs scaling=images, the model was trained with {given.scaling}")
-        sha256 = files.survey(steps)
+        sha256, names = files.survey(steps), None if given is None else given.known_labels
         parts = files.split(len(labels[0])) if len(labels) > 1 else [files]
         data = Dataset.from_examples(
             *parts, labels=labels if len(parts) > 1 else labels[0], clients=clients, fingerprint=sha256, name=name,
-            augment=self.augment, mean=self.mean, std=self.std, label_names=given and given.known_labels,
+            augment=self.augment, mean=self.mean, std=self.std, label_names=names,
         )  # fmt: skip
         if given is not None and given.moments is not None:
             return data.with_moments(given.moments)

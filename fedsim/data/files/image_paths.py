@@ -37,7 +37,7 @@ class Labelled(NamedTuple):
 def find_images(root: Path) -> tuple[list[Path], LeftOut]:
     """Return the sorted paths of the images in a folder and its subfolders, and the other files but hidden ones."""
     images, left_out = [], defaultdict(list)
-    for path in _entries(root, 0, set()):
+    for path in visible_files(root):
         if os.path.isdir(path):
             left_out[f"within more than {MAXIMUM_DEPTH} folders, or a second link to a folder"].append(path)
         elif path.suffix.lower() in IMAGE_SUFFIXES or (os.path.isfile(path) and is_image(path)):
@@ -47,8 +47,12 @@ def find_images(root: Path) -> tuple[list[Path], LeftOut]:
     return images, {reason: [str(each.relative_to(root)) for each in paths] for reason, paths in left_out.items()}
 
 
+def visible_files(root: Path) -> Iterator[Path]:
+    """Yield the files below a folder that are not hidden, and the folders that are not searched, in sorted order."""
+    return _entries(root, 0, set())
+
+
 def _entries(folder: Path, depth: int, seen: set[str]) -> Iterator[Path]:
-    """Yield the visible files below a folder, and the folders that are not searched."""
     seen.add(os.path.realpath(folder))
     try:
         names = sorted(name for name in os.listdir(folder) if name[0] != "." and name.lower() not in SYSTEM_NAMES)

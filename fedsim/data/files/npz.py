@@ -79,7 +79,7 @@ class NpzFile(ImageSource):
 
 
 def _has_several_labels(y: NDArray[Any]) -> bool:
-    return y.shape[1] > 1 and y.dtype.kind in "fiub" and np.isin(y, (0, 1)).all() and bool((y.sum(1) != 1).any())
+    return y.shape[1] > 1 and y.dtype.kind in "fiub" and bool(np.isin(y, (0, 1)).all() and (y.sum(1) != 1).any())
 
 
 def standard_name(name: str) -> str | None:

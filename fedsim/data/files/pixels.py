@@ -146,7 +146,7 @@ def _opened(source: Path | Image) -> Iterator[Image]:
 
 def _orientation(file: Image) -> int:
     try:
-        orientation = file.getexif().get(ORIENTATION)
+        orientation: Any = file.getexif().get(ORIENTATION)
     except Exception:  # viewers ignore damaged tags, too
         return 1
     return int(orientation) if orientation in range(1, 9) else 1
@@ -173,7 +173,7 @@ def _upright(file: Image, size: Sequence[int] | None) -> tuple[Image, list[Decod
 
 def _with_background(image: Image) -> Image | None:
     """Return an image on white, or on black if it is a drawing in white; None if it is opaque."""
-    drawing = image.convert("RGBA")
+    drawing = image if image.mode == "RGBA" else image.convert("RGBA")
     if drawing.getchannel("A").getextrema()[0] == 255:
         return None
     pillow = _pillow()
@@ -193,8 +193,7 @@ def _deep_pixels(image: Image, size: Sequence[int] | None) -> NDArray[np.float32
     if not np.isfinite(values).all():
         raise ValueError("it has pixels that are not finite")
     resized = np.asarray(_resized(_pillow().fromarray(values), size)).clip(values.min(), values.max())
-    pixels: NDArray[np.float32] = resized if image.mode == "F" else resized / np.float32(65535)
-    return pixels
+    return np.asarray(resized if image.mode == "F" else resized / 65535, dtype=np.float32)
 
 
 def _resized(image: Image, size: Sequence[int] | None) -> Image:
