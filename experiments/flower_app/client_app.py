@@ -1,4 +1,4 @@
-"""The ``ClientApp``: trains fedsim's local rules on the data that ``own_data.py`` loads."""
+"""The ``ClientApp``: trains fedsim's local rules on the node's data."""
 
 from fedsim.flower.client_app import app
 

@@ -1,20 +1,18 @@
-"""Writes example data for nodes: ``python make_data.py FOLDER NODES`` makes ``FOLDER/0.npz``, ``1.npz``, ..."""
+"""Writes example tables: ``python make_data.py FOLDER NODES`` makes ``FOLDER/server.csv``, ``0.csv``, ``1.csv``, ..."""
 
 import sys
 from pathlib import Path
 
-import numpy as np
-
-from fedsim.data.packaged import Digits
+from sklearn.datasets import load_breast_cancer
 
 
 def main(folder: Path, nodes: int) -> None:
-    """Divide scikit-learn's digits, sorted by class, among the nodes."""
-    data = Digits().load()
-    order = np.argsort(data.train_y.numpy(), kind="stable")
+    """Divide scikit-learn's table of breast tumours between the server and the nodes."""
+    data = load_breast_cancer(as_frame=True)
+    table = data.data.assign(diagnosis=data.target_names[data.target])
     folder.mkdir(parents=True, exist_ok=True)
-    for node, mine in enumerate(np.array_split(order, nodes)):
-        np.savez(folder / f"{node}.npz", x=data.train_x.numpy()[mine], y=data.train_y.numpy()[mine])
+    for part, name in enumerate(["server", *range(nodes)]):
+        table[part :: nodes + 1].to_csv(folder / f"{name}.csv", index=False)
 
 
 if __name__ == "__main__":

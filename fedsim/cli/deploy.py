@@ -6,9 +6,11 @@ The *superlink* is Flower's server. For each client, one *supernode* connects to
 from __future__ import annotations
 
 import argparse
+import contextlib
 import re
 import shutil
 import tempfile
+from collections.abc import Mapping
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -26,6 +28,7 @@ from fedsim.core.process import interruptible
 from fedsim.flower.certificates import check_host
 from fedsim.flower.commands import check_app, instructions, write_deployment
 from fedsim.flower.deployable import check_deployable
+from fedsim.flower.guard import STATE_VARIABLE
 from fedsim.flower.local import HOST, LocalDeployment, free_ports
 from fedsim.flower.messages import LOADER_KEY, DeploymentConfig, DeploymentSettings, largest_reply
 from fedsim.runs import load
@@ -40,6 +43,8 @@ SETTING_PREFIX = "deployment."
 
 PORT, NODE_PORT = 8000, 9094
 """Ports of the superlink and of supernode 0; the next supernodes use the next ports."""
+
+FOLDER = Path("deployment")
 
 DESCRIPTION = """\
 Run a configuration on Flower. Without --local this writes a folder with everything that the deployment needs and
@@ -109,16 +114,20 @@ def main(options: argparse.Namespace) -> int:
     starting_model(assembly.initial, assembly.problem)  # raises an error if `initial` is wrong
     check_deployable(assembly)
     out = assembly.out or Path("runs") / datetime.now().strftime("%Y-%m-%d_%H-%M-%S")
-    run_config = _run_config(assembly, out, options)
     reply_bytes = largest_reply(assembly.strategy.jobs, assembly.problem.layout)
+    if options.local is None:
+        launch: dict[str, Any] = {"folder": str((options.folder or FOLDER).absolute())}
+    else:
+        launch = {"nodes": options.local, "tls": options.tls, "app": app and str(app), "reply_bytes": reply_bytes}
+    run_config = _run_config(assembly, out, options, launch)
     if options.local is None:
         _print_commands(options, assembly.clients, reply_bytes, run_config, app, out)
     else:
-        _run_locally(options, reply_bytes, run_config, app, out)
+        run_locally(launch, run_config, out)
     return 0
 
 
-def _run_config(assembly: Assembly, out: Path, options: argparse.Namespace) -> dict[str, str]:
+def _run_config(assembly: Assembly, out: Path, options: argparse.Namespace, launch: dict[str, Any]) -> dict[str, str]:
     """Return the run configuration of the Flower app. Its paths are absolute, because the app runs in other folders."""
     initial = None if assembly.initial is None else str(check_path("initial", assembly.initial).absolute())
     config: dict[str, Any] = {**assembly.config, "out": str(out.absolute()), "initial": initial}
@@ -129,8 +138,10 @@ def _run_config(assembly: Assembly, out: Path, options: argparse.Namespace) -> d
         raise ConfigError(f"{' '.join(SETTING_PREFIX + each for each in given)}: cannot be read as key=value") from None
     except ConfigError as error:
         raise ConfigError(f"{SETTING_PREFIX}{error}") from None
-    run_config = DeploymentConfig(config, assembly.choices, settings, options.loader or "").run_config()
-    if options.loader is None:
+    if settings.node_data and options.loader:
+        raise ConfigError(f"{SETTING_PREFIX}node_data={settings.node_data}: has no effect with --loader; leave out one")
+    run_config = DeploymentConfig(config, assembly.choices, settings, options.loader or "", launch).run_config()
+    if options.loader is None and not settings.node_data:
         del run_config[LOADER_KEY]  # so that the default in the app takes effect
     return run_config
 
@@ -141,11 +152,11 @@ def _print_commands(
     """Write the folder of a deployment, and print the commands that start it."""
     host = check_host("--host", HOST if options.host is None else options.host)
     port = check_int("--port", PORT if options.port is None else options.port, minimum=1, maximum=65535)
-    folder = options.folder or Path("deployment")
+    folder = options.folder or FOLDER
     ports = range(NODE_PORT, NODE_PORT + clients)
     try:
         with interruptible():
-            commands = write_deployment(folder, host, port, ports, reply_bytes, run_config, app, options.tls)
+            commands = write_deployment(folder, host, port, ports, reply_bytes, run_config, app, options.tls, True)
     except FileExistsError:
         raise ConfigError(f"--folder={folder}: exists already, give a new one") from None
     except BaseException as error:
@@ -158,17 +169,30 @@ def _print_commands(
     print(instructions(commands, folder, out))
 
 
-def _run_locally(
-    options: argparse.Namespace, reply_bytes: int, run_config: dict[str, str], app: Path | None, out: Path
-) -> None:
-    """Run a deployment with all its processes on this machine, and print a summary of the run."""
+def run_locally(launch: Mapping[str, Any], run_config: dict[str, str], out: Path, resume: bool = False) -> None:
+    """Run a deployment with all its processes on this machine, and print a summary of the run.
+
+    Args:
+        launch: the number of ``nodes``, ``tls``, the folder ``app`` or None, and the largest ``reply_bytes``.
+        run_config: the run configuration of the Flower app.
+        out: the run directory.
+        resume: whether the run configuration continues the run in ``out``.
+    """
+    app = None if launch["app"] is None else Path(launch["app"])
+    states = out.absolute() / "checkpoint"  # the nodes' own folders are temporary
     try:
         with interruptible(), tempfile.TemporaryDirectory(prefix="fedsim-") as temporary:
-            folder, (port, *node_ports) = Path(temporary, "deployment"), free_ports(1 + options.local)
-            commands = write_deployment(folder, HOST, port, node_ports, reply_bytes, run_config, app, options.tls)
-            with LocalDeployment(folder) as deployment:
+            folder, (port, *ports) = Path(temporary, "deployment"), free_ports(1 + launch["nodes"])
+            commands = write_deployment(
+                folder, HOST, port, ports, launch["reply_bytes"], run_config, app, launch["tls"]
+            )
+            with LocalDeployment(folder, {STATE_VARIABLE: str(states)}) as deployment:
                 deployment.start(commands)
-                deployment.run(commands.run, out)
+                deployment.run(commands.run, out, resume)
     except Interrupted as interruption:
         raise Interrupted(f"{interruption}: superlink and supernodes have been stopped", interruption.signal) from None
+    with contextlib.suppress(OSError):  # a node may have finished a task after the end of the run
+        for file in states.glob("*node-*.safetensors*"):
+            file.unlink()
+        states.rmdir()
     print(load(out).describe())

@@ -10,13 +10,14 @@ A *deployment* is a run on real machines. It consists of processes that exchange
 
 Superlink and supernode are programs of Flower. Server app and client app are code of fedsim, in these modules:
 
-- ``server_app`` starts a run that ``deployable`` accepts; ``deployment`` is its event loop, with ``measured_devices``;
-- ``node_pool`` sends the strategy's tasks to the nodes and checks the replies;
-- ``client_app`` trains the tasks of one client;
+- ``server_app`` starts a run that ``deployable`` accepts; ``deployment`` is its event loop, with ``remote_tasks`` and
+  ``measured_devices``; ``restarts`` saves what a resume needs;
+- ``node_pool`` sends the strategy's tasks to the nodes and checks the replies; ``backlog`` has the given-up tasks;
+- ``client_app`` trains the tasks of one client, with ``learner``, ``node_data`` and ``client_store``;
 - ``messages`` defines what the two apps send each other;
 - ``commands`` writes the files of a deployment, and returns the commands that start it. ``fedsim deploy`` prints these
   commands, and ``local`` runs them on this machine;
-- ``guard`` and ``certificates`` restrict who can connect;
+- ``guard`` and ``certificates`` restrict who can connect; ``reply_filter`` and ``lost_answers`` handle their requests;
 - ``internals`` has all names of Flower that are not public.
 """
 

@@ -42,6 +42,9 @@ clientapp = "fedsim.flower.client_app:app"
 """
 """The ``pyproject.toml`` of the default Flower app. The app needs no other file, because its code is in fedsim."""
 
+SERVER_COMMANDS = "server.json"
+"""The file in a deployment's folder with the commands of the superlink and of the run, for ``fedsim resume``."""
+
 CONNECTION = "fedsim"
 """The name under which Flower's configuration file has the superlink's address. ``flwr`` commands refer to it."""
 
@@ -105,6 +108,7 @@ def write_deployment(
     run_config: Mapping[str, str],
     app: Path | None = None,
     encrypted: bool = False,
+    durable: bool = False,
 ) -> Commands:
     """Write the files of a deployment and return its commands.
 
@@ -117,10 +121,11 @@ def write_deployment(
         run_config: the run configuration of the Flower app.
         app: folder of the Flower app; default: an app with fedsim's code, written to ``folder``.
         encrypted: use TLS, and accept only nodes with a registered key.
+        durable: let the superlink keep its nodes in a database, so that they stay registered when it is restarted.
     """
     folder.mkdir(mode=0o700, parents=True)
     (folder / ".gitignore").write_text("# Keys and certificates must not be committed.\n*\n")
-    (folder / "run.toml").write_text("".join(f"{key} = {_toml(value)}\n" for key, value in run_config.items()))
+    write_run_config(folder / "run.toml", run_config)
     for name in ("home", "nodes"):
         (folder / name).mkdir()
     if app is None:
@@ -130,7 +135,7 @@ def write_deployment(
     home, listen = folder / "home", _listening_address(host)
     superlink_security, node_security, connection_security = _security(folder, host, encrypted)
     superlink = ["fedsim", "superlink", "--largest-reply", str(largest_reply), "--host", listen, "--port", str(port)]
-    superlink += superlink_security
+    superlink += [*superlink_security, *(["--database", str(folder / "superlink.db")] if durable else [])]
     # Flower's commands run on the superlink's machine, and connect to a local address. If they used the host's name, a
     # router might forward the connection, which would then seem to come from another machine.
     local_address = _address({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(listen, listen), port)
@@ -149,7 +154,29 @@ def write_deployment(
             registrations.append(Command(f"register {name}", register, home))
         supernodes.append(Command(f"supernode {node}", words, folder / "nodes" / name))
     run = ["flwr", "run", str(app), CONNECTION, "--run-config", str(folder / "run.toml"), "--stream"]
+    (folder / SERVER_COMMANDS).write_text(json.dumps({"superlink": superlink, "run": run}))
     return Commands(Command("superlink", superlink, home), registrations, supernodes, Command("run", run, home))
+
+
+def write_run_config(path: Path, run_config: Mapping[str, str]) -> None:
+    """Write a run configuration as a file for ``flwr run --run-config``."""
+    path.write_text("".join(f"{key} = {_toml(value)}\n" for key, value in run_config.items()))
+
+
+def read_server_commands(folder: Path, run_config: Path) -> tuple[Command, Command]:
+    """Return the commands of the superlink and of the run in a deployment's folder, with another run configuration.
+
+    Raises:
+        ConfigError: if the folder does not have them.
+    """
+    try:
+        words = json.loads((folder / SERVER_COMMANDS).read_text())
+        words["run"][words["run"].index("--run-config") + 1] = str(run_config)
+        return Command("superlink", words["superlink"], folder / "home"), Command("run", words["run"], folder / "home")
+    except (OSError, ValueError, LookupError, TypeError):
+        raise ConfigError(
+            f"{folder / SERVER_COMMANDS}: is missing or damaged; restore the folder that fedsim deploy has written"
+        ) from None
 
 
 def _security(folder: Path, host: str, encrypted: bool) -> tuple[list[str], list[str], str]:
@@ -188,6 +215,10 @@ def instructions(commands: Commands, folder: Path, out: Path) -> str:
     for supernode in commands.supernodes:
         lines += [supernode.export(), supernode.in_shell(), ""]
     lines += ["# 4. The run, in the second terminal.", f"# Its records are written to {out}.", commands.run.in_shell()]
+    lines += [
+        "",
+        f"# If the run or the superlink is killed, continue with: {shlex.join(['fedsim', 'resume', str(out)])}",
+    ]
     return "\n".join(lines)
 
 

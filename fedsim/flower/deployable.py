@@ -20,6 +20,8 @@ def check_deployable(assembly: Assembly) -> None:
     check(Combination(**parts, saves_personal_models=saves, choices=assembly.choices), "deployments")
     if assembly.checkpoint.client_gigabytes is not None:
         warn_once("checkpoint.client_gigabytes has no effect in a deployment, where each node keeps its client's state")
+    if assembly.checkpoint.keep_final:
+        raise ConfigError("checkpoint.keep_final=true: must be false; start the next deployment with initial=FILE")
     try:
         check_dtype(assembly.problem.layout.dtype)
     except MessageError as error:

@@ -22,18 +22,14 @@ import math
 import os
 import re
 import sys
-import threading
-import time
-from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
-from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 from fedsim.core.checks import check_optional_int
 from fedsim.flower import internals
+from fedsim.flower.lost_answers import RepeatedAnswers, retrying_lost_connections
+from fedsim.flower.reply_filter import ReplyFilter
 
 logger = logging.getLogger("flwr")
 
@@ -55,6 +51,9 @@ SUPERNODE_PATHS = r"/health"
 
 REQUEST_BYTES = 2**16
 """The largest size of a request without the object that it contains."""
+
+STATE_VARIABLE = "FEDSIM_NODE_STATE"
+"""The environment variable with the folder in which a node keeps the state of its client."""
 
 SOCKET_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 """Linux's tables of TCP sockets and their owners."""
@@ -83,6 +82,7 @@ def superlink(arguments: Iterable[str]) -> int:
     for name in internals.REPLY_HANDLERS:
         internals.require_replaceable(name)
     ReplyFilter(largest_reply).install(internals.fleet_handlers, internals.runtime_handlers)
+    RepeatedAnswers().install(internals.fleet_handlers)
     program()
     return 0
 
@@ -92,6 +92,9 @@ def supernode(arguments: Iterable[str]) -> int:
     _prepare("flower-supernode", arguments)
     program = internals.flower_supernode
     _install_guard("supernode_app", SUPERNODE_PATHS)
+    internals.wrap_here("retries_of_node", retrying_lost_connections)
+    home = Path(os.environ.get("FLWR_HOME") or "~/.flwr").expanduser()
+    os.environ.setdefault(STATE_VARIABLE, str(home.absolute() / "fedsim"))  # the processes of the tasks inherit it
     program()
     return 0
 
@@ -251,123 +254,3 @@ def _is_same_user_by_processes(client: Endpoint, server: Endpoint) -> bool:
                 if each.status == psutil.CONN_ESTABLISHED and ends == [client, server]:
                     return True
     return False
-
-
-# ---- Replies of nodes ----------------------------------------------------------------------------------------
-
-
-@dataclass
-class IncompleteReply:
-    """A node's reply of which only a part has arrived. Flower splits replies into objects and sends them one by one.
-
-    Times are seconds of the system's clock.
-    """
-
-    message_id: str
-    """The id of the message that the node replies to."""
-    missing: set[str]
-    """The ids of the objects that have not arrived."""
-    expires: float
-    """When the time to live of the reply ends."""
-    last_object: float
-    """When the last object arrived."""
-
-
-class ReplyFilter:
-    """Checks the replies that nodes send to a superlink.
-
-    :meth:`install` replaces three functions of Flower by the methods of this class with the same names, which get the
-    original function as their first argument. They ensure:
-
-    - A node can only reply to tasks that were sent to it. Flower would also accept replies in the name of other nodes,
-      and tasks for other nodes.
-    - A node whose reply is too large is removed from the superlink.
-    - The run's server only gets complete replies. Otherwise it would wait for a node that has stopped sending.
-
-    Args:
-        max_bytes: size of the largest reply; None for no limit.
-    """
-
-    def __init__(self, max_bytes: int | None) -> None:
-        self.max_bytes = max_bytes
-        self._incomplete: dict[str, IncompleteReply] = {}
-        """Incomplete replies by the id of the session in which a node sends them. Only this node gets the id."""
-        self._received = Counter[str]()
-        """How many bytes of each reply have arrived, by the id of the message that it replies to. A node may begin the
-        same reply several times, each time with other objects, so the bytes of all attempts count."""
-        self._lock = threading.Lock()
-
-    def install(self, fleet: ModuleType, runtime: ModuleType) -> None:
-        """Replace functions in Flower's modules for the nodes (``fleet``) and for the run's server (``runtime``)."""
-        for module, name in ((fleet, "push_messages"), (fleet, "push_object"), (runtime, "pull_messages")):
-            setattr(module, name, partial(getattr(self, name), getattr(module, name)))
-
-    def push_messages(self, original: Callable[..., Any], request: Any, state: Any) -> Any:
-        """Accept or reject the beginning of a node's reply, which lists the objects of the reply."""
-        (message,) = request.messages_list
-        reply = message.metadata
-        if reply.src_node_id != request.node.node_id or not reply.reply_to_message_id:
-            raise _http_error(403, "a node can only reply to its own tasks")
-        with self._lock:  # so that the server does not see the reply before it is in `_incomplete`
-            response = original(request=request, state=state)
-            if response.objects_to_push:
-                self._incomplete[response.session_id] = IncompleteReply(
-                    message_id=reply.reply_to_message_id,
-                    missing=set(response.objects_to_push),
-                    expires=reply.created_at + reply.ttl,
-                    last_object=time.time(),
-                )
-                self._add_bytes(reply.reply_to_message_id, request.ByteSize(), request.node.node_id, state)
-        return response
-
-    def push_object(self, original: Callable[..., Any], request: Any, state: Any) -> Any:
-        """Accept or reject one object of a node's reply."""
-        with self._lock:
-            reply = self._incomplete.get(request.session_id)
-            if reply is None:
-                raise _http_error(403, "this object belongs to no reply")
-            self._add_bytes(reply.message_id, len(request.object_content), request.node.node_id, state)
-        response = original(request=request, state=state)
-        if response.stored:
-            with self._lock:
-                reply.last_object = time.time()
-                reply.missing.discard(request.object_id)
-                if not reply.missing:
-                    self._incomplete.pop(request.session_id, None)
-        return response
-
-    def _add_bytes(self, message_id: str, nbytes: int, node: int, state: Any) -> None:
-        """Add to the size of the reply to a message. If the reply is too large, remove its node and raise an error."""
-        self._received[message_id] += nbytes
-        if self.max_bytes is not None and self._received[message_id] > self.max_bytes:
-            logger.warning("removed node %s: its reply is larger than %s bytes", node, self.max_bytes)
-            for info in state.get_node_info(node_ids=[node]):
-                state.delete_node(info.owner_aid, node)
-            raise _http_error(413, f"a reply has at most {self.max_bytes} bytes")
-
-    def pull_messages(self, original: Callable[..., Any], request: Any, state: Any, task: Any) -> Any:
-        """Return the replies that the run's server has requested, without those that are still arriving.
-
-        An incomplete reply that has expired is returned, too. Flower replaces it by an error when the server reads it.
-        """
-        with self._lock:
-            now = time.time()
-            for session, reply in list(self._incomplete.items()):
-                if now > min(reply.expires, reply.last_object + internals.PUSH_SESSION_SECONDS):
-                    del self._incomplete[session]
-            incomplete_ids = {reply.message_id for reply in self._incomplete.values()}
-            other_ids = [each for each in request.message_ids if each not in incomplete_ids]
-            del request.message_ids[:]
-            request.message_ids.extend(other_ids)
-            response = original(request, state, task)
-            for message in response.messages_list:  # from now on, Flower accepts no objects for them
-                del self._received[message.metadata.reply_to_message_id]
-            return response
-
-
-def _http_error(status: int, reason: str) -> Exception:
-    """Return the exception by which Flower's functions reject a request."""
-    from fastapi import HTTPException
-
-    error: Exception = HTTPException(status, reason)
-    return error

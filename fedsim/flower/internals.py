@@ -27,13 +27,13 @@ NAMES = {
     "ErrorCode": "flwr.common.constant:ErrorCode",
     "Run": "flwr.supercore.run:Run",
     "TaskIdentity": "flwr.supercore.task_identity:TaskIdentity",
-    "aggregate_metricrecords": "flwr.serverapp.strategy.strategy_utils:aggregate_metricrecords",
     "parameters_to_arrayrecord": "flwr.compat.common.recorddict_compat:parameters_to_arrayrecord",
     "update_client_manager": "flwr.server.compat.app_utils:_update_client_manager",
     "ARRAY_CHUNK_BYTES": "flwr.common.constant:FLWR_PRIVATE_MAX_ARRAY_CHUNK_SIZE",
     "GRPC_CONTROL_VARIABLE": "flwr.common.constant:FLWR_INTERNAL_GRPC_CONTROL_API",
     "GRPC_FLEET_VARIABLE": "flwr.common.constant:FLWR_INTERNAL_GRPC_FLEET_API",
     "PUSH_SESSION_SECONDS": "flwr.supercore.constant:OBJECT_PUSH_SESSION_TTL_SECONDS",
+    "PushObjectResponse": "flwr.proto.message_pb2:PushObjectResponse",
     "flower_superlink": "flwr.superlink.cli:flower_superlink",
     "flower_supernode": "flwr.supernode.cli:flower_supernode",
     "fleet_handlers": "flwr.superlink.servicer.fleet.fleet_handlers",
@@ -43,6 +43,10 @@ NAMES = {
     "supernode_app": "flwr.supernode.main:create_app",
     "node_pushes_messages": "flwr.superlink.servicer.fleet.fleet_handlers:push_messages",
     "node_pushes_object": "flwr.superlink.servicer.fleet.fleet_handlers:push_object",
+    "node_pulls_messages": "flwr.superlink.servicer.fleet.fleet_handlers:pull_messages",
+    "node_registers": "flwr.superlink.servicer.fleet.fleet_handlers:register_node",
+    "node_activates": "flwr.superlink.servicer.fleet.fleet_handlers:activate_node",
+    "retries_of_node": "flwr.supernode.fleet_http_connection:make_simple_http_retry_invoker",
     "server_pulls_messages": "flwr.superlink.servicer.runtime.runtime_handlers:pull_messages",
     "sleep_for_nodes": "flwr.serverapp.strategy.strategy_utils:sleep",
     "run_fl": "flwr.server.compat.app:run_fl",
@@ -55,11 +59,16 @@ NAMES = {
     "get_nodes": "flwr.superlink.grid.http_grid:HttpGrid.get_nodes",
     "get_node_info": "flwr.server.superlink.linkstate:LinkState.get_node_info",
     "delete_node": "flwr.server.superlink.linkstate:LinkState.delete_node",
+    "get_run_status": "flwr.server.superlink.linkstate:LinkState.get_run_status",
+    "get_message_ids": "flwr.server.superlink.linkstate:LinkState.get_message_ids_from_run_id",
 }
 """Where Flower has each object, by its name in this module."""
 
-REPLY_HANDLERS = ("node_pushes_messages", "node_pushes_object", "server_pulls_messages")
-"""The functions of a superlink that the filter of replies replaces."""
+REPLY_HANDLERS = (
+    "node_pushes_messages", "node_pushes_object", "server_pulls_messages", "node_pulls_messages", "node_registers",
+    "node_activates",
+)  # fmt: skip
+"""The functions of a superlink that fedsim replaces, to filter replies and to repeat lost answers."""
 
 
 def __getattr__(name: str) -> Any:
@@ -101,6 +110,11 @@ def wrap(name: str, wrapper: Callable[[Any], Any]) -> None:
         SimulationError: if Flower would still call the original.
     """
     require_replaceable(name)
+    wrap_here(name, wrapper)
+
+
+def wrap_here(name: str, wrapper: Callable[[Any], Any]) -> None:
+    """As :func:`wrap`, but only for the calls from the module that ``NAMES`` gives."""
     setattr(*_place(name), wrapper(_find(name)))
 
 

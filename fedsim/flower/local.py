@@ -8,8 +8,10 @@ ended.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import re
+import shlex
 import shutil
 import signal
 import socket
@@ -17,7 +19,7 @@ import subprocess
 import sys
 import sysconfig
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
@@ -27,7 +29,7 @@ import psutil
 from fedsim.core.errors import ConfigError, Interrupted, SimulationError, one_line
 from fedsim.flower.commands import Command, Commands
 from fedsim.runs import is_complete
-from fedsim.runs.loading import MARKER
+from fedsim.runs.loading import DEPLOYMENT_FILE, MARKER
 
 HOST = "127.0.0.1"
 """The address at which the programs reach each other."""
@@ -82,11 +84,13 @@ class LocalDeployment:
 
     Args:
         folder: the folder with the deployment's files, as an absolute path.
+        environment: further environment variables of the processes.
     """
 
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.logs = folder, folder / "logs"
+    def __init__(self, folder: Path, environment: Mapping[str, str] | None = None) -> None:
+        self.folder, self.logs, self.environment = folder, folder / "logs", dict(environment or {})
         self.logs.mkdir()
+        self.superlink: Process | None = None
         self.supernodes: list[Process] = []
 
     def __enter__(self) -> LocalDeployment:
@@ -105,18 +109,16 @@ class LocalDeployment:
         Raises:
             SimulationError: if a program fails; the text contains the end of the program's log.
         """
-        self.superlink = self.launch(commands.superlink)
-        words = commands.superlink.words
-        self._wait_for_superlink(int(words[words.index("--port") + 1]))
+        superlink = self.start_superlink(commands.superlink)
         for command in commands.registrations:
             process = self.launch(command)
             if process.popen.wait():
                 raise process.failure(process.ending())
         self.supernodes = [self.launch(command) for command in commands.supernodes]
-        for process in (self.superlink, *self.supernodes):
+        for process in (superlink, *self.supernodes):
             _print_line(f"{process.name} (process {process.popen.pid})")
 
-    def run(self, command: Command, out: Path) -> None:
+    def run(self, command: Command, out: Path, resume: bool = False) -> None:
         """Start the run, and wait for its end. Print the lines that its server writes for the user.
 
         If a supernode exits during the run, the run continues with the other supernodes.
@@ -124,13 +126,15 @@ class LocalDeployment:
         Args:
             command: the command that starts the run.
             out: the run directory. The logs of all processes are copied there.
+            resume: whether the command continues the run in ``out``.
 
         Raises:
             ConfigError: if the server rejects the configuration.
             SimulationError: if the run fails, if the superlink or all supernodes exit, or if one supernode exits before
                 the run has started.
         """
-        earlier_creation = _creation_time(out)
+        earlier_creation = None if resume else _creation_time(out)
+        earlier_starts = _count_starts(out) if resume else 0
 
         def is_created() -> bool:  # False for the directory of an earlier run, which this run will replace
             return _creation_time(out) not in (None, earlier_creation)
@@ -139,7 +143,7 @@ class LocalDeployment:
         try:
             with process.log.open("rb") as output:
                 while process.status is None:
-                    self._check_programs(has_started=lambda: is_created() and _has_started(out))
+                    self._check_programs(has_started=lambda: is_created() and _count_starts(out) > earlier_starts)
                     _print_messages(output)
                     time.sleep(CHECK_SECONDS)
                 _print_messages(output)
@@ -147,7 +151,9 @@ class LocalDeployment:
                 raise _error_of_run(process)
         finally:
             if is_created():
-                shutil.copytree(self.logs, out / "logs", dirs_exist_ok=True)
+                _copy_logs(self.logs, out / "logs")
+                if (out / DEPLOYMENT_FILE).exists():
+                    _print_line(f"to continue the run: {shlex.join(['fedsim', 'resume', str(out)])}")
 
     def launch(self, command: Command) -> Process:
         """Start a program, with its output in a file. It runs in the current folder, which may have a user's strategy.
@@ -158,6 +164,7 @@ class LocalDeployment:
         environment = {
             **os.environ,
             **command.environment,
+            **self.environment,
             "PATH": os.pathsep.join([PROGRAMS, os.environ.get("PATH", os.defpath)]),
             "PYTHONUNBUFFERED": "1",  # so that logs are complete at any time
             "NO_PROXY": HOST,
@@ -175,21 +182,20 @@ class LocalDeployment:
             raise SimulationError(f"{command.name}: cannot be started: {command.words[0]}: {error.strerror}") from None
         return Process(command.name, popen, log)
 
-    def _wait_for_superlink(self, port: int) -> None:
-        """Wait until the superlink accepts connections.
+    def start_superlink(self, command: Command) -> Process:
+        """Start the superlink, and return its process when it accepts connections.
 
         Raises:
             SimulationError: if the superlink exits, or accepts no connection within ``START_SECONDS``.
         """
+        self.superlink = superlink = self.launch(command)
         end = time.monotonic() + START_SECONDS
-        while True:
-            with contextlib.suppress(OSError):
-                socket.create_connection((HOST, port), timeout=1.0).close()
-                return
+        while not is_listening(command):
             self._check_programs()
             if time.monotonic() > end:
-                raise self.superlink.failure(f"the superlink does not answer after {START_SECONDS:g} s")
+                raise superlink.failure(f"the superlink does not answer after {START_SECONDS:g} s")
             time.sleep(0.1)
+        return superlink
 
     def _check_programs(self, has_started: Callable[[], bool] = lambda: False) -> None:
         """Check that the superlink and the supernodes run, and print which supernodes have exited since the last check.
@@ -200,7 +206,7 @@ class LocalDeployment:
         Raises:
             SimulationError: if the run cannot continue without a process that has exited.
         """
-        if self.superlink.status is not None:
+        if self.superlink is not None and self.superlink.status is not None:
             raise self.superlink.failure(self.superlink.ending())
         for process in [each for each in self.supernodes if each.status is not None]:
             if not has_started():
@@ -246,6 +252,16 @@ def _error_of_run(process: Process) -> ConfigError | SimulationError:
     return ConfigError(text) if name == ConfigError.__name__ else SimulationError(text)
 
 
+def is_listening(superlink: Command) -> bool:
+    """Return whether this machine accepts connections at the address in the command of a superlink."""
+    host, port = (superlink.words[superlink.words.index(option) + 1] for option in ("--host", "--port"))
+    try:
+        socket.create_connection(({"0.0.0.0": HOST, "::": "::1"}.get(host, host), int(port)), timeout=1.0).close()
+    except OSError:
+        return False
+    return True
+
+
 def free_ports(count: int) -> list[int]:
     """Return different ports of the loopback interface that are not in use."""
     with contextlib.ExitStack() as open_sockets:
@@ -260,12 +276,20 @@ def _creation_time(out: Path) -> int | None:
         return None
 
 
-def _has_started(out: Path) -> bool:
-    """Return whether the log of a run says that the run has started."""
+def _count_starts(out: Path) -> int:
+    """Return how often the log of a run says that the run has started, or has continued after a restart."""
     try:
-        return STARTED in (out / "run.log").read_text(errors="replace")
+        return (out / "run.log").read_text(errors="replace").count(STARTED)
     except OSError:
-        return False
+        return 0
+
+
+def _copy_logs(source: Path, target: Path) -> None:
+    """Copy the logs of the processes. The logs from before a restart stay, and the new ones get a number."""
+    target.mkdir(exist_ok=True)
+    for log in source.iterdir():
+        names = (log.name if number == 1 else f"{log.stem}.{number}.log" for number in itertools.count(1))
+        shutil.copyfile(log, next(target / name for name in names if not os.path.lexists(target / name)))
 
 
 def _print_messages(output: BinaryIO) -> None:

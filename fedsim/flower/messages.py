@@ -1,6 +1,6 @@
 """The messages between the server of a deployment and its nodes, and the configuration that both receive.
 
-The server sends two kinds of Flower messages, and a node replies to each message. A message consists of named records.
+The server sends three kinds of Flower messages, and a node replies to each one. A message consists of named records.
 A record holds either named tensors, or plain values that are the fields of a dataclass in this module.
 
 =========== ================================================= =======================================================
@@ -11,7 +11,10 @@ train       ``task``: :class:`TaskRequest`                    ``report``: :class
             ``start``: the model                              ``payload``: the update
             ``extra_tensors``: further tensors of the
             strategy (:meth:`fedsim.Strategy.message`)
+ping        none                                              none
 =========== ================================================= =======================================================
+
+Both ``describe`` and ``train`` also have the record ``encoding`` (:class:`DataEncoding`) if the problem has data.
 
 The receiver checks the values of each record before it uses them. Reading a message never runs code.
 """
@@ -31,7 +34,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 from torch import Tensor
 
 from fedsim.client import LocalSGD, TensorSpec
-from fedsim.core.checks import check_int, check_seconds, suggest
+from fedsim.core.checks import check_bool, check_int, check_seconds, suggest
 from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.core.vectors import Layout
 
@@ -46,6 +49,9 @@ DESCRIBE = "query.describe"
 
 TRAIN = "train.task"
 """Flower's type of the ``train`` message. Flower requires the first word."""
+
+PING = "query.ping"
+"""Flower's type of the ``ping`` message. Its reply shows that a node has finished all earlier messages."""
 
 TENSOR_FORMAT = "fedsim.tensor"
 """Flower's field for the serialisation of an array. This value means: the bytes of a contiguous tensor."""
@@ -77,18 +83,23 @@ class DeploymentSettings:
         poll_seconds: time between two polls of the nodes.
         ttl_seconds: time within which a node must reply to a message. A task cannot take longer.
         most_samples: largest number of training examples that a node may report if it loads local data.
+        node_data: path of each node's own table, image folder or npz file on its machine, in which ``{client}`` stands
+            for the client's id. A node's setting ``data`` replaces it. Empty if nodes have no such default.
     """
 
     wait_seconds: float = 300.0
     poll_seconds: float = 0.2
     ttl_seconds: float = 3600.0
     most_samples: int = 1_000_000
+    node_data: str = ""
 
     def __post_init__(self) -> None:
         check_seconds("wait_seconds", self.wait_seconds, minimum=0)
         check_seconds("poll_seconds", self.poll_seconds, above=0)
         check_seconds("ttl_seconds", self.ttl_seconds, above=0)
         check_int("most_samples", self.most_samples, minimum=1)
+        if type(self.node_data) is not str:
+            raise ConfigError(f"node_data={self.node_data}: must be a path, such as ./{{client}}.csv")
 
     @classmethod
     def parse(cls, values: Mapping[str, Any]) -> DeploymentSettings:
@@ -115,16 +126,23 @@ class DeploymentConfig:
         settings: settings that only deployments have.
         loader: ``package.module:function`` that loads the local data of a node. If empty, the data are the configured
             ones, divided among the nodes by the configured partition.
+        launch: how ``fedsim deploy`` has started the deployment, as plain values for ``fedsim resume``.
+        resume: continue the deployment in ``out`` from its last checkpoint.
+        allow_changes: resume although code or versions of libraries have changed.
     """
 
     config: Mapping[str, Any]
     choices: Mapping[str, str]
     settings: DeploymentSettings = field(default_factory=DeploymentSettings)
     loader: str = ""
+    launch: Mapping[str, Any] = field(default_factory=dict)
+    resume: bool = False
+    allow_changes: bool = False
 
     def run_config(self) -> dict[str, str]:
         """Return the run configuration for Flower, which accepts flat values only."""
         values = {"config": self.config, "choices": self.choices, "deployment": asdict(self.settings)}
+        values |= {name: getattr(self, name) for name in ("launch", "resume", "allow_changes")}
         return {CONFIG_KEY: json.dumps(values), LOADER_KEY: self.loader}
 
     @classmethod
@@ -144,11 +162,13 @@ class DeploymentConfig:
         try:
             values = json.loads(text)
             config, choices, settings = (dict(values[name]) for name in ("config", "choices", "deployment"))
+            launch = dict(values.get("launch", {}))
         except (ValueError, TypeError, KeyError):
             raise ConfigError(
                 f"{CONFIG_KEY}={text[:40]}: must be a JSON object with config, choices and deployment"
             ) from None
-        return cls(config, choices, DeploymentSettings.parse(settings), loader)
+        resume, allow_changes = (check_bool(name, values.get(name, False)) for name in ("resume", "allow_changes"))
+        return cls(config, choices, DeploymentSettings.parse(settings), loader, launch, resume, allow_changes)
 
 
 # ---- Plain values -----------------------------------------------------------------------------------------
@@ -213,6 +233,14 @@ class ClientOffer(PlainRecord):
 
 
 @dataclass(frozen=True)
+class DataEncoding(PlainRecord):
+    """How the server has made inputs and classes of its data. A node does the same with its own files."""
+
+    json: str
+    """The result of :meth:`fedsim.data.encoding.Encoding.to_json` as a JSON string."""
+
+
+@dataclass(frozen=True)
 class NodeDescription(PlainRecord):
     """The description of a node: which client it is, how much data it has, and how fast it is."""
 
@@ -232,6 +260,8 @@ class NodeDescription(PlainRecord):
     """Local steps of the client's next task, if clients choose this number; -1 if the server chooses."""
     fedsim: str
     """The version of fedsim."""
+    local_data: bool = False
+    """Whether the examples are the node's own, instead of its part of the configured data."""
 
 
 @dataclass(frozen=True)
@@ -254,6 +284,10 @@ class TaskRequest(PlainRecord):
     """Ids of earlier tasks of this client whose updates the server has used since the last request, in this order."""
     undecided: tuple[int, ...]
     """Ids of earlier tasks of this client whose updates the server has neither used nor discarded."""
+    state_changes: int = -1
+    """How many updates of this client with a new state the server has used; -1 if the node should not compare."""
+    deployment: str = ""
+    """The id of the deployment, 32 hexadecimal digits that stay the same when it is resumed; empty if it has none."""
 
 
 @dataclass(frozen=True)
@@ -271,11 +305,16 @@ class TaskReport(PlainRecord):
     seconds: float
     """The duration of the training (s)."""
     state_changes: int
-    """How often the client's state has changed so far. If this number decreases, the node has lost the state."""
+    """How often the client's state has changed since it was the initial one."""
     pause: float
     """Seconds until the node accepts its next task."""
     next_steps: int
     """Local steps of the client's next task, if clients choose this number; -1 if the server chooses."""
+    has_state: bool = False
+    """Whether the task has produced a new state."""
+    reset_at: int = -1
+    """The last :attr:`TaskRequest.state_changes` that did not fit the node's state, so that the node went back to the
+    initial state; -1 if all have fitted."""
 
 
 # ---- Tensors ------------------------------------------------------------------------------------------------

@@ -19,8 +19,8 @@ one client, after the pool has registered the node for a free client id. A *task
    client that the server has used. The node keeps the client state that a task has produced only if the server has used
    the task's update.
 
-:meth:`NodePool.submit` sends tasks. Everything else happens in :meth:`NodePool.poll`, which the deployment calls
-several times per second.
+:meth:`NodePool.send` sends tasks, as soon as their nodes are free (:mod:`fedsim.flower.backlog`). Everything else
+happens in :meth:`NodePool.poll`, which the deployment calls several times per second.
 
 Nodes are not trusted, so the pool checks each reply before it uses the reply. If a node does not reply to a task in
 time, the pool offers its client id to other nodes. A node whose reply is too large gets no more messages. A node whose
@@ -29,17 +29,18 @@ key is registered under the name ``node-3`` can only be client 3.
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 import re
+import secrets
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 import torch
 from flwr.app import Message, RecordDict
-from flwr.common.constant import ErrorCode
 from flwr.serverapp import Grid
 from torch import Tensor
 from typing_extensions import override
@@ -51,10 +52,14 @@ from fedsim.core import __version__
 from fedsim.core.checks import LONGEST_SECONDS
 from fedsim.core.errors import SimulationError, one_line
 from fedsim.core.randomness import Randomness
+from fedsim.flower.backlog import Backlog
+from fedsim.flower.internals import ErrorCode
 from fedsim.flower.messages import (
     DESCRIBE,
+    PING,
     TRAIN,
     ClientOffer,
+    DataEncoding,
     DeploymentSettings,
     MessageError,
     NodeDescription,
@@ -98,7 +103,11 @@ class ClientNode:
     undecided: list[int] = field(default_factory=list)
     """Ids of tasks whose updates have arrived, and were neither used nor discarded yet."""
     state_changes: int = 0
-    """How often the client's state has changed, according to the node's last report."""
+    """How many updates with a new state the server has used."""
+    with_state: set[int] = field(default_factory=set)
+    """The ids in :attr:`undecided` of tasks that have produced a new state."""
+    reset_at: int = -1
+    """The value of this name in the node's last report."""
 
 
 @dataclass(frozen=True)
@@ -111,6 +120,8 @@ class SentTask:
     task: TaskInput
     accepted_count: int
     """How many ids of :attr:`ClientNode.accepted` the message lists."""
+    was_delayed: bool = False
+    """Whether the task has waited for its node."""
 
 
 @dataclass(slots=True)
@@ -154,7 +165,7 @@ class NodePool(Pool):
     Args:
         grid: Flower's interface to the superlink.
         settings: settings of the deployment.
-        local_data: True if nodes load local data, so that the server cannot check how many examples a node has.
+        local_data: True if all nodes load local data, so that the server cannot check how many examples a node has.
         channel: decodes the updates of the nodes.
     """
 
@@ -167,19 +178,32 @@ class NodePool(Pool):
         self.rejected: dict[int, str] = {}
         """The reason for each rejected node, by node id. These nodes get a new offer when a client id becomes free."""
         self._former: dict[int, ClientNode] = {}
-        """Nodes that were a client before, by node id. If such a node connects again, it has the client's state."""
+        """The last node of each client that has none now, by client id. The client's next node continues its lists."""
         self._silent: set[int] = set()
         """Ids of nodes that have not replied to a message in time. They only get offers if there are no other nodes."""
         self._banned: set[int] = set()
         """Ids of nodes that have sent a reply larger than any valid one. They get no more messages."""
         self._offers: dict[str, tuple[int, int]] = {}
         """The node id and the offered client id of each ``describe`` message without a reply, by message id."""
+        self._held: dict[int, TaskInput] = {}
+        """Tasks that are not sent yet, by task id."""
+        self._delayed: set[int] = set()
+        """The ids of those that have found their node busy."""
+        self._skipped: set[int] = set()
+        """The ids of those that are left to expire, so that their node starts the next round in time."""
+        self.rounds_expire = False
+        """Whether the strategy gives up the tasks of each round at a deadline."""
+        self._backlog = Backlog(lambda node_id: self._send(node_id, PING, {}))
         self._sent: dict[int, SentTask] = {}
         """Tasks without a reply, by task id."""
         self._node_of_update: dict[int, ClientNode] = {}
         """The node that sent each undecided update, by task id."""
-
-    # ---- Methods of every pool, called by the simulation engine ------------------------------------------
+        self.deployment_id = secrets.token_hex(16)
+        """Nodes store the state of their clients under this id."""
+        self.has_states = False
+        """Whether a node has reported that its client keeps a state."""
+        self._lost_states: set[int] = set()
+        """The clients whose state did not fit the server's at some time."""
 
     @override
     def identity(self) -> dict[str, Any]:
@@ -193,29 +217,54 @@ class NodePool(Pool):
         self._jobs_with_free_steps = {job for job, rule in jobs.items() if rule.trains_at_dispatch}
         """Jobs whose local rule decides during the training how many steps a task has."""
         self._largest_reply = largest_reply(jobs, problem.layout)
-        self._samples = {} if self.local_data else dict(enumerate(problem.samples.tolist()))
-        """How many examples each client must report, by client id. With local data, this is the number that its node
-        reported when it was registered, and clients without a node are missing."""
+        self._configured_samples = problem.samples
+        self._samples: dict[int, int] = {}
+        """How many examples the node of each client has reported when it was registered, by client id."""
+        encoding = getattr(problem, "encoding", None)
+        self._encoding = None if encoding is None else DataEncoding(json.dumps(encoding.to_json()))
+
+    @override
+    def description(self) -> dict[str, Any]:
+        lost = {"clients_with_lost_state": sorted(self._lost_states)} if self._lost_states else {}
+        return super().description() | lost
 
     @override
     def submit(self, tasks: Sequence[TaskInput]) -> None:
-        for task in tasks:
-            node = self.nodes[task.client]
-            request = TaskRequest(
-                task=task.id,
-                client=task.client,
-                earlier_tasks=task.earlier_tasks,
-                job=task.job,
-                lr=task.lr,
-                steps=task.steps,
-                accepted=tuple(node.accepted),
-                undecided=tuple(node.undecided),
-            )
-            start, extra_tensors = pack_tensors({"start": task.start}), pack_tensors(task.message)
-            records = {"task": request.pack(), "start": start, "extra_tensors": extra_tensors}
-            message_id = self._send(node.id, TRAIN, records)
-            if message_id:
-                self._sent[task.id] = SentTask(message_id, node, task, len(node.accepted))
+        self.hold(tasks)
+        for task in self.sendable():
+            self.send(task)
+
+    def hold(self, tasks: Sequence[TaskInput]) -> None:
+        """Keep tasks of connected clients until :meth:`send` or :meth:`forget` is called for them."""
+        self._held |= {task.id: task for task in tasks}
+        self._delayed |= {task.id for task in tasks if self.nodes[task.client].id in self._backlog.busy}
+
+    def sendable(self) -> list[TaskInput]:
+        """Return the held tasks whose nodes are free."""
+        held = (task for task in self._held.values() if task.id not in self._skipped)
+        return [task for task in held if self.nodes[task.client].id not in self._backlog.busy]
+
+    def send(self, task: TaskInput) -> None:
+        """Send a held task. :meth:`is_sent` then says whether Flower has accepted the message."""
+        node, was_delayed = self.nodes[task.client], task.id in self._delayed
+        self.forget(task.id)
+        request = TaskRequest(
+            task=task.id,
+            client=task.client,
+            earlier_tasks=task.earlier_tasks,
+            job=task.job,
+            lr=task.lr,
+            steps=task.steps,
+            accepted=tuple(node.accepted),
+            undecided=tuple(node.undecided),
+            state_changes=node.state_changes,
+            deployment=self.deployment_id,
+        )
+        start, extra_tensors = pack_tensors({"start": task.start}), pack_tensors(task.message)
+        records = {"task": request.pack(), "start": start, "extra_tensors": extra_tensors}
+        message_id = self._send(node.id, TRAIN, records)
+        if message_id:
+            self._sent[task.id] = SentTask(message_id, node, task, len(node.accepted), was_delayed)
 
     def is_sent(self, task_id: int) -> bool:
         """Return whether a task was sent and has no reply yet. False if Flower did not accept the message."""
@@ -232,10 +281,16 @@ class NodePool(Pool):
 
     @override
     def forget(self, task_id: int) -> None:
-        self._sent.pop(task_id, None)
+        self._delayed.discard(task_id)
+        self._skipped.discard(task_id)
+        if (held := self._held.pop(task_id, None)) is not None:
+            self._backlog.miss(self.nodes[held.client].id)
+        if (sent := self._sent.pop(task_id, None)) is not None:
+            self._backlog.give_up(sent.node.id, sent.message_id, sent.was_delayed)
 
     @override
     def close(self) -> None:
+        self._held.clear()
         self._sent.clear()
         self._offers.clear()
 
@@ -246,8 +301,25 @@ class NodePool(Pool):
             node.undecided.remove(task_id)
             if used:
                 node.accepted.append(task_id)
+                node.state_changes += task_id in node.with_state
+            node.with_state.discard(task_id)
 
-    # ---- Messages ------------------------------------------------------------------------------------------
+    def snapshot(self) -> dict[str, Any]:
+        """Return what the pool has recorded about the clients and their nodes, as plain values for :meth:`restore`."""
+        return {
+            "clients": [asdict(node) for node in (self._former | self.nodes).values()],
+            "banned": self._banned,
+            "deployment_id": self.deployment_id,
+            "has_states": self.has_states,
+            "lost_states": self._lost_states,
+        }
+
+    def restore(self, snapshot: dict[str, Any]) -> None:
+        """Load a state returned by :meth:`snapshot`. The nodes are registered again, each as the client that it was."""
+        self._former = {each["client"]: ClientNode(**each) for each in snapshot["clients"]}
+        self._node_of_update = {task: node for node in self._former.values() for task in node.undecided}
+        self._banned, self.deployment_id = snapshot["banned"], snapshot["deployment_id"]
+        self.has_states, self._lost_states = snapshot["has_states"], snapshot["lost_states"]
 
     def poll(self) -> GridChanges:
         """Return the changes since the last call.
@@ -261,7 +333,7 @@ class NodePool(Pool):
         joined: list[NodeDescription] = []
         ended: list[TaskEnd] = []
         sent_tasks = {sent.message_id: sent for sent in self._sent.values()}
-        unanswered = [*self._offers, *sent_tasks]
+        unanswered = [*self._offers, *sent_tasks, *self._backlog.unanswered]
         for reply in self.grid.pull_messages(unanswered) if unanswered else ():
             message_id = reply.metadata.reply_to_message_id
             if message_id in self._offers:
@@ -269,9 +341,10 @@ class NodePool(Pool):
                 description = self._register(node_id, offered, reply, connected)
                 if description is not None:
                     joined.append(description)
+            elif message_id in self._backlog.unanswered:
+                self._collect(message_id)
             elif message_id in sent_tasks:
-                sent = sent_tasks[message_id]
-                self.forget(sent.task.id)
+                sent = self._sent.pop(sent_tasks.pop(message_id).task.id)
                 task_end = self._end_task(sent, reply)
                 ended.append(task_end)
                 if task_end.why_lost == "interrupted":  # the node has disconnected after `get_nodes`
@@ -284,8 +357,16 @@ class NodePool(Pool):
         self._offer_clients(connected)
         return GridChanges(joined, left, ended)
 
+    def _collect(self, message_id: str) -> None:
+        """Drop the reply to a task that was given up. The held task of its node may be sent now."""
+        behind = self._backlog.collect(message_id)
+        if self.rounds_expire:
+            self._skipped |= {task.id for task in self._held.values() if self.nodes[task.client].id == behind}
+
     def _send(self, node_id: int, kind: str, records: Mapping[str, Any]) -> str:
         """Send a message to a node and return the message's id; empty if Flower does not accept it."""
+        if self._encoding is not None and kind != PING:
+            records = {**records, "encoding": self._encoding.pack()}
         message = Message(RecordDict(dict(records)), node_id, kind, ttl=self.settings.ttl_seconds)
         message_id = next(iter(self.grid.push_messages([message])), None)
         return str(message_id or "")
@@ -293,11 +374,11 @@ class NodePool(Pool):
     def _remove(self, node: ClientNode, reason: str) -> ClientNode:
         """Free the client id of a node, forget the node's tasks, and return the node."""
         logger.warning("client %d %s (node %d)", node.client, reason, node.id)
-        self._former[node.id] = self.nodes.pop(node.client)
-        if self.local_data:
-            del self._samples[node.client]  # the client's next node may have other data
-        for task_id in [task_id for task_id, sent in self._sent.items() if sent.node is node]:
-            self.forget(task_id)
+        for task in [*self._held.values(), *(sent.task for sent in self._sent.values())]:
+            if task.client == node.client:
+                self.forget(task.id)
+        self._backlog.busy.pop(node.id, None)  # a node that comes back may have been restarted
+        self._former[node.client] = self.nodes.pop(node.client)
         self.rejected.clear()  # one of these nodes may be suitable for the client id that is free now
         return node
 
@@ -321,8 +402,12 @@ class NodePool(Pool):
         if not free:
             return
         offer_counts = Counter(client for _, client in self._offers.values())
+        earlier_client = {node.id: client for client, node in self._former.items()}
+        offer_counts.update(client for node_id, client in earlier_client.items() if node_id in receivers)
         for node_id in sorted(receivers):
             client = _client_of_key(connected[node_id])
+            if client is None:
+                client = earlier_client.get(node_id)
             if client not in free:
                 # The key is for no client, or for one that already has a node. In the second case, `_register` will
                 # reject this node.
@@ -367,12 +452,10 @@ class NodePool(Pool):
             self.rejected[node_id] = str(error)
             logger.warning("node %d is rejected: %s", node_id, error)
             return None
-        node = self._former.pop(node_id, None)
-        if node is None or node.client != client:  # the node has no state of this client
-            if client in (each.client for each in self._former.values()):
-                logger.warning("client %d now runs on a different node and has lost its state", client)
-            node = ClientNode(node_id, client, description.next_steps)
-        node.next_steps = description.next_steps
+        node = self._former.pop(client, None) or ClientNode(node_id, client, description.next_steps)
+        if node.id != node_id:
+            logger.warning("client %d now runs on a different node", client)
+        node.id, node.next_steps = node_id, description.next_steps
         self.nodes[client], self._samples[client] = node, description.samples
         logger.info("client %d is node %d, with %d examples", client, node_id, description.samples)
         return description
@@ -405,13 +488,20 @@ class NodePool(Pool):
         del node.accepted[: sent.accepted_count]  # the node has received these ids
         node.undecided.append(task.id)
         self._node_of_update[task.id] = node
-        if report.state_changes < node.state_changes:
-            logger.warning("client %d has lost its state and starts with a new one", node.client)
-        node.state_changes = report.state_changes
+        if report.has_state:
+            node.with_state.add(task.id)
+            self.has_states = True
+        if report.reset_at not in (-1, node.reset_at):
+            self._lost_states.add(node.client)
+            logger.warning(
+                "client %d has lost its state and starts with a new one: its node did not have the state after the %d "
+                "updates that the server has used. If the server's state includes it (as with control variates), the "
+                "run stays biased; a new deployment can start from its model, with initial=FILE",
+                node.client, report.reset_at,
+            )  # fmt: skip
+        node.reset_at = report.reset_at
         node.next_steps = report.next_steps
         return TaskEnd(task.id, TaskResult(update, {}, report.steps), report)
-
-    # ---- Checks of replies. They raise a MessageError and change nothing ---------------------------------------
 
     def _checked_content(self, node_id: int, reply: Message) -> RecordDict:
         """Return the records of a reply, if the reply comes from the node ``node_id`` and is not too large.
@@ -458,13 +548,14 @@ class NodePool(Pool):
         if description.parameters != self._layout.size:
             raise MessageError(f"its model has {description.parameters} parameters, the server's {self._layout.size}")
         maximum = self.settings.most_samples
-        if self.local_data and not 0 <= description.samples <= maximum:
+        has_own_data = self.local_data or description.local_data
+        if has_own_data and not 0 <= description.samples <= maximum:
             raise MessageError(f"client {client} reports {description.samples} examples, allowed: 0 to {maximum}")
         if not 0 <= description.seconds_per_gradient <= LONGEST_SECONDS:
             raise MessageError(
                 f"it reports {description.seconds_per_gradient} s per gradient, allowed: 0 to {LONGEST_SECONDS:g}"
             )
-        self._check_common(description)
+        self._check_common(description, description.samples if has_own_data else self._configured_samples[client])
         if description.fedsim != __version__:
             version = one_line(description.fedsim[:20])
             logger.warning("client %d runs fedsim %s, the server %s", client, version, __version__)
@@ -478,11 +569,10 @@ class NodePool(Pool):
             raise MessageError(f"it reports {report.steps} local steps, the task has {task.steps}")
         if not 0 <= report.seconds <= LONGEST_SECONDS:
             raise MessageError(f"it reports a duration of {report.seconds} s, allowed: 0 to {LONGEST_SECONDS:g}")
-        self._check_common(report)
+        self._check_common(report, self._samples[report.client])
 
-    def _check_common(self, record: NodeDescription | TaskReport) -> None:
+    def _check_common(self, record: NodeDescription | TaskReport, expected: int) -> None:
         """Check the fields that descriptions and reports have in common: ``samples``, ``pause`` and ``next_steps``."""
-        expected = self._samples.get(record.client, record.samples)
         if record.samples != expected:
             raise MessageError(f"client {record.client} reports {record.samples} examples, expected {expected}")
         if not 0 <= record.pause <= LONGEST_SECONDS:

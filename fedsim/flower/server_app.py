@@ -14,13 +14,16 @@ from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
 from fedsim.configuration.assemble import Assembly, new_folder
+from fedsim.core.randomness import Randomness
 from fedsim.flower.deployable import check_deployable
 from fedsim.flower.deployment import Deployment
 from fedsim.flower.messages import DeploymentConfig
+from fedsim.flower.restarts import DeploymentRecorder
 from fedsim.runs import Run
 from fedsim.runs.privacy import prepare_privacy
 from fedsim.runs.progress import LiveProgress
-from fedsim.runs.recorder import Recorder
+from fedsim.runs.resuming import check_resumable
+from fedsim.runs.saved_encoding import prepare_encoded
 from fedsim.runs.simulate import (
     Observer,
     identity_of,
@@ -63,7 +66,7 @@ def deploy(
 
     Args:
         grid: Flower's interface to the superlink, which forwards messages to the nodes.
-        config: the configuration that all nodes get, too.
+        config: the configuration that all nodes get, too. With its ``resume``, the run in ``out`` is continued.
         observer: called after each poll of the nodes.
         read_clock: returns the time in seconds.
         sleep: waits for a number of seconds.
@@ -74,9 +77,15 @@ def deploy(
         Interrupted: after a signal.
     """
     assembly = Assembly(config.config, config.choices)
-    assembly.check_out()
+    if not config.resume:
+        assembly.check_out()
     with one_thread():
-        assembly.prepare()
+        if config.resume and assembly.initial is not None:  # the encoding of the earlier run may have changed since
+            prepare_encoded(
+                assembly.problem, assembly.clients, Randomness(assembly.seed), assembly.initial, assembly.out
+            )
+        else:
+            assembly.prepare()
         check_deployable(assembly)
         deployment = Deployment(grid, assembly, config, read_clock, sleep)
         assembly.strategy.check_federation(deployment)
@@ -85,10 +94,12 @@ def deploy(
         identity = identity_of(deployment, assembly.config, assembly.choices, assembly.initial)
         identity["versions"]["flwr"] = metadata.version("flwr")
         identity["clock"] = deployment.clock
+        if config.resume:
+            identity = check_resumable(assembly.out, assembly.config, identity, config.allow_changes)
         deployment.pool.open(assembly.problem, assembly.strategy.jobs, deployment.randomness)
         try:
-            directory = open_directory(assembly.out or new_folder, assembly.overwrite)
-            recorder = Recorder(directory, assembly.config, identity, assembly.checkpoint)
-            return run_recorded(deployment, recorder, assembly.tracker, observer)
+            directory = open_directory(assembly.out or new_folder, assembly.overwrite, config.resume)
+            recorder = DeploymentRecorder(directory, assembly.config, identity, assembly.checkpoint, config)
+            return run_recorded(deployment, recorder, assembly.tracker, observer, config.resume)
         finally:
             deployment.pool.close()

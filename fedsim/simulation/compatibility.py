@@ -383,7 +383,8 @@ RULES: dict[str, tuple[Conflict, ...]] = {
         ),
         Conflict(
             lambda run: run.has_private_items,
-            "problem.private: clients have private parameters, whose evaluation needs a simulation: fedsim run",
+            "problem.private, problem.buffers=local: clients have personal models, whose evaluation needs a "
+            "simulation: fedsim run",
         ),
         Conflict(
             lambda run: run.saves_personal_models,

@@ -168,7 +168,7 @@ def test_the_commands_of_the_apps_readme(capsys: pytest.CaptureFixture[str], fol
     (folder / "experiments").symlink_to(ROOT / "experiments")
     make, here, report, several = shell((ROOT / "experiments/flower_app/README.md").read_text())
     subprocess.run([sys.executable, *make[1:]], check=True)
-    assert sorted(path.name for path in Path(make[2]).iterdir()) == ["0.npz", "1.npz"]
+    assert sorted(path.name for path in Path(make[2]).iterdir()) == ["0.csv", "1.csv", "server.csv"]
     assert (here[:2], here[-3:], report[:2]) == (["fedsim", "deploy"], ["--local", "2", "--tls"], ["fedsim", "report"])
     assert main(several[1:]) == 0
     printed = [shlex.split(line) for line in capsys.readouterr().out.splitlines() if line[:1] != "#"]
@@ -190,7 +190,7 @@ def test_the_app_to_copy_is_an_app_and_is_taken_as_it_is(capsys: pytest.CaptureF
     commands = printed(capsys, "clients=2", "--app", str(app))
     assert next(each for each in of("flwr", commands) if each[0] == "run")[1] == str(app)
     overrides = parse_config_args([str(folder / "deployment/run.toml")])
-    assert DeploymentConfig.parse(get_fused_config_from_dir(app, overrides)).loader == "own_data:load"
+    assert DeploymentConfig.parse(get_fused_config_from_dir(app, overrides)).loader == ""
     printed(capsys, "clients=2", "--app", str(app), "--loader", "mine:load", "--folder", "other")
     overrides = parse_config_args([str(folder / "other/run.toml")])
     assert DeploymentConfig.parse(get_fused_config_from_dir(app, overrides)).loader == "mine:load"
@@ -227,6 +227,8 @@ WRONG = {
     "deployment.poll_seconds=0": "deployment.poll_seconds=0: must be a number > 0",
     "deployment.ttl_seconds=[": "deployment.ttl_seconds=[: cannot be read as key=value",
     "--local 2 deployment.most_samples=0": "deployment.most_samples=0: must be a whole number >= 1",
+    "--loader a:b deployment.node_data=x.csv": "deployment.node_data=x.csv: has no effect with --loader",
+    "deployment.node_data=3": "deployment.node_data=3: must be a path",
     "--tsl": "unrecognized arguments: --tsl",
     "seed=0,1": "seed=0,1: several values are a sweep, and a deployment is one run",
     "strategy=fedavgg": "did you mean 'fedavg'?",
@@ -268,8 +270,8 @@ def test_without_flower_one_line_says_what_to_install(
 ) -> None:
     monkeypatch.setattr(command_line, "find_spec", lambda name: None)
     assert main([command]) == 2
-    expected = f"fedsim: {command}: needs Flower, which is not installed: pip install 'flwr>=1.41,<2'\n"
-    assert capsys.readouterr().err == expected
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith(f"fedsim: {command}: needs Flower, which is not installed: pip install 'flwr>=1.41,")
 
 
 def test_settings_of_the_deployment_are_passed_on(capsys: pytest.CaptureFixture[str]) -> None:

@@ -9,14 +9,17 @@ import signal
 import sys
 import tempfile
 import traceback
+from dataclasses import replace
 from pathlib import Path
 
 import psutil
 import pytest
+from support.grids import grid_of, killed
 
 from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError
 from fedsim.flower import local
+from fedsim.flower.messages import DeploymentConfig
 
 QUICK = ["data=digits", "model=logistic", "rounds=2"]
 
@@ -106,6 +109,11 @@ def deploy(
     monkeypatch: pytest.MonkeyPatch, run: str, *arguments: str, superlink: str = GO_ON, supernode: str = GO_ON
 ) -> int:
     """``fedsim deploy --local 2`` with stand-ins; what each does once the run has begun is given."""
+    install_programs(monkeypatch, run, superlink, supernode)
+    return main(["deploy", *QUICK, "--local", "2", *arguments])
+
+
+def install_programs(monkeypatch: pytest.MonkeyPatch, run: str, superlink: str, supernode: str) -> None:
     servers = {"superlink": f"{SUPERLINK}{superlink}", "supernode": f"{SUPERNODE}{supernode}"}
     codes = {"fedsim": f"import sys\nexec({servers}[sys.argv.pop(1)])", "flwr": f"{FLWR}    {run}"}
 
@@ -117,7 +125,6 @@ def deploy(
         (programs / name).write_text(f'#!/bin/sh\nexec {starter} "$@"\n')
         (programs / name).chmod(0o755)
     monkeypatch.setattr(local, "PROGRAMS", str(programs))
-    return main(["deploy", *QUICK, "--local", "2", *arguments])
 
 
 def test_a_run_ends_with_its_summary_and_what_it_warned_of(
@@ -251,3 +258,20 @@ def test_a_run_that_fails_before_it_begins_is_not_taken_for_the_one_it_was_to_re
     assert "client 1 has disconnected" not in shown.err  # that is what the other run had to say
     assert shown.out == ""
     assert (folder / "here/logs/run.log").read_text() == log
+
+
+def test_a_killed_deployment_is_resumed_with_new_processes_and_keeps_its_logs(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], folder: Path
+) -> None:
+    grid = grid_of(folder, "rounds=3")
+    launch = {"nodes": 2, "tls": False, "app": None, "reply_bytes": 1}
+    grid.run_config = replace(DeploymentConfig.parse(grid.run_config), launch=launch).run_config()
+    killed(grid, lambda deployment: deployment.version == 1)
+    (folder / "out/logs").mkdir()
+    (folder / "out/logs/run.log").write_text("before")
+    run = "assert held['resume'] and os.environ['FEDSIM_NODE_STATE'] == str(out / 'checkpoint'); "
+    install_programs(monkeypatch, run + "pathlib.Path('started').touch(); record()", GO_ON, GO_ON)
+    assert main(["resume", "out"]) == 0
+    assert "out: stopped by rounds" in capsys.readouterr().out
+    assert (folder / "out/logs/run.log").read_text() == "before"
+    assert "Successfully started" in (folder / "out/logs/run.2.log").read_text()

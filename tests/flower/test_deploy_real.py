@@ -1,143 +1,190 @@
-"""The real thing: one superlink and two supernodes as processes, TLS, nodes that prove who they are, two runs."""
+"""The one deployment with Flower's real processes: TLS, a bad network, a node that is killed, and two restarts.
+
+The relays hold back a task until the test has done what is due at this point, so every timing gives the same run.
+"""
 
 from __future__ import annotations
 
-import os
+import contextlib
 import re
-import signal
+import shlex
 import subprocess
-import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
 import psutil
 import pytest
-from safetensors.torch import load_file
+from cryptography.hazmat.primitives.serialization import load_ssh_private_key
+from flwr.common.constant import HEARTBEAT_MIN_INTERVAL
+from flwr.proto.heartbeat_pb2 import SendNodeHeartbeatRequest
+from flwr.proto.node_pb2 import Node
+from flwr.supernode.fleet_http_connection import FleetHttpClient, NodeAuthHttpInterceptor
+from support.deployed import difference
+from support.grids import TestGrid, Ticks, deployed
+from support.relay import Relay
 
-from fedsim.configuration.assemble import Assembly
-from fedsim.configuration.compose import compose_run
+import fedsim
+from fedsim.cli.main import main
+from fedsim.flower.commands import Command
+from fedsim.flower.local import LocalDeployment, Process, free_ports
+from fedsim.flower.messages import DeploymentConfig
+from fedsim.flower.restarts import read_start
+from fedsim.runs.directory import in_use
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("deploy")]
 
-SMALL = ["data=digits", "model=logistic", "partition=iid"]
-
-ENCRYPTED = ["--local", "2", "--tls"]
+SETTINGS = (
+    "strategy=scaffold", "rounds=3", "clients=2", "cohort=2", "model=logistic", "partition=iid", "local.steps=3",
+    "data=table", "data.path=test.csv", "data.scaling=features", "deployment.node_data=own.csv", "out=out",
+)  # fmt: skip
 
 LONGEST_SECONDS = 400
-"""A deployment that takes longer hangs."""
-
-QUICK_HEARTBEAT = """
-import sys
-
-if "supernode" in sys.orig_argv and "--superlink" in sys.orig_argv:
-    from flwr.common import constant
-
-    constant.HEARTBEAT_DEFAULT_INTERVAL = constant.HEARTBEAT_MIN_INTERVAL
-"""
-"""As ``sitecustomize.py``: the superlink misses a supernode after 20 s instead of a minute."""
+"""A step that takes longer hangs."""
 
 
-class Deployment:
-    """``fedsim deploy`` as a process of its own."""
+class Machines:
+    """A server and two nodes, each in its own folder, which run the commands that ``fedsim deploy`` has printed."""
 
-    def __init__(self, folder: Path, *words: str) -> None:
-        self.said = folder / "said"
-        command = [sys.executable, "-m", "fedsim.cli.main", "deploy", *SMALL, "out=out", *words]
-        with self.said.open("w") as output:
-            self.popen = subprocess.Popen(command, cwd=folder, stdout=output, stderr=subprocess.STDOUT)
-        self.out = folder / "out"
-        self.family: dict[int, psutil.Process] = {}
+    def __init__(self, processes: LocalDeployment, printed: str, port: int) -> None:
+        self.processes, self.root, self.port = processes, processes.folder, port
+        self.server, self.started = self.root / "server", 0
+        self.commands = [shlex.split(line) for line in printed.splitlines() if line.startswith(("fedsim", "flwr"))]
 
-    def until(self, condition: Callable[[], bool]) -> None:
-        """Wait for something, and get to know every process that is started meanwhile."""
+    def of(self, *beginning: str) -> list[list[str]]:
+        return [words for words in self.commands if tuple(words[: len(beginning)]) == beginning]
+
+    def on_server(self, *words: str) -> Process:
+        self.started += 1
+        return self.processes.launch(Command(f"{self.started} {words[1]}", words, self.server / "deployment/home"))
+
+    def start_node(self, node: int, relay: Relay) -> Process:
+        folder, words = self.root / f"node-{node}", self.of("fedsim", "supernode")[node]
+        (folder / "deployment/nodes").mkdir(parents=True)
+        for name in ("deployment/authority.pem", f"deployment/nodes/node-{node}.key"):
+            (folder / name).write_bytes((self.server / name).read_bytes())
+        words[words.index("--superlink") + 1] = f"127.0.0.1:{relay.server_port}"
+        words[words.index("--port") + 1] = str(free_ports(1)[0])
+        with contextlib.chdir(folder):
+            return self.processes.launch(Command(f"node {node}", [*hiding(self.server), *words], folder / "home"))
+
+    def until(self, condition: Callable[[], object]) -> None:
         end = time.monotonic() + LONGEST_SECONDS
         while not condition():
-            assert self.popen.poll() is None, self.said.read_text()
-            assert time.monotonic() < end, self.said.read_text()
-            self.look()
-            time.sleep(0.2)
+            assert time.monotonic() < end, self.logs()
+            time.sleep(0.1)
 
-    def look(self) -> None:
-        for process in psutil.Process(self.popen.pid).children(recursive=True):
-            self.family[process.pid] = process
+    def succeeds(self, process: Process) -> None:
+        self.until(lambda: process.status is not None)
+        assert process.status == 0, self.logs()
 
-    def ended(self) -> int:
-        """Its exit status; nothing that it started may be left."""
-        end = time.monotonic() + LONGEST_SECONDS
-        while self.popen.poll() is None:
-            assert time.monotonic() < end, self.said.read_text()
-            self.look()
-            time.sleep(0.2)
-        left = [process for process in self.family.values() if process.is_running()]
-        assert [process for process in left if process.status() != psutil.STATUS_ZOMBIE] == []
-        return self.popen.returncode
+    def logs(self) -> str:
+        logs = [*sorted(self.processes.logs.iterdir()), *self.server.glob("out/run.log")]
+        return "\n".join(f"{log.name}\n{log.read_text(errors='replace')[-2500:]}" for log in logs)
 
-    def process(self, name: str) -> int | None:
-        found = re.search(rf"^{name}.* \(process (\d+)\)$", self.said.read_text(), re.MULTILINE)
-        return int(found[1]) if found else None
-
-    def events(self) -> pd.DataFrame:
-        """What has been written of ``events``."""
-        return pd.read_parquet(self.out / "events.parquet")
-
-    def applied(self) -> int:
-        try:
-            return int((self.events()["outcome"] == "applied").sum())
-        except (OSError, ValueError, KeyError):  # no file yet, or the folder of the table has no part yet
-            return 0
+    def shorten_patience(self, node: int, process: Process) -> None:
+        """Send a last heartbeat of a dead node, so that the superlink misses it after 20 s instead of a minute."""
+        node_id = int(re.search(r"SuperNode ID: (\d+)", process.log.read_text())[1])
+        key = load_ssh_private_key((self.server / f"deployment/nodes/node-{node}.key").read_bytes(), None)
+        authority, proof = str(self.server / "deployment/authority.pem"), NodeAuthHttpInterceptor(key, key.public_key())
+        with FleetHttpClient.from_server_address(
+            f"127.0.0.1:{self.port}", False, authority, interceptors=[proof]
+        ) as link:
+            beat = SendNodeHeartbeatRequest(node=Node(node_id=node_id), heartbeat_interval=HEARTBEAT_MIN_INTERVAL)
+            assert link.SendNodeHeartbeat(beat).success
 
 
-def test_two_rounds_of_fedavg_give_the_simulated_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    method = ["strategy=fedavg", "rounds=2"]
-    deployment = Deployment(tmp_path, *method, *ENCRYPTED)
-    assert deployment.ended() == 0, deployment.said.read_text()
-    assert "out: stopped by rounds at " in deployment.said.read_text().splitlines()[-1]
-    monkeypatch.chdir(tmp_path)
-    simulated = Assembly(*compose_run([*SMALL, *method, "clients=2", "out=simulated"], tmp_path)).run()
-    deployed = load_file(deployment.out / "model.safetensors")
-    for name, tensor in simulated.model.items():
-        np.testing.assert_allclose(deployed[name].numpy(), tensor.numpy(), rtol=0, atol=1e-6)
-    assert simulated.summary["metrics"]["accuracy"] > 0.5  # it has learnt: two models at rest are equal, too
-    log = (deployment.out / "logs/superlink.log").read_text()
-    assert "Uvicorn running on https://127.0.0.1" in log
-    assert "SuperNode authentication is disabled" not in log
-    assert log.count("[Fleet.ActivateNode] Activated node_id=") == 2
+def hiding(folder: Path) -> list[str]:
+    """The beginning of a command for which a folder is empty; nothing if this system has no mount namespaces."""
+    words = ["unshare", "--map-root-user", "--mount", "sh", "-c", 'mount -t tmpfs none "$0" && exec "$@"', str(folder)]
+    with contextlib.suppress(OSError):
+        if subprocess.run([*words, "test", "!", "-e", str(folder / "test.csv")], capture_output=True).returncode == 0:
+            return words
+    return []
 
 
-def clients_after_the_loss(events: pd.DataFrame) -> set[int]:
-    """The clients of the applied tasks that were sent after the interrupted one."""
-    lost = events.loc[events["outcome"] == "interrupted", "dispatched"].min()
-    return set(events.loc[(events["outcome"] == "applied") & (events["dispatched"] > lost), "client"])
+@pytest.fixture
+def machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Iterator[Machines]:
+    for seed, name in enumerate(("server/test.csv", "node-0/own.csv", "node-1/own.csv")):
+        x = np.random.default_rng(seed).normal(50, 10, (100 + 10 * seed, 2))
+        rows = pd.DataFrame({"a": x[:, 0], "b": x[:, 1], "label": np.where(x[:, 0] > x[:, 1], "more", "less")})
+        (tmp_path / name).parent.mkdir()
+        rows[rows.columns[:: -1 if seed == 2 else 1]].to_csv(tmp_path / name, index=False)
+    monkeypatch.chdir(tmp_path / "server")
+    for name in ("NO_PROXY", "no_proxy"):
+        monkeypatch.setenv(name, "127.0.0.1")
+    (port,) = free_ports(1)
+    assert main(["deploy", *SETTINGS, "--tls", "--port", str(port)]) == 0
+    with LocalDeployment(tmp_path) as processes:
+        yield Machines(processes, capsys.readouterr().out, port)
 
 
-def test_fedbuff_goes_on_when_a_supernode_is_killed_until_ctrl_c_stops_all_of_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (tmp_path / "site").mkdir()
-    (tmp_path / "site/sitecustomize.py").write_text(QUICK_HEARTBEAT)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "site"), prepend=os.pathsep)
-    method = ["strategy=fedbuff", "strategy.buffer_size=1", "rounds=1000", "eval_every=10"]
-    deployment = Deployment(tmp_path, *method, *ENCRYPTED)
-    try:
-        deployment.until(lambda: deployment.applied() >= 2)
-        victim = deployment.process("supernode 1")
-        assert victim
-        os.kill(victim, signal.SIGKILL)
-        deployment.until(lambda: "interrupted" in set(deployment.events()["outcome"]))
-        before = deployment.applied()
-        deployment.until(lambda: deployment.applied() > before and bool(clients_after_the_loss(deployment.events())))
-    finally:
-        deployment.popen.send_signal(signal.SIGINT)
-    assert deployment.ended() == 130
-    said = deployment.said.read_text()
-    assert "supernode 1 was killed by SIGKILL; the run continues without it" in said
-    assert "client 1 has disconnected" in said
-    assert said.endswith("fedsim: Interrupt: superlink and supernodes have been stopped\n")
-    assert "client 1 has disconnected" in (deployment.out / "run.log").read_text()
-    events = deployment.events()
-    (lost,) = events[events["outcome"] == "interrupted"].to_dict("records")
-    assert lost["client"] == 1
-    assert clients_after_the_loss(events) == {0}
+def without_faults(config: DeploymentConfig, root: Path) -> fedsim.Run:
+    """The same deployment in this process, in which node 1 disappears after the first round."""
+    grid = TestGrid(replace(config, config={**config.config, "out": str(root / "expected")}).run_config(), Ticks())
+    for node in range(2):
+        grid.add(10 + node, 1.0, partition_id=node, data=str(root / f"node-{node}/own.csv"))
+    return deployed(grid, observer=lambda deployment: deployment.version and grid.nodes.pop(11, None))
+
+
+def test_a_run_survives_lost_answers_a_killed_node_and_restarts_of_server_app_and_superlink(machines: Machines) -> None:
+    out, files = machines.server / "out", machines.server / "deployment"
+    (words,) = machines.of("fedsim", "superlink")
+    superlink = machines.processes.start_superlink(Command("superlink", words, files / "home"))
+    for process in [machines.on_server(*words) for words in machines.of("flwr", "supernode")]:
+        machines.succeeds(process)
+    with Relay(files, machines.port) as first, Relay(files, machines.port) as second:
+        nodes = [machines.start_node(node, relay) for node, relay in enumerate((first, second))]
+        first.open_tasks = second.open_tasks = 1
+        machines.on_server(*machines.of("flwr", "run")[0])
+
+        # Round 2 is on its way when the server app is killed. Node 0 trains this task for the dead run.
+        machines.until(lambda: len(first.tasks) == len(second.tasks) == 2)
+        children = psutil.Process(superlink.popen.pid).children(recursive=True)
+        (app,) = (each for each in children if "flwr-serverapp" in " ".join(each.cmdline()[:2]))
+        app.kill()
+        machines.until(lambda: not in_use(out))
+        config, _ = read_start(out, trust=False)
+        first.open_tasks, second.open_tasks = 3, 2
+        machines.on_server("fedsim", "resume", "out")
+
+        # Node 1 is killed when round 2 is sent again.
+        machines.until(lambda: len(second.tasks) == 3)
+        nodes[1].popen.kill()
+        nodes[1].popen.wait()
+        machines.shorten_patience(1, nodes[1])
+
+        # The superlink is killed in round 3.
+        machines.until(lambda: len(first.tasks) == 4)
+        superlink.popen.kill()
+        superlink.popen.wait()
+        first.open_tasks = 5
+        last = machines.on_server("fedsim", "resume", "out")
+        machines.succeeds(last)
+
+    assert "out: stopped by rounds at " in last.log.read_text()
+    run, log = fedsim.load(out), (out / "run.log").read_text()
+    outcomes = run.events.groupby("client")["outcome"].agg(list).to_dict()
+    assert outcomes == {0: ["applied", "applied", "applied", "pending"], 1: ["applied", "interrupted"]}
+    assert run.clients["samples"].tolist() == [110, 120]
+    assert log.count("run resumed") == 2
+    assert "client 1 has disconnected" in log
+    assert "lost its state" not in log
+    assert "different node" not in log
+    assert difference(run.model, without_faults(config, machines.root).model) <= 1e-6
+    assert run.metrics["loss"].iloc[-1] < run.metrics["loss"].iloc[0]
+    kinds = {
+        "activate-node",
+        "get-run",
+        "task",
+        "pull-object",
+        "confirm-message-received",
+        "push-messages",
+        "push-object",
+    }
+    assert kinds <= first.dropped & second.dropped & first.delayed & second.delayed
+    assert "Uvicorn running on https://127.0.0.1" in superlink.log.read_text()
+    assert "SuperNode authentication is disabled" not in superlink.log.read_text()

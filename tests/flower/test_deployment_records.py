@@ -13,7 +13,7 @@ import torch
 import yaml
 from safetensors.torch import load_file
 from support import Given
-from support.grids import IMAGES, deployed, grid_of
+from support.grids import IMAGES, deployed, grid_of, prepare_resume
 
 from fedsim import report
 from fedsim.cli.main import main
@@ -111,11 +111,14 @@ def test_time_limit_is_in_wall_seconds(tmp_path):
 def test_a_signal_stops_a_deployment_that_waits_for_nodes(tmp_path):
     grid = grid_of(tmp_path, speeds=())
     grid.clock.later(3.0, lambda: signal.raise_signal(signal.SIGTERM))
-    with pytest.raises(Interrupted, match="cannot be resumed"):
+    with pytest.raises(Interrupted, match="continue with: fedsim resume"):
         deployed(grid)
     assert grid.clock() < 104
     assert threading.current_thread() is threading.main_thread()
-    assert "cannot be saved and resumed" in (tmp_path / "out" / "run.log").read_text()
+    prepare_resume(grid)
+    for node in range(3):
+        grid.add(node)
+    assert deployed(grid).summary["version"] == 2
 
 
 @pytest.mark.parametrize("schedule", ["checkpoint.events=1", "checkpoint.seconds=3600"])
@@ -136,11 +139,12 @@ def test_the_model_is_saved_while_the_run_goes_on(tmp_path, schedule):
     assert torch.equal(load_file(file)["x"], run.model["x"])
 
 
-def test_a_deployment_is_not_resumed_but_another_starts_from_its_model(tmp_path, capsys):
+def test_a_deployment_of_an_earlier_release_is_not_resumed_but_another_starts_from_its_model(tmp_path, capsys):
     grid = grid_of(tmp_path, "rounds=100", "local.steps=4", speeds=SPEEDS)
     grid.clock.later(9.0, lambda: signal.raise_signal(signal.SIGTERM))
-    with pytest.raises(Interrupted, match=r"but its model is in .*out/model.safetensors"):
+    with pytest.raises(Interrupted):
         deployed(grid)
+    (tmp_path / "out/checkpoint/deployment.json").unlink()
     before = sorted(path.stat().st_mtime_ns for path in (tmp_path / "out").rglob("*"))
     assert main(["resume", str(tmp_path / "out"), "--allow-changes"]) == 2
     told = capsys.readouterr().err

@@ -28,8 +28,6 @@ PUBLIC = {
 }  # fmt: skip
 """The packages in Flower's reference. Their ``__all__`` is public."""
 
-NOT_MOVED_YET = {"node_pool.py", "client_app.py"}
-
 
 def private_uses(source: str) -> Iterator[str]:
     for node in ast.walk(ast.parse(source)):
@@ -45,7 +43,7 @@ def test_no_other_module_touches_private_names() -> None:
     package = Path(fedsim.__file__).parent
     found = {path.name: uses for path in package.rglob("*.py") if "flwr" in (text := path.read_text())
              if (uses := list(private_uses(text)))}  # fmt: skip
-    assert found.keys() - NOT_MOVED_YET == {"internals.py"}, found
+    assert found.keys() == {"internals.py"}, found
 
 
 def test_the_declared_releases_are_the_tested_one() -> None:
@@ -62,7 +60,11 @@ def undone() -> Iterator[None]:
     """Undoes what the guard changes in this process, and fails if a server is started."""
     internals.check_names()
     modules = [import_module(f"flwr.{name}.main") for name in ("superlink", "supernode")]
-    modules += [internals.fleet_handlers, internals.runtime_handlers]
+    modules += [
+        internals.fleet_handlers,
+        internals.runtime_handlers,
+        import_module("flwr.supernode.fleet_http_connection"),
+    ]
     before = [dict(vars(module)) for module in modules]
     with (
         mock.patch.object(uvicorn.Config, "__init__", uvicorn.Config.__init__),

@@ -12,6 +12,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
+import httpx
 import numpy as np
 import pytest
 from fastapi import HTTPException
@@ -19,12 +20,14 @@ from flwr.app import Array, ArrayRecord, Message, RecordDict
 from flwr.app.message import remove_content_from_message
 from flwr.common.constant import NOOP_FLWR_AID
 from flwr.common.serde import message_to_proto
-from flwr.proto.fleet_pb2 import PushMessagesRequest
+from flwr.proto.fleet_pb2 import ActivateNodeRequest, PullMessagesRequest, PushMessagesRequest
 from flwr.proto.message_pb2 import PushObjectRequest
 from flwr.proto.node_pb2 import Node
 from flwr.proto.runtime_pb2 import GetNodesRequest, PullAppMessagesRequest
 from flwr.supercore.constant import FLWR_IN_MEMORY_DB_NAME, NOOP_FEDERATION_ID, TaskType
+from flwr.supercore.error import FlowerError
 from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects, get_object_tree
+from flwr.supercore.retry.http_retry import make_simple_http_retry_invoker
 from flwr.supercore.task_identity import TaskIdentity
 from flwr.superlink.config_loader import get_federation_manager, get_objectstore_linkstate_factories
 from flwr.superlink.servicer.fleet import fleet_handlers
@@ -32,6 +35,7 @@ from flwr.superlink.servicer.runtime import runtime_handlers
 
 from fedsim.flower import guard
 from fedsim.flower.guard import SUPERLINK_PATHS, Guard, ReplyFilter, is_same_user
+from fedsim.flower.lost_answers import RepeatedAnswers, retrying_lost_connections
 
 OTHER_USER = 54321
 
@@ -196,7 +200,8 @@ class Link:
         self.nodes = [self.state.create_node(NOOP_FLWR_AID, "", key, 0) for key in (b"0", b"1")]
         for node in self.nodes:
             self.state.activate_node(node, 30.0)
-        self.fleet = SimpleNamespace(push_messages=fleet_handlers.push_messages, push_object=fleet_handlers.push_object)
+        self.fleet = SimpleNamespace(**vars(fleet_handlers))
+        RepeatedAnswers().install(self.fleet)
         self.runtime = SimpleNamespace(pull_messages=runtime_handlers.pull_messages)
         ReplyFilter(max_bytes).install(self.fleet, self.runtime)  # type: ignore[arg-type]
         TaskIdentity.run_id, TaskIdentity.node_id, TaskIdentity.task_id = self.run, 1, self.task.task_id
@@ -208,20 +213,25 @@ class Link:
         assert self.state.store_message_ins(message)
         return message
 
-    def answer(self, node: int, reply: Message, other: Message | None = None) -> Iterator[None]:
-        """A node sends a reply, one object at each step; with ``other``, the objects of this message instead."""
+    def answer(self, node: int, reply: Message, other: Message | None = None, times: int = 1) -> Iterator[None]:
+        """A node sends a reply, one object at each step; with ``other``, the objects of this message instead.
+
+        It sends each request ``times`` times.
+        """
         me, other = Node(node_id=node), other or reply
         reply.metadata.__dict__["_message_id"] = reply.object_id
         objects = {name: each.deflate() for name, each in get_all_nested_objects(other).items()}
         plain = message_to_proto(remove_content_from_message(reply))
         begun = PushMessagesRequest(node=me, messages_list=[plain], message_object_trees=[get_object_tree(other)])
-        response = self.fleet.push_messages(request=begun, state=self.state)
+        for _ in range(times):
+            response = self.fleet.push_messages(request=begun, state=self.state)
         for name in response.objects_to_push:
             yield
             part = PushObjectRequest(
                 node=me, run_id=self.run, object_id=name, object_content=objects[name], session_id=response.session_id
             )
-            assert self.fleet.push_object(request=part, state=self.state).stored
+            for _ in range(times):
+                assert self.fleet.push_object(request=part, state=self.state).stored
 
     def pulled(self, *asked: Message) -> list[str]:
         """Which of these messages have been answered, as the server is told."""
@@ -263,6 +273,48 @@ def test_a_reply_that_is_too_large_removes_its_node() -> None:
     assert link.state.get_node_id_by_public_key(b"0") is None  # so that nothing it sends is looked at any more
     list(link.answer(link.nodes[1], reply_to(honest, link.nodes[1], 1000)))
     assert link.pulled(honest) == [honest.metadata.message_id]
+
+
+def test_a_reply_whose_requests_are_all_repeated_counts_once() -> None:
+    link = Link(10_000)
+    task = link.ask(link.nodes[0])
+    list(link.answer(link.nodes[0], reply_to(task, link.nodes[0], 900), times=20))
+    assert link.pulled(task) == [task.metadata.message_id]
+    assert link.state.get_nodes(link.run) == set(link.nodes)
+
+
+@pytest.mark.parametrize("end", ["confirmed", "run stopped"])
+def test_a_task_is_handed_out_until_its_node_has_it(end: str) -> None:
+    link = Link(10_000)
+    task, store = link.ask(link.nodes[0]), link.state.object_store
+    store.preregister(link.run, get_object_tree(task))
+
+    def pull() -> list[str]:
+        request = PullMessagesRequest(node=Node(node_id=link.nodes[0]))
+        answer = link.fleet.pull_messages(request=request, state=link.state, store=store)
+        return [each.metadata.message_id for each in answer.messages_list]
+
+    assert pull() == pull() == pull() == [task.metadata.message_id]
+    store.delete(task.metadata.message_id) if end == "confirmed" else link.state.stop_run(link.run)
+    assert pull() == []
+
+
+def test_a_node_may_repeat_its_activation_but_no_second_node_uses_its_key() -> None:
+    link = Link(10_000)
+    node = link.state.create_node(NOOP_FLWR_AID, "", b"2", 0)
+    request = ActivateNodeRequest(public_key=b"2", heartbeat_interval=30)
+    assert [link.fleet.activate_node(request=request, state=link.state).node_id for _ in range(2)] == [node, node]
+    pull = PullMessagesRequest(node=Node(node_id=node))
+    link.fleet.pull_messages(request=pull, state=link.state, store=link.state.object_store)
+    with pytest.raises(FlowerError):
+        link.fleet.activate_node(request=request, state=link.state)
+
+
+def test_a_node_retries_a_broken_handshake_but_not_a_wrong_certificate() -> None:
+    gives_up = retrying_lost_connections(make_simple_http_retry_invoker)().should_giveup
+    assert not gives_up(httpx.ConnectError("[SSL: UNEXPECTED_EOF_WHILE_READING] EOF occurred in violation of protocol"))
+    assert not gives_up(httpx.ConnectTimeout("_ssl.c:989: The handshake operation timed out"))
+    assert gives_up(httpx.ConnectError("[SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed"))
 
 
 def test_a_node_cannot_fill_the_memory_by_beginning_a_reply_again() -> None:

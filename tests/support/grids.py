@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
+from pathlib import Path
 from typing import Any
 
+import pytest
 from flwr.app import Context, Error, Message, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.proto.node_pb2 import NodeInfo
@@ -58,6 +61,8 @@ class OneNode:
     silent: tuple[str, ...] = ()
     """Types of the messages that it leaves without an answer."""
     state: RecordDict = field(default_factory=RecordDict)
+    free_at: float = 0.0
+    """When it has handled all its messages, one by one."""
 
 
 class TestGrid(Grid):
@@ -81,6 +86,15 @@ class TestGrid(Grid):
     def remove(self, node: int) -> None:
         """Kill a node."""
         del self.nodes[node]
+
+    def restart(self) -> None:
+        """Begin a new run of Flower. Nodes finish the tasks of the old run, and Flower forgets their states."""
+        for message, _ in self.asked.values():
+            if (node := self.nodes.get(message.metadata.dst_node_id)) is not None:
+                self._answer(node, carried(message))
+        self.asked.clear()
+        for node in self.nodes.values():
+            node.state, node.free_at = RecordDict(), 0.0
 
     # ---- Grid ----------------------------------------------------------------------------------------
 
@@ -115,9 +129,12 @@ class TestGrid(Grid):
         node = self.nodes.get(message.metadata.dst_node_id)
         if node is not None and message.metadata.message_type in node.silent:
             return message.metadata.ttl
-        if node is None or message.metadata.message_type != TRAIN:
+        if node is None:
             return 0.0
-        return node.per_step * message.content["task"]["steps"]
+        steps = message.content["task"]["steps"] if message.metadata.message_type == TRAIN else 0
+        takes = max(node.free_at - self.clock(), 0.0) + node.per_step * steps
+        node.free_at = self.clock() + takes
+        return takes
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
         replies = []
@@ -185,3 +202,25 @@ def deployed(grid: TestGrid, **more: Any) -> Any:
     from fedsim.flower.server_app import deploy
 
     return deploy(grid, DeploymentConfig.parse(grid.run_config), read_clock=grid.clock, sleep=grid.clock.sleep, **more)
+
+
+def killed(grid: TestGrid, when: Callable[[Any], bool]) -> None:
+    """Run a deployment until ``when(deployment)`` holds after a poll, and leave its files as ``kill -9`` would."""
+    out = Path(DeploymentConfig.parse(grid.run_config).config["out"])
+
+    def kill(deployment: Any) -> None:
+        if when(deployment):
+            shutil.copytree(out, out.with_name("killed"))
+            raise ZeroDivisionError
+
+    with pytest.raises(ZeroDivisionError):
+        deployed(grid, observer=kill)
+    shutil.rmtree(out)
+    out.with_name("killed").rename(out)
+    prepare_resume(grid)
+
+
+def prepare_resume(grid: TestGrid) -> None:
+    """Let the next deployment on a grid continue the last one."""
+    grid.restart()
+    grid.run_config = replace(DeploymentConfig.parse(grid.run_config), resume=True).run_config()

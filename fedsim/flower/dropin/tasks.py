@@ -15,13 +15,13 @@ from fedsim.client import LocalSGD, TensorSpec
 from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import NS, Phase
 from fedsim.federation import Clients, Task
-from fedsim.flower.deployment import NOT_YET
 from fedsim.flower.dropin.federation import AppFederation
 from fedsim.flower.dropin.mailboxes import Request
 from fedsim.flower.dropin.replies import metrics_only, read_model, read_weight
 from fedsim.flower.dropin.settings import PROX_KEY, ROUND_KEY
 from fedsim.flower.messages import MessageError
 from fedsim.flower.node_pool import InvalidResult
+from fedsim.flower.remote_tasks import NOT_YET
 from fedsim.simulation.lifecycle import Lifecycle
 from fedsim.simulation.tasks import LiveTask, Status
 from fedsim.strategy import Synchronous

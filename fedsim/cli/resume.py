@@ -1,0 +1,118 @@
+"""``fedsim resume`` for a deployment: starts the server app again, and the superlink if it has ended, too."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import secrets
+import sys
+import tempfile
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import psutil
+from typing_extensions import override
+
+from fedsim.cli.deploy import run_locally
+from fedsim.configuration.choices import default_settings
+from fedsim.core.errors import ConfigError, Interrupted
+from fedsim.core.process import interruptible
+from fedsim.flower.commands import read_server_commands, write_run_config
+from fedsim.flower.local import GRACE_SECONDS, LocalDeployment, is_listening
+from fedsim.flower.restarts import read_start
+from fedsim.runs import load
+from fedsim.runs.directory import in_use
+
+SERVER_PROGRAMS = {"flower-superexec", "flwr-serverapp"}
+"""The programs that a superlink starts."""
+
+MARK = "FEDSIM_RESUMED"
+"""The environment variable by which :class:`ResumedServer` finds its processes."""
+
+
+def resume_deployment(path: Path, execution: Mapping[str, Any], allow_changes: bool, trust: bool) -> int:
+    """Continue a deployment from its last checkpoint, and return the exit status.
+
+    Args:
+        path: the run directory.
+        execution: new settings of the groups ``checkpoint`` and ``tracker``, by group.
+        allow_changes: continue although code or versions have changed since the start.
+        trust: treat the run as if this user had started it.
+
+    Raises:
+        ConfigError: if the deployment cannot be continued, or still runs.
+        SimulationError: if the run fails.
+    """
+    if execution.get("pool", default_settings("pool")) != default_settings("pool"):
+        raise ConfigError("pool: a deployment trains at its nodes; leave out pool")
+    started, folder = read_start(path, trust)
+    if not started.launch:
+        raise ConfigError(f"{path}: was not started by fedsim deploy; start its app with DeploymentConfig(resume=True)")
+    out = path.absolute()
+    settings = {**started.config, **execution, "out": str(out)}
+    run_config = dataclasses.replace(started, config=settings, resume=True, allow_changes=allow_changes).run_config()
+    with contextlib.chdir(folder):  # commands and settings may have relative paths
+        if "folder" in started.launch:
+            _resume_on_superlink(Path(started.launch["folder"]), run_config, out)
+        else:
+            _reject_running(out)
+            run_locally(started.launch, run_config, out, resume=True)
+    return 0
+
+
+def _resume_on_superlink(folder: Path, run_config: Mapping[str, str], out: Path) -> None:
+    """Continue a deployment whose files are in ``folder``. Its nodes connect again by themselves."""
+    with interruptible(), tempfile.TemporaryDirectory(prefix="fedsim-") as temporary:
+        config_file = Path(temporary, "run.toml")
+        write_run_config(config_file, run_config)
+        superlink, run = read_server_commands(folder, config_file)
+        has_superlink = is_listening(superlink)
+        if not has_superlink:
+            _kill_orphans(superlink.home)
+        _reject_running(out)
+        try:
+            with ResumedServer(Path(temporary)) as server:
+                if not has_superlink:
+                    print(f"superlink (process {server.start_superlink(superlink).popen.pid})", file=sys.stderr)
+                server.run(run, out, resume=True)
+        except Interrupted as interruption:
+            state = "the run continues at its superlink" if has_superlink else "the superlink has been stopped"
+            raise Interrupted(f"{interruption}: {state}", interruption.signal) from None
+    print(load(out).describe())
+
+
+def _reject_running(out: Path) -> None:
+    if in_use(out):
+        raise ConfigError(f"{out}: its server is still running; wait for it, or stop it first")
+
+
+def _kill_orphans(home: Path) -> None:
+    """Kill the server app of a superlink that has ended. It would try to reach it forever, and lock its run."""
+    orphans = [
+        process
+        for process in psutil.process_iter(["cmdline", "environ"])
+        if SERVER_PROGRAMS & {Path(word).name for word in (process.info["cmdline"] or ())[:2]}
+        and Path((process.info["environ"] or {}).get("FLWR_HOME", "/")).resolve() == home.resolve()
+    ]
+    for process in orphans:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.kill()
+    end = time.monotonic() + GRACE_SECONDS
+    for process in orphans:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            while (process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1) and time.monotonic() < end:
+                time.sleep(0.05)
+
+
+class ResumedServer(LocalDeployment):
+    """The processes that ``fedsim resume`` starts. Those that the user has started have the same ``FLWR_HOME``."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder, {MARK: secrets.token_hex(16)})
+
+    @override
+    def _running(self) -> list[psutil.Process]:
+        found = psutil.process_iter(["ppid", "environ"])
+        return [each for each in found if (each.info["environ"] or {}).get(MARK) == self.environment[MARK]]

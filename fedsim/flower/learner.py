@@ -1,0 +1,199 @@
+"""Builds what a node needs to train: the problem with the node's data, the local rules and the trainer."""
+
+from __future__ import annotations
+
+import copy
+import json
+import os
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any
+
+import numpy as np
+import torch
+from flwr.app import Context, RecordDict
+from torch import Tensor
+from typing_extensions import override
+
+from fedsim.client import LocalSGD
+from fedsim.communication import Channel
+from fedsim.configuration.assemble import Assembly
+from fedsim.configuration.choices import default_settings
+from fedsim.configuration.constructors import locate
+from fedsim.core.errors import ConfigError
+from fedsim.core.randomness import Randomness
+from fedsim.data.dataset import Dataset
+from fedsim.data.encoding import Encoding
+from fedsim.data.partitions import LabelTable, Partition
+from fedsim.data.partitions.base import Indices
+from fedsim.flower.messages import (
+    CONFIG_KEY,
+    LOADER_KEY,
+    DataEncoding,
+    DeploymentConfig,
+    MessageError,
+)
+from fedsim.flower.node_data import read_node_data
+from fedsim.problems import Problem
+from fedsim.problems.labelled import LabelledProblem
+from fedsim.problems.supervised import Supervised
+from fedsim.runs.noise_level import choose_noise
+from fedsim.training import TaskInput, Trainer
+from fedsim.training.backend import trainer_for
+
+SERVER_GROUPS = ("compute", "network", "availability", "faults", "pool", "checkpoint", "tracker")
+"""The groups of a configuration that have no effect at a node."""
+
+
+@dataclass(frozen=True)
+class Learner:
+    """The objects that all tasks of a node need."""
+
+    problem: Problem
+    """Data, model and loss."""
+    jobs: Mapping[str, LocalSGD]
+    """The local rules by name. A local rule is what a client computes in one task."""
+    trainer: Trainer
+    randomness: Randomness
+    channel: Channel
+    """Changes an update before it is sent: simulated attacks, privacy noise and compression."""
+
+    def initial_state(self) -> dict[str, Tensor]:
+        """Return the client's state before its first task."""
+        return {
+            name: tensor
+            for rule in self.jobs.values()
+            for name, tensor in rule.initial_state(self.problem.layout).items()
+        }
+
+
+def learner_for(context: Context, client: int, content: RecordDict) -> Learner:
+    """Return the learner of a client, for the configuration in a Flower context and the records of a message."""
+    text, loader = context.run_config.get(CONFIG_KEY), context.run_config.get(LOADER_KEY)
+    encoding = DataEncoding.unpack(content, "encoding").json if "encoding" in content else ""
+    # Without local data, all clients have the same learner. Its key in the cache must not depend on the client.
+    data_owner = (client, tuple(context.node_config.items())) if has_local_data(context) else None
+    return _build_learner(text, loader, data_owner, encoding)
+
+
+def has_local_data(context: Context) -> bool:
+    """Return whether a node trains on data of its own, instead of its part of the configured data."""
+    config = DeploymentConfig.parse(context.run_config)
+    return bool(config.loader or config.settings.node_data) or "data" in context.node_config
+
+
+@lru_cache(maxsize=8)  # for processes that handle many messages, such as the tests
+def _build_learner(
+    text: Any, loader: Any, data_owner: tuple[int, tuple[tuple[str, Any], ...]] | None, encoding: str
+) -> Learner:
+    """Build the learner of a configuration.
+
+    Args:
+        text: the whole configuration as a JSON string.
+        loader: ``package.module:function`` that loads the node's local data; empty or None if there is none.
+        data_owner: the client id of the node, and the node's settings as pairs; None without local data.
+        encoding: the encoding of the server's data as a JSON string; empty if they have none.
+    """
+    config = DeploymentConfig.parse({CONFIG_KEY: text, LOADER_KEY: loader or ""})
+    assembly = _assembly_for_node(config, data_owner is not None)
+    problem, randomness = assembly.problem, Randomness(assembly.seed)
+    if data_owner is not None:
+        client, node_config = data_owner[0], dict(data_owner[1])
+        if config.loader:
+            problem = _with_local_data(problem, config.loader, client, node_config)
+        else:
+            path = str(node_config.get("data", config.settings.node_data.replace("{client}", str(client))))
+            if not (isinstance(problem, Supervised) and encoding):
+                raise ConfigError(f"data={path}: {type(problem).__name__} cannot use a node's files; give a loader")
+            data = read_node_data(path, config.config["data"], _parse_encoding(encoding))
+            problem = problem.with_data(data, OneHolder(client))
+    elif encoding and config.config["initial"] is not None and isinstance(problem, LabelledProblem):
+        problem.given_encoding = _parse_encoding(encoding)  # that of the run from whose model this one starts
+    torch.set_num_threads(1)  # several threads would add numbers in another order, and are slower for small models
+    problem.prepare(assembly.clients, randomness)
+    if data_owner is not None and problem.samples[client] != problem.samples.sum():
+        raise ConfigError(f"loader={config.loader}: all examples of its Problem must belong to client {client}")
+    jobs = copy.deepcopy(dict(assembly.strategy.jobs))
+    for rule in jobs.values():
+        rule.prepare(problem)
+    channel = assembly.channel(problem.layout, randomness)
+    channel.poison(problem)  # a simulated attack may change the examples of its clients
+    if channel.clients_add_noise and channel.accountant is not None:
+        channel.accountant.neighbours = channel.accountant.privacy.neighbours_if(absence_leaves_gap=False)
+        choose_noise(channel.accountant, assembly.strategy, assembly.stop)
+    return Learner(problem, jobs, trainer_for(problem, jobs, randomness), randomness, channel)
+
+
+def _assembly_for_node(config: DeploymentConfig, has_own_data: bool) -> Assembly:
+    """Build the parts of a configuration, without those that only the server uses, which may name its files."""
+    groups = (*SERVER_GROUPS, *(("data", "partition") if has_own_data else ()))
+    path = config.config["data"].get("path")
+    if path is not None and not has_own_data and not os.path.exists(str(path)):
+        raise ConfigError(
+            f"data.path={path}: this node has no such file; give it data of its own, with deployment.node_data=PATH "
+            "or with data in its --node-config"
+        )
+    settings = {**config.config, **{group: default_settings(group) for group in groups}, "out": None, "initial": None}
+    return Assembly(settings, config.choices, strict=False)
+
+
+def _parse_encoding(text: str) -> Encoding:
+    try:
+        return Encoding.from_json(json.loads(text), "the server's encoding")
+    except (ValueError, RecursionError):
+        raise MessageError("'encoding.json' is no JSON") from None
+
+
+def seconds_per_gradient(learner: Learner, client: int) -> float:
+    """Return how long one gradient takes on this node, measured on three steps of plain SGD."""
+    jobs = {"probe": LocalSGD(batch_size=next(iter(learner.jobs.values())).batch_size)}
+    trainer = trainer_for(learner.problem, jobs, learner.randomness)
+    start = learner.problem.initial()
+
+    def train(steps: int) -> None:
+        trainer.train([TaskInput(0, client, 0, "probe", start, {}, {}, lr=0.0, steps=steps)])
+
+    train(steps=1)  # not measured, because the first step includes preparations
+    began = time.perf_counter()
+    train(steps=3)
+    return (time.perf_counter() - began) / 3
+
+
+class OneHolder(Partition):
+    """A partition that gives all examples to one client."""
+
+    def __init__(self, client: int) -> None:
+        self.client = client
+
+    @override
+    def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:
+        return np.full(len(table), self.client, dtype=np.int64)
+
+
+def _with_local_data(problem: Problem, loader: str, client: int, node_config: Mapping[str, Any]) -> Problem:
+    """Return the configured problem with the node's local data, which a user's function loads.
+
+    Args:
+        problem: the configured problem, which defines the model.
+        loader: ``package.module:function``. The function receives ``node_config`` and returns a ``Problem``, or a
+            ``Dataset`` whose training examples are all used by this client.
+        client: the client id of this node.
+        node_config: the settings that the supernode was started with.
+
+    Raises:
+        ConfigError: if there is no such function or its result cannot be used; the message names ``loader``.
+    """
+    module, colon, name = loader.partition(":")
+    if not colon:
+        raise ConfigError(f"loader={loader}: must be package.module:function")
+    data = locate(f"{module}.{name}", "loader")(dict(node_config))
+    if isinstance(data, Problem):
+        return data
+    if not isinstance(data, Dataset):
+        raise ConfigError(f"loader={loader}: returned a {type(data).__name__}, must return a fedsim Dataset or Problem")
+    if not isinstance(problem, Supervised):
+        name = type(problem).__name__
+        raise ConfigError(f"loader={loader}: returned a Dataset, which {name} cannot use; return a Problem")
+    return problem.with_data(data, OneHolder(client))

@@ -1,0 +1,78 @@
+"""Lets nodes repeat the requests whose answers the network has lost.
+
+A supernode sends a request again if it gets no answer. But Flower's superlink has handled the first one already: it
+would reject a second registration, and never hand out the task again. :mod:`fedsim.flower.reply_filter` handles
+repeated uploads.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable
+from functools import partial
+from types import ModuleType
+from typing import Any
+
+LOST_CONNECTION = re.compile(r"timed out|unexpected.eof|eof occurred|bad.record.mac", re.IGNORECASE)
+"""Errors of TLS that a bad network causes, unlike a wrong certificate."""
+
+
+class RepeatedAnswers:
+    """Gives a node the same answer again, until a later request of the node shows that the answer has arrived."""
+
+    def __init__(self) -> None:
+        self._joins: dict[tuple[str, bytes], Any] = {}
+        """The answers to nodes that have not pulled messages since, by kind of request and public key."""
+        self._deliveries: dict[int, Any] = {}
+        """The last answer with a message, by node id."""
+
+    def install(self, fleet: ModuleType) -> None:
+        """Replace functions in Flower's module for the nodes."""
+        for name in ("register_node", "activate_node"):
+            setattr(fleet, name, partial(self._join, name, getattr(fleet, name)))
+        vars(fleet)["pull_messages"] = partial(self._pull_messages, fleet.pull_messages)
+
+    def _join(self, kind: str, original: Callable[..., Any], request: Any, **arguments: Any) -> Any:
+        """Register or activate a node. Flower rejects a node for which it has done so."""
+        key = kind, request.public_key
+        try:
+            self._joins[key] = original(request=request, **arguments)
+        except Exception:
+            if key not in self._joins:
+                raise
+        return self._joins[key]
+
+    def _pull_messages(self, original: Callable[..., Any], request: Any, state: Any, store: Any) -> Any:
+        """Return the next message for a node, or the last one if the node has not received it."""
+        node = request.node.node_id
+        for key, answer in list(self._joins.items()):
+            if answer.node_id == node:
+                self._joins.pop(key, None)
+        response = self._deliveries.pop(node, None)
+        if response is None or not _is_undelivered(response.messages_list[0].metadata, state, store):
+            response = original(request=request, state=state, store=store)
+        if response.messages_list:
+            self._deliveries[node] = response
+        return response
+
+
+def _is_undelivered(head: Any, state: Any, store: Any) -> bool:
+    """Return whether the server of a running run waits for the reply to a message that its node has not confirmed."""
+    # A node confirms a message before it pulls the next one, and Flower then deletes the message's objects.
+    if head.message_id not in store or time.time() >= head.created_at + head.ttl:
+        return False
+    is_running = any(each.status == "running" for each in state.get_run_status({head.run_id}).values())
+    return is_running and head.message_id in state.get_message_ids_from_run_id(head.run_id)
+
+
+def retrying_lost_connections(make_invoker: Callable[[], Any]) -> Callable[[], Any]:
+    """Wrap the function that makes a supernode's rule for retries. Flower's rule exits after any error of TLS."""
+
+    def make() -> Any:
+        invoker = make_invoker()
+        gives_up = invoker.should_giveup
+        invoker.should_giveup = lambda error: not LOST_CONNECTION.search(str(error)) and gives_up(error)
+        return invoker
+
+    return make

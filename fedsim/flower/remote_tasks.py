@@ -1,0 +1,203 @@
+"""The tasks of a deployment, whose times are measured and whose ends the nodes report."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+from typing_extensions import override
+
+from fedsim.client import TensorSpec
+from fedsim.core.event_queue import NS, Phase, to_ns
+from fedsim.federation import Clients
+from fedsim.flower.measured_devices import ConnectedClients, MeasuredSpeeds
+from fedsim.flower.messages import TaskReport
+from fedsim.flower.node_pool import InvalidResult, NodePool, TaskEnd
+from fedsim.simulation import ClientStates
+from fedsim.simulation.engine import Simulation
+from fedsim.simulation.lifecycle import Lifecycle
+from fedsim.simulation.state import State
+from fedsim.simulation.tasks import LiveTask, Status
+from fedsim.training import TaskInput, TaskResult
+
+NOT_YET = 2**62
+"""The time (ns) of a task's later steps while the task is at its node. It is later than any other time."""
+
+
+class RemoteRun(Simulation):
+    """The part of a :class:`~fedsim.flower.deployment.Deployment` that its tasks use."""
+
+    pool: NodePool
+    connections: ConnectedClients
+    speeds: MeasuredSpeeds
+
+    def _update_availability(self) -> None:
+        """Add an event to this instant that determines again which clients are online."""
+        self.queue.add(self.queue.now, Phase.AVAILABILITY, ("availability", None))
+
+
+class RemoteTasks(Lifecycle):
+    """The tasks of a deployment. A task ends when its node replies or disconnects, or has not replied in time.
+
+    In a simulation, :class:`~fedsim.simulation.lifecycle.Lifecycle` computes the end of a task when the task starts.
+    """
+
+    sim: RemoteRun
+
+    def __init__(self, sim: RemoteRun) -> None:
+        super().__init__(sim, sim.evaluation.finish_deferred, NoStates(sim.strategy.jobs, sim.layout))
+        self.uncounted: dict[int, int] = {}
+        """The client of each task that a node gets, by task id, until the privacy accountant has counted its update."""
+
+    @override
+    def dispatch(
+        self, clients: Clients, start: Tensor | None, steps: Any, job: str, tag: Any,
+        transfer: bool, send_start: bool, deadline: float | None,
+    ) -> list[int]:  # fmt: skip
+        # Nodes do not keep models, so the model is always sent.
+        return super().dispatch(clients, start, steps, job, tag, transfer=True, send_start=True, deadline=deadline)
+
+    @override
+    def _transmit(self, task: LiveTask, payload: dict[str, Tensor], start: Tensor) -> dict[str, Tensor]:
+        del self.uncounted[task.id]  # decoding counts the update
+        return self.sim.channel.decode_update(task.client, payload, start, self._untrained.get(task.id))
+
+    @override
+    def _untrained_payload(self, task: TaskInput) -> dict[str, Tensor]:
+        # The server only has the initial state of a client. `receive` drops the result if the node has another.
+        return super()._untrained_payload(dataclasses.replace(task, state=self.client_states.initial))
+
+    @override
+    def _has_uploaded(self, task: LiveTask, up_bytes: int) -> bool:
+        return task.down_bytes > 0  # a node replies to every task that it gets, even if the server no longer waits
+
+    def receive(self, task_end: TaskEnd) -> None:
+        """Add an event to this instant for a task that its node has ended: an update arrives, or the task is lost."""
+        task = self._open.get(task_end.task_id)
+        if task is None or task.status != Status.RUNNING or task.stops_at is not None:
+            return  # the server has stopped this task already
+        sim, now = self.sim, self.sim.queue.now
+        if task_end.result is None:
+            kind = "client code that raised" if task_end.why_lost == "failed" else "lost tasks"
+            sim.warn(f"client {task.client} has lost task {task.id}: {task_end.error_text}", kind)
+            self._stop_and_schedule_loss(task, task_end.why_lost)
+            return
+        self._store(task, task_end.result)
+        if task_end.report is not None and task_end.report.state_changes:
+            self._untrained.pop(task.id, None)
+        self._set_times(task, task_end.report, now)
+        task.end_event = sim.queue.add(now, Phase.ARRIVAL, ("arrive", task), task.client, task.id)
+
+    def _set_times(self, task: LiveTask, report: TaskReport | None, now: int) -> None:
+        """Set the measured times of a task, and update the speed of its client.
+
+        The node reports only how long the training took, because the clocks of two machines may differ. One half of the
+        remaining time counts as download, the other half as upload.
+
+        Args:
+            task: the task.
+            report: the node's report; None if the update failed a check.
+            now: when the update arrived (ns).
+        """
+        sim = self.sim
+        total = now - task.arguments.dispatched_at
+        training = 0 if report is None else min(to_ns(report.seconds), total)
+        task.trains_at = task.arguments.dispatched_at + (total - training) // 2
+        task.uploads_at = task.trains_at + training
+        task.arrives_at = now
+        if report is None:
+            return
+        rule = sim.strategy.jobs[task.arguments.job]
+        if rule.trains_at_dispatch:
+            task.steps = report.steps
+            task.samples = int(rule.examples(np.array([task.steps]), np.array([report.samples]))[0])
+        gradients = report.steps * task.gradients_per_step + task.extra_gradients
+        sim.speeds.measure(task.client, gradients, training / NS, total / NS)
+        if report.pause:
+            sim.connections.pause(task.client, now, report.pause)
+            sim._update_availability()
+
+    def interrupt(self, client: int) -> None:
+        """End the task of a client whose node has disconnected."""
+        task = self.of_client.get(client)
+        # If a task has an `end_event`, its update has arrived, and the task ends in this instant anyway.
+        if task is not None and task.status == Status.RUNNING and task.end_event is None:
+            self._stop_and_schedule_loss(task, "interrupted")
+
+    @override
+    def _why_invalid(self, result: TaskResult, spec: dict[str, TensorSpec]) -> str:
+        return result.reason if isinstance(result, InvalidResult) else super()._why_invalid(result, spec)
+
+    @property
+    def cost_privacy(self) -> bool:
+        """Whether each reply increases epsilon, even if it comes after the end of the run."""
+        channel = self.sim.channel
+        return bool(channel.clients_add_noise and channel.accountant and channel.accountant.privacy.noise_multiplier)
+
+    @override
+    def _start(self, tasks: Sequence[LiveTask]) -> None:
+        sim, accountant = self.sim, self.sim.channel.accountant
+        if self.cost_privacy and accountant is not None:
+            is_over = sim.limits.rounds is not None and sim.round >= sim.limits.rounds
+            if is_over or accountant.is_spent():  # the run ends after this instant, and the replies would cost epsilon
+                return
+        for task in tasks:
+            chosen_by_client = sim.pool.nodes[task.client].next_steps
+            if sim.strategy.clients_choose_steps and chosen_by_client >= 0:
+                task.steps = chosen_by_client
+        # The second argument is for rules with `trains_at_dispatch`: a simulation trains their tasks here, to get the
+        # number of steps. A deployment gets this number with the node's reply, so the function does nothing.
+        self.preparation.prepare(tasks, lambda task: None)
+        for task in tasks:
+            task.status = Status.RUNNING
+            task.trains_at = task.uploads_at = task.arrives_at = NOT_YET
+            self._schedule_deadline(task)
+        sim.pool.hold([task.input for task in tasks if task.input is not None])
+
+    def send(self, before_sending: Callable[[], None]) -> None:
+        """Send the tasks whose nodes are free. If there are any, call ``before_sending`` first."""
+        pool = self.sim.pool
+        tasks = pool.sendable()
+        if not tasks:
+            return
+        self.uncounted |= {task.id: task.client for task in tasks}
+        before_sending()
+        for task in tasks:
+            pool.send(task)
+            if not pool.is_sent(task.id):
+                del self.uncounted[task.id]
+                self._stop_and_schedule_loss(self._open[task.id], "offline")
+
+    def continue_restored(self) -> None:
+        """Hand the running tasks of a checkpoint to the pool again, and end those whose nodes have not come back."""
+        for task in list(self.of_client.values()):
+            if task.client not in self.sim.pool.nodes:
+                self.interrupt(task.client)
+            elif task.input is not None:
+                self.sim.pool.hold([task.input])
+
+    @override
+    def restore(self, snapshot: dict[str, Any], rows: list[Any]) -> None:
+        super().restore(snapshot, rows)
+        self._to_train.clear()  # nodes train them
+
+    @override
+    def _close(self, task: LiveTask, outcome: str, applied_version: int | None = None) -> None:
+        is_uncounted = self.uncounted.pop(task.id, None) is not None
+        if task.status != Status.ARRIVED:
+            task.down_bytes = task.down_bytes if is_uncounted else 0  # otherwise the task was never sent
+        elif is_uncounted:  # observers have also seen an update that fails a check
+            self.sim.channel.count_upload(task.client)
+        super()._close(task, outcome, applied_version)
+        self.sim.pool.record_use(task.id, used=outcome == "applied")
+
+
+class NoStates(ClientStates):
+    """The client states that the server of a deployment has: none, because each node keeps the state of its client."""
+
+    @override
+    def held(self, client: int) -> State:
+        return {}

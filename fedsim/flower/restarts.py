@@ -1,0 +1,177 @@
+"""Writes what a deployment needs to continue after its server was killed, and reads it again.
+
+A simulation that is resumed repeats its work since the checkpoint unseen. A deployment has sent messages meanwhile, so
+two things must be on the disk *before* a message leaves the server:
+
+- the privacy that it spends, in ``checkpoint/releases.json``;
+- a checkpoint, if clients keep a state. The message lets its node replace that state, which cannot be undone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import hmac
+import json
+import logging
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from typing_extensions import override
+
+from fedsim.communication.privacy import Accountant
+from fedsim.core.errors import ConfigError, FedsimError
+from fedsim.core.files import read_json, sync, write
+from fedsim.flower.deployment import Deployment
+from fedsim.flower.messages import DeploymentConfig
+from fedsim.runs.checkpoint import CheckpointSchedule
+from fedsim.runs.directory import RunDirectory
+from fedsim.runs.loading import DEPLOYMENT_FILE
+from fedsim.runs.recorder import Recorder
+from fedsim.runs.trust import sign
+from fedsim.simulation.engine import Simulation
+
+logger = logging.getLogger("fedsim")
+
+RELEASES_FILE = "checkpoint/releases.json"
+"""The counts of the privacy accountant, including the releases since the last checkpoint."""
+
+
+class DeploymentRecorder(Recorder):
+    """A recorder that also saves the model with each checkpoint, the releases, and how the deployment was started.
+
+    Args:
+        started_with: the configuration that the server has got from Flower. The others are those of the base class.
+    """
+
+    directory: RunDirectory
+
+    def __init__(
+        self, directory: RunDirectory | None, config: Mapping[str, Any], identity: Mapping[str, Any],
+        schedule: CheckpointSchedule, started_with: DeploymentConfig,
+    ) -> None:  # fmt: skip
+        super().__init__(directory, config, identity, schedule)
+        self._started_with = started_with
+        self._saved_version = 0
+        self._written_releases = ""
+
+    @override
+    def start(self, sim: Simulation) -> None:
+        assert isinstance(sim, Deployment)
+        super().start(sim)
+        self._attach(sim)
+        text = json.dumps({"folder": os.getcwd(), "run_config": self._started_with.run_config()})
+        with self._disk_errors(sim):
+            self._write(DEPLOYMENT_FILE, json.dumps({"start": text, "signature": sign(text)}))
+
+    @override
+    def resume(self, sim: Simulation) -> None:
+        assert isinstance(sim, Deployment)
+        super().resume(sim)
+        self._saved_version = sim.version
+        accountant = sim.channel.accountant
+        if accountant is not None:
+            _count_recorded_releases(accountant, self.directory.path / RELEASES_FILE)
+            if accountant.is_spent(sim._waiting_clients):
+                sim.stop("privacy budget")
+            if sim.stopped is not None:
+                sim.queue.now += 1  # so that the last evaluation is a new one, with the epsilon of all releases
+        self._attach(sim)
+
+    def _attach(self, sim: Deployment) -> None:
+        def before_sending() -> None:
+            self._write_releases(sim)
+            if sim.pool.has_states and self._can_resume:
+                self.save(sim)
+
+        sim.before_sending, sim.after_publishing = before_sending, lambda: self._write_releases(sim)
+        self._write_releases(sim)
+
+    def _write_releases(self, sim: Deployment) -> None:
+        """Write the counts of the accountant. If clients add the noise, each task at a node counts as its update."""
+        accountant = sim.channel.accountant
+        if accountant is None:
+            return
+        at_nodes = list(sim.tasks.uncounted.values()) if sim.channel.clients_add_noise else []
+        costs = accountant.costs + np.bincount(np.array(at_nodes, dtype=np.int64), minlength=sim.clients)
+        text = json.dumps({"releases": accountant.releases + len(at_nodes), "costs": costs.tolist()})
+        if text != self._written_releases:
+            with self._disk_errors(sim):
+                self._write(RELEASES_FILE, text)
+            self._written_releases = text
+
+    def _write(self, name: str, text: str) -> None:
+        path = self.directory.path / name
+        write(path, [text.encode()], wait=True)
+        sync(path.parent)
+
+    @override
+    def on_instant(self, sim: Simulation) -> None:
+        super().on_instant(sim)
+        if sim.version and not self._saved_version:  # the first step may have taken hours
+            self.save(sim)
+
+    @override
+    def save(self, sim: Simulation) -> bool:
+        can_resume = super().save(sim)
+        self._saved_version = sim.version
+        with self._disk_errors(sim):
+            self._models.write_current()
+        return can_resume
+
+    @override
+    def fail(self, sim: Simulation, error: BaseException) -> None:
+        self._can_resume = False  # so that the model is written; the checkpoints stay
+        super().fail(sim, error)
+
+
+def _count_recorded_releases(accountant: Accountant, path: Path) -> None:
+    """Raise the counts of a restored accountant to those in the file of releases.
+
+    Raises:
+        FedsimError: if the file cannot be read.
+    """
+    try:
+        recorded = read_json(path)
+        releases, costs = int(recorded["releases"]), np.array(recorded["costs"], dtype=np.float64)
+        if costs.shape != accountant.costs.shape or not np.isfinite(costs).all():
+            raise ValueError
+    except (OSError, ValueError, LookupError, TypeError):
+        raise FedsimError(f"{path}: is missing or damaged, so the privacy that was spent is unknown") from None
+    if releases <= accountant.releases:
+        return
+    added, accountant.releases = releases - accountant.releases, releases
+    accountant.costs = np.maximum(accountant.costs, costs)
+    logger.warning("privacy: %d releases after the checkpoint count, too; epsilon is %.4g", added, accountant.epsilon())
+    privacy = accountant.privacy
+    if privacy.epsilon is not None:  # the noise was chosen for a run that repeats no round
+        accountant.privacy = dataclasses.replace(privacy, budget=min(privacy.budget or np.inf, privacy.epsilon))
+
+
+def read_start(path: Path, trust: bool) -> tuple[DeploymentConfig, Path]:
+    """Return the configuration with which the deployment in a run directory was started, and the server's folder.
+
+    Args:
+        path: the run directory.
+        trust: accept a deployment that this user has not started. Its configuration names code and programs to run.
+
+    Raises:
+        ConfigError: if the record is damaged or not trusted, or if the folder is gone.
+    """
+    try:
+        record = read_json(path / DEPLOYMENT_FILE)
+        start, signature = json.loads(record["start"]), str(record["signature"])
+        config, folder = DeploymentConfig.parse(dict(start["run_config"])), Path(start["folder"])
+    except (OSError, ValueError, LookupError, TypeError):
+        raise ConfigError(f"{path / DEPLOYMENT_FILE}: is damaged; start a new deployment with initial=FILE") from None
+    try:
+        with contextlib.chdir(folder):  # signatures are made for a folder
+            is_own = bool(signature) and hmac.compare_digest(sign(record["start"]).encode(), signature.encode())
+    except (OSError, ValueError):
+        raise ConfigError(f"{path}: was started in {folder}, which this machine does not have") from None
+    if not (is_own or trust):
+        raise ConfigError(f"{path}: was deployed by another user; read {DEPLOYMENT_FILE} there, then add --trust")
+    return config, folder
