@@ -382,9 +382,12 @@ RULES: dict[str, tuple[Conflict, ...]] = {
             "deploy another strategy with privacy=gaussian",
         ),
         Conflict(
+            lambda run: run.has_private_parameters,
+            "problem.private: clients have private parameters, whose evaluation needs a simulation: fedsim run",
+        ),
+        Conflict(
             lambda run: run.has_private_items,
-            "problem.private, problem.buffers=local: clients have personal models, whose evaluation needs a "
-            "simulation: fedsim run",
+            "problem.buffers=local: clients have their own statistics, whose evaluation needs a simulation: fedsim run",
         ),
         Conflict(
             lambda run: run.saves_personal_models,
