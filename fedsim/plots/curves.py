@@ -32,6 +32,7 @@ from fedsim.plots.style import (
     axes_for,
     figure_of,
     format_axes,
+    format_logarithmic_ticks,
     literal,
     new_figure,
 )
@@ -127,6 +128,7 @@ def draw_curves(ax: Axes, groups: Groups, x: XAxis, metric: str | None, options:
     ax.set_ylabel(literal(f"{metric.replace('_', ' ')}{remark}"), fontsize=FONT)
     format_axes(ax)
     set_limits(ax, options)
+    format_logarithmic_ticks(ax)
     return band_name(groups, band)
 
 
@@ -316,7 +318,8 @@ def _set_y_limits(ax: Axes, metric: str, means: Floats, logarithmic: bool) -> No
         ax.set_yscale("log", nonpositive="mask")
         finite = finite[finite > 0]
         if finite.size:
-            ax.set_ylim(float(finite.min()) / 2, float(finite.max()) * 2)
+            factor = min(2.0, max(1.05, float(finite.max() / finite.min()) ** 0.1))
+            ax.set_ylim(float(finite.min()) / factor, float(finite.max()) * factor)
     elif "accuracy" in metric and finite.size and 0 <= finite.min() <= finite.max() <= 1:
         margin = 0.06 * max(float(np.ptp(finite)), 0.05)
         ax.set_ylim(max(0.0, float(finite.min()) - margin), min(1.02, float(finite.max()) + margin))

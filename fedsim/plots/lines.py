@@ -71,7 +71,7 @@ def group_lines(groups: Groups) -> dict[str, Line2D]:
             [], [], label=artist_label(shown_label(label, runs)), color=colour,
             linestyle=(0, dashes) if dashes else "-",
             linewidth=1.1 if label in style_of else 0.9, dash_capstyle="butt", zorder=3,
-            marker=marker if len(compared) > 1 else "none",
+            marker=marker if 1 < len(compared) <= 2 * len(METHOD_STYLES) else "none",
             markersize=5 if marker in "PX*<>^vp" else 4, markeredgecolor="white", markeredgewidth=0.3,
         )  # fmt: skip
     return lines

@@ -56,7 +56,9 @@ def shown_label(label: str, runs: Sequence[Run]) -> str:
     name, comma, settings = label.partition(", ")
     if not name or name != strategy_name(runs[0]):
         return label
-    proper, class_name = method_name(name), _class_name(runs[0])
+    # A user's strategy may have the name of one of fedsim's.
+    is_own = not str(runs[0].setting("strategy._target_")).startswith("fedsim.")
+    proper, class_name = name if is_own else method_name(name), _class_name(runs[0])
     return (class_name if proper == name == class_name.lower() else proper) + comma + settings
 
 

@@ -18,7 +18,7 @@ from matplotlib.font_manager import FontProperties
 from matplotlib.layout_engine import ConstrainedLayoutEngine
 from matplotlib.lines import Line2D
 from matplotlib.textpath import TextToPath
-from matplotlib.ticker import AutoMinorLocator, MaxNLocator, ScalarFormatter
+from matplotlib.ticker import AutoMinorLocator, LogLocator, MaxNLocator, NullFormatter, ScalarFormatter
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.outputs import output
@@ -177,6 +177,16 @@ def format_axes(ax: Axes, *, from_zero: bool = True) -> None:
     if ax.get_yscale() == "linear":
         ax.yaxis.set_major_locator(MaxNLocator(8, steps=ROUND_STEPS))
         ax.yaxis.set_minor_locator(AutoMinorLocator(2))
+
+
+def format_logarithmic_ticks(ax: Axes) -> None:
+    """Label logarithmic axes that span few decades with plain numbers. The default labels would overlap there."""
+    for axis in (ax.xaxis, ax.yaxis):
+        low, high = sorted(axis.get_view_interval())
+        if axis.get_scale() == "log" and high < 200 * low:
+            axis.set_major_locator(LogLocator(subs=(1, 2, 5)) if high > 6 * low else MaxNLocator(5, steps=ROUND_STEPS))
+            axis.set_major_formatter("{x:g}")
+            axis.set_minor_formatter(NullFormatter())
 
 
 def format_frame(ax: Axes) -> None:

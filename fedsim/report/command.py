@@ -7,20 +7,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Unpack
 
-from matplotlib.figure import Figure
-
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
 from fedsim.core.outputs import check_outputs
 from fedsim.plots.options import CurveOptions, check_options
-from fedsim.report.best import keep_best
-from fedsim.report.choice import choice_table, criterion_for
-from fedsim.report.comparison import Comparison, Target
-from fedsim.report.result import FORMATS, Report, file_names, make_report
+from fedsim.report.result import FORMATS, file_names, make_report
 from fedsim.report.terminal import printable
 from fedsim.runs import print_warning
 from fedsim.runs.groups import Groups, Labels, as_groups, common_folder, prefer_finished
-from fedsim.runs.loading import Warn
 
 
 def main(
@@ -78,6 +72,9 @@ def main(
     groups: Groups = as_groups(directories, warn)
     tried = []
     if best:
+        from fedsim.report.best import keep_best  # imports torch, which takes seconds
+        from fedsim.report.choice import choice_table, criterion_for
+
         runs = [run for each in prefer_finished(groups).values() for run in each]
         level = target[0] if isinstance(target, Sequence) else target
         criterion = criterion_for(runs, by or "final", metric, better, level, warn)
@@ -98,18 +95,6 @@ def main(
     # With the formats for other programs, standard output contains only the tables.
     print(printable(message), file=sys.stdout if format == "rich" else sys.stderr)
     return 0
-
-
-def _targets(
-    groups: Groups, metric: str | None, levels: Sequence[float], better: str | None, warn: Warn
-) -> list[Target]:
-    return list(
-        make_report(groups, target=levels, metric=metric, better=better, warn=lambda _: None).comparison.targets
-    )
-
-
-def _overview(comparison: Comparison, warn: Warn) -> Figure:
-    return Report(comparison).figure()
 
 
 def parse_levels(texts: Sequence[str] | None) -> list[float] | None:

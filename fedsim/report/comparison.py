@@ -19,16 +19,17 @@ from typing import NamedTuple
 import numpy as np
 
 from fedsim.core.checks import check_accuracy, check_choice, check_int, check_number, suggest
+from fedsim.core.directions import DIRECTIONS, assume_direction, direction
 from fedsim.core.errors import ConfigError
+from fedsim.core.explosion import explosion
 from fedsim.core.log import METRIC_COLUMNS
-from fedsim.problems.directions import DIRECTIONS, assume_direction, direction
 from fedsim.runs import Run, main_metric, print_warning
 from fedsim.runs.groups import Groups, Interval, distinctions, over_seeds, without_references
 from fedsim.runs.guarantee import Guarantee, guarantee_of
 from fedsim.runs.loading import Warn
+from fedsim.runs.origins import named_groups
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats
-from fedsim.simulation.divergence import explosion
 
 # ---- targets -------------------------------------------------------------------------------------------
 
@@ -89,7 +90,8 @@ def choose_target(
         check_choice("better", better, DIRECTIONS)
     all_runs = [run for runs in groups.values() for run in runs]
     runs = [run for run in all_runs if run.evaluated] or all_runs
-    common = [str(name) for name in runs[0].history.columns if all(run.has_metric(str(name)) for run in runs)]
+    in_all = set.intersection(*(set(_metrics_of(run)) for run in runs))
+    common = [name for name in _metrics_of(runs[0]) if name in in_all]
     if metric is not None and metric not in common:
         # The baseline of an attack may have no attack at all, and then no target class with which to measure it.
         if metric != "backdoor" or not any(run.has_metric(metric) for run in runs):
@@ -190,15 +192,22 @@ def _has_diverged(run: Run, column: str) -> bool:
     return not np.isfinite(ends).all() or ends[0] < _initial_value(run, column) or how_diverged(run) is not None
 
 
+def _metrics_of(run: Run) -> dict[str, Floats]:
+    """Return the numeric columns of a run's history that have a value. One call of pandas for each would be slow."""
+    numbers = run.history.select_dtypes("number")
+    columns = zip(map(str, numbers.columns), numbers.to_numpy(dtype=np.float64).T, strict=True)
+    return {name: values for name, values in columns if not np.isnan(values).all()}
+
+
 def how_diverged(run: Run) -> str | None:
     """Return a text that says how the loss of a run has exploded; None if it has not."""
     last = run.summary.get("metrics")
     metrics = {}
-    for name in map(str, run.history.columns):
-        if name not in METRIC_COLUMNS and run.has_metric(name):
+    for name, values in _metrics_of(run).items():
+        if name not in METRIC_COLUMNS:
             # In the table, NaN also stands for an evaluation without this metric. The summary tells the two apart.
             ends_non_finite = isinstance(last, dict) and last.get(name, 0) is None
-            metrics[name] = [*run.history[name].dropna(), *([math.nan] if ends_non_finite else [])]
+            metrics[name] = [*values[~np.isnan(values)], *([math.nan] if ends_non_finite else [])]
     return explosion(metrics, run.outcomes, _stated_directions(run))
 
 
@@ -389,7 +398,7 @@ def find_baselines(groups: Groups, name: str, warn: Warn = print_warning) -> dic
     Raises:
         ConfigError: if no group has this name, or a group would have several baselines.
     """
-    matches = _matching_baselines(groups, name)
+    matches = _matching_baselines(groups, name, warn)
     others = [label for label in groups if matches.get(label) != label]  # groups that are no baseline
     baseline_of = {label: matches[label] for label in others if label in matches}
     for label in others:
@@ -403,7 +412,7 @@ def find_baselines(groups: Groups, name: str, warn: Warn = print_warning) -> dic
     return baseline_of
 
 
-def _matching_baselines(groups: Groups, name: str) -> dict[str, str]:
+def _matching_baselines(groups: Groups, name: str, warn: Warn) -> dict[str, str]:
     """Return the label of the baseline for each group that has one. A group that is a baseline has its own label.
 
     Arguments and errors are those of :func:`find_baselines`.
@@ -416,7 +425,8 @@ def _matching_baselines(groups: Groups, name: str) -> dict[str, str]:
         strategies = [values["strategy"] for values in settings.values() if "strategy" in values]
         known = dict.fromkeys([*groups, *strategies])
         raise ConfigError(f"baseline={name}: no such group, {suggest(name, known)}")
-    matches: dict[str, str] = {}
+    # A reference has its own budget, which is no other condition.
+    matches = {label: baselines[0] for label in groups if len(baselines) == 1 and is_reference(groups[label][0].config)}
     for ignored in (("strategy",), METHOD_SETTINGS):
         conditions = {
             label: frozenset(item for item in values.items() if item[0].partition(".")[0] not in ignored)
@@ -431,7 +441,10 @@ def _matching_baselines(groups: Groups, name: str) -> dict[str, str]:
                 raise ConfigError(f"baseline={name}: fits several groups ({'; '.join(fitting)}), give the label of one")
             if len(fitting) == 1:
                 matches.setdefault(label, fitting[0])
-    return dict.fromkeys(groups, baselines[0]) if len(baselines) == 1 else matches
+    if len(baselines) == 1 and (unlike := [label for label in groups if label not in matches]):
+        warn(f"{named_groups(unlike)}: paired with {baselines[0]}, although more than the method differs")
+        return dict.fromkeys(groups, baselines[0])
+    return matches
 
 
 @dataclass(frozen=True, repr=False)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from fedsim.plots.names import method_name, method_of
+from fedsim.plots.names import shown_label
 from fedsim.report.tables import NONE, TextTable
 from fedsim.runs import Run
 from fedsim.runs.compared_settings import settings_of, short_name
-from fedsim.runs.groups import Groups, distinctions, without_references
+from fedsim.runs.groups import Groups, distinctions, strategy_name, without_references
 from fedsim.runs.labels import is_within, unused_keys
 from fedsim.runs.limits import LIMITS
 
@@ -33,7 +33,7 @@ def methods_table(groups: Groups) -> TextTable:
             f"{key}={text}" for key, text in own.items() if key.removeprefix("stop.") not in ("strategy", *LIMITS)
         ]
         seeds = ", ".join(str(run.seed) for run in runs)
-        row = [label, method_name(method_of(runs[0])), seeds, budget, ", ".join(endings), ", ".join(settings)]
+        row = [label, shown_label(strategy_name(runs[0]), runs), seeds, budget, ", ".join(endings), ", ".join(settings)]
         rows.append([text or NONE for text in row])
     return TextTable("methods", ["group", "method", "seeds", "limits", "stopped by", "own settings"], rows)
 
@@ -43,9 +43,10 @@ def shared_table(groups: Groups) -> TextTable:
     first, *others = (_description(runs[0]) for runs in without_references(groups).values())
     rows = []
     for part, (name, settings) in first.items():
-        if all(part in each and each[part][0] == name for each in others):
+        if all(part in each for each in others):
+            names = dict.fromkeys([name, *(each[part][0] for each in others)])
             shared = [text for text in settings if all(text in each[part][1] for each in others)]
-            rows.append([part, name, ", ".join(shared)])
+            rows += [[part, " or ".join(names), ", ".join(shared)]] if shared or len(names) == 1 else []
     return TextTable("shared by all groups", ["part", "choice", "settings"], rows)
 
 

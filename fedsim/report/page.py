@@ -69,7 +69,7 @@ def as_page(
     groups = comparison.groups
     runs = sum(map(len, groups.values()))
     count = f"{runs} run{'s' if runs > 1 else ''} in {len(groups)} group{'s' if len(groups) > 1 else ''}"
-    title = " · ".join(groups) if len(groups) <= 4 else f"{len(groups)} groups"  # labels can be long
+    title = " · ".join(groups) if len(groups) <= 4 else f"{comparison.target.metric} of {len(groups)} groups"
     body = [f"<h1>{escape(title)}</h1>", f'<p class="quiet">{count}; fedsim {escape(__version__)}</p>']
     body += ["<h2>What was run</h2>", *(f"<p>{escape(note)}</p>" for note in notes)]
     for table in (methods_table(groups), shared_table(groups)):
@@ -77,9 +77,8 @@ def as_page(
     if warnings:
         items = "".join(f"<li>{escape(line)}</li>" for line in warnings)
         body += ["<h2>Warnings</h2>", f'<ul class="warnings">{items}</ul>']
-    body += ["<h2>Results</h2>", *_html_tables(tables)]
-    body += ["<h2>Figures</h2>", _html_figure(overview, comparison.target.metric)]
-    body += _other_figures(comparison, options or {})
+    body += ["<h2>Results</h2>", _html_figure(overview, comparison.target.metric), *_html_tables(tables)]
+    body += ["<h2>Figures</h2>", *_other_figures(comparison, options or {})]
     body += ["<h2>Settings that differ between groups</h2>", _settings_table(groups)]
     body += ["<h2>Runs</h2>", _runs_table(groups)]
     head = f'<meta charset="utf-8"><title>fedsim report: {escape(title)}</title><style>{STYLE}</style>'

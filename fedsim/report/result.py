@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import csv
 import io
 import os
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Unpack
 
@@ -21,7 +23,7 @@ from fedsim.plots.names import shown_label
 from fedsim.plots.style import save
 from fedsim.report.caveats import divergence_warnings, run_warnings
 from fedsim.report.comparison import Comparison, check_level, choose_target, compare, find_baselines, unequal_conditions
-from fedsim.report.formats import as_csv, as_markdown
+from fedsim.report.formats import TEXT_COLUMNS, as_csv, as_markdown
 from fedsim.report.latex import as_latex
 from fedsim.report.page import as_cell, as_page
 from fedsim.report.tables import TextTable, text_tables
@@ -47,7 +49,7 @@ class Report:
     extra_tables: Sequence[TextTable] = ()
     """Tables that follow those of the comparison."""
 
-    @property
+    @cached_property
     def tables(self) -> list[TextTable]:
         """The tables as texts."""
         return [*text_tables(self.comparison), *self.extra_tables]
@@ -57,11 +59,11 @@ class Report:
         """The numbers with the columns of ``report.csv``."""
         import pandas as pd
 
-        text = as_csv(self.comparison, for_spreadsheets=False)
-        texts = {"group": str, "baseline": str}  # a label such as 0.1 or NA stays text
-        return pd.read_csv(
-            io.StringIO(text), dtype=texts, keep_default_na=False, na_values=[""], float_precision="round_trip"
-        )
+        table = pd.DataFrame(csv.DictReader(io.StringIO(as_csv(self.comparison, for_spreadsheets=False))))
+        for name in table.columns.difference([*TEXT_COLUMNS, "target_chosen_from_data"]):
+            # Python reads every digit of a number, unlike the parser of pandas.
+            table[name] = [int(text) if text.isdigit() else float(text or "nan") for text in table[name]]
+        return table
 
     def figure(self, x: Sequence[XAxis] = ("time", "bytes"), **options: Unpack[CurveOptions]) -> Figure:
         """Return the metric against each of ``x``, with lines at the targets; see :func:`fedsim.plots.overview`."""
@@ -115,6 +117,7 @@ class Report:
         check_outputs(folder, file_names(html, latex), overwrite)
         figure = self.figure(x, **options)
         save(figure, folder, "report.png")
+        figure.set_layout_engine("none")  # keeps the layout, which takes half of the time of a drawing
         save(figure, folder, "report.pdf")
         texts = {"csv": self.text("csv"), "md": self.text("markdown")} | ({"tex": self.text("latex")} if latex else {})
         if html:

@@ -110,7 +110,7 @@ def _totals_table(comparison: Comparison) -> TextTable:
             _count(total.server_steps),
             _count(total.updates),
             _megabytes(total.bytes),
-            ", ".join(f"{mean:g} {outcome}" for outcome, mean in total.outcomes.items()) or NONE,
+            ", ".join(f"{round(mean, 1):g} {outcome}" for outcome, mean in total.outcomes.items()) or NONE,
             total.weighting or NONE,
         ]
         for label, total in comparison.totals.items()

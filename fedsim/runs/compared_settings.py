@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from fedsim.core.checks import parse_scalar
 from fedsim.legacy.stored import with_file_hashes
 from fedsim.runs.added_settings import Completer
+from fedsim.runs.parts import sections
 from fedsim.runs.python_models import WEIGHTS, model_settings
 from fedsim.runs.results import EXECUTION_KEYS, Run, preset_values
 
@@ -78,7 +79,7 @@ def comparable_settings(runs: Sequence[Run], all_runs: Iterable[Run] | None = No
         runs: the runs to compare.
         all_runs: all runs of the report, if ``runs`` has only one of each group.
     """
-    complete = Completer((run.config, run.manifest) for run in runs)
+    complete = Completer({_kind_of_run(run): (run.config, run.manifest) for run in runs}.values())
     stored = [(complete(run.config, run.manifest), run.manifest) for run in runs]
     settings = [
         settings_of(replace(run, manifest=with_file_hashes(each, stored)), each[0])
@@ -91,6 +92,14 @@ def comparable_settings(runs: Sequence[Run], all_runs: Iterable[Run] | None = No
             each.values[key], each.texts[key] = value, text
     _remove_copies_of_seed(runs, settings)
     return settings
+
+
+def _kind_of_run(run: Run) -> object:
+    """Return a value that is equal for runs from which older runs would get the same settings."""
+    if run.manifest.get("computed"):  # these attributes of objects depend on the other settings
+        return run
+    classes = [(key, section.get("_target_"), *section) for key, section in sections(run.config)]
+    return repr((classes, run.manifest.get("implied")))
 
 
 def _remove_copies_of_seed(runs: Sequence[Run], settings: Sequence[ComparedSettings]) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError, one_line
-from fedsim.runs.compared_settings import DATA_HASH, ComparedSettings, settings_of, short_name
+from fedsim.runs.compared_settings import DATA_HASH, UNSET, ComparedSettings, settings_of, short_name
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Run
 
@@ -32,10 +32,10 @@ def automatic_labels(groups: Sequence[Sequence[Run]], settings: Sequence[Compare
     labels, counts = [], Counter[str]()
     for (run, *_), own, distinguishing in zip(groups, settings, distinguishing_settings(groups, settings), strict=True):
         name = distinguishing.pop("strategy", "")
-        if not name and not distinguishing:  # as for a single group
+        if not name and set(distinguishing.values()) <= {UNSET}:  # as for a single group
             name = strategy_name(run)
         named = own.changed_from_preset() | distinguishing
-        texts = [f"{key.removeprefix('strategy.')}={text}" for key, text in named.items()]
+        texts = [f"{key.removeprefix('strategy.')}={text}" for key, text in named.items() if text != UNSET]
         label = one_line(", ".join([name, *texts] if name else texts) or "all runs")
         if not run.finished:
             label += f", seed {run.seed} (unfinished)"

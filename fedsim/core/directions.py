@@ -1,0 +1,155 @@
+"""Decides whether larger or smaller values of a metric are better, for targets, reports, searches and ``_worst``.
+
+:func:`direction` uses what the user has stated (``problem.better``), and otherwise the words in the metric's name. If
+neither decides, code that needs a direction calls :func:`assume_direction`, which warns.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+from fedsim.core.checks import check_choice, suggest
+from fedsim.core.errors import ConfigError
+
+DIRECTIONS = ("larger", "smaller")
+"""The values that say which values of a metric are better."""
+
+RISING = {"accuracy", "acc", "auc", "auroc", "dice", "f1", "iou", "precision", "r2", "recall", "score", "top1", "top5"}
+"""Words in the names of metrics that are better if they are larger."""
+
+FALLING = {"brier", "distance", "err", "error", "errors", "loss", "mae", "mse", "nll", "perplexity", "rmse"}
+"""Words in the names of metrics that are better if they are smaller."""
+
+_WEAK = {"score", "top1", "top5"}
+"""Words of ``RISING`` that only count if there is no other known word: ``top1_error`` and ``mse_score`` fall."""
+
+_MODIFIERS = {
+    "neg", "negated", "negative", "minus", "inv", "inverse", "not", "drop", "gap", "diff", "difference", "decrease",
+    "reduction", "gain", "improvement", "variance", "deviation", "spread", "disparity", "to", "free", "no", "non",
+    "without",
+}  # fmt: skip
+"""Words that may reverse the other words of a name, as in ``neg_mse``, ``accuracy_drop`` or ``rounds_to_accuracy``."""
+
+_CONDITIONS = {"at", "on", "of", "for", "in", "with", "under", "per"}
+"""The words after one of these may name another quantity, as in ``recall_at_low_error``."""
+
+_OWN_COLUMNS = {
+    "round": "larger", "reward": "larger", "backdoor": "smaller", "consensus": "smaller", "epsilon": "smaller",
+    "gap": "smaller", "residual": "smaller",
+}  # fmt: skip
+"""Directions of the columns of fedsim whose names have none of these words."""
+
+_PREFIXES = re.compile(r"^(?:(?:own|client|nodes|average|model_\d+|val)_)+")
+"""The beginning of a column that says on which models and examples a metric is computed."""
+
+
+def direction(column: str, stated: Mapping[str, str] | None = None) -> str | None:
+    """Return ``"larger"`` or ``"smaller"``, the better values of a column of ``metrics``; None if this is unknown.
+
+    Args:
+        column: name of a metric, or of a column that is derived from it, such as ``client_val_NAME_worst``.
+        stated: directions by metric, see :attr:`fedsim.Problem.metric_directions`. They override the words of the name.
+    """
+    stated = stated or {}
+    metric = _PREFIXES.sub("", column).removesuffix("_worst")
+    for name in (column, column.removeprefix("val_"), metric):
+        if name in stated:
+            return stated[name]
+    if metric.endswith("_std"):
+        return "smaller"
+    return _OWN_COLUMNS.get(metric) or _direction_of_words(_words(metric))
+
+
+def _direction_of_words(words: list[str]) -> str | None:
+    if _MODIFIERS.intersection(words):
+        return None
+    rises, falls = (not known.isdisjoint(words) for known in (RISING - _WEAK, FALLING))
+    if rises and falls:  # dice_loss is a loss, but the other mixtures can mean either
+        return "smaller" if words[-1] in FALLING and _CONDITIONS.isdisjoint(words) else None
+    if falls:
+        return "smaller"
+    # A weak word beside an unknown one says little: top1_miss, anomaly_score.
+    return "larger" if rises or (not _WEAK.isdisjoint(words) and words[-1] in _WEAK) else None
+
+
+def _words(metric: str) -> list[str]:
+    return re.split("[^a-z0-9]+", metric.lower())
+
+
+def has_known_word(column: str) -> bool:
+    """Whether the name of a metric has a word of ``RISING`` or ``FALLING``, on which an assumption can be based."""
+    return not (RISING | FALLING).isdisjoint(_words(column))
+
+
+def is_error(column: str) -> bool:
+    """Whether a metric is a loss or an error according to its name."""
+    return direction(column) == "smaller" and not FALLING.isdisjoint(_words(column))
+
+
+def assume_direction(
+    column: str, stated: Mapping[str, str] | None, warn: Callable[[str], None] | None, remedy: str | None = None
+) -> str:
+    """Return the :func:`direction` of a column. If it is unknown, warn and return the more likely one.
+
+    Args:
+        column: name of the column.
+        stated: directions by metric.
+        warn: receives the warning; None if the caller warns when the result is used.
+        remedy: how the user states the direction; default: by the setting ``problem.better``.
+    """
+    known = direction(column, stated)
+    if known is not None:
+        return known
+    assumed = "smaller" if RISING.isdisjoint(_words(column)) else "larger"
+    if warn is not None:
+        metric = _PREFIXES.sub("", column)
+        remedy = remedy or how_to_state(metric)
+        warn(f"metric {metric}: {assumed} values are assumed to be better, its name does not tell; {remedy}")
+    return assumed
+
+
+def how_to_state(metric: str) -> str:
+    """Return the end of a message, with the setting that states the direction of a metric."""
+    return f"set 'problem.better={{{metric}: larger}}' or smaller"
+
+
+def check_better(better: Any, metrics: Collection[str] | None = None) -> dict[str, str]:
+    """Return the directions by metric for the setting ``better``.
+
+    Args:
+        better: directions by metric, a direction for the first of ``metrics``, or None.
+        metrics: the names of the metrics; None if any name is allowed.
+
+    Raises:
+        ConfigError: for an unknown metric or direction.
+    """
+    if better is None:
+        return {}
+    if isinstance(better, str) and metrics:
+        return {next(iter(metrics)): check_choice("better", better, DIRECTIONS)}
+    if not isinstance(better, Mapping):
+        raise ConfigError(f"better={better}: must be larger or smaller for each metric, such as {{kappa: larger}}")
+    for name in better:
+        if metrics is not None and name not in metrics:
+            raise ConfigError(f"better={name}: is not one of the metrics, {suggest(name, metrics)}")
+    return {str(name): check_choice(f"better.{name}", each, DIRECTIONS) for name, each in better.items()}
+
+
+def direction_of_target(target_metric: tuple[str, str] | None) -> dict[str, str]:
+    """Return the direction that a :attr:`fedsim.Problem.target_metric` states, by metric."""
+    if target_metric is None:
+        return {}
+    column, side = target_metric
+    return {column.removeprefix("val_"): "larger" if side == "above" else "smaller"}
+
+
+def is_rising(metric: str) -> bool:
+    """Whether larger values of a metric are better, according to its name."""
+    return direction(metric) == "larger"
+
+
+def is_unclear(metric: str) -> bool:
+    """Whether the name of a metric does not tell if larger or smaller values are better."""
+    return direction(metric) is None
