@@ -1,2 +1,2 @@
-# Your own table in a CSV or parquet file: a row per example, a column for the label, maybe one for the client
+# Your own table in CSV, Excel or parquet files: a row per example, a column for the label, maybe one for the client
 _target_: fedsim.data.files.TableFile

@@ -543,7 +543,8 @@ class Dataset:
         array_columns = [each for each in features if np.ndim(train[0][each])]
         if not array_columns:
             frames = [part.to_pandas() for part in parts]
-            return cls.from_frame(frames[0], label, *frames[1:], client=client, features=features, **options)
+            chosen = features if are_chosen else None  # then row numbers are left out
+            return cls.from_frame(frames[0], label, *frames[1:], client=client, features=chosen, **options)
         if len(array_columns) == 1 < len(features) and not are_chosen:  # the others are usually ids or texts
             raise ConfigError(
                 f"{name}: column {array_columns[0]} holds images or lists; to pass other columns to the model, too, "

@@ -18,7 +18,7 @@ from fedsim.data.summary import listed
 from fedsim.data.tables.oddities import check_rows
 from fedsim.data.tables.settings import ColumnRoles, as_list
 from fedsim.data.tables.table import Table
-from fedsim.data.tables.targets import check_classes, identifiers, label_columns, labelled_rows, plain_labels
+from fedsim.data.tables.targets import check_classes, identifiers, keep_labelled_rows, label_columns, plain_labels
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -35,9 +35,9 @@ def text_dataset(
         ConfigError: if a column does not exist, or has missing values.
     """
     labels = _label_columns(tables[0], roles.label, targets)
-    tables = [labelled_rows(each, labels, roles, targets) for each in tables]
     train, parts = tables[0], []
     for table in tables:
+        keep_labelled_rows(table, labels, roles, targets)
         check_rows(table)
         examples: list[dict[str, Any]] = text_examples(table, as_list(text))
         for example, label in zip(examples, _labels(table, labels, roles, targets), strict=False):

@@ -63,7 +63,7 @@ def test_row_numbers_are_no_feature(header: str, number: Callable[[int], Any]) -
 REJECTED: dict[str, tuple[Callable[[], str], str]] = {
     "units": (lambda: cells(lambda at: f"{50 + at} kg"), "column a has texts for numbers, such as '50 kg'"),
     "a word": (lambda: cells(lambda at: "unknown" if at == 3 else at), r"'data.missing=\[unknown\]'.* row 5"),
-    "a gap": (lambda: cells(lambda at: "?" if at % 5 else at), "24 missing values.* row 3.* data.fill=median"),
+    "a gap": (lambda: cells(lambda at: "?" if at % 2 else at), "15 missing values.* row 3.* data.fill=median"),
     "thousands or decimals": (lambda: cells(lambda at: f'"1,{100 + at}"'), "set data.decimal=comma or"),
     "day or month": (lambda: cells(lambda at: f"0{at % 9 + 1}/02/2024"), "'01/02/2024' in row 2.* data.day_first"),
     "no date": (lambda: cells(lambda at: f"2023-02-{at + 1:02}"), "'2023-02-29' in row 30 is none"),
@@ -97,6 +97,9 @@ REPORTED: dict[str, tuple[Callable[[], str], str]] = {
         lambda: table("label,a,b", lambda at: f"{at % 2},1" + ",x" * (at != 3)),
         "too few cells, first row 5",
     ),
+    "signs among few numbers": (lambda: cells(lambda at: ["-", "-", 1, 2][at % 4]), "becomes categories"),
+    "numbers of dates": (lambda: table("Date,label", lambda at: f"{45300 + at},{at % 2}"), "numbers of dates"),
+    "stray quotation marks": (lambda: cells(lambda at: {3: '"x', 6: 'y"'}.get(at, "z")), "whole rows in row 5"),
     "a counter": (lambda: cells(str), "column a is a feature, but seems to number the rows"),
     "an empty column": (lambda: cells(lambda at: ""), "left out: a (no value in the training rows)"),
 }

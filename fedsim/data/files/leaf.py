@@ -176,6 +176,7 @@ def read_leaf(folder: Path, notes: list[str] | None = None) -> Iterator[tuple[st
     notes = [] if notes is None else notes
     entries = sorted(each for each in folder.glob("*") if not each.name.startswith("."))
     files = [each for each in entries if each.suffix == ".json"]
+    files = files or [each for each in entries if each.suffix.lower() == ".json"]
     if not files:
         raise ConfigError(f"data.path={folder}: holds no json file")
     if others := [each.name for each in entries if each not in files]:

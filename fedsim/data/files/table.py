@@ -7,7 +7,6 @@ from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 from torch import Tensor
 
 from fedsim.core.checks import check_bool, check_choice, check_int, check_path
@@ -211,7 +210,7 @@ def encode_table(encoding: Encoding, rows: str | PathLike[str] | pd.DataFrame) -
     inputs = TableInputs.of(encoding, "rows")
     table = read_new_rows(rows, encoding.inputs, [each.name for each in inputs.features], [], _categories_of(encoding))
     values = inputs.values(table)
-    return inputs.widened(table, values).encoded(table.where, values, np.arange(len(table)), encoding)
+    return inputs.widened(table, values).encoded(table.where, values, encoding)
 
 
 def read_texts(encoding: Encoding, rows: str | PathLike[str] | pd.DataFrame) -> list[dict[str, str]]:

@@ -32,10 +32,10 @@ def read_utf8(where: str, path: Path, charset: str | None = None) -> tuple[bytes
     charset = charset or _detect(content)
     if codecs.lookup(charset).name != "utf-8" or not _is_utf8(content):
         content = content.decode(charset).encode()
-    if b"\0" in content[:4096].rstrip(b"\0") or content[:1] == b"\0":
+    if b"\0" in content and re.search(rb"[\1-\10\16-\31]", content[:4096]):
         raise ValueError("it is no text; save it as CSV in UTF-8")
-    # Files that were joined have a byte-order mark each. DOS ends a file with Ctrl-Z.
-    return content.replace(codecs.BOM_UTF8, b"").rstrip(b"\x1a\0"), charset
+    # Files that were joined have a byte-order mark each. Old exports pad texts with NUL, and end with Ctrl-Z.
+    return content.replace(codecs.BOM_UTF8, b"").replace(b"\0", b"").rstrip(b"\x1a"), charset
 
 
 def _unpacked_size(path: Path) -> int:
@@ -64,8 +64,8 @@ def _detect(content: bytes) -> str:
     even, odd = head[::2].count(0), head[1::2].count(0)
     if max(even, odd) > max(len(head) / 4, 10 * min(even, odd)):
         return "utf-16-be" if even > odd else "utf-16-le"
-    if b"\0" in head or _is_utf8(content):
-        return "utf-8" if _is_utf8(content) else "latin-1"
+    if _is_utf8(content):
+        return "utf-8"
     # A few accents do not tell the Western character sets apart, and Windows writes this one.
     words = [each[0] for each, _ in zip(re.finditer(rb"[\x80-\xff]+", content), range(2000), strict=False)]
     if sum(map(len, words)) < 2 * len(words) and not re.search(rb"[\x81\x8d\x8f\x90\x9d]", content):

@@ -15,12 +15,12 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.encoding import SCALINGS, Encoding, fit_and_scale, fit_moments, shaped_inputs
 from fedsim.data.labels import TARGETS
 from fedsim.data.summary import counted, listed, shown
-from fedsim.data.tables.features import Feature, common_dtype, feature_values, fit_feature, numbers_with_gaps
+from fedsim.data.tables.features import Feature, common_dtype, feature_values, fit_feature, numbers_with_gaps, with_fill
 from fedsim.data.tables.inputs import TableInputs
 from fedsim.data.tables.oddities import check_rows, names_rows, warn_of_counter
 from fedsim.data.tables.settings import FILLS, ColumnRoles, as_list
 from fedsim.data.tables.table import Table, plain_name
-from fedsim.data.tables.targets import label_columns, labelled_rows, table_clients, table_labels
+from fedsim.data.tables.targets import keep_labelled_rows, label_columns, table_clients, table_labels
 from fedsim.data.targets import split_rows
 
 
@@ -46,16 +46,20 @@ class Conversion:
             check_choice("fill", self.roles.fill, FILLS)
 
     def fields(self, tables: Sequence[Table]) -> dict[str, Any]:
-        """Return the arguments of a data set, given the table for training and, if there is one, that for testing."""
+        """Return the arguments of a data set, given the table for training and, if there is one, that for testing.
+
+        The tables are emptied, so that their memory is free for the inputs.
+        """
         if empty := [each for each in tables if not len(each)]:
             raise ConfigError(f"{empty[0].where}: has no rows")
         roles, given = self.roles, self.encoding
         labels = label_columns(tables[0], roles.label)
         for table in () if roles.skip_unlabelled else tables:
-            check_rows(table)
-        tables = [labelled_rows(each, labels, roles, self.targets) for each in tables]
-        for table in tables if roles.skip_unlabelled else ():
-            check_rows(table)
+            check_rows(table)  # first, because a row of totals often has no label
+        for table in tables:
+            keep_labelled_rows(table, labels, roles, self.targets)
+            if roles.skip_unlabelled:
+                check_rows(table)
         train = tables[0]
         label_names = None if self.label_names is None else tuple(self.label_names)
         y, classes, names = table_labels(tables, labels, roles, self.targets, label_names, given)
@@ -64,8 +68,13 @@ class Conversion:
         if len(tables) == 1:
             rows = self._split(train, labels, y[0])
             y, ids = [y[0][each] for each in rows], None if ids is None else ids[rows[0]]
-        inputs, values = self._fitted(tables, labels, rows[0]) if given is None else self._given(tables, labels, given)
-        x, fitted = self._scaled(inputs, [values[0], values[-1]], rows)
+        inputs, values = (self._fitted if given is None else self._given)(tables, labels, rows[0])
+        values = [
+            [column[each] for column in columns] for columns, each in zip((values[0], values[-1]), rows, strict=True)
+        ]
+        for table in tables:
+            table.keep(slice(0))
+        x, fitted = self._scaled(inputs, values)
         entries = {**fitted.inputs, **inputs.to_json(), "label": [str(each) for each in labels]}
         pooled = {
             "scaling": fitted.scaling not in ("none", "bytes") and self.mean is None,
@@ -82,7 +91,7 @@ class Conversion:
             "train_ids": ids, "targets": self.targets, "label_names": names, "client_names": client_names,
             "pooled_statistics": tuple(key for key, is_pooled in pooled.items() if is_pooled), "augment": self.augment,
             "moments": fitted.moments if fitted.scaling == "images" else None, "notes": tuple(dict.fromkeys(notes)),
-            "fitted": given or replace(fitted, inputs=entries),
+            "fitted": replace(fitted, inputs=entries),
         }  # fmt: skip
 
     def _split(self, table: Table, labels: list[Any], y: Tensor) -> list[NDArray[np.int64]]:
@@ -110,26 +119,33 @@ class Conversion:
             left_out |= {each: "only in the test rows" for each in table.frame.columns if train.find(each) is None}
         _note_left_out(train, left_out)
         if not features:
-            raise ConfigError(f"{train.where}: there is no column of features")
+            raise ConfigError(
+                f"{train.where}: there is no column of features" + (f"; {train.notes[-1]}" if left_out else "")
+            )
         if roles.day_first is not None and not any(each.kind == "date" for each in features):
             train.warn("day_first has no effect, because no feature holds dates")
         values = [[feature_values(table, each, roles.markers) for each in features] for table in tables]
         dtypes = [common_dtype(table, features, each) for table, each in zip(tables, values, strict=True)]
-        self._note_filled(tables, features)
+        self._note_filled(tables, features, roles.markers)
         return TableInputs(features, roles.markers, np.result_type(*dtypes)), values
 
     def _given(
-        self, tables: Sequence[Table], labels: list[Any], given: Encoding
+        self, tables: Sequence[Table], labels: list[Any], rows: NDArray[np.int64]
     ) -> tuple[TableInputs, list[list[NDArray[Any]]]]:
         """As :meth:`_fitted`, for the columns of another encoding."""
-        train, inputs = tables[0], TableInputs.of(given, self.name)
+        assert self.encoding is not None
+        train, inputs = tables[0], TableInputs.of(self.encoding, self.name)
         used = [train.require(each.name) for each in inputs.features]
         chosen, left_out = self._feature_columns(train, labels)
         if unwanted := [each for each in used if each in labels or left_out.get(each, "").startswith(("exc", "not"))]:
             raise train.error(unwanted[0], "is an input of the model, but no feature with these settings")
         left_out |= dict.fromkeys(chosen, "no input of the model")
         _note_left_out(train, {name: reason for name, reason in left_out.items() if name not in used})
-        inputs = replace(inputs, missing=[*inputs.missing, *self.roles.markers])
+        missing = list(dict.fromkeys([*inputs.missing, *self.roles.markers]))
+        features = [with_fill(train, each, rows, self.roles.fill, missing) for each in inputs.features]
+        inputs = replace(inputs, features=features, missing=missing)
+        train.notes.append(f"columns, categories and scaling ({self.encoding.scaling}) are those of the model")
+        self._note_filled(tables, features, missing)
         values = [inputs.values(each) for each in tables]
         for table, each in zip(tables, values, strict=True):
             inputs = inputs.widened(table, each)
@@ -158,28 +174,28 @@ class Conversion:
                     _check_twin(table, name, label)
         return names, left_out
 
-    def _note_filled(self, tables: Sequence[Table], features: Sequence[Feature]) -> None:
+    def _note_filled(self, tables: Sequence[Table], features: Sequence[Feature], markers: Sequence[str]) -> None:
         filled: dict[str, int] = {}
         for table in tables:
             for each in (each for each in features if each.fill is not None):
-                is_gap = np.isnan(numbers_with_gaps(table, each, self.roles.markers))
+                is_gap = np.isnan(numbers_with_gaps(table, each, markers))
                 filled[each.name] = filled.get(each.name, 0) + int(is_gap.sum())
         if names := [f"{shown(name)} ({count:,})" for name, count in filled.items() if count]:
-            value = "0" if self.roles.fill == "zero" else f"the {self.roles.fill} of the training rows"
+            value = "0" if self.roles.fill == "zero" else f"the {self.roles.fill or 'saved value'} of the training rows"
             tables[0].notes.append(f"missing values filled with {value}: {listed(names, 20)}")
 
-    def _scaled(
-        self, inputs: TableInputs, values: list[list[NDArray[Any]]], rows: list[NDArray[np.int64]]
-    ) -> tuple[list[Tensor], Encoding]:
+    def _scaled(self, inputs: TableInputs, values: list[list[NDArray[Any]]]) -> tuple[list[Tensor], Encoding]:
         """Return the inputs for training and for testing, and an encoding with their scaling."""
         name, fitted = self.name, self.encoding
 
         def raw(part: int) -> Tensor:
-            return shaped_inputs(name, inputs.raw(name, values[part], rows[part]), self.shape)
+            return shaped_inputs(name, inputs.raw(name, values[part]), self.shape)
 
         shaped = {"kind": "table"} | ({} if self.shape is None else {"rows": list(self.shape)})
         if fitted is None and (self.scaling in ("images", "none") or self.mean is not None or self.std is not None):
-            x, fitted = fit_and_scale(name, raw(0), raw(1), self.scaling, self.mean, self.std)
+            train = raw(0)
+            values[0].clear()
+            x, fitted = fit_and_scale(name, train, raw(1), self.scaling, self.mean, self.std)
             return x, replace(fitted, inputs=shaped)
         if fitted is None:
             train = raw(0)
@@ -190,7 +206,7 @@ class Conversion:
                 inputs=shaped,
             )
             del train  # twice as large as the standardised inputs
-        return [inputs.encoded(name, *each, fitted) for each in zip(values, rows, strict=True)], fitted
+        return [inputs.encoded(name, each, fitted) for each in values], fitted
 
 
 def _check_twin(table: Table, name: Any, label: Any) -> None:

@@ -16,14 +16,12 @@ from fedsim.data.arrays import as_array
 from fedsim.data.frames import MAXIMUM_CATEGORIES
 from fedsim.data.summary import counted, listed, shown
 from fedsim.data.tables import dates
-from fedsim.data.tables.numbers import GAPS, is_number
+from fedsim.data.tables.numbers import FEW, GAPS, is_number
 from fedsim.data.tables.settings import MISSING, ColumnRoles
 from fedsim.data.tables.table import Table, as_text, plain_name
 
-FEW = 10
-"""A column with more different numbers than this holds measurements, and no categories."""
-
-SYMBOLS = re.compile(r"[,%$€£¥\s]|^\(|\)$|(?<=\d)-$")
+SYMBOLS = re.compile(r"[,%$€£\s]")
+NEGATIVE = r"^\(|\)$|(?<=\d)-$"
 UNIT = re.compile(r"(?:(USD|EUR|GBP|CHF|JPY) ?)?[-+]?\d[\d.,]* ?([^\d\s.,+-][^\d]{0,11}[23]?)?")
 
 
@@ -64,14 +62,30 @@ def fit_feature(
         feature = replace(feature, day_first=day_first)
     else:
         values = table.numbers(name, roles.markers)
-    known = values[rows]
-    known = known[~np.isnan(known)] if known.dtype.kind == "f" else known
-    if not len(known):
+    if values.dtype.kind == "f" and np.isnan(values[rows]).all():
         return None
-    if roles.fill is None:
+    if kind == "number":
+        _warn_of_serial_dates(table, name, values)
+    return with_fill(table, feature, rows, roles.fill, roles.markers)
+
+
+def with_fill(
+    table: Table, feature: Feature, rows: NDArray[np.int64], fill: str | None, markers: Sequence[str]
+) -> Feature:
+    """Return a feature of numbers or dates that has no fill value with the ``fill`` of ``rows``; others unchanged."""
+    if fill is None or feature.fill is not None or feature.kind not in ("number", "date"):
         return feature
-    average = {"median": np.median, "mean": np.mean, "zero": lambda _: 0.0}[roles.fill]
-    return replace(feature, fill=float(average(known.astype(np.float64))))  # type: ignore[operator]
+    values = numbers_with_gaps(table, feature, markers)[rows].astype(np.float64)
+    if fill == "zero" or np.isnan(values).all():
+        return replace(feature, fill=0.0 if fill == "zero" else None)
+    known = values[~np.isnan(values)]
+    return replace(feature, fill=float(np.median(known) if fill == "median" else np.mean(known)))
+
+
+def _warn_of_serial_dates(table: Table, name: Any, values: NDArray[Any]) -> None:
+    is_named = re.search(r"\b(date|datum|day)\b", plain_name(name))
+    if is_named and np.nanmin(values) > 25_569 and np.nanmax(values) < 60_000:  # the years 1970 to 2064
+        table.warn(f"column {shown(name)} seems to hold a spreadsheet's numbers of dates, and is read as numbers")
 
 
 def _kind(table: Table, name: Any, roles: ColumnRoles) -> str:
@@ -86,25 +100,41 @@ def _kind(table: Table, name: Any, roles: ColumnRoles) -> str:
     stripped = pd.Series([each.strip() for each in texts], dtype=object)
     is_known = ~stripped.isin([*GAPS, *roles.markers]).to_numpy()
     if not is_known.any():
-        return "category"
+        return "category" if roles.fill is None else "number"
     known = stripped[is_known].tolist()[:10_000]
     counts = np.bincount(codes, minlength=len(texts))[is_known][: len(known)]
     if _are_dates(known):
         return "date"
-    numeric = is_number(pa.array([SYMBOLS.sub("", each) if len(each) < 99 else "" for each in known], pa.string()))
+    symbols = SYMBOLS if len(known) <= FEW else re.compile(f"{SYMBOLS.pattern}|{NEGATIVE}")
+    numeric = is_number(pa.array([symbols.sub("", each) if len(each) < 99 else "" for each in known], pa.string()))
     numeric |= is_number(pa.array([each[:99] for each in known], pa.string()))
-    if 2 * counts[numeric].sum() > counts.sum() or (numeric.sum() > FEW and (~numeric).sum() <= 3):
+    marked = np.bincount(codes)[~is_known & ~stripped.isin([*MISSING, *roles.markers]).to_numpy()].sum()
+    if numeric.all() and len(known) <= FEW and marked >= counts.sum() and roles.fill is None:
+        table.warn(
+            f"column {shown(name)} has few numbers and many gaps, and becomes categories; with "
+            f"{table.setting('fill', 'median')} it is read as numbers"
+        )
+        return "category"
+    has_words = len(known) <= FEW and not numeric.all()
+    if 2 * counts[numeric].sum() > counts.sum() + marked * has_words or (numeric.sum() > FEW and (~numeric).sum() <= 3):
         return "number"  # Table.numbers() names a cell that is none
-    units = [found.groups() for each in known if len(each) < 99 and (found := UNIT.fullmatch(each))]
+    return "number" if _has_units(table, name, known) else "category"
+
+
+def _has_units(table: Table, name: Any, known: list[str]) -> bool:
+    """Return whether texts are measurements such as ``5 kg``. Warn if they are so few that they may be categories."""
+    units = [
+        found.groups() for each in known if len(each) < 99 and (found := UNIT.fullmatch(each)) and any(found.groups())
+    ]
     is_ordinal = any(unit in ("st", "nd", "rd", "th") for _, unit in units)
     if len(units) > max(1, 0.8 * len(known)) and len(set(units)) <= min(3, len(units) / 2) and not is_ordinal:
         if len(units) > FEW:
-            return "number"
+            return True
         table.warn(
             f"column {shown(name)} has numbers with units ({listed(known, 3)}), which become categories; write them as "
             f"numbers, or confirm it by {table.setting('categories', [name])}"
         )
-    return "category"
+    return False
 
 
 def _are_dates(texts: list[str]) -> bool:
@@ -192,7 +222,9 @@ def feature_values(table: Table, feature: Feature, markers: Sequence[str]) -> ND
         return values.astype(np.int64) if values.dtype == np.uint8 else values  # a table's small numbers are no pixels
     if (is_infinite := np.isinf(values)).any():
         raise table.error(
-            name, f"is infinite in {table.place(is_infinite)}; set {table.setting('missing', ['inf'])}, or correct it"
+            name,
+            f"is infinite in {table.place(is_infinite)}; correct it, or set "
+            f"{table.setting('missing', np.unique(values[is_infinite]))}",
         )
     if not (is_gap := np.isnan(values)).any():
         return values
@@ -242,17 +274,14 @@ def common_dtype(table: Table, features: Sequence[Feature], values: Sequence[NDA
     return dtype
 
 
-def matrix(
-    features: Sequence[Feature], values: Sequence[NDArray[Any]], rows: NDArray[np.int64], dtype: np.dtype[Any]
-) -> NDArray[Any]:
-    """Return the inputs ``[rows, width]`` of some rows, given the results of :func:`feature_values`."""
-    inputs, start = np.zeros((len(rows), sum(each.width for each in features)), dtype), 0
+def matrix(features: Sequence[Feature], values: Sequence[NDArray[Any]], dtype: np.dtype[Any]) -> NDArray[Any]:
+    """Return the inputs ``[rows, width]``, given the results of :func:`feature_values`."""
+    inputs, start = np.zeros((len(values[0]), sum(each.width for each in features)), dtype), 0
     for feature, column in zip(features, values, strict=True):
-        chosen = column[rows]
         if feature.kind == "category":
-            known = np.flatnonzero(chosen >= 0)
-            inputs[known, start + chosen[known]] = 1
+            known = np.flatnonzero(column >= 0)
+            inputs[known, start + column[known]] = 1
         else:
-            inputs[:, start : start + feature.width] = chosen.reshape(len(rows), feature.width)
+            inputs[:, start : start + feature.width] = column.reshape(len(column), feature.width)
         start += feature.width
     return inputs

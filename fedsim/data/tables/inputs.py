@@ -7,11 +7,13 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 import numpy as np
+import pyarrow as pa
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.process.memory import return_freed_memory
 from fedsim.data.encoding import Encoding
 from fedsim.data.limits import check_fits
 from fedsim.data.tables.features import Feature, common_dtype, feature_values, matrix
@@ -62,31 +64,34 @@ class TableInputs:
         fits = self.dtype.kind == "f" or all(np.array_equal(each.astype(self.dtype), each) for each in values)
         return self if fits else TableInputs(self.features, self.missing, np.dtype(np.float64))
 
-    def raw(self, where: str, values: Sequence[NDArray[Any]], rows: NDArray[np.int64]) -> NDArray[Any]:
-        """Return the inputs of some rows, before they are scaled."""
-        self._check_size(where, len(rows), self.dtype.itemsize)
-        return matrix(self.features, values, rows, self.dtype)
+    def raw(self, where: str, values: Sequence[NDArray[Any]]) -> NDArray[Any]:
+        """Return the inputs before they are scaled."""
+        self._make_room(where, len(values[0]), self.dtype.itemsize)
+        return matrix(self.features, values, self.dtype)
 
-    def encoded(
-        self, where: str, values: Sequence[NDArray[Any]], rows: NDArray[np.int64], encoding: Encoding
-    ) -> Tensor:
-        """Return the inputs of some rows, shaped and scaled by ``encoding``."""
+    def encoded(self, where: str, values: Sequence[NDArray[Any]], encoding: Encoding) -> Tensor:
+        """Return the inputs, shaped and scaled by ``encoding``."""
         if encoding.scaling not in ("features", "all"):
-            return encoding.encode(self.raw(where, values, rows), where)
-        step = max(1, VALUES_AT_ONCE // self._check_size(where, len(rows), 4))
-        inputs = None
-        for start in range(0, len(rows), step):
-            part = encoding.encode(matrix(self.features, values, rows[start : start + step], self.dtype), where)
-            inputs = torch.empty(len(rows), *part.shape[1:], dtype=part.dtype) if inputs is None else inputs
+            return encoding.encode(self.raw(where, values), where)
+        rows = len(values[0])
+        step = max(1, VALUES_AT_ONCE // self._make_room(where, rows, 4))
+        inputs = torch.empty(0)
+        for start in range(0, rows, step):
+            part = encoding.encode(
+                matrix(self.features, [each[start : start + step] for each in values], self.dtype), where
+            )
+            inputs = inputs if start else torch.empty(rows, *part.shape[1:], dtype=part.dtype)
             inputs[start : start + step] = part
-        assert inputs is not None
         return inputs
 
-    def _check_size(self, where: str, rows: int, itemsize: int) -> int:
+    def _make_room(self, where: str, rows: int, itemsize: int) -> int:
         """Return the number of inputs of a row, and reject more rows than fit into memory."""
         width = sum(each.width for each in self.features)
         remedy = "leave out columns with many categories, or use fewer rows"
         check_fits(where, f"{rows:,} rows of {width:,} inputs", rows * width * itemsize, remedy)
+        if rows * width > VALUES_AT_ONCE:
+            pa.default_memory_pool().release_unused()  # that of the table, which both would keep beside the inputs
+            return_freed_memory()
         return width
 
 

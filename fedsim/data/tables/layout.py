@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
-from itertools import islice, zip_longest
+from itertools import chain, islice, zip_longest
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -82,7 +82,7 @@ def cells_of_rows(where: str, rows: Iterable[Row], head: Sequence[Row], start: i
     # One more, because R writes no name for row numbers. Columns without a name may have cells, too.
     width = max((min(len(each), extent(each) + 100) for each in named), default=0) + has_header
     chunks: list[list[Any]] = [[] for _ in range(width)]
-    rest, count = iter(rows), 0
+    rest, count, size = iter(rows), 0, 0
     while batch := list(islice(rest, max(1, CELLS_AT_ONCE // max(1, width)))):
         for at, row in enumerate(batch):
             if len(row) > width:
@@ -90,8 +90,8 @@ def cells_of_rows(where: str, rows: Iterable[Row], head: Sequence[Row], start: i
                     raise too_long(where, start + count + at + 1, extent(row), max(map(extent, named), default=0))
                 batch[at] = row[:width]
         count += len(batch)
-        if count >= 100_000 or width >= 1000:
-            check_fits(where, f"{count:,} rows of {width:,} columns", 16 * count * width)
+        size += sum(map(len, chain.from_iterable(batch))) + 4 * len(batch) * width  # a workbook stores a text once
+        check_fits(where, f"{count:,} rows of {width:,} columns", 2 * size)
         columns = list(zip_longest(*batch))
         for chunk, cells in zip_longest(chunks, columns):
             chunk.append(pa.nulls(len(batch), pa.string()) if cells is None else pa.array(cells, pa.string()))

@@ -24,6 +24,9 @@ _PATTERNS = {
 }
 """What a number looks like, by its decimal mark."""
 
+FEW = 10
+"""A column with more different numbers than this holds measurements, and no categories."""
+
 SAMPLE = 1000
 """Number of cells that are tried before a whole column is."""
 

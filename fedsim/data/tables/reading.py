@@ -19,7 +19,7 @@ from fedsim.data.summary import counted, listed, shown
 from fedsim.data.tables.delimited import read_delimited
 from fedsim.data.tables.folders import table_kind
 from fedsim.data.tables.layout import NUMBER, Cells, extent, too_long, unique_names
-from fedsim.data.tables.numbers import SAMPLE, as_numbers, decimal_marks, has, shown_marks, without
+from fedsim.data.tables.numbers import FEW, SAMPLE, as_numbers, decimal_marks, has, shown_marks, without
 from fedsim.data.tables.settings import DECIMALS, MISSING, FileFormat
 from fedsim.data.tables.spreadsheets import read_sheet
 from fedsim.data.tables.table import Table, plain_name
@@ -115,13 +115,16 @@ def _fill(table: Table, cells: Cells, form: FileFormat, verbatim: list[Any], tex
         _assume_decimal(table, {name: each for name, each in named.items() if name not in as_written | as_texts})
     if table.decimal == ",":
         table.notes.append("numbers have decimal commas")
-    converted = {}
+    converted, width = {}, len(named)
+    table.frame = pd.DataFrame(index=numbers)
     for name in list(named):
         column = named.pop(name)
         if name in as_written:
             converted[name] = _as_series(column.fill_null(""))
         else:
             converted[name] = _converted(column, table.decimal, name in as_texts)
+        if converted[name].dtype == object:
+            _warn_of_joined_rows(table, name, column, cells.separator, width)
     table.frame = pd.DataFrame(converted, copy=False).set_axis(pd.Index(numbers))
 
 
@@ -173,7 +176,7 @@ def _is_data(header: list[str]) -> bool:
 
 
 def _check_rows(table: Table, named: dict[str, Any], separator: str, numbers: NDArray[np.int64]) -> None:
-    """Report a note below the table, rows that end early, and rows that a quotation mark has joined."""
+    """Report a note below the table, and rows that end early."""
     columns = list(named.values())
     first, *others = (each[-1].as_py() or "" for each in columns)
     is_alone = len(others) > 1 and not any(others) and not NUMBER.fullmatch(first) and len(numbers) > 1
@@ -182,15 +185,19 @@ def _check_rows(table: Table, named: dict[str, Any], separator: str, numbers: ND
     if separator and columns[-1].null_count:
         short = numbers[np.asarray(columns[-1].is_null())]
         table.warn(f"{counted(len(short), 'row')} with too few cells, first row {short[0]}; the last cells are missing")
-    if separator.strip(" ") and len(columns) > 1:
-        mark = f"\\x{{{ord(separator):x}}}"
-        for name, column in named.items():
-            if not NUMBER.fullmatch(column[0].as_py() or "") and has(column, "\n"):
-                pattern = rf"\n([^\n{mark}]*{mark}){{{min(len(columns) - 1, 100)}}}[^\n]*\n"
-                is_joined = np.asarray(pc.match_substring_regex(column, pattern).fill_null(False))
-                if is_joined.any():
-                    row = numbers[is_joined.argmax()]
-                    table.warn(f"column {shown(name)} seems to hold whole rows in row {row}; check its quotation marks")
+
+
+def _warn_of_joined_rows(table: Table, name: str, column: Any, separator: str, width: int) -> None:
+    """Warn of a cell whose second line is a row of the table, because two stray quotation marks enclose it."""
+    if not separator.strip(" ") or not 1 < width < 500 or not has(column, "\n"):
+        return
+    mark = f"\\x{{{ord(separator):x}}}"
+    # In prose, a space follows each comma.
+    pattern = rf"^[^\n]*\n[^\n{mark}]*({mark}([^\n {mark}][^\n{mark}]*)?){{{width - 1}}}\n"
+    is_joined = np.asarray(pc.match_substring_regex(column, pattern).fill_null(False))
+    if is_joined.any():
+        row = table.frame.index[int(is_joined.argmax())]
+        table.warn(f"column {shown(name)} seems to hold whole rows in row {row}; check its quotation marks")
 
 
 def _assume_decimal(table: Table, named: dict[str, Any]) -> None:
@@ -204,7 +211,7 @@ def _assume_decimal(table: Table, named: dict[str, Any]) -> None:
 
 def _converted(column: Any, decimal: str | None, is_text: bool) -> Any:
     """Convert a column to numbers or truth values if all its cells are such, and otherwise to texts with gaps."""
-    if not is_text and (numbers := as_numbers(column, decimal)) is not None:
+    if not is_text and (numbers := as_numbers(column, decimal)) is not None and not _may_be_codes(column, numbers):
         return numbers
     column = without(column, MISSING)
     if _all_in(column, TRUTHS):
@@ -212,6 +219,14 @@ def _converted(column: Any, decimal: str | None, is_text: bool) -> Any:
         if not (is_text or column.null_count):
             return np.array(pc.equal(column, "True"))
     return _as_series(column)
+
+
+def _may_be_codes(column: Any, numbers: NDArray[Any]) -> bool:
+    """Return whether a column has few numbers and mostly signs such as ``-``, which may all be categories."""
+    if numbers.dtype.kind != "f" or not (gaps := int(np.isnan(numbers).sum())):
+        return False
+    signs = gaps - without(column, MISSING).null_count
+    return bool(signs and signs >= len(numbers) - gaps and len(np.unique(numbers)) <= FEW + 1)
 
 
 def _all_in(column: Any, texts: Collection[str]) -> bool:

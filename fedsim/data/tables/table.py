@@ -5,8 +5,10 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
+from datetime import date, time, timedelta
 from functools import cached_property
+from numbers import Number
 from typing import Any
 
 import numpy as np
@@ -19,6 +21,9 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.shell import override
 from fedsim.data.summary import WARNING, listed, shown
 from fedsim.data.tables.numbers import GAPS, as_numbers, is_number, without
+
+CELLS = (str, Number, np.generic, date, time, timedelta)
+"""Types of objects that can be cells."""
 
 
 def plain_name(name: Any) -> str:
@@ -112,7 +117,10 @@ class Table:
         """
         if name not in self._texts:
             column = self.column(name)
+            first = column.dropna().iloc[:1].tolist() if column.dtype == object else []
             try:
+                if not all(isinstance(each, CELLS) for each in first):
+                    raise TypeError
                 codes, distinct = pd.factorize(column, use_na_sentinel=False)
             except (TypeError, NotImplementedError):
                 kind = type(column.dropna().iloc[0]).__name__
@@ -171,10 +179,11 @@ class Table:
             f"thousands; {remedy}",
         )
 
-    def rows(self, keep: NDArray[np.bool_]) -> Table:
-        """Return the table with some of its rows."""
-        files = None if self.file_of_row is None else self.file_of_row[keep]
-        return replace(self, frame=self.frame[keep], file_of_row=files)
+    def keep(self, rows: NDArray[np.bool_] | slice) -> None:
+        """Remove all other rows from this table. The data frame that it was made of is not changed."""
+        self.frame = self.frame.iloc[rows].copy()
+        self.file_of_row = None if self.file_of_row is None else self.file_of_row[rows]
+        self._texts.clear()
 
     def place(self, row: int | NDArray[np.bool_]) -> str:
         """Return the words for a row in a message, given its position or a mask whose first row is meant."""
@@ -189,7 +198,7 @@ class Table:
         if isinstance(value, str):
             return f"data.{key}={value}"
         names = [shown(each) for each in value]
-        if all(re.fullmatch(r"\w+", each, re.A) for each in names):
+        if all(re.fullmatch(r"-?\w+", each, re.A) for each in names):
             return f"'data.{key}=[{','.join(names)}]'"
         return override(f"data.{key}", names[0])
 

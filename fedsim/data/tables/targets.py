@@ -42,8 +42,8 @@ def label_columns(table: Table, label: Any) -> list[Any]:
     return [table.require(found[0])]
 
 
-def labelled_rows(table: Table, names: Sequence[Any], roles: ColumnRoles, targets: str) -> Table:
-    """Return the table without rows that lack a label, if ``roles`` allows this; otherwise reject such rows."""
+def keep_labelled_rows(table: Table, names: Sequence[Any], roles: ColumnRoles, targets: str) -> None:
+    """Remove the rows that lack a label, if ``roles`` allows this; otherwise reject such rows."""
     is_gap = np.zeros(len(table), dtype=bool)
     for name in names:
         is_gap |= _lacks_label(table, name, roles.markers, targets)
@@ -52,9 +52,9 @@ def labelled_rows(table: Table, names: Sequence[Any], roles: ColumnRoles, target
             remedy = "fill them in" + ("" if is_gap.all() else f", or leave these rows out by {setting}")
             raise table.error(name, f"has {is_gap.sum()} missing labels, the first in {table.place(is_gap)}; {remedy}")
     if not is_gap.any():
-        return table
+        return
     table.notes.append(f"left out: {counted(int(is_gap.sum()), 'row')} without a label, first {table.place(is_gap)}")
-    return table.rows(~is_gap)
+    table.keep(~is_gap)
 
 
 def _lacks_label(table: Table, name: Any, markers: Sequence[str], targets: str) -> NDArray[np.bool_]:
