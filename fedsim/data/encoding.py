@@ -114,7 +114,7 @@ class Encoding:
         if self.moments is None or self.scaling == "bytes":
             return x
         mean, deviation = torch.tensor(self.moments, dtype=torch.float64).T[:, :, None]
-        raw = (x.reshape(len(x), len(mean), -1) * deviation.where(deviation > 0, 1.0) + mean).reshape(x.shape)
+        raw: Tensor = (x.reshape(len(x), len(mean), -1) * deviation.where(deviation > 0, 1.0) + mean).reshape(x.shape)
         return raw.clamp(0, 1) * self.white if self.scaling == "images" else raw
 
     def _shaped(self, x: Tensor, where: str) -> Tensor:

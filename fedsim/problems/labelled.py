@@ -16,8 +16,9 @@ from fedsim.data.dataset import Dataset, as_source, load_and_hash
 from fedsim.data.encoding import Encoding
 from fedsim.data.files import Femnist, ImageFolder, Leaf, NpzFile, TableFile
 from fedsim.data.images import Embedded
+from fedsim.data.overview import overview
 from fedsim.data.partitions import Dirichlet, DisjointSpread, FlwrDatasets, Iid, LabelTable, Natural, Partition, Spread
-from fedsim.data.summary import WARNING, summary
+from fedsim.data.summary import WARNING
 from fedsim.problems.base import Problem
 
 CLIENTS_AT_ONCE, EXAMPLES_AT_ONCE = 100, 10**6
@@ -92,7 +93,7 @@ class LabelledProblem(Problem):
         self.remarks = tuple(each for each in self.remarks if each not in self._data_remarks)  # of an earlier run
         self.prepare_data(data, randomness)
         is_users = isinstance(self.data, (TableFile, ImageFolder, NpzFile, Leaf, Femnist, Dataset))
-        self._data_remarks = summary(data) if is_users else ()
+        self._data_remarks = overview(data) if is_users else ()
         self.data_summary = tuple(each for each in self._data_remarks if not each.lstrip().startswith(WARNING))
         self.remarks = (*self._data_remarks, *self.remarks)
 

@@ -107,5 +107,9 @@ def test_every_dialect_gives_the_same_data(tmp_path: Path, seed: int) -> None:
     frame.to_parquet(tmp_path / "rows.parquet")
     for name in ("rows.xlsx", "rows.parquet"):
         assert content_sha256(TableFile(str(tmp_path / name), **SETTINGS).load()) == right, name
-    for each in (frame, frame.astype({"day": "datetime64[ns]", "colour": "category"}), frame.convert_dtypes()):
+    for each in (
+        frame,
+        frame.astype({"day": "datetime64[ns]", "colour": "category"}),
+        frame.convert_dtypes(dtype_backend=("pyarrow", "numpy_nullable")[seed % 2]),
+    ):
         assert content_sha256(Dataset.from_frame(each, **SETTINGS)) == right

@@ -100,6 +100,9 @@ REPORTED: dict[str, tuple[Callable[[], str], str]] = {
     "signs among few numbers": (lambda: cells(lambda at: ["-", "-", 1, 2][at % 4]), "becomes categories"),
     "numbers of dates": (lambda: table("Date,label", lambda at: f"{45300 + at},{at % 2}"), "numbers of dates"),
     "stray quotation marks": (lambda: cells(lambda at: {3: '"x', 6: 'y"'}.get(at, "z")), "whole rows in row 5"),
+    "subtotals": (lambda: cells(lambda at: "x" if at % 10 else "Subtotal"), "3 rows with 'Subtotal'"),
+    "unusual dates": (lambda: cells(lambda at: f"{at % 3 + 1}. Mai 2024"), "may hold dates"),
+    "comments": (lambda: table("# a,b,c\na,b,y", lambda at: f"1,2,{at % 2}"), "1 row above the header"),
     "a counter": (lambda: cells(str), "column a is a feature, but seems to number the rows"),
     "an empty column": (lambda: cells(lambda at: ""), "left out: a (no value in the training rows)"),
 }
@@ -167,6 +170,12 @@ def test_new_rows_get_the_inputs_of_the_test_rows() -> None:
         assert encode_table(encoding, rows).equal(data.test_x)
     with pytest.raises(ConfigError, match="there is no column size"):
         encode_table(encoding, frame[["zip"]])
+
+
+def test_new_rows_without_a_header_may_lack_the_label() -> None:
+    data = TableFile(table("0,5,6,7", lambda at: f"{at % 2},5,6,7"), label="1", exclude="4", header=False).load()
+    for row in ("1,5,6,7", "5,6,7", "5,6"):
+        assert encode_table(data.encoding, table(row, str, 0, "new.csv")).tolist() == [[5, 6]]
 
 
 def test_a_part_of_the_rows_takes_the_encoding_of_all() -> None:

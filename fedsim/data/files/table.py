@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, fields
+from dataclasses import asdict, fields, replace
 from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -149,6 +149,8 @@ class TableFile:
             data = Dataset(**Conversion(roles, **options, encoding=encoding).fields(tables))
         except MemoryError:
             raise ConfigError(f"{name}: does not fit into memory; use fewer rows or columns") from None
+        if form.header is False and form.columns is None:  # new rows may lack the label, which shifts the numbers
+            form = replace(form, columns=[each for each in tables[0].frame.columns if each.isdecimal()])
         return data if encoding else data.described(format=asdict(form))
 
     def _format(self) -> FileFormat:

@@ -68,7 +68,8 @@ def _detect(content: bytes) -> str:
         return "utf-8"
     # A few accents do not tell the Western character sets apart, and Windows writes this one.
     words = [each[0] for each, _ in zip(re.finditer(rb"[\x80-\xff]+", content), range(2000), strict=False)]
-    if sum(map(len, words)) < 2 * len(words) and not re.search(rb"[\x81\x8d\x8f\x90\x9d]", content):
+    are_accents = sum(map(len, words)) < 2 * len(words) or max(map(len, words)) <= 3
+    if are_accents and not re.search(rb"[\x81\x8d\x8f\x90\x9d]", content):
         return "cp1252"
     from charset_normalizer import from_bytes
 

@@ -160,6 +160,10 @@ class Conversion:
             table.require(each) if table.find(each) is None else table.find(each) for each in as_list(roles.exclude)
         ]
         left_out = {each: "excluded" for each in excluded if each not in taken}
+        if needless := [each for each in excluded if each in taken]:
+            table.warn(
+                f"{table.setting('exclude', needless)} has no effect, because labels and clients are no features"
+            )
         if roles.features is not None:
             names = [each for each in map(table.require, as_list(roles.features)) if each not in excluded]
             if in_both := [each for each in names if each in labels]:

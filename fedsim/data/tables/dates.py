@@ -11,7 +11,7 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-_MONTH = "(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
+_MONTH = "(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)(?:r?uary|ch|il|e|y|ust|t|t?ember|ober)?"
 WHOLE_DATE = re.compile(
     rf"(\d{{4}}([-/.])\d\d?\2\d\d?|\d\d?([-/.])\d\d?\3\d{{4}}|\d\d?[ -]{_MONTH}[ -]\d{{4}}|{_MONTH} \d\d?,? \d{{4}})"
     r"([ T,]+\d\d?:\d\d.*)?",
@@ -47,6 +47,12 @@ def days(moments: Any) -> NDArray[np.float64]:
 def looks_like_date(text: str) -> bool:
     """Return whether a text has the form of a date or time."""
     return bool(WHOLE_DATE.fullmatch(text) or SHORT_DATE.fullmatch(text))
+
+
+def may_be_date(text: str) -> bool:
+    """Return whether a text has the parts of a date, in any format or language."""
+    pattern = rf"\b{_MONTH}\W+\d\d|\d\W+[^\W\d]+\W+(19|20)\d\d\b|\b\d+([-/.])\d\d?\3\d\d"
+    return len(text) < 60 and bool(re.search(pattern, text, re.I))
 
 
 def readings(texts: Sequence[str]) -> dict[str, NDArray[np.float64]]:

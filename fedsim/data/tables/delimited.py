@@ -43,7 +43,10 @@ def read_delimited(where: str, path: Path, form: FileFormat, wanted: Collection[
     columns = _regular_columns(content, offset, separator, head[start:])
     if columns is None:
         columns = cells_of_rows(where, _rows(where, content, offset, separator, start), head, start, start > 0)
-    notes = [] if charset == "utf-8" else [f"read as {charset}" + ("" if "utf" in charset else " (data.charset)")]
+    is_guess = form.charset is None and "utf" not in charset
+    notes = (
+        [] if charset == "utf-8" else [f"read as {charset}" + "; if letters look wrong, set data.charset" * is_guess]
+    )
     return Cells(above[:-1], above[-1] if above else None, columns, notes, separator)
 
 

@@ -118,6 +118,11 @@ def _kind(table: Table, name: Any, roles: ColumnRoles) -> str:
     has_words = len(known) <= FEW and not numeric.all()
     if 2 * counts[numeric].sum() > counts.sum() + marked * has_words or (numeric.sum() > FEW and (~numeric).sum() <= 3):
         return "number"  # Table.numbers() names a cell that is none
+    if 2 * sum(map(dates.may_be_date, known)) > len(known):
+        table.warn(
+            f"column {shown(name)} may hold dates ({listed(known, 2)}), which become categories; write them as "
+            f"2024-12-31, or confirm it by {table.setting('categories', [name])}"
+        )
     return "number" if _has_units(table, name, known) else "category"
 
 

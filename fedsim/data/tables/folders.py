@@ -62,7 +62,7 @@ def find_files(path: str, all_are_clients: bool = False) -> TableFiles:
         if not any(table_kind(each) and _part(each.name) == "train" for each in found):
             found = [each for each in found if each not in inner] + [file for each in inner for file in _entries(each)]
     tables = [each for each in found if table_kind(each)]
-    base = root if root.is_dir() else Path(os.path.commonpath([each.parent for each in found] or ["."]))
+    base = root if root.is_dir() else Path(os.path.commonpath([each.parent for each in found] or [Path()]))
     parts = {each: _part(each.name) or _part(each.relative_to(base).parts[0]) for each in tables}
     train, test = (_preferred([each for each in tables if parts[each] == part]) for part in ("train", "test"))
     if not train and (all_are_clients or not root.is_dir()):

@@ -69,11 +69,23 @@ def first_data_row(rows: Sequence[Row], form: FileFormat, wanted: Collection[str
     if first in named and extent(rows[first]) >= width:
         return first + 1
     # A title with commas may be as wide as the header, which then is the row with the wanted names and no numbers.
-    later = [at for at in named if first < at <= first + 10 and not any(map(NUMBER.fullmatch, rows[at]))]
-    later = [at for at in later if names_in(rows[at], set(wanted) - {"y"}) and len(set(rows[at])) > 1]  # y may be yes
+    later = [at for at in named if first < at <= first + 10 and not _has_numbers(rows[at]) and len(set(rows[at])) > 1]
+    later = [
+        at for at in later if names_in(rows[at], set(wanted) - {"y"}) or _is_above_numbers(rows, at)
+    ]  # y may be yes
     if later and (first not in named or extent(rows[later[0]]) > extent(rows[first])):
         return later[0] + 1
     return first + 1
+
+
+def _has_numbers(row: Row) -> bool:
+    return any(map(NUMBER.fullmatch, row))
+
+
+def _is_above_numbers(rows: Sequence[Row], at: int) -> bool:
+    return all(_has_numbers(each) for each in rows[at + 1 :] if extent(each)) and not any(
+        map(_has_numbers, rows[:at][-1:])
+    )
 
 
 def cells_of_rows(where: str, rows: Iterable[Row], head: Sequence[Row], start: int, has_header: bool) -> list[Any]:

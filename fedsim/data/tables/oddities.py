@@ -60,7 +60,8 @@ def warn_of_counter(table: Table, name: Any) -> None:
 def _is_whole(column: pd.Series[Any]) -> bool:
     if column.dtype.kind not in "fiu" or column.hasnans:
         return False
-    return column.dtype.kind != "f" or bool((column.iloc[:100] % 1 == 0).all() and (column % 1 == 0).all())
+    values = column.to_numpy()
+    return column.dtype.kind != "f" or all(np.array_equal(each, np.floor(each)) for each in (values[:100], values))
 
 
 def check_rows(table: Table) -> None:
@@ -76,7 +77,13 @@ def check_rows(table: Table) -> None:
             raise ConfigError(f"{table.where}: {table.place(is_header)} repeats the header; delete it")
     numeric = [each for each in names if table.frame[each].dtype.kind in "fiu"][:30]
     ends = [len(table) - 1] if table.file_of_row is None else np.flatnonzero(np.diff(table.file_of_row, append=-1))
-    words = {int(at): name for name in worded[:3] for at in _rare(_rows_with(table, name, TOTAL))}
+    words = {}
+    for name in worded[:3]:
+        rows = np.flatnonzero(_rows_with(table, name, TOTAL))
+        if len(rows) == 1:
+            words[int(rows[0])] = name
+        elif len(rows) and "total" in (word := shown(table.frame[name].iloc[rows[0]])).lower():
+            table.warn(f"{len(rows):,} rows with '{word}' are used as examples, first {table.place(int(rows[0]))}")
     for row in sorted({*map(int, ends), *words})[-100:]:
         sums = _sums(table, numeric, row)
         if row in words and (sums or _has_own_gap(table, worded, row)):
@@ -100,12 +107,6 @@ def _rows_with(table: Table, name: Any, pattern: re.Pattern[str]) -> NDArray[np.
     texts, codes = table.texts(name)
     found = np.array([len(each) < 99 and bool(pattern.fullmatch(each.replace("_", " ").casefold())) for each in texts])
     return np.asarray(found[codes], dtype=bool)
-
-
-def _rare(mask: NDArray[np.bool_]) -> NDArray[np.int64]:
-    """Return the positions of a mask, unless they are so many that the word is a category."""
-    rows = np.flatnonzero(mask)
-    return rows if len(rows) == 1 else rows[:0]
 
 
 def _sums(table: Table, names: list[Any], row: int) -> int:

@@ -117,8 +117,8 @@ def _read_new_file(
         raise ConfigError(f"{path}: the saved encoding of the table is damaged ({error_text(error)})") from None
     forms = [FileFormat(decimal=saved.decimal, charset=saved.charset), FileFormat(decimal=saved.decimal), saved]
     forms += [replace(saved, columns=list(each)) for each in (unlabelled, needed) if each and saved.header is False]
-    if saved.header is False and saved.columns is None:  # a first row of data could pass for the names 1, 2, 3
-        forms = [replace(saved, columns=list(needed)), saved]
+    if saved.header is False and all(each.isdecimal() for each in needed):
+        forms = forms[2:]  # a first row of data could pass for the names 1, 2, 3
     outcomes: list[Table | ConfigError] = []
     for form in [each for at, each in enumerate(forms) if each not in forms[:at]]:
         try:

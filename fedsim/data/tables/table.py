@@ -98,7 +98,7 @@ class Table:
 
     def column(self, name: Any) -> pd.Series[Any]:
         """Return a column."""
-        column = self.frame[self.require(name)]
+        column: pd.Series[Any] = self.frame[self.require(name)]
         if column.ndim > 1:
             raise ConfigError(f"{self.where}: there are {column.shape[1]} columns {shown(name)}")
         return column.infer_objects() if column.dtype == object else column
@@ -159,7 +159,11 @@ class Table:
         texts = cells.fill_null("").to_pylist()
         if is_other.any():
             first = int(is_other.argmax())
-            marker = f"name missing values by {self.setting('missing', [texts[first]])}, " if is_other.sum() < 4 else ""
+            marker = (
+                f"name missing values by {self.setting('missing', [texts[first]])}, "
+                if is_other.sum() < min(4, len(cells) - cells.null_count)
+                else ""
+            )
             return self.error(
                 name,
                 f"has texts for numbers, such as '{shown(texts[first])}'; write them as numbers, {marker}set "
