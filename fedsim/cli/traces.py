@@ -1,4 +1,4 @@
-"""``fedsim traces``: converts device files of other simulators to traces (:mod:`fedsim.devices.traces`).
+"""``fedsim traces``: converts device files of other simulators to traces (:mod:`fedsim.devices.trace_files`).
 
 The modules of :mod:`fedsim.devices.converters` describe and read the files.
 
@@ -22,7 +22,7 @@ from fedsim.core.shell import override
 from fedsim.devices.converters.devices import Presence
 from fedsim.devices.converters.fedscale import read_behaviour, read_capacity
 from fedsim.devices.converters.flash import read_speeds, read_states
-from fedsim.devices.traces import check_out, write_trace
+from fedsim.devices.trace_writing import check_out, write_trace
 
 
 def fedscale(

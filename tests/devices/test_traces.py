@@ -300,7 +300,7 @@ def test_a_trace_that_changes_while_a_run_waits_is_noticed(tmp_path):
     made(tmp_path / "t", [[(1, 3)]], 5)
     with pytest.raises(fedsim.ConfigError, match=rf"^availability\.path={tmp_path}/t: the trace has changed since"):
         # what a fresh process does with the saved attributes
-        fedsim.devices.traces._load_version.cache_clear() or model.prepare(1, Randomness(0))
+        fedsim.devices.traces.load_version.cache_clear() or model.prepare(1, Randomness(0))
 
 
 def test_a_killed_presence_goes_on_from_its_saved_attributes(tmp_path):

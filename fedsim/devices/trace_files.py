@@ -1,0 +1,268 @@
+"""Reads traces: files with measured speeds, bandwidths and availability of real devices.
+
+A trace is a folder with one or two tables:
+
+* ``devices.parquet`` has one row per device, sorted by the column ``device``, which is any whole number. The other
+  columns are ``seconds_per_step`` (mean duration of a local step), ``down`` and ``up`` (bandwidths for downloads and
+  uploads in Mbit/s) and ``period`` (s). Columns may be missing if the values were not measured.
+* ``presence.parquet`` must exist if there is a column ``period``. It has one row ``device, online, offline`` for each
+  *span* of time online: the device comes online at ``online`` and goes offline at ``offline`` (s). Rows are sorted by
+  device and time. Spans of a device do not overlap, and lie within ``[0, period]``. After its period, a device starts
+  again at 0. A device without rows is never online. At least one device must have rows.
+
+Other columns are ignored. A parquet table may be a folder of parts. ``fedsim traces`` creates traces from files of
+FedScale and FLASH.
+
+The tables may also be CSV or Excel files, such as ``devices.csv``. There, devices may have any names, and rows any
+order. Without presence, the column ``device`` is optional, and the trace may be the file itself.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.core.checks import LONGEST_SECONDS
+from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.event_queue import SHORTEST, Nanoseconds, nanoseconds
+from fedsim.core.files import open_plain
+from fedsim.core.randomness import Randomness
+from fedsim.devices.written_traces import Place, read_written_tables
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+DEVICES, PRESENCE = "devices.parquet", "presence.parquet"
+"""The names of the two tables."""
+
+SUFFIXES = (".parquet", ".csv", ".tsv", ".txt", ".xlsx")
+"""The kinds of tables, the preferred one first."""
+
+MINIMUM = {"seconds_per_step": SHORTEST, "down": 1e-9, "up": 1e-9, "period": SHORTEST}
+"""The optional columns of ``devices.parquet`` with their minimum values. All have the maximum ``LONGEST_SECONDS``."""
+
+
+@dataclass(frozen=True, eq=False)
+class Switches:
+    """The times at which devices come online and go offline (switches), within one period of each device.
+
+    The arrays ``[switches]`` contain the switches of all devices, sorted by device and time.
+    """
+
+    first: NDArray[np.int64]
+    """Index of each device's first switch, and at the end the number of all switches, ``[devices + 1]``."""
+    times: Nanoseconds
+    """Time of each switch in the period, ``[switches]``."""
+    to_online: NDArray[np.bool_]
+    """Whether the device comes online at each switch, ``[switches]``."""
+    gaps: Nanoseconds
+    """Time from each switch to the device's next switch, which may be in the next period, ``[switches]``."""
+    period: Nanoseconds
+    """Period of each device, ``[devices]``."""
+    ever_online: NDArray[np.bool_]
+    """Whether each device is ever online, ``[devices]``. If it is and has no switches, it is always online."""
+
+    def ranges(self, devices: NDArray[np.int64]) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+        """Return where the switches of some devices are: the index of the first, and the index after the last."""
+        return self.first[devices], self.first[devices + 1]
+
+
+@dataclass(frozen=True, eq=False)
+class Trace:
+    """The checked content of a trace."""
+
+    devices: int
+    """Number of devices."""
+    columns: Mapping[str, NDArray[np.float64]]
+    """The optional columns of ``devices.parquet``, if they exist, ``[devices]`` each."""
+    switches: Switches | None
+    """When devices are online; None if this was not measured."""
+    sha256: str
+    """Hash of the files."""
+
+    def draw_devices(self, clients: int, randomness: Randomness) -> NDArray[np.int64]:
+        """Draw a device for each client, and return its index in the arrays, ``[clients]``."""
+        return randomness("trace.device", np.arange(clients)).integers(self.devices)
+
+
+def load_trace(path: str) -> Trace:
+    """Read the trace in a folder. If the files have not changed, later calls return the same object.
+
+    Raises:
+        ConfigError: if the folder is not a trace, as described at the top of this module.
+    """
+    return load_version(path, _sha256(_read_files(path)))
+
+
+@lru_cache(maxsize=4)
+def load_version(path: str, sha256: str) -> Trace:
+    """Read the trace in a folder, if its files have the given hash.
+
+    Raises:
+        ConfigError: if the files have another hash, or the folder is not a trace.
+    """
+    files = _read_files(path)
+    if _sha256(files) != sha256:  # a resumed run needs the trace that it started with
+        raise ConfigError(f"path={path}: the trace has changed since the run began")
+    tables = _find_tables(path)
+    places = [f"path={path}" if each == Path(path) else f"path={path}: {each.name}" for each in tables]
+    if tables[0].suffix == ".parquet":
+        return parse_trace([read_parquet(where, parts) for where, parts in zip(places, files, strict=True)], sha256)
+    return parse_trace(read_written_tables(places, tables, MINIMUM), sha256)
+
+
+def _find_tables(path: str) -> list[Path]:
+    """Return the table of the devices, and that of their presence if there is one."""
+    folder = Path(path)
+    if folder.suffix.lower() in SUFFIXES and (folder.is_file() or folder.name == DEVICES):
+        return [folder]
+    by_name = {each.name.lower(): each for each in sorted(folder.glob("*"), reverse=True)}
+    for suffix in SUFFIXES:
+        if f"devices{suffix}" in by_name:
+            others = [suffix] if suffix == ".parquet" else [suffix, *SUFFIXES[1:]]
+            presence = [by_name[f"presence{each}"] for each in others if f"presence{each}" in by_name]
+            return [by_name[f"devices{suffix}"], *presence[:1]]
+    raise ConfigError(f"path={path}: must be the folder of a trace, there is no {DEVICES} or devices.csv in it")
+
+
+def _read_files(path: str) -> list[list[bytes]]:
+    """Return the content of each table of a trace, as a list of its parts."""
+    try:
+        found: list[list[bytes]] = []
+        for table in _find_tables(path):
+            found.append([])
+            for part in sorted(table.glob("[!._]*.parquet")) if table.is_dir() else [table]:
+                with open_plain(part) as file:  # reading a pipe would never end
+                    found[-1].append(file.read())
+        return found
+    except OSError as error:
+        raise ConfigError(f"path={path}: cannot be read: {error.strerror}") from None
+
+
+def _sha256(files: Sequence[Sequence[bytes]]) -> str:
+    return hashlib.sha256(b"".join(hashlib.sha256(part).digest() for each in files for part in each)).hexdigest()
+
+
+def parse_trace(tables: Sequence[tuple[Place, pa.Table]], sha256: str) -> Trace:
+    """Check the tables of a trace, and return the trace.
+
+    Args:
+        tables: the devices, and their presence if it is known.
+        sha256: the hash of the files.
+
+    Raises:
+        ConfigError: if a table is not valid; the message names the file and the error.
+    """
+    (where, table), *presence = tables
+    ids = _read_column(where, table, "device", whole=True)
+    if not len(ids):
+        raise ConfigError(f"{where}: holds no device")
+    _check_rows(where, "device", ids, np.append(False, ids[1:] <= ids[:-1]), "ascending numbers")
+    columns = {name: _read_column(where, table, name) for name in MINIMUM if name in table.column_names}
+    for name, values in columns.items():
+        wrong = (values < MINIMUM[name]) | (values > LONGEST_SECONDS)
+        _check_rows(where, name, values, wrong, f">= {MINIMUM[name]:g} and <= {LONGEST_SECONDS:g}")
+    if ("period" in columns) != bool(presence):
+        raise ConfigError(f"{where}: the column period and the table presence must both exist, or both be missing")
+    switches = _parse_presence(*presence[0], ids, columns["period"]) if presence else None
+    return Trace(len(ids), columns, switches, sha256)
+
+
+def read_parquet(where: str, parts: Sequence[bytes]) -> tuple[Place, pa.Table]:
+    """Read a parquet table from its parts. Here and below, ``where`` names the file in error messages."""
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    try:
+        return Place(where), pa.concat_tables([pq.read_table(pa.BufferReader(each)) for each in parts])
+    except (OSError, pa.ArrowException) as error:
+        raise ConfigError(f"{where}: cannot be read as parquet ({error_text(error)})") from None
+
+
+def _read_column(where: Place, table: pa.Table, name: str, whole: bool = False) -> NDArray[Any]:
+    """Check a column and return it as float64, or with ``whole`` as int64."""
+    import pyarrow as pa
+
+    if name not in table.column_names:
+        raise ConfigError(f"{where}: has no column {name} (it has {', '.join(table.column_names) or 'none'})")
+    column = table.column(name)
+    integer = pa.types.is_integer(column.type)
+    if not (integer or (pa.types.is_floating(column.type) and not whole)) or column.null_count:
+        got = f"{column.type} with {column.null_count} missing"
+        raise ConfigError(f"{where}: {name} must be {'whole ' if whole else ''}numbers, none missing; got {got}")
+    read: NDArray[Any] = column.to_numpy()
+    if whole:
+        _check_rows(where, name, read, read > np.iinfo(np.int64).max, "whole numbers below 2^63")
+    values: NDArray[Any] = np.asarray(read, dtype=np.int64 if whole else np.float64)
+    _check_rows(where, name, values, ~np.isfinite(values), "finite numbers")
+    return values
+
+
+def _check_rows(where: Place, name: str, values: NDArray[Any], wrong: NDArray[np.bool_], allowed: str) -> None:
+    """Raise a ConfigError that names the first row that is ``wrong``, if there is one."""
+    rows = np.flatnonzero(wrong)
+    if len(rows):
+        row = rows[0] if where.rows is None else where.rows[rows[0]]
+        raise ConfigError(f"{where}: {name} is {values[rows[0]]} in row {row}; allowed: {allowed}")
+
+
+def _parse_presence(where: Place, table: pa.Table, ids: NDArray[np.int64], period: NDArray[np.float64]) -> Switches:
+    """Check the table ``presence.parquet``, and convert it to switches.
+
+    Args:
+        where: name of the file in error messages.
+        table: the table.
+        ids: ids of the devices in ``devices.parquet``, ``[devices]``.
+        period: period of each device (s), ``[devices]``.
+    """
+    device = _read_column(where, table, "device", whole=True)
+    online, offline = (_read_column(where, table, name) for name in ("online", "offline"))
+    if not len(device):
+        raise ConfigError(f"{where}: has no rows, so no device would ever be online")
+    index = np.minimum(np.searchsorted(ids, device), len(ids) - 1)  # of each row's device in `ids`
+    _check_rows(where, "device", device, ids[index] != device, f"the devices in {DEVICES}")
+    _check_rows(where, "device", device, np.append(False, device[1:] < device[:-1]), "ascending order")
+    _check_rows(where, "online", online, online < 0, ">= 0")
+    _check_rows(where, "offline", offline, offline <= online, "later than online")
+    _check_rows(where, "offline", offline, offline > period[index], "at most the device's period")
+    overlaps = (device[1:] == device[:-1]) & (online[1:] < offline[:-1])  # each row with the row before it
+    _check_rows(where, "online", online, np.append(False, overlaps), "not before the last span's end")
+    return _to_switches(index, nanoseconds(online), nanoseconds(offline), nanoseconds(period))
+
+
+def _to_switches(device: NDArray[np.int64], online: Nanoseconds, offline: Nanoseconds, period: Nanoseconds) -> Switches:
+    """Convert spans of time online to switches.
+
+    Args:
+        device: index of each span's device, ascending, ``[spans]``.
+        online: start of each span, ``[spans]``.
+        offline: end of each span, ``[spans]``.
+        period: period of each device, ``[devices]``.
+    """
+    is_positive = online < offline  # rounding to nanoseconds may have made a span empty
+    device, online, offline = device[is_positive], online[is_positive], offline[is_positive]
+    ever_online = np.zeros(len(period), dtype=np.bool_)
+    ever_online[device] = True
+    # Each span gives two switches. The end of a period is time 0 of the next period.
+    owner = np.concatenate([device, device])  # the device of each switch
+    times = np.concatenate([online, offline % period[device]])
+    to_online = np.repeat([True, False], len(device))
+    order = np.lexsort((times, owner))
+    owner, times, to_online = owner[order], times[order], to_online[order]
+    # If a span begins when another span ends, the device stays online, so both switches are removed.
+    pairs = np.flatnonzero((owner[1:] == owner[:-1]) & (times[1:] == times[:-1]))
+    removed = np.concatenate([pairs, pairs + 1])
+    owner, times, to_online = (np.delete(each, removed) for each in (owner, times, to_online))
+    first = np.searchsorted(owner, np.arange(len(period) + 1))
+    next_switch = np.arange(1, len(owner) + 1)
+    is_last = first[owner + 1] == next_switch  # the device's last switch is followed by its first in the next period
+    next_switch[is_last] = first[owner[is_last]]
+    gaps = times[next_switch] - times + np.where(is_last, period[owner], 0)
+    return Switches(first, times, to_online, gaps, period, ever_online)

@@ -1,0 +1,74 @@
+"""Converts traces in CSV or Excel files, as people write them, to the tables of :mod:`fedsim.devices.trace_files`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.core.errors import ConfigError
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+    from fedsim.data.tables.table import Table
+
+
+class Place(NamedTuple):
+    """Names a table and its rows in error messages."""
+
+    name: str
+    rows: NDArray[np.int64] | None = None
+    """The number that each row has in the file; None if it is the row's position."""
+
+    def __str__(self) -> str:
+        return self.name
+
+
+def read_written_tables(places: Sequence[str], paths: Sequence[Path], optional: Collection[str]) -> list[tuple[Place, pa.Table]]:
+    """Return the tables with sorted rows, and with numbers in place of the devices' names.
+
+    Args:
+        places: the name of each file in error messages.
+        paths: the file of the devices, and that of their presence if there is one.
+        optional: the columns of numbers that the first file may have.
+
+    Raises:
+        ConfigError: if a file cannot be read, a number is missing, or a device is repeated or unknown.
+    """
+    import pandas as pd
+    import pyarrow as pa
+
+    from fedsim.data.tables.reading import read_file
+
+    devices = read_file(paths[0], verbatim=["device"], where=places[0], expected=optional)
+    columns = {name: _numbers(devices, name) for name in optional if devices.find(name)}
+    tables = [(Place(places[0], devices.frame.index.to_numpy()), pa.table({"device": range(len(devices)), **columns}))]
+    if len(paths) == 1:
+        return tables
+    presence = read_file(paths[1], verbatim=["device"], where=places[1], expected=["online", "offline"])
+    names, of_span = (pd.Index(each.frame[each.require("device")]) for each in (devices, presence))
+    _reject_first(devices, names.duplicated(), "repeats an earlier device; give each one row")
+    device = names.get_indexer(of_span)
+    _reject_first(presence, device < 0, f"has a device that is not in {paths[0].name}")
+    online, offline = _numbers(presence, "online"), _numbers(presence, "offline")
+    order = np.lexsort((online, device))
+    overlaps = np.zeros(len(order), dtype=np.bool_)
+    overlaps[order[1:]] = (np.diff(device[order]) == 0) & (online[order[1:]] < offline[order[:-1]])
+    _reject_first(presence, overlaps, "overlaps another span of its device; join them")
+    spans = pa.table({"device": device[order], "online": online[order], "offline": offline[order]})
+    return [*tables, (Place(places[1], presence.frame.index.to_numpy()[order]), spans)]
+
+
+def _numbers(table: Table, name: str) -> NDArray[np.float64]:
+    values = np.asarray(table.numbers(table.require(name)), dtype=np.float64)
+    _reject_first(table, np.isnan(values), f"has no {name}; fill it in, or delete the row")
+    return values
+
+
+def _reject_first(table: Table, wrong: NDArray[np.bool_], what: str) -> None:
+    if wrong.any():
+        raise ConfigError(f"{table.where}: {table.place(int(wrong.argmax()))} {what}")
