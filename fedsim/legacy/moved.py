@@ -24,6 +24,7 @@ _SPLIT = {
     "flower.client_app": "flower.client_store flower.learner",
     "flower.deployment": "flower.remote_tasks",
     "flower.guard": "flower.reply_filter",
+    "devices.traces": "devices.trace_files devices.trace_writing",
     "flower.server_app": "flower.deployment flower.deployable flower.measured_devices flower.remote_tasks",
     "flower.simulated": ".strategy .app_folder",
     "local_rules": ".sam .adversarial .growing .curriculum .personal",
