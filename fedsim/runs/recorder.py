@@ -167,7 +167,7 @@ class Recorder:
                 why = f"the checkpoint belongs to another run ({error_text(error)})"
                 raise FedsimError(f"{self._checkpoints.path}: {why}") from error
             self._has_final_state = self.schedule.keep_final and sim.stopped is not None
-            logger.info("run resumed at %.6g s of virtual time, %d updates", sim.now, sim.updates)
+            logger.info("run resumed at %.6g s of %s time, %d updates", sim.now, sim.clock, sim.updates)
         self._next_checkpoint = self.schedule.after(time.monotonic(), sim.queue.handled)
         if has_new_limits:
             with self._disk_errors(sim):

@@ -17,7 +17,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from PIL import Image
-from support import ROOT
+from support import ROOT, grids
 from support.own_data import HuggingFace, leaf
 
 from fedsim.cli.main import main
@@ -243,7 +243,15 @@ def test_every_command_runs(cluster: str, capsys: pytest.CaptureFixture[str]) ->
 
 
 @pytest.mark.slow
-def test_every_deployment_runs(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_deployment_runs(folder: Path, capsys: pytest.CaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    def in_process(launch: dict, run_config: dict, out: Path, resume: bool = False) -> None:
+        """Stands for the processes of `--local`, which take 40 s. A notebook starts real ones."""
+        grid = grids.TestGrid({"loader": "", **run_config}, grids.Ticks())
+        for node in range(launch["nodes"]):
+            grid.add(1000 + node, 0.1, partition_id=node, num_partitions=launch["nodes"])
+        print(grids.deployed(grid).describe())
+
+    monkeypatch.setattr("fedsim.cli.deploy.run_locally", in_process)
     given = commands(page(DEPLOYMENT))
     assert any("--local" in command for command in given)
     given += [command for path in PAGES for command in commands(path.read_text()) if command.startswith("deploy")]
