@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -73,8 +74,11 @@ def predict(run: TrainedRun, inputs: Any, best: bool, client: Any, module: Any, 
         with evaluation_mode(built):
             outputs = (_outputs(built, each, encoding, interface) for each in new.batches)
             table = pd.concat([predicted_table(each, encoding, interface) for each in outputs], ignore_index=True)
-    except ConfigError as error:  # the readers name a file by the setting of a run
-        raise ConfigError(str(error).removeprefix("data.path=")) from error.__cause__
+    except ConfigError as error:  # the readers name files and remedies by the settings of a run
+        line = str(error).removeprefix("data.path=")
+        if re.search(r"data\.\w+=", line):
+            line += " (settings of data are for training; to predict, correct the file)"
+        raise ConfigError(line) from error.__cause__
     if new.files is not None:
         table.insert(0, "file", new.files)
     if isinstance(inputs, (pd.DataFrame, pd.Series)) and len(inputs) == len(table):
