@@ -16,7 +16,7 @@ from fedsim.runs.loading import Warn
 def keep_best(
     groups: Groups, keys: Sequence[str], criterion: Criterion, warn: Warn
 ) -> tuple[dict[str, Sequence[Run]], dict[str, Choice]]:
-    """Return the best of all groups that differ only in ``keys``, and how each was chosen; both by label.
+    """Return the best of all groups that differ only in ``keys``, by label, and each choice by the method's name.
 
     Args:
         groups: runs by label.
@@ -41,7 +41,8 @@ def keep_best(
         others = tuple(texts[index] for name, texts in differences.items() if name not in tuned)
         own = tuple(texts[index] for name, texts in differences.items() if name in tuned)
         methods.setdefault(others, {}).setdefault(own, []).append(label)
-    kept, choices = {}, {}
+    kept: dict[str, Sequence[Run]] = {}
+    choices: dict[str, Choice] = {}
     for method in methods.values():
         labels = [min(each, key=lambda label: not groups[label][0].finished) for each in method.values()]
         if len(labels) == 1:
@@ -49,11 +50,12 @@ def keep_best(
             continue
         runs = [[run for label in each for run in groups[label]] for each in method.values()]
         name = ", ".join(part for part in labels[0].split(", ") if all(part in each.split(", ") for each in labels))
-        candidates = _candidates(name or "runs", runs, keys, warn)
-        choice = choose(name or "runs", candidates, criterion, warn)
+        name = labels[0] if name in choices else name or "runs"
+        candidates = _candidates(name, runs, keys, warn)
+        choice = choices[name] = choose(name, candidates, criterion, warn)
         for label, candidate in zip(labels, candidates, strict=True):
             if candidate is choice.best:
-                kept[label], choices[label] = groups[label], choice
+                kept[label] = groups[label]
     if not kept:
         raise ConfigError(f"best={','.join(keys)}: every value has an unfinished run; complete the sweep first")
     return kept, choices

@@ -15,13 +15,13 @@ import numpy as np
 
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
+from fedsim.core.explosion import explosion
 from fedsim.core.log import METRIC_COLUMNS
 from fedsim.report.comparison import choose_target
 from fedsim.report.tables import NONE, TextTable
 from fedsim.runs import Run
 from fedsim.runs.loading import Warn
 from fedsim.runs.reference import is_reference
-from fedsim.simulation.divergence import explosion
 
 CRITERIA = ("final", "late", "best", "mean", "time")
 """What a run is judged by: the last value, the mean of those in the last fifth of its time, the best one, the mean

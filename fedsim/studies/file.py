@@ -9,19 +9,17 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
 from math import prod
-from pathlib import Path
 from typing import Any, get_args
-
-import numpy as np
 
 from fedsim.configuration.choices import GROUPS
 from fedsim.configuration.compose import MAX_MEMBERS
-from fedsim.core.checks import check_choice, check_int, check_number, parse_scalar, suggest
+from fedsim.core.checks import check_choice, check_int, check_number, suggest
+from fedsim.core.directions import DIRECTIONS
 from fedsim.core.errors import ConfigError
 from fedsim.plots.curves import XAxis
 from fedsim.plots.options import CurveOptions, check_options
-from fedsim.problems.directions import DIRECTIONS
 from fedsim.report.choice import CRITERIA
+from fedsim.studies.values import plain
 
 STUDY_KEYS = ("settings", "budget", "seeds", "tuning", "target", "metric", "better", "baseline", "figure", "methods")
 
@@ -142,23 +140,6 @@ def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
         study = replace(study, baseline=check_choice("baseline", str(content["baseline"]), labels))
     _check_tuning(study)
     return study
-
-
-def plain(value: Any) -> Any:
-    """Return a value with the types of YAML only. Texts such as ``1e-3``, as PyYAML reads them, become numbers."""
-    if isinstance(value, Mapping):
-        return {key: plain(each) for key, each in value.items()}
-    if isinstance(value, (list, tuple, range, np.ndarray)):
-        return [plain(each) for each in value]
-    if isinstance(value, np.generic):
-        return value.item()
-    if isinstance(value, str):
-        return parse_scalar(value) if re.fullmatch(r"[+-]?[\d.]+[eE][+-]?\d+", value) else value
-    if value is None or isinstance(value, (int, float)):
-        return value
-    if isinstance(value, Path) or type(value).__module__ == "datetime":
-        return str(value)
-    raise ConfigError(f"{value!r}: settings are names, numbers and lists, as on the command line, not objects")
 
 
 def _mapping(where: str, value: Any, allowed: Collection[str] | None = None) -> dict[str, Any]:

@@ -8,31 +8,19 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from fedsim.configuration.assemble import Assembly
-from fedsim.configuration.compose import Composer, choice_names, quoted, resolved
-from fedsim.core.checks import check_accuracy, suggest
+from fedsim.configuration.compose import Composer, choice_names, resolved
 from fedsim.core.errors import ConfigError
-from fedsim.report.choice import validation_column
-from fedsim.runs import main_metric, print_warning
+from fedsim.runs import print_warning
 from fedsim.runs.progress import LiveProgress
 from fedsim.runs.reference import is_reference
-from fedsim.strategy import Strategy
 from fedsim.studies.file import LIMITS, Method, Study
+from fedsim.studies.metric import check_metric
+from fedsim.studies.references import ONE_EPOCH, is_of_federations, without_federation
 from fedsim.studies.trust import WaryComposer
+from fedsim.studies.values import value_text
 from fedsim.sweeps.members import data_key
 from fedsim.sweeps.naming import member_key
 from fedsim.sweeps.shared_settings import Fitted, fit, key_of
-
-OF_FEDERATIONS = (
-    "compression", "privacy", "attack", "selection", "round", "server", "aggregator", "topology", "strategy",
-    "availability", "faults", "patience",
-)  # fmt: skip
-"""Shared settings that reference lines do not get."""
-
-ONE_EPOCH = {"local.epochs": 1, "local.steps": None}
-"""With these settings, a round of a reference line is an epoch."""
-
-NOT_OF_PROBLEMS = re.compile(r"(.*_)?(consensus|backdoor|epsilon)|(own_)?client_.*")
-"""Metrics that the engine adds to those of a problem."""
 
 
 class PlannedRun(NamedTuple):
@@ -49,24 +37,6 @@ class PlannedRun(NamedTuple):
     overrides: Sequence[str]
     config: dict[str, Any]
     choices: dict[str, str]
-
-
-def value_text(value: Any) -> str:
-    """Return a plain value in Hydra's grammar."""
-    if isinstance(value, Mapping):
-        return "{" + ",".join(f"{key}:{value_text(each)}" for key, each in value.items()) + "}"
-    if isinstance(value, list):
-        return f"[{','.join(map(value_text, value))}]"
-    if isinstance(value, str):
-        is_word = re.fullmatch(r"[a-z]\w*", value, re.ASCII) and value.lower() not in (
-            "null",
-            "true",
-            "false",
-            "inf",
-            "nan",
-        )
-        return value if is_word else quoted(value)
-    return "null" if value is None else str(value).lower()
 
 
 class Plan:
@@ -90,8 +60,8 @@ class Plan:
         self._composer = Composer() if trust else WaryComposer()
         self._fitted: dict[tuple[str, str], Fitted] = {}
         """The overrides that a run uses and those that it leaves out, by label and values of the grid."""
-        self._metrics: dict[str, list[str]] = {}
-        """The names of the problem's metrics, by :func:`data_key`."""
+        self._metrics: dict[str, dict[str, float]] = {}
+        """The metrics of the initial model, by :func:`data_key`."""
         points = [(method, point) for method in study.methods for point in method.points]
         with LiveProgress("study") as progress:
             for method, point in progress.show_each(points, "checking"):
@@ -121,11 +91,13 @@ class Plan:
         shared = {
             key: value
             for key, value in self.study.settings.items()
-            if key not in own and not (method.epochs and key_of(key).partition(".")[0] in OF_FEDERATIONS)
+            if key not in own and not (method.epochs and is_of_federations(key))
         }
         no_limits = dict.fromkeys((*LIMITS, "target", "patience"))  # an experiment may bring any of them
         settings = {**no_limits, **shared, **own, "overwrite": self._rerun}
         overrides = [*self._search_path, *(f"{key}={value_text(value)}" for key, value in settings.items())]
+        if method.epochs and "experiment" in settings:
+            overrides += without_federation(settings, self._composer, self._search_path)
         return fit(overrides, self._composer, may_drop={key_of(key) for key in shared}.__contains__)
 
     def _check_shared(self) -> None:
@@ -155,23 +127,5 @@ class Plan:
             raise ConfigError("eval_every=0: a study needs evaluations; take 1 or more")
         if (key := data_key(assembly)) not in self._metrics:
             assembly.prepare()
-            self._metrics[key] = list(assembly.problem.evaluate(assembly.problem.initial()))
-        self._check_metric(assembly, self._metrics[key], is_tuned)
-
-    def _check_metric(self, assembly: Assembly, names: Sequence[str], is_tuned: bool) -> None:
-        """Check the study's metric and targets, given the names of the metrics of a run's problem."""
-        metric = self.study.metric or main_metric(names)
-        if metric is None:
-            if is_tuned:
-                raise ConfigError("grid: the problem has no metric by which a value could be chosen")
-            return
-        # Strategies add metrics, and evaluate further models, as in nodes_accuracy.
-        may_be_added = NOT_OF_PROBLEMS.fullmatch(metric) or any(metric.endswith(f"_{name}") for name in names)
-        has_own_metrics = type(assembly.strategy).metrics is not Strategy.metrics
-        if metric not in names and not may_be_added and not has_own_metrics:
-            raise ConfigError(f"metric={metric}: is not measured, {suggest(metric, names)}")
-        if is_tuned and metric in names:
-            validation_column(metric, names, assembly.config)
-        if metric == "accuracy":
-            for level in self.study.targets:
-                check_accuracy("target", level)
+            self._metrics[key] = assembly.problem.evaluate(assembly.problem.initial())
+        check_metric(self.study, assembly, self._metrics[key], is_tuned)

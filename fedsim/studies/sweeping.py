@@ -9,9 +9,8 @@ from fedsim.core.checks import check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.shell import quoted
 from fedsim.runs import Run, load, load_all, print_warning
-from fedsim.studies.file import plain
 from fedsim.studies.launch import without_main_script
-from fedsim.studies.plan import value_text
+from fedsim.studies.values import plain, value_text
 from fedsim.sweeps.command import run_sweep
 
 

@@ -140,4 +140,5 @@ def _is_named(override: str, error: ConfigError) -> bool:
     key = key_of(override)
     if isinstance(error, UnusedSettingError):
         return f"{key}.".startswith(f"{error.key}.")
-    return str(error).startswith(f"{key}=") and ": unknown key" in str(error)
+    text = str(error)  # a strategy that sets a value itself, as FedCompass does the steps, requires null
+    return text.startswith(f"{key}=") and (": unknown key" in text or text.endswith("; leave it null"))

@@ -82,7 +82,7 @@ def test_choice_and_table_agree_with_the_files_of_the_runs(started: list[str]) -
     result = fedsim.compare(write(figure={"x": "updates", "xlim": [0, 9]}))
     tuning, final = last_values("runs/study/tuning"), last_values("runs/study/final")
     assert sorted(zip(tuning.lr, tuning.seed, strict=True)) == [(lr, 100) for lr in RATES]
-    best = tuning.lr[tuning.distance.idxmin()]
+    best = tuning.sort_values("distance").lr.iloc[0]
     assert result.chosen == {"=Avg & co": {"local.lr": best}, "Buff": {}}
     assert set(final.lr[final.strategy == "FedAvg"]) == {best}
     by_seed = final.pivot(index="seed", columns="strategy", values="distance")
@@ -121,25 +121,31 @@ def test_a_changed_study_reuses_equal_runs_and_shows_no_others(
 
 def planned(content: dict[str, Any]) -> dict[str, dict[str, Any]]:
     """The configuration of the first run of each method."""
-    plan = Plan(read_study(content, {}), [], trust=False, rerun=False)
+    plan = Plan(read_study(content, {}), [], trust=True, rerun=False)
     return {each.label: plan.runs(each, each.points[0], [0])[0].config for each in plan.study.methods}
 
 
 def test_there_is_one_limit_and_references_have_their_own() -> None:
     methods = {"A": {"strategy": "fedavg"}, "C": {"strategy": "centralized", "epochs": 3}}
-    settings = {"experiment": "compass", "compression": "topk"}  # the experiment has a time limit
+    settings = {"experiment": "own", "compression": "topk"}
+    Path("conf/experiment").mkdir(parents=True)
+    own = {"problem": "quadratic", "time_limit": 9, "patience": 2, "attack": "noise", "attack.share": 0.1}
+    Path("conf/experiment/own.yaml").write_text(yaml.safe_dump({**own, "strategy.weighting": "uniform"}))
     method, reference = planned({"settings": settings, "budget": {"bytes": 1e9}, "methods": methods}).values()
-    limits = ("rounds", "time_limit", "updates", "bytes", "target")
+    limits = ("rounds", "time_limit", "updates", "bytes", "patience")
     assert [method[key] for key in limits] == [None, None, None, 10**9, None]
     assert [reference[key] for key in limits] == [3, None, None, None, None]
     assert (reference["local"]["epochs"], reference["local"]["steps"]) == (1, None)
     assert reference["compression"] != method["compression"]
+    assert reference["attack"] != method["attack"]
 
 
 def test_a_shared_setting_is_for_the_methods_that_use_it() -> None:
     settings = {**STUDY["settings"], "strategy.buffer_size": 3, "topology": "full", "local.lr": 0.3}
     methods = {"A": {"strategy": "fedavg", "local.lr": 0.2}, "B": {"strategy": "fedbuff"}, "D": {"strategy": "dfedavg"}}
-    a, b, d = planned({**STUDY, "settings": settings, "methods": methods}).values()
+    methods["C"] = {"strategy": "fedcompass"}
+    a, b, d, c = planned({**STUDY, "settings": settings, "methods": methods}).values()
+    assert (a["local"]["steps"], c["local"]["steps"]) == (2, None)
     assert (a["local"]["lr"], b["local"]["lr"], b["strategy"]["buffer_size"]) == (0.2, 0.3, 3)
     assert d["topology"] != a["topology"]
 
@@ -169,6 +175,8 @@ def method(**settings: Any) -> dict[str, Any]:
         ({"settings": {"problem": "quadratic", "strategy.bufer_size": 5}}, "strategy.bufer_size=5"),
         ({"settings": {"problem": "quadratic", "eval_every": 0}}, "eval_every=0: a study needs evaluations"),
         ({"settings": {"problem.validation": 0}}, "test data must not decide"),
+        ({"settings": {"problem.client_test": 0.2}, "metric": "client_accuracy"}, "needs client_eval_every"),
+        ({"settings": {}, "target": 70}, "target=70"),
         (method(strategy="fedvag"), "did you mean 'fedavg'"),
         (method(seed=1), "method M: seed=1: the study sets it"),
         (method(**{"strategy.buffer_size": 2}), "method M: strategy.buffer_size=2"),
@@ -266,7 +274,7 @@ def test_a_sweep_from_python_returns_its_own_runs() -> None:
     assert sorted(run.setting("local.lr") for run in runs) == [0.01, 0.1]
     (again,) = fedsim.sweep("local.lr=0.1", rounds=2, **small)
     assert again.path in [run.path for run in runs]
-    assert again.path.parent == small["out"]
+    assert again.path in small["out"].iterdir()
 
 
 @pytest.mark.parametrize("settings", [{"strategy": fedsim.Strategy}, {"seed": []}, {"jobs": 0}])

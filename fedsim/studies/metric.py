@@ -1,0 +1,55 @@
+"""Checks before the first run that a study's metric will be measured, and that a grid can be judged by it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+from fedsim.configuration.assemble import Assembly
+from fedsim.core.checks import check_accuracy, suggest
+from fedsim.core.errors import ConfigError
+from fedsim.report.choice import validation_column
+from fedsim.runs import main_metric
+from fedsim.strategy import Strategy
+from fedsim.studies.file import Study
+
+OF_CLIENTS = re.compile(r"(own_)?client_.*")
+"""Metrics on the held-out examples of clients."""
+
+OF_THE_ENGINE = re.compile(r"(.*_)?(consensus|backdoor|epsilon)")
+
+
+def check_metric(study: Study, assembly: Assembly, initial: Mapping[str, float], is_tuned: bool) -> None:
+    """Check the metric and the targets of a study for one run.
+
+    Args:
+        study: the study.
+        assembly: the parts of the run.
+        initial: the metrics of its problem for the initial model.
+        is_tuned: whether the run belongs to a grid.
+
+    Raises:
+        ConfigError: naming the metric or the target.
+    """
+    metric = study.metric or main_metric(initial)
+    if metric is None:
+        if is_tuned:
+            raise ConfigError("grid: the problem has no metric by which a value could be chosen")
+        return
+    # Strategies may evaluate further models, as in nodes_accuracy.
+    measured = next(
+        (name for name in (metric, *initial) if name in initial and f"_{metric}".endswith(f"_{name}")), None
+    )
+    if OF_CLIENTS.fullmatch(metric):
+        if not assembly.client_eval_every:
+            raise ConfigError(f"metric={metric}: needs client_eval_every=1 or more")
+        if is_tuned and "validation" not in assembly.problem.client_parts:
+            raise ConfigError(f"metric={metric}: test data must not decide; add problem.client_validation=0.1")
+    elif measured is not None or OF_THE_ENGINE.fullmatch(metric):
+        if is_tuned:
+            validation_column(measured or metric, initial, assembly.config)
+    elif type(assembly.strategy).metrics is Strategy.metrics:
+        raise ConfigError(f"metric={metric}: is not measured, {suggest(metric, initial)}")
+    if measured is not None and measured.endswith("accuracy") and initial[measured] <= 1:  # else it is in per cent
+        for level in study.targets:
+            check_accuracy("target", level)
