@@ -78,7 +78,8 @@ def _pretrained_overrides(given: Mapping[str, Any], path: Path | None) -> list[s
     own |= choice_class("model", "huggingface").own_defaults({**preset, **given}, has_adapters=bool(own))
     has_rate = kind is None or "local" in inspect.signature(kind).parameters
     if not has_rate or not (CONFIG_FOLDER / "local" / f"{given.get('local', 'sgd')}.yaml").is_file():
-        del own["local.lr"]  # the strategy has no local rule, or the file of a user's rule may state a rate
+        # The strategy has no local rule, or the file of a user's rule may state a rate.
+        own = {key: value for key, value in own.items() if key not in ("local.lr", "optimizer")}
     return [f"{key}={value}" for key, value in own.items() if key not in given and key not in preset]
 
 

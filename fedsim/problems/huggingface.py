@@ -102,12 +102,16 @@ class HuggingFace(Model):
             given: the settings that the user has given, by key.
             has_adapters: whether the strategy trains adapters of its own.
         """
-        is_small = has_adapters or given.get("model.lora") is not None or given.get("model.train") == "head"
-        if given.get("optimizer", "sgd") in ("sgd", "nesterov"):
-            rate = 0.1 if is_small else 0.01
-        else:
-            rate = 0.001 if is_small else 0.00005
-        return {"local.lr": rate, "eval_every": 10}  # an evaluation takes longer than a round
+        has_lora = given.get("model.lora") is not None
+        is_small = has_adapters or has_lora or given.get("model.train") == "head"
+        own: dict[str, Any] = {"eval_every": 10}  # an evaluation takes longer than a round
+        # New adapters have tiny gradients, and learn far more slowly by SGD. Other strategies assume SGD.
+        is_plain = given.get("strategy", "fedavg") in ("fedavg", "fedbuff", "fedasync")
+        if has_lora and is_plain and not {"optimizer", "local.lr", "local.momentum"} & given.keys():
+            own["optimizer"] = "adamw"
+        if {**given, **own}.get("optimizer", "sgd") in ("sgd", "nesterov"):
+            return {"local.lr": 0.1 if is_small else 0.01, **own}
+        return {"local.lr": 0.003 if has_lora else 0.001 if is_small else 0.00005, **own}
 
     def adapt(self, data: Dataset) -> Dataset:
         """Determine the task, and return the data with a ``collate`` that tokenizes texts."""

@@ -198,11 +198,19 @@ def test_a_round_of_a_lora_strategy_is_that_of_peft(kind, layers, merge):
 
 @pytest.mark.parametrize(
     ("settings", "rate"),
-    [("", 0.01), ("model.lora=2", 0.1), ("optimizer=adamw", 5e-5), ("strategy=fedit optimizer=adam", 0.001)],
+    [
+        ("", 0.01),
+        ("model.lora=2", 0.003),
+        ("model.lora=2 strategy=scaffold_m", 0.1),
+        ("optimizer=adamw", 5e-5),
+        ("strategy=fedit optimizer=adam", 0.001),
+    ],
 )
 def test_the_default_rate_suits_what_is_trained(settings, rate):
     assert assembled("bert", settings).strategy.jobs["train"].lr == rate
-    assert assembled("bert", f"{settings} local.lr=0.007").strategy.jobs["train"].lr == 0.007
+    own_rate = assembled("bert", f"{settings} local.lr=0.007").strategy.jobs["train"]
+    assert own_rate.lr == 0.007
+    assert own_rate.uses_sgd == ("optimizer" not in settings)
 
 
 def error_line(capfd, settings, kind="bert"):
