@@ -221,16 +221,18 @@ class ProcessLauncher(Launcher):
         check_folder(self.folder)
         overrides = [each.overrides for each in members]
         about_data: dict[str, None] = {}  # only members that have loaded data have these lines
+        warnings: list[str] = []
         with LiveProgress(f"sweep of {len(members)}") as progress:
             for member in progress.show_each(members, "checking"):
                 with naming_the_method(member.overrides, overrides):
                     assembly = check_member(member.config, self._data_cache)
                 data = self._data_cache[data_key(assembly)]
                 path = self.folder / member.name
-                action = next_action(assembly, path, self.runner.allow_changes, data, print_warning)
+                action = next_action(assembly, path, self.runner.allow_changes, data, warnings.append)
                 member.complete = action is Action.SKIP
                 member.objective = Objective.of(assembly) if self.is_search else None
                 about_data |= dict.fromkeys(getattr(assembly.problem, "data_summary", ()))
+        _print_alike_once(warnings)
         for line in about_data:
             progress.print(line)
 
@@ -488,3 +490,12 @@ class _PipeStream(io.TextIOBase):
 def _send(pipe: Connection, *message: Any) -> None:
     with contextlib.suppress(OSError):  # the launcher may have exited
         pipe.send(message)
+
+
+def _print_alike_once(warnings: Sequence[str]) -> None:
+    """Print warnings of the form ``path: text``, with one line for all that have the same text."""
+    by_text: dict[str, list[str]] = {}
+    for each in warnings:
+        by_text.setdefault(each.partition(": ")[2], []).append(each)
+    for first, *others in by_text.values():
+        print_warning(f"{first}; {len(others)} more like this" if others else first)
