@@ -28,7 +28,9 @@ class Place(NamedTuple):
         return self.name
 
 
-def read_written_tables(places: Sequence[str], paths: Sequence[Path], optional: Collection[str]) -> list[tuple[Place, pa.Table]]:
+def read_written_tables(
+    places: Sequence[str], paths: Sequence[Path], optional: Collection[str]
+) -> list[tuple[Place, pa.Table]]:
     """Return the tables with sorted rows, and with numbers in place of the devices' names.
 
     Args:

@@ -83,5 +83,6 @@ def common_points(
     if limits[1] is not None:
         points = points[: np.searchsorted(points, limits[1]) + 1]
     if max_points is not None and points.size > max_points:
-        return (np.geomspace if logarithmic else np.linspace)(points[0], points[-1], max_points)
+        ends = float(points[0]), float(points[-1])
+        return np.geomspace(*ends, max_points) if logarithmic else np.linspace(*ends, max_points)
     return points

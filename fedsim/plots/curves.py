@@ -230,6 +230,8 @@ def overview(
         x: the x axis of each panel. A figure with one panel is as wide as a column of a paper.
         options: as for :func:`metric_against`; ``xlim`` is for the first panel.
     """
+    if isinstance(x, str) or not x:
+        raise ConfigError(f"x={x}: must be a list with the axis of each panel, such as ['time']")
     groups = prefer_evaluated(as_groups(runs))
     figure = new_figure(COLUMN if len(x) == 1 else 2.75 * len(x), 2.35)
     first, *others = panels = figure.subplots(1, len(x), sharey=True, squeeze=False)[0]

@@ -82,7 +82,7 @@ def latex_text(text: str) -> str:
 def _character(character: str) -> str:
     if character in SYMBOLS or character.isascii():
         return SYMBOLS.get(character, character)
-    letter, *accents = unicodedata.normalize("NFKD", character)
+    letter, *accents = list(unicodedata.normalize("NFKD", character))
     if letter.isascii() and letter.isalnum() and all(each in ACCENTS for each in accents):
         for accent in accents:
             letter = f"\\{ACCENTS[accent]}{{{letter}}}"

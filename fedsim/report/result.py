@@ -73,7 +73,6 @@ class Report:
             f"{shown_label(label, runs)} (diverged)" if label in comparison.diverged else label: runs
             for label, runs in prefer_evaluated(comparison.groups, lambda _: None, target.metric).items()
         }
-        x = [x] if isinstance(x, str) else x
         return plots.overview(
             groups, target.metric, targets=levels, target_metric=target.selection_column, x=x, **options
         )
