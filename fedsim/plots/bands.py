@@ -74,7 +74,7 @@ def common_points(
         limits: of the axis. Only the nearest point beyond each limit is kept, so that the line reaches the frame.
         logarithmic: whether the axis is logarithmic, and so has no place for 0.
     """
-    points = np.unique(np.concatenate(positions))
+    points: Floats = np.unique(np.concatenate(positions))
     points = points[(points >= max(xs[0] for xs in positions)) & (points <= min(xs[-1] for xs in positions))]
     if logarithmic:
         points = points[points > 0]
@@ -84,5 +84,5 @@ def common_points(
         points = points[: np.searchsorted(points, limits[1]) + 1]
     if max_points is not None and points.size > max_points:
         ends = float(points[0]), float(points[-1])
-        return np.geomspace(*ends, max_points) if logarithmic else np.linspace(*ends, max_points)
+        points = np.geomspace(*ends, max_points) if logarithmic else np.linspace(*ends, max_points)
     return points
