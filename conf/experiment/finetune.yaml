@@ -1,17 +1,18 @@
 # @package _global_
-# A head on MiniLM learns the verdicts of film reviews, with a film as each client; needs the extra huggingface
+# MiniLM with LoRA learns the verdicts of film reviews, with a film as each client; needs the extra huggingface
 defaults:
   - override /problem: classification
   - override /data: table
   - override /partition: natural
   - override /model: huggingface
+  - override /optimizer: adamw
   - override /compute: lognormal
   - override /network: lognormal
 
 clients: 400
-cohort: 10
-rounds: 30
-eval_every: 15
+cohort: 4
+rounds: 36
+eval_every: 12
 problem:
   validation: 0
 data:
@@ -20,8 +21,8 @@ data:
   client: film
 model:
   name: sentence-transformers/all-MiniLM-L6-v2
-  train: head
+  lora: 8
 local:
-  steps: 1
+  steps: 3
   batch_size: 8
-  lr: 0.1
+  lr: 0.003
