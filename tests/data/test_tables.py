@@ -22,6 +22,7 @@ from fedsim.data.encoding import EARLIER, Encoding
 from fedsim.data.files.table import encode_table, read_texts
 from fedsim.data.hashing import content_sha256
 from fedsim.data.tables import charsets
+from fedsim.data.tables.reading import read_file
 
 
 @pytest.fixture(autouse=True)
@@ -178,6 +179,11 @@ def test_new_rows_without_a_header_may_lack_the_label() -> None:
         assert encode_table(data.encoding, table(row, str, 0, "new.csv")).tolist() == [[5, 6]]
 
 
+def test_a_row_of_fill_values_only_is_reported() -> None:
+    data = TableFile(table("a,b,label", lambda at: f"{'-,' if at == 2 else '1,x'},{at % 2}"), fill="zero").load()
+    assert "warning: 1 row without a value in any feature, first row 4" in data.notes
+
+
 def test_a_part_of_the_rows_takes_the_encoding_of_all() -> None:
     data, encoding = fitted()
     frame = pd.DataFrame({"label": "b", "zip": ["x"] * 5, "size": 2})
@@ -221,6 +227,13 @@ def test_a_long_text_costs_no_more_than_its_bytes() -> None:
     tracemalloc.stop()
     assert shape == (2,)
     assert peak < 2e7  # rows times the longest text would be 400 MB
+
+
+def test_a_text_that_parquet_stores_once_is_not_copied() -> None:
+    pd.DataFrame({"a": pd.Series(["long text", None] * 5), "label": 0}).to_parquet("rows.parquet")
+    column = read_file(Path("rows.parquet")).column("a")
+    assert column.iloc[0] is column.iloc[2]
+    assert column.isna().tolist() == [False, True] * 5
 
 
 def test_data_beyond_the_memory_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,7 +15,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.encoding import SCALINGS, Encoding, fit_and_scale, fit_moments, shaped_inputs
 from fedsim.data.labels import TARGETS
 from fedsim.data.summary import counted, listed, shown
-from fedsim.data.tables.features import Feature, common_dtype, feature_values, fit_feature, numbers_with_gaps, with_fill
+from fedsim.data.tables.features import Feature, common_dtype, fit_feature, numbers_with_gaps, with_fill
 from fedsim.data.tables.inputs import TableInputs
 from fedsim.data.tables.oddities import check_rows, names_rows, warn_of_counter
 from fedsim.data.tables.settings import FILLS, ColumnRoles, as_list
@@ -124,10 +124,11 @@ class Conversion:
             )
         if roles.day_first is not None and not any(each.kind == "date" for each in features):
             train.warn("day_first has no effect, because no feature holds dates")
-        values = [[feature_values(table, each, roles.markers) for each in features] for table in tables]
+        inputs = TableInputs(features, roles.markers, np.dtype(np.float64))
+        values = [inputs.values(each) for each in tables]
         dtypes = [common_dtype(table, features, each) for table, each in zip(tables, values, strict=True)]
         self._note_filled(tables, features, roles.markers)
-        return TableInputs(features, roles.markers, np.result_type(*dtypes)), values
+        return replace(inputs, dtype=np.result_type(*dtypes)), values
 
     def _given(
         self, tables: Sequence[Table], labels: list[Any], rows: NDArray[np.int64]

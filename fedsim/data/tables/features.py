@@ -247,6 +247,23 @@ def numbers_with_gaps(table: Table, feature: Feature, markers: Sequence[str]) ->
     return _days(table, feature, markers)[0] if feature.kind == "date" else table.numbers(feature.name, markers)
 
 
+def warn_of_empty_rows(table: Table, features: Sequence[Feature], markers: Sequence[str]) -> None:
+    """Warn of rows whose inputs are all fill values or missing categories, such as a row of units."""
+    is_empty = np.full(len(table), len(features) > 1 and any(each.fill is not None for each in features))
+    for feature in features:
+        if not is_empty.any() or feature.kind == "list":
+            return
+        if feature.kind == "category":
+            texts, codes = table.texts(feature.name)
+            is_empty &= np.array([each.strip() in (*GAPS, *markers) for each in texts])[codes]
+        else:
+            is_empty &= np.isnan(numbers_with_gaps(table, feature, markers))
+    if is_empty.any():
+        table.warn(
+            f"{counted(int(is_empty.sum()), 'row')} without a value in any feature, first {table.place(is_empty)}"
+        )
+
+
 def _positions(table: Table, feature: Feature, markers: Sequence[str]) -> NDArray[np.int32]:
     texts, codes = table.texts(feature.name)
     known = {text: at for at, text in enumerate(feature.categories)}

@@ -16,7 +16,7 @@ from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.process.memory import return_freed_memory
 from fedsim.data.encoding import Encoding
 from fedsim.data.limits import check_fits
-from fedsim.data.tables.features import Feature, common_dtype, feature_values, matrix
+from fedsim.data.tables.features import Feature, common_dtype, feature_values, matrix, warn_of_empty_rows
 from fedsim.data.tables.table import Table
 
 VALUES_AT_ONCE = 2**22
@@ -56,6 +56,7 @@ class TableInputs:
 
     def values(self, table: Table) -> list[NDArray[Any]]:
         """Return the result of :func:`~fedsim.data.tables.features.feature_values` for each feature."""
+        warn_of_empty_rows(table, self.features, self.missing)
         return [feature_values(table, each, self.missing) for each in self.features]
 
     def widened(self, table: Table, values: Sequence[NDArray[Any]]) -> TableInputs:

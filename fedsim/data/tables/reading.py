@@ -87,7 +87,9 @@ def _read_parquet(where: str, path: Path) -> pd.DataFrame:
         repeated = [each.name for each in pq.read_schema(path) if each.type in (pa.string(), pa.large_string())]
         frame = pd.read_parquet(path, read_dictionary=repeated)
         for name in set(repeated) & set(frame.columns):
-            frame[name] = frame[name].astype(object)
+            coded = frame[name].astype("category").cat
+            texts = np.array([*coded.categories, None], dtype=object)[coded.codes]  # -1 is a missing text
+            frame[name] = pd.Series(texts, frame.index, dtype=object)
     else:
         frame = pd.read_parquet(path)
     for name in frame.select_dtypes("category"):  # the same rows in a CSV file declare no categories either

@@ -101,7 +101,9 @@ class Table:
         column: pd.Series[Any] = self.frame[self.require(name)]
         if column.ndim > 1:
             raise ConfigError(f"{self.where}: there are {column.shape[1]} columns {shown(name)}")
-        return column.infer_objects() if column.dtype == object else column
+        if column.dtype != object or isinstance(next((each for each in column if each is not None), ""), str):
+            return column  # pandas would copy a text for each of its rows
+        return column.infer_objects()
 
     def holds_lists(self, name: Any) -> bool:
         """Return whether the cells of a column are lists or arrays."""
