@@ -105,12 +105,13 @@ class TableFile:
         self.label, self.client, self.features = label, client, features
         self.scaling = check_choice("scaling", scaling, SCALINGS)
         self.shape, self.text = shape, text
-        self.exclude, self.categories, self.missing = exclude, categories, missing
+        self.exclude, self.categories = _check_names("exclude", exclude), _check_names("categories", categories)
+        self.missing, self.columns = _check_names("missing", missing), _check_names("columns", columns)
         self.fill = None if fill is None else check_choice("fill", fill, FILLS)
         self.skip_unlabelled = check_bool("skip_unlabelled", skip_unlabelled)
         self.day_first = None if day_first is None else check_bool("day_first", day_first)
         self.header = header if isinstance(header, bool) else check_int("header", header, minimum=1, maximum=10**6)
-        self.columns, self.sheet, self.charset = columns, sheet, _check_charset(charset)
+        self.sheet, self.charset = _check_names("sheet", sheet), _check_charset(charset)
         is_character = isinstance(separator, str) and len(separator) == 1 and separator not in '"\r\n'
         self.separator = (
             separator if separator is None or is_character else check_choice("separator", separator, SEPARATORS)
@@ -158,6 +159,13 @@ class TableFile:
         header = False if columns is not None and self.header is True else self.header
         sheet = None if self.sheet is None else str(self.sheet)
         return FileFormat(header, columns, self.separator, self.decimal, self.charset, sheet)
+
+
+def _check_names(key: str, names: Any) -> Any:
+    """Require None, a text or number, or a list of them."""
+    if not all(isinstance(each, (str, int, float)) and each == each for each in as_list(names)):  # NaN is unequal
+        raise ConfigError(f"{key}={names!r}: must be a text or a number, or a list of them")
+    return names
 
 
 def _check_charset(charset: Any) -> str | None:
