@@ -92,7 +92,7 @@ def _plausibility(lines: list[str], separator: str, form: FileFormat, wanted: Co
 
 
 def _regular_columns(content: bytes, offset: int, separator: str, head: list[Row]) -> list[Any] | None:
-    """Read rows of equal lengths by pyarrow, which takes a tenth of the time of ``csv``; None for other files."""
+    """Read rows of equal lengths by pyarrow, which makes no Python object for each cell; None for other files."""
     widths = {len(each) for each in head[:-1] or head if each}
     if separator == " " or not separator.isascii() or len(widths) != 1 or content.count(b'"', offset) % 2:
         return None
