@@ -45,19 +45,26 @@ EVENT_COLUMNS = {
 }
 """Columns of ``events``, one row per task.
 
-Times are virtual seconds. They are missing for steps that the task did not reach:
+Times are virtual seconds. They are missing for steps that the task did not reach.
 
+- ``task``: the id of the task
+- ``client``: the id of its client
+- ``job``: the name of its local rule
+- ``tag``: a text that the strategy has given to the task
 - ``dispatched``: the strategy dispatched the task
 - ``started``: the download was complete, and the local training started
 - ``computed``: the training was complete
 - ``upload_started``: the upload started
 - ``arrived``: the update arrived at the server
-
-``version`` is the model's version when the task started, and ``applied_version`` the version that its update was
-applied to. ``staleness`` is the difference.
-
-``job`` is the name of the task's local rule, and ``tag`` a text that the strategy has given to the task. ``group`` is
-the number of tasks that were trained together. The outcomes are explained in ``docs/reference/files.md``.
+- ``version``: the model's version when the task started
+- ``applied_version``: the version that the update was applied to; missing if it was not applied
+- ``staleness``: the difference of these two versions
+- ``steps``: local steps of the task
+- ``samples``: examples that these steps process
+- ``down_bytes``: bytes sent to the client
+- ``up_bytes``: bytes sent by the client
+- ``group``: the number of tasks that were trained together; depends on the machine
+- ``outcome``: how the task ended, see ``docs/reference/files.md``
 """
 
 LINK_COLUMNS = {
@@ -70,9 +77,15 @@ LINK_COLUMNS = {
 }
 """Columns of ``links``, one row per message that a strategy sends directly, and per message of a gossip step.
 
-``src`` and ``dst`` are ids of clients, or -1 for the server. If clients are selected by their losses, the models and
-losses that are sent for this purpose are messages with the tag ``loss``. Downloads and uploads of tasks are in
-``events``.
+- ``src``: the id of the client that sends, or -1 for the server
+- ``dst``: the id of the client that receives, or -1 for the server
+- ``sent``: when the message was sent, in virtual seconds
+- ``arrived``: when it arrived; missing if it was not received
+- ``bytes``: its size
+- ``tag``: a text that the strategy has given to the message
+
+If clients are selected by their losses, the models and losses that are sent for this purpose are messages with the tag
+``loss``. Downloads and uploads of tasks are in ``events``.
 """
 
 METRIC_COLUMNS = {
@@ -86,8 +99,25 @@ METRIC_COLUMNS = {
 }
 """First columns of ``metrics``, one row per evaluation: the progress of the run up to the evaluation.
 
-``updates`` is how many updates have arrived, and ``samples`` how many examples were processed for them. One float64
-column per metric follows.
+- ``version``: how many models the server has published
+- ``round``: rounds so far
+- ``time``: virtual seconds since the start
+- ``updates``: how many updates have arrived
+- ``samples``: how many examples were processed for them
+- ``up_bytes``: bytes sent up
+- ``down_bytes``: bytes sent down
+
+One float64 column per metric follows. Strategies may add others, see :meth:`fedsim.Strategy.metrics`.
+
+- ``loss``, ``accuracy``: on the test examples, as are the other metrics of the problem (``problem.metrics``)
+- ``distance``: squared distance from the optimum, if the problem has a known one
+- ``val_NAME``: a metric on the validation examples
+- ``client_NAME``: its mean over the held-out examples of the clients (``client_eval_every``)
+- ``own_client_NAME``: the same with the personal model of each client that has one
+- ``nodes_NAME``: its mean over the models of the peers; other :meth:`views <fedsim.Strategy.views>` have their prefixes
+- ``NAME_std``, ``NAME_worst``: with a mean over clients or peers, the deviation and the mean of the worst tenth
+- ``consensus``: mean squared distance of the peers' models from their mean
+- ``epsilon``: the privacy spent so far, with ``privacy``
 """
 
 Row = tuple[Any, ...]

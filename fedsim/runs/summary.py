@@ -60,7 +60,18 @@ def _finite(metrics: Mapping[str, float]) -> dict[str, float | None]:
 def client_table(sim: Simulation) -> pa.Table:
     """Return the table ``clients``, one row per client: data, device, tasks, and metrics on its held-out examples.
 
-    Bandwidths are in bytes per second, inf for unlimited.
+    - ``client``: its id in the run
+    - ``samples``: its training examples
+    - ``test_samples``, ``validation_samples``: the examples that it holds out, if clients do
+    - ``natural_client``: its id in the data, with ``partition=natural``
+    - ``class_0``, ``class_1``: its training examples of each class, unless clients draw their examples on each use
+    - ``seconds_per_step``: the time of a local step on its device
+    - ``down_bytes_per_second``, ``up_bytes_per_second``: its bandwidths; inf for unlimited
+    - ``tasks``: its rows in ``events``
+    - ``applied``: those with the outcome ``applied``
+    - ``loss``, ``accuracy``: metrics of the final model on its held-out test examples; NaN if it has none
+    - ``val_NAME``: the same on its validation examples
+    - ``own_NAME``: the same for its personal model
     """
     import pyarrow as pa
     import pyarrow.compute as pc
