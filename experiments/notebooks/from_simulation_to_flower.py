@@ -12,7 +12,7 @@
 # # From simulation to a Flower deployment
 #
 # A strategy runs unchanged in a simulation and on a Flower deployment, with the same local rule and the same records.
-# Here we simulate two rounds of FedAvg on two clients, run the same configuration on a real Flower federation (one
+# Here we simulate a round of FedAvg on two clients, run the same configuration on a real Flower federation (one
 # superlink and two supernodes, as processes on this machine), and compare the two.
 
 # %%
@@ -33,7 +33,7 @@ overrides = [
     "strategy=fedavg",
     "clients=2",
     "cohort=2",
-    "rounds=2",
+    "rounds=1",
     "data=digits",
     "model=logistic",
     "compute.mean=0.01",
@@ -91,7 +91,7 @@ tasks["deployed"].round(2)
 # %%
 used = {name: table[table["outcome"] == "applied"] for name, table in tasks.items()}
 together = used["simulated"].merge(used["deployed"], on=["client", "version"], suffixes=("", "_deployed"))
-assert len(together) == len(used["simulated"]) == len(used["deployed"]) == 4
+assert len(together) == len(used["simulated"]) == len(used["deployed"]) == 2
 assert (together["steps"] == together["steps_deployed"]).all()
 
 # %% [markdown]
