@@ -1,0 +1,103 @@
+"""A page for each strategy: the header of its file, its settings, what it works with, and its class."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import textwrap
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+
+from docs.site.markup import block, join, prose, table, unmarked
+from docs.site.settings import choices, settings_table, target
+from fedsim.configuration.choices import preset, settings, summary
+from fedsim.configuration.own_defaults import own_default_overrides
+
+TABLE = "docs/reference/strategies.md"
+COMPATIBILITY = Path(__file__).parents[1] / "reference/compatibility.md"
+
+PROSE = ("Symbols", "State", "Traffic", "Defaults", "Departures", "Released", "Variants", "Why")
+"""Entries of a header that are running text. In the others, line breaks and columns are part of the algorithm."""
+
+INDENT = 12
+"""The column in which the entries of a header begin, after their labels."""
+
+
+def pages() -> dict[str, str]:
+    """Return the pages by their paths."""
+    documented: set[str] = set()
+    files = choices("strategy")
+    in_order = sorted(files, key=lambda name: preset(files[name]) is not None)  # a class is not on a preset's page
+    return {f"docs/reference/strategy/{name}.md": _page(name, files, documented) for name in in_order}
+
+
+def with_links(text: str) -> str:
+    """Return the page with the table of all strategies, with a link to the page of each."""
+    for name in choices("strategy"):
+        text = text.replace(f"\n| `{name}` |", f"\n| [`{name}`](strategy/{name}.md) |", 1)
+    return text
+
+
+def _page(name: str, files: dict[str, Path], documented: set[str]) -> str:
+    changes = preset(files[name])
+    base = name
+    while (inner := preset(files[base])) is not None:
+        base = inner.strategy
+    class_name = str(target(files[base]))
+    module = import_module(class_name.rpartition(".")[0])
+    title, _, header = (inspect.getdoc(module) or "").partition("\n\n")
+    parts = [f"# `strategy={name}`", _with_papers(prose(summary(files[name]))) + "."]
+    if changes is not None:
+        chosen = "".join(f" `{group}={choice}`" for group, choice in changes.choices.items())
+        parts.append(f"This is a preset of [`strategy={changes.strategy}`]({changes.strategy}.md){chosen}.")
+    parts += ["## Algorithm", _with_papers(prose(title)), *_header(header), "## Settings"]
+    rows = {each.key: each for path in (files[base], files[name]) for each in settings("strategy", path)}
+    parts += [settings_table(rows.values()), "Local training is set by [`local`](../settings/local.md)."]
+    if name != "flower" and (own := own_default_overrides({"strategy": name}, Path.cwd())):
+        parts.append(f"Unless you choose the problem, it brings `{' '.join(own)}`.")
+    parts += [*_works_with(name), "## In Python"]
+    if class_name in documented or not class_name.startswith("fedsim.strategies."):
+        return join(*parts, f"{{py:class}}`{class_name}`")
+    documented.add(class_name)
+    return join(*parts, block(f".. autoclass:: {class_name}\n   :show-inheritance:", "{eval-rst}"))
+
+
+def _with_papers(text: str) -> str:
+    return re.sub(r"arXiv (\d{4}\.\d{4,5})", r"[\g<0>](https://arxiv.org/abs/\1)", text)
+
+
+def _header(text: str) -> Iterator[str]:
+    """Yield the entries and paragraphs of a header as Markdown."""
+    for paragraph in filter(None, text.split("\n\n")):
+        if not re.match(r"\S.{0,9}  +\S", paragraph):
+            is_formatted = re.search(r"^ ", paragraph, re.M)
+            yield _formulas(paragraph) if is_formatted else _with_papers(prose(paragraph.replace("::", ":")))
+            continue
+        for entry in re.split(r"\n(?=\S)", paragraph):
+            label, body = entry[:INDENT].strip(), " " * INDENT + entry[INDENT:]
+            if entry[INDENT - 1 : INDENT] != " ":
+                yield _formulas(entry)
+            elif label in PROSE:
+                yield f"**{label}.** {_with_papers(prose(body))}"
+            else:
+                yield f"**{prose(label)}**\n\n{_formulas(body)}"
+
+
+def _formulas(text: str) -> str:
+    return block(unmarked(textwrap.dedent(text)))
+
+
+def _works_with(name: str) -> list[str]:
+    """Return a section with the strategy's row in the table of what works with what; empty if it has none."""
+    lines = [
+        line for line in COMPATIBILITY.read_text().splitlines() if line.startswith(("| strategy ", f"| `{name}` "))
+    ]
+    if len(lines) != 2:
+        return []
+    headings, row = (line.strip("| ").split(" | ")[1:] for line in lines)
+    return [
+        "## Works with",
+        table(("with", "works"), zip(headings, row, strict=True)),
+        "See [what works with what](../compatibility.md).",
+    ]
