@@ -5,12 +5,13 @@ BIN = $(VENV)/bin
 PIP = $(BIN)/python -m pip install --quiet --disable-pip-version-check
 PYTEST = $(BIN)/python -m pytest -n 2
 RUNS ?= runs/methods
+DOCS ?= build/docs
 QUICK = tests/core tests/aggregation tests/configuration tests/simulation \
 	tests/contracts/test_laws.py tests/contracts/test_edges.py tests/contracts/test_reductions.py
 # One thread per process: more are slower on small models.
 export OMP_NUM_THREADS = 1
 
-.PHONY: help install setup run quick test slow lint format bench bench-short clean
+.PHONY: help install setup run quick test slow lint format docs bench bench-short clean
 
 help:  ## show this text
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 14
@@ -57,10 +58,13 @@ format: setup  ## format the code
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-bench: setup  ## the benchmarks, twenty minutes on an idle machine; fails below 60 % of a target
+docs: setup  ## run the notebooks, and build the site build/docs/html; fails on any warning
+	$(BIN)/python -m docs.site --out $(DOCS)
+
+bench: setup  ## the benchmarks, half an hour on an idle machine; fails below 60 % of a target
 	$(BIN)/python -m experiments.benchmarks --table experiments/benchmarks/report.md
 
-bench-short: setup  ## the benchmarks in a few minutes; fails only if the models disagree
+bench-short: setup  ## the benchmarks in a minute; fails only if the models disagree
 	$(BIN)/python -m experiments.benchmarks --short
 
 clean:  ## remove the environment and what tools left behind

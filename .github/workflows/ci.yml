@@ -23,5 +23,6 @@ jobs:
       - run: make lint
       - run: make test
       - run: make run
+      - run: make docs
       - run: make slow
       - run: make bench-short

@@ -1,4 +1,4 @@
-"""The notebooks run from beginning to end, as notebooks; what they claim in prose they assert in code."""
+"""What the notebooks claim in prose they assert in code. `make docs` runs them."""
 
 from __future__ import annotations
 
@@ -10,19 +10,6 @@ from support import ROOT
 
 FOLDER = ROOT / "experiments/notebooks"
 NOTEBOOKS = sorted(FOLDER.glob("*.py"))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
-def test_notebook_runs_and_shows_something(path: Path, tmp_path: Path) -> None:
-    import jupytext
-    from nbclient import NotebookClient
-
-    notebook = jupytext.read(path)
-    NotebookClient(notebook, timeout=600, resources={"metadata": {"path": str(tmp_path)}}).execute()
-    shown = [output for cell in notebook.cells if cell.cell_type == "code" for output in cell.outputs]
-    assert not [output for output in shown if output.output_type == "error"]
-    assert any("image/png" in output.get("data", {}) or output.output_type == "stream" for output in shown)
 
 
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
