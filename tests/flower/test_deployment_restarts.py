@@ -73,6 +73,7 @@ def test_nodes_without_a_number_are_the_same_clients_again_and_one_may_stay_away
     assert events["outcome"][events["client"] == 1].tolist() == ["applied", "applied", "interrupted"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["missing", "damaged", "older", "newer"])
 def test_a_state_that_does_not_fit_is_dropped_and_reported(tmp_path, disks, loss):
     grid = grid_of(tmp_path, "strategy=scaffold", *RARELY, "rounds=8", speeds=SPEEDS)
@@ -118,6 +119,7 @@ def test_releases_after_the_checkpoint_count(tmp_path, noise_by, has_checkpoint)
     assert run.guarantee.epsilon == run.summary["metrics"]["epsilon"] == epsilon(releases, 0.5, 1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("noise_by", ["server", "client"])
 @pytest.mark.parametrize("limit", ["privacy.epsilon=30", "privacy.budget=31"])
 def test_a_restart_does_not_exceed_the_limit_of_epsilon(tmp_path, noise_by, limit):
