@@ -18,10 +18,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from experiments.benchmarks import image_folders, language_model, large_model, tables, targets, training, whole_runs
-from experiments.benchmarks.contest import speed
+from experiments.benchmarks.contest import AVX2, Measured, contest, measure_in_turns, speed
 from experiments.benchmarks.gpu import measure_gpu
 from experiments.benchmarks.tables import Report
-from experiments.benchmarks.workloads import ASYNCHRONOUS, IN_FLIGHT, WORKLOADS
+from experiments.benchmarks.workloads import ASYNCHRONOUS, IN_FLIGHT, WORKLOADS, Workload
 
 PARTS = (*WORKLOADS, "async", "schedule", "million", "start", "resnet", "distilgpt2", "folders")
 
@@ -29,9 +29,10 @@ LONG_ONLY = ("resnet", "distilgpt2", "folders")
 """Parts that the short form measures only if ``--only`` names them."""
 
 EXAMPLES = """examples:
-  python -m experiments.benchmarks                          twenty minutes; fails below 60 % of a target speed
+  python -m experiments.benchmarks                          half an hour;  fails below 60 % of a target speed
   python -m experiments.benchmarks --only W1a,W3 --repeats 9
-  python -m experiments.benchmarks --short                  two minutes; fails only if the models disagree
+  python -m experiments.benchmarks --avx2 --repeats 3       as on a processor without AVX-512
+  python -m experiments.benchmarks --short                  a minute; fails only if the models disagree
   python -m experiments.benchmarks --flwr-python /path/to/venv/bin/python
   python -m experiments.benchmarks --device cuda            the GPU workloads instead
 """
@@ -43,83 +44,108 @@ class Effort:
 
     Attributes:
         repeats: repeats of each measurement, of which the report has the median.
-        asynchronous_repeats: repeats for FedBuff.
         asynchronous_rounds: fewest rounds of FedBuff in a repeat.
-        schedule_repeats: repeats of each schedule without training.
-        seconds: duration of each contestant's training in a repeat, and of each schedule.
+        schedules: the measured runs without training.
+        schedule_repeats: repeats of each of them.
+        seconds: duration of each contestant's training in a repeat, and of each schedule; 0 for a single round.
         warm_up: share of the contestants' usual warm-up.
         million_rounds: rounds of the run with a million clients; the complete run has 50.
-        ray: workloads that are also measured with Ray workers.
-        torch: workloads that are also measured without the C kernel.
-        workers_apart: whether the gain of a second Ray worker is measured again, without other contestants.
+        ray: workloads that are also measured with Ray workers, and for which all contestants start new processes.
+        ray_pools: their pools with Ray.
+        torch: whether fedsim is also measured without the C kernel.
     """
 
     repeats: int
-    asynchronous_repeats: int
     asynchronous_rounds: int
+    schedules: tuple[tuple[str, int], ...]
     schedule_repeats: int
     seconds: float
     warm_up: float
     million_rounds: int
     ray: tuple[str, ...]
-    torch: tuple[str, ...]
-    workers_apart: bool
+    ray_pools: tuple[str, ...]
+    torch: bool
 
 
 FULL = Effort(
     repeats=7,
-    asynchronous_repeats=5,
     asynchronous_rounds=20,
+    schedules=whole_runs.SCHEDULES,
     schedule_repeats=3,
-    seconds=2.0,
+    seconds=0.8,
     warm_up=1.0,
     million_rounds=50,
-    ray=tuple(WORKLOADS),
-    torch=("W1a", "W1b", "W3"),
-    workers_apart=True,
+    ray=("W1a", "W2a", "W2b", "W3"),
+    ray_pools=("ray:1", "ray:2"),
+    torch=True,
 )
 SHORT = Effort(
-    repeats=2,
-    asynchronous_repeats=2,
-    asynchronous_rounds=10,
+    repeats=1,
+    asynchronous_rounds=5,
+    schedules=(("fedbuff", 50),),
     schedule_repeats=1,
-    seconds=0.3,
-    warm_up=0.15,
-    million_rounds=2,
+    seconds=0.0,
+    warm_up=0.0,
+    million_rounds=1,
     ray=("W1a",),
-    torch=(),
-    workers_apart=False,
+    ray_pools=("ray:2",),
+    torch=False,
 )
 
 
-def measure_workload(report: Report, name: str, effort: Effort, others: Mapping[str, str], folder: Path) -> None:
-    """Measure all contestants on one workload, and add the results to the report."""
-    workload = WORKLOADS[name]
-    pools = [
-        "inline",
-        *(["torch"] if name in effort.torch else []),
-        *(["ray:1", "ray:2"] if name in effort.ray else []),
-    ]
-    report.add(f"## {tables.describe(workload)}")
-    worst = training.check_agreement(workload, folder, pools, others)
-    report.add(f"After one round with full batches, all models agree to {worst:.0e}.")
-    measured = training.run_contest(workload, folder, pools, others, effort.repeats, effort.seconds, effort.warm_up)
-    report.add(tables.contest_table(workload, measured))
-    report.results[name] = measured["fedsim inline"].speed("cpu")
-    if f"{name} ray" in targets.KEYS and "ray:2" in pools:
-        if effort.workers_apart:
-            one, two = training.run_workers(workload, folder, effort.repeats, effort.seconds)
+def measure_with_ray(
+    report: Report, workload: Workload, effort: Effort, others: Mapping[str, str], folder: Path
+) -> tuple[float, Mapping[str, Measured]]:
+    """Measure new processes of all contestants on one workload, and add a table with their memory to the report.
+
+    Returns:
+        The largest difference between the weights of two contestants, and their measurements.
+    """
+    pools = ["inline", *(["torch"] if effort.torch and workload.model != "cnn" else []), *effort.ray_pools]
+    with contest(training.contestants_for(pools, others)) as contestants:
+        difference = training.check_agreement(contestants, workload, folder)
+        training.begin(contestants, workload, folder, effort.warm_up)
+        measured = measure_in_turns(contestants, effort.repeats, effort.seconds)
+        report.add(f"## {tables.describe(workload)}", tables.contest_table(workload, measured))
+        if f"{workload.name} ray memory" in targets.KEYS:
+            more = measured[training.NAMES["ray:2"]].peak - measured[training.NAMES["inline"]].peak
+            report.results[f"{workload.name} ray memory"] = more / 1e9
+        with_ray = [each for each in contestants if each.name in map(training.NAMES.get, effort.ray_pools)]
+        if f"{workload.name} ray" in targets.KEYS and len(with_ray) == 2:
+            # Two workers need both cores of a small machine, and every waiting Ray uses a few per cent of a core.
+            for each in set(contestants) - set(with_ray):
+                each.close()
+            one, two = measure_in_turns(with_ray, effort.repeats, effort.seconds, memory=False).values()
             report.add(tables.workers_line(workload, one, two))
-        else:
-            one = measured["fedsim Ray, 1 worker"]
-            two = replace(measured["fedsim Ray, 2 workers"], reference=one.blocks)
-        report.results[f"{name} ray"] = two.speed("wall")
+            report.results[f"{workload.name} ray"] = two.speed("wall")
+    return difference, measured
+
+
+def measure_workloads(
+    report: Report, names: Sequence[str], effort: Effort, others: Mapping[str, str], folder: Path
+) -> None:
+    """Check the models of all contestants on some workloads, measure them, and add the results to the report."""
+    found = {
+        name: measure_with_ray(report, WORKLOADS[name], effort, others, folder) for name in names if name in effort.ray
+    }
+    with contest(training.contestants_for(["inline", *(["torch"] if effort.torch else [])], others)) as everyone:
+        for name in (name for name in names if name not in found):
+            contestants = training.able_to_train(WORKLOADS[name], everyone)
+            difference = training.check_agreement(contestants, WORKLOADS[name], folder)
+            training.begin(contestants, WORKLOADS[name], folder)
+            found[name] = difference, measure_in_turns(contestants, effort.repeats, effort.seconds / 2, memory=False)
+    rows = [(WORKLOADS[name], *found[name]) for name in names]
+    report.add(
+        "## Speed per core, relative to the naive loop of the same method",
+        tables.speed_table(rows, [each.name for each in everyone[1:]]),
+    )
+    report.results |= {name: found[name][1][training.NAMES["inline"]].speed("cpu") for name in names}
 
 
 def measure_asynchronous(report: Report, effort: Effort, folder: Path) -> None:
     """Measure FedBuff in comparison with FedAvg."""
     measured, group = training.run_asynchronous(
-        folder, effort.asynchronous_repeats, effort.seconds, effort.asynchronous_rounds, effort.warm_up
+        folder, effort.repeats, effort.seconds, effort.asynchronous_rounds, effort.warm_up
     )
     report.add(f"## {tables.describe(ASYNCHRONOUS)}; for FedBuff log-normal speeds, {IN_FLIGHT} in flight")
     report.add(tables.contest_table(ASYNCHRONOUS, measured), f"FedBuff's mean training group: {group:.1f} tasks.")
@@ -130,11 +156,11 @@ def measure_asynchronous(report: Report, effort: Effort, folder: Path) -> None:
 
 def measure_schedules(report: Report, effort: Effort, folder: Path) -> None:
     """Measure runs without training, in turns."""
-    found: dict[tuple[str, int], list[tuple[float, float, float]]] = {each: [] for each in whole_runs.SCHEDULES}
+    found: dict[tuple[str, int], list[tuple[float, float, float]]] = {each: [] for each in effort.schedules}
     for repeat in range(effort.schedule_repeats):
-        for method, in_flight in whole_runs.SCHEDULES:
+        for method, in_flight in effort.schedules:
             out = folder / f"{method}-{in_flight}-{repeat}"
-            rates = whole_runs.in_new_process("schedule", method, in_flight, effort.seconds, out)
+            rates = whole_runs.in_new_process("schedule", method, in_flight, max(effort.seconds, 0.3), out)
             found[method, in_flight].append((rates["cpu"], rates["wall"], rates["cpu"] / rates["bare"]))
     medians = {key: [statistics.median(each) for each in zip(*rates, strict=True)] for key, rates in found.items()}
     report.add(f"## Schedule only: {whole_runs.CLIENTS:,} clients, without training", tables.schedule_table(medians))
@@ -174,9 +200,10 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--only", metavar="PARTS", help=f"some of {','.join(PARTS)}, separated by commas (all)")
     parser.add_argument(
-        "--repeats", type=_positive, metavar="N", help="repeats of each measurement (7; with --short 2)"
+        "--repeats", type=_positive, metavar="N", help="repeats of each measurement (7; with --short 1)"
     )
-    parser.add_argument("--short", action="store_true", help="two minutes; fails only if the models disagree")
+    parser.add_argument("--short", action="store_true", help="a minute; fails only if the models disagree")
+    parser.add_argument("--avx2", action="store_true", help="limit torch and the C kernel to AVX2")
     parser.add_argument("--table", type=Path, metavar="FILE", help="also write the report to this file")
     parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu", help="cuda measures the GPU workloads")
     parser.add_argument(
@@ -210,6 +237,8 @@ def _positive(text: str) -> int:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Measure and report what the command line asks for, and return the exit status."""
     given = parse(arguments)
+    if given.avx2:
+        os.environ.update(AVX2)  # all measurements are made in new processes
     if given.device == "cuda":
         return measure_gpu(given.repeats or FULL.repeats, FULL.seconds, given.table)
     effort = SHORT if given.short else FULL
@@ -231,9 +260,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mapping[str, str], folder: Path) -> None:
     """Measure some of the ``PARTS``, in the order of the report."""
-    for name in WORKLOADS:
-        if name in parts:
-            measure_workload(report, name, effort, others, folder)
+    if names := [name for name in WORKLOADS if name in parts]:
+        measure_workloads(report, names, effort, others, folder)
     if "async" in parts:
         measure_asynchronous(report, effort, folder)
     if "schedule" in parts:

@@ -1,8 +1,11 @@
 """How a contestant gets commands from the benchmark: a line of JSON for each command, and one for each answer.
 
+- ``{"tensors": PATH, "workload": TEXT}``: begin a run of a workload; there is no answer
 - ``{"rounds": 5}``: train 5 rounds; the answer is ``{"tasks": N}``, the number of client tasks in them
 - ``{"save": PATH}``: write the model to a file; the answer is ``{}``
-- ``{"rounds": 0}``: end; the last answer may have results of the whole run
+- ``{"rounds": 0}``: end the run; the answer may have its results
+
+A process makes one run after another, because loading its libraries takes longer than most measurements.
 
 Contestants run in other environments, so this module needs neither fedsim nor torch.
 """
@@ -12,11 +15,13 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+
+from experiments.benchmarks.workloads import Workload, from_json
 
 
 class Commands:
@@ -28,6 +33,12 @@ class Commands:
     def __init__(self) -> None:
         self._answers = os.fdopen(os.dup(1), "w")
         os.dup2(2, 1)
+
+    def runs(self) -> Iterator[tuple[str, Workload]]:
+        """Yield the path of the tensors and the workload of each run, until there are no more commands."""
+        for line in sys.stdin:
+            command = json.loads(line)
+            yield command["tensors"], from_json(command["workload"])
 
     def next_rounds(self, model: Callable[[], NDArray[Any]]) -> int:
         """Wait for the next command to train, and return its number of rounds; 0 at the end.

@@ -25,6 +25,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from experiments.benchmarks.processes import cpu_seconds, memory_bytes, tree
+from experiments.benchmarks.workloads import Workload
 
 ROOT = Path(__file__).parents[2]
 
@@ -48,6 +49,9 @@ ENVIRONMENT = {
     "FLWR_TELEMETRY_ENABLED": "0",
     "FLWR_DISABLE_UPDATE_CHECK": "1",
 }
+
+AVX2 = {"ATEN_CPU_CAPABILITY": "avx2", "ONEDNN_MAX_CPU_ISA": "AVX2", "MKL_ENABLE_INSTRUCTIONS": "AVX2"}
+"""The environment variables that limit torch, its libraries and fedsim's kernel to AVX2."""
 
 
 @dataclass(frozen=True)
@@ -79,12 +83,12 @@ def speed(blocks: Sequence[Block], reference: Sequence[Block], clock: Clock) -> 
 
 
 class Contestant:
-    """A process that trains a workload on command.
+    """A process that trains workloads on command.
 
     Args:
         name: the name in tables.
         command: starts the process, which uses :class:`experiments.benchmarks.commands.Commands`.
-        warm_up: seconds of training before the measurements, at least one round.
+        warm_up: seconds of training before the measurements.
 
     Raises:
         RuntimeError: from all methods, with the end of the process's output, if it has ended or does not answer.
@@ -93,13 +97,31 @@ class Contestant:
     def __init__(self, name: str, command: Sequence[str], warm_up: float = 0.0) -> None:
         self.name, self.command, self.warm_up = name, list(command), warm_up
         self.first_round = 0.0
-        """Seconds from the command to the end of the first round."""
+        """Seconds from the start of the process to the end of its first round."""
         self.peak = 0
         """Largest measured memory of the contestant's processes (bytes)."""
+        self._has_run = False
 
-    def start(self) -> None:
-        """Start the process, and train for the time of the warm-up."""
+    def begin(self, tensors: Path, workload: Workload) -> None:
+        """End the current run or start the process, and train the first round of a workload with these tensors."""
         began = time.monotonic()
+        if self._has_run:
+            self.finish()
+        if not hasattr(self, "_process"):
+            self._start()
+        self._send(tensors=str(tensors), workload=workload.to_json())
+        self._has_run = True
+        self.train(1)
+        self.first_round = self.first_round or time.monotonic() - began
+
+    def train_for(self, seconds: float) -> None:
+        """Train until this time has passed."""
+        end = time.monotonic() + seconds
+        while time.monotonic() < end:
+            self.train(1)
+
+    def _start(self) -> None:
+        """Start the process."""
         self._output = tempfile.TemporaryFile()  # noqa: SIM115 - open as long as the process
         environment = {**os.environ, **ENVIRONMENT}
         self._process = subprocess.Popen(
@@ -108,10 +130,6 @@ class Contestant:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._commands, self._answers = self._process.stdin, self._process.stdout
-        self.train(1)
-        self.first_round = time.monotonic() - began
-        while time.monotonic() < began + self.first_round + self.warm_up:
-            self.train(1)
 
     def train(self, rounds: int) -> Block:
         """Train this number of rounds, and return what they cost."""
@@ -139,13 +157,14 @@ class Contestant:
         return vector
 
     def finish(self) -> dict[str, Any]:
-        """End the training, and return the contestant's last answer."""
+        """End the run, and return the contestant's last answer."""
+        self._has_run = False
         self._send(rounds=0)
         return self._answer()
 
     def close(self) -> None:
-        """End the process, if it was started."""
-        if not hasattr(self, "_process"):
+        """End the process, if it is running."""
+        if not hasattr(self, "_process") or self._process.returncode is not None:
             return
         processes = tree(self._process.pid)
         with contextlib.suppress(OSError):
@@ -190,12 +209,9 @@ class Contestant:
 
 
 @contextmanager
-def contest(contestants: Sequence[Contestant], warm_up: float = 1.0) -> Iterator[Sequence[Contestant]]:
-    """Start all contestants, one after another, with a share of their ``warm_up``, and end them after the block."""
+def contest(contestants: Sequence[Contestant]) -> Iterator[Sequence[Contestant]]:
+    """Context after which the processes of all contestants have ended."""
     try:
-        for each in contestants:
-            each.warm_up *= warm_up
-            each.start()
         yield contestants
     finally:
         for each in contestants:
@@ -231,6 +247,8 @@ class Measured:
 
 def rounds_in(seconds: float, contestant: Contestant) -> int:
     """Measure how many rounds a contestant trains in about this time, and return this number, at least 1."""
+    if not seconds:
+        return 1
     round_seconds = contestant.train(1).wall
     if round_seconds < 0.2 * seconds:  # a single short round would be too inaccurate
         count = round(0.2 * seconds / round_seconds)
@@ -239,7 +257,7 @@ def rounds_in(seconds: float, contestant: Contestant) -> int:
 
 
 def measure_in_turns(
-    contestants: Sequence[Contestant], repeats: int, seconds: float, minimum: int = 1
+    contestants: Sequence[Contestant], repeats: int, seconds: float, minimum: int = 1, memory: bool = True
 ) -> dict[str, Measured]:
     """Measure contestants in turns, and return the results by name.
 
@@ -247,10 +265,11 @@ def measure_in_turns(
     contestant.
 
     Args:
-        contestants: the started contestants. The others are compared with the first one.
+        contestants: contestants in runs of the same size. The others are compared with the first one.
         repeats: how often each is measured.
         seconds: about how long each trains in a repeat.
         minimum: fewest rounds in a repeat.
+        memory: whether to measure the memory, too.
     """
     counts = {each.name: max(minimum, rounds_in(seconds, each)) for each in contestants}
     measured = {each.name: Measured(each.name, each.first_round) for each in contestants}
@@ -261,7 +280,7 @@ def measure_in_turns(
         for name, block in blocks.items():
             measured[name].blocks.append(block)
             measured[name].reference.append(blocks[contestants[0].name])
-    for each in contestants:
+    for each in contestants if memory else ():
         each.measure_memory(max(1, counts[each.name] // 2))
         measured[each.name].peak = each.peak
     return measured

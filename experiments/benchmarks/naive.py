@@ -1,4 +1,4 @@
-"""The contestant with the naive loop: ``python -m experiments.benchmarks.naive TENSORS WORKLOAD DEVICE``."""
+"""The contestant with the naive loop: ``python -m experiments.benchmarks.naive DEVICE``."""
 
 from __future__ import annotations
 
@@ -7,28 +7,35 @@ import sys
 import torch
 
 from experiments.benchmarks.commands import Commands
-from experiments.benchmarks.plain import NaiveLoop, Tensors, build
-from experiments.benchmarks.workloads import from_json
+from experiments.benchmarks.plain import Tensors, build
+from experiments.benchmarks.plain_methods import loop_for
+from experiments.benchmarks.workloads import Workload
 
 
-def main(tensors_path: str, workload_json: str, device: str) -> None:
-    commands = Commands()
-    torch.set_num_threads(1)
+def run(commands: Commands, tensors_path: str, workload: Workload, device: str) -> None:
+    """Train a workload for as many rounds as the commands say."""
     torch.manual_seed(0)
-    workload = from_json(workload_json)
     if workload.model == "resnet18_gn":
         from experiments.benchmarks.tensors import module_of
 
         module = module_of(workload)
     else:
         module = build(workload)
-    loop = NaiveLoop(workload, Tensors(tensors_path).to(device), module.to(device))
+    loop = loop_for(workload, Tensors(tensors_path).to(device), module.to(device))
     while count := commands.next_rounds(loop.model):
         for _ in range(count):
             loop.round()
         if device == "cuda":
             torch.cuda.synchronize()
         commands.answer(tasks=count * workload.cohort)
+    commands.answer()
+
+
+def main(device: str) -> None:
+    commands = Commands()
+    torch.set_num_threads(1)
+    for tensors_path, workload in commands.runs():
+        run(commands, tensors_path, workload, device)
 
 
 if __name__ == "__main__":

@@ -1,34 +1,43 @@
-"""The contestant with fedsim: ``python -m experiments.benchmarks.ours TENSORS WORKLOAD METHOD POOL OUT``.
+"""The contestant with fedsim: ``python -m experiments.benchmarks.ours POOL``.
 
-METHOD is ``fedavg`` or ``fedbuff``. POOL is ``inline``, ``torch`` (inline without the C kernel), ``cuda`` or
-``ray:WORKERS``. The contestant is a complete run of ``fedsim.simulate``, with records in the folder OUT. An observer
-reads the commands of the benchmark between two rounds.
+POOL is ``inline``, ``torch`` (inline without the C kernel), ``cuda`` or ``ray:WORKERS``. Each run is a complete one of
+``fedsim.simulate``, with records on disk. An observer reads the commands of the benchmark between two rounds.
 """
 
 from __future__ import annotations
 
 import sys
+import tempfile
 from collections import OrderedDict
+from contextlib import ExitStack
 
 import numpy as np
 from numpy.typing import NDArray
 
 import fedsim
+from experiments.benchmarks import workloads
 from experiments.benchmarks.commands import Commands
 from experiments.benchmarks.plain import Tensors
 from experiments.benchmarks.tensors import module_of
-from experiments.benchmarks.workloads import CLASSES, IN_FLIGHT, Workload, from_json
+from experiments.benchmarks.workloads import CLASSES, IN_FLIGHT, Workload
 from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset
 from fedsim.data.partitions import LabelTable, Partition, Spread
 from fedsim.data.partitions.base import Indices
 from fedsim.devices.compute import ConstantCompute, LognormalCompute
 from fedsim.devices.network import NoNetwork
+from fedsim.local_rules import SAM
+from fedsim.optimizers import AdamW
 from fedsim.pool import InlinePool, Pool
+from fedsim.pool.connection import connect, import_ray
 from fedsim.pool.ray import RayPool
 from fedsim.simulation.engine import Simulation
+from fedsim.strategies.dfedavg import DFedAvg
+from fedsim.strategies.fedadmm import FedADMM
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
+from fedsim.strategies.scaffold import Scaffold
+from fedsim.strategies.scaffold_m import ScaffoldMomentum
 
 
 class SharedSets(Spread):
@@ -63,6 +72,30 @@ def problem_of(workload: Workload, tensors: Tensors) -> fedsim.Classification:
     return fedsim.Classification(
         Dataset(x, y, x[:1], y[:1], CLASSES), module, SharedPartition(workload), validation=0.0
     )
+
+
+def strategy_of(workload: Workload) -> fedsim.Strategy:
+    """Return the strategy for a workload's method."""
+    local = fedsim.LocalSGD(lr=workload.lr, batch_size=workload.batch, epochs=workload.epochs)
+    sam = SAM(lr=workload.lr, batch_size=workload.batch, epochs=workload.epochs, rho=workloads.SAM_RADIUS)
+    match workload.method:
+        case "momentum":
+            return FedAvg(local.replace(momentum=workloads.MOMENTUM, weight_decay=workloads.WEIGHT_DECAY))
+        case "adam":
+            return FedAvg(local.replace(optimizer=AdamW(eps=workloads.ADAM_EPSILON, weight_decay=0.0)))
+        case "fedsam":
+            return FedAvg(sam)
+        case "dfedsam_mgs":
+            return DFedAvg(sam, gossip=workloads.GOSSIP_STEPS)
+        case "scaffold":
+            return Scaffold(local)
+        case "scaffold_m":
+            return ScaffoldMomentum(local, workloads.BETA)
+        case "fedadmm":
+            return FedADMM(local, workloads.PENALTY)
+        case "fedbuff":
+            return FedBuff(local, concurrency=IN_FLIGHT)
+    return FedAvg(local)
 
 
 def pool_of(text: str) -> Pool:
@@ -107,24 +140,32 @@ class RoundControl:
             sim.stop("measured")
 
 
-def main(tensors_path: str, workload_json: str, method: str, pool: str, out: str) -> None:
+def run(commands: Commands, tensors_path: str, workload: Workload, pool: str) -> None:
+    """Train a workload for as many rounds as the commands say."""
+    compute = LognormalCompute(sigma=1.0) if workload.method == "fedbuff" else ConstantCompute()
+    with tempfile.TemporaryDirectory() as folder:
+        result = fedsim.simulate(
+            strategy_of(workload),
+            problem_of(workload, Tensors(tensors_path)),
+            fedsim.System(compute, NoNetwork()),
+            pool_of(pool),
+            fedsim.Stop(rounds=10**9),
+            clients=workload.clients,
+            cohort=workload.cohort,
+            eval_every=0,
+            out=f"{folder}/run",
+            observer=RoundControl(commands),
+        )
+        group = result.manifest["group_sizes"]["mean"]
+    commands.answer(group=group)
+
+
+def main(pool: str) -> None:
     commands = Commands()
-    workload = from_json(workload_json)
-    local = fedsim.LocalSGD(lr=workload.lr, batch_size=workload.batch)
-    synchronous = method == "fedavg"
-    run = fedsim.simulate(
-        FedAvg(local) if synchronous else FedBuff(local, concurrency=IN_FLIGHT),
-        problem_of(workload, Tensors(tensors_path)),
-        fedsim.System(ConstantCompute() if synchronous else LognormalCompute(sigma=1.0), NoNetwork()),
-        pool_of(pool),
-        fedsim.Stop(rounds=10**9),
-        clients=workload.clients,
-        cohort=workload.cohort,
-        eval_every=0,
-        out=out,
-        observer=RoundControl(commands),
-    )
-    commands.answer(group=run.manifest["group_sizes"]["mean"])
+    kind, _, workers = pool.partition(":")
+    with connect(import_ray(), None, int(workers)) if kind == "ray" else ExitStack():  # one Ray for all runs
+        for tensors_path, workload in commands.runs():
+            run(commands, tensors_path, workload, pool)
 
 
 if __name__ == "__main__":

@@ -1,12 +1,12 @@
 """The contestant with pfl's simulation, in a single process.
 
-``python -m experiments.benchmarks.pfl_adapter TENSORS WORKLOAD`` runs in an environment with ``pfl`` and torch, without
+``python -m experiments.benchmarks.pfl_adapter`` runs in an environment with ``pfl`` and torch, without
 fedsim. Unlike the others, pfl does not shuffle the examples of a client.
 """
 
 from __future__ import annotations
 
-import sys
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -15,10 +15,12 @@ from numpy.typing import NDArray
 from pfl.aggregate.simulate import SimulatedBackend
 from pfl.algorithm.base import NNAlgorithmParams
 from pfl.algorithm.federated_averaging import FederatedAveraging
+from pfl.algorithm.scaffold import SCAFFOLD, SCAFFOLDParams
 from pfl.callback.base import TrainingProcessCallback
 from pfl.data.dataset import Dataset
 from pfl.data.federated_dataset import FederatedDataset
 from pfl.data.sampling import get_user_sampler
+from pfl.data.user_state import InMemoryUserStateStorage
 from pfl.hyperparam import NNTrainHyperParams
 from pfl.metrics import Metrics
 from pfl.model.pytorch import PyTorchModel
@@ -26,8 +28,8 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from experiments.benchmarks.commands import Commands
-from experiments.benchmarks.plain import Tensors, build
-from experiments.benchmarks.workloads import Workload, from_json
+from experiments.benchmarks.plain import Tensors, build, optimizer_for
+from experiments.benchmarks.workloads import Workload
 
 ROUNDS = 10**9
 
@@ -78,27 +80,45 @@ class RoundControl(TrainingProcessCallback):
         return not self.remaining, Metrics()
 
 
-def main(tensors_path: str, workload_json: str) -> None:
-    torch.set_num_threads(1)
-    commands, workload, tensors = Commands(), from_json(workload_json), Tensors(tensors_path)
+def run(commands: Commands, tensors: Tensors, workload: Workload) -> None:
+    """Train a workload for as many rounds as the commands say."""
     module = Learner(*build(workload).children())
     module.load_state_dict(tensors.initial)
     sampler = get_user_sampler("minimize_reuse", list(range(workload.clients)))
-    users = FederatedDataset(lambda user: Dataset(raw_data=list(tensors.examples_of(user))), sampler)
-    FederatedAveraging().run(
-        NNAlgorithmParams(
-            central_num_iterations=ROUNDS,
-            evaluation_frequency=ROUNDS,
-            train_cohort_size=workload.cohort,
-            val_cohort_size=0,
-        ),
+    users = FederatedDataset(lambda user: Dataset(list(tensors.examples_of(user)), user_id=str(user)), sampler)
+    rounds = {
+        "central_num_iterations": ROUNDS,
+        "evaluation_frequency": ROUNDS,
+        "train_cohort_size": workload.cohort,
+        "val_cohort_size": 0,
+    }
+    algorithm, settings = FederatedAveraging(), NNAlgorithmParams(**rounds)
+    if workload.method == "scaffold":
+        algorithm = SCAFFOLD()
+        settings = SCAFFOLDParams(
+            **rounds,
+            population=workload.clients,
+            use_gradient_as_control_variate=False,
+            user_state_storage=InMemoryUserStateStorage(),
+        )
+    algorithm.run(
+        settings,
         SimulatedBackend(training_data=users, val_data=users),
-        PyTorchModel(module, torch.optim.SGD, torch.optim.SGD(module.parameters(), lr=1.0)),
-        NNTrainHyperParams(local_num_epochs=1, local_learning_rate=workload.lr, local_batch_size=workload.batch),
+        PyTorchModel(module, partial(optimizer_for, workload.method), torch.optim.SGD(module.parameters(), lr=1.0)),
+        NNTrainHyperParams(
+            local_num_epochs=workload.epochs, local_learning_rate=workload.lr, local_batch_size=workload.batch
+        ),
         callbacks=[RoundControl(commands, workload, module)],
     )
     commands.answer()
 
 
+def main() -> None:
+    torch.set_num_threads(1)
+    commands = Commands()
+    for tensors_path, workload in commands.runs():
+        run(commands, Tensors(tensors_path), workload)
+
+
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import random
 from collections import OrderedDict
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import numpy as np
@@ -15,7 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from experiments.benchmarks.workloads import CLASSES, Workload
+from experiments.benchmarks.workloads import ADAM_EPSILON, CLASSES, MOMENTUM, SAM_RADIUS, WEIGHT_DECAY, Workload
 
 
 class Tensors:
@@ -57,6 +58,10 @@ def build(workload: Workload) -> nn.Module:
         return nn.Sequential(nn.Flatten(), nn.Linear(784, CLASSES))
     if workload.model == "mlp":
         return nn.Sequential(nn.Flatten(), nn.Linear(784, 200), nn.ReLU(), nn.Linear(200, CLASSES))
+    if workload.model == "lenet":
+        first, second = ([nn.Conv2d(*channels, 5), nn.ReLU(), nn.MaxPool2d(2)] for channels in ((1, 6), (6, 16)))
+        dense = [nn.Linear(256, 120), nn.ReLU(), nn.Linear(120, 84), nn.ReLU(), nn.Linear(84, CLASSES)]
+        return nn.Sequential(*first, *second, nn.Flatten(), *dense)
     if workload.model == "cnn":
         return nn.Sequential(
             nn.Conv2d(1, 32, 5, padding=2),
@@ -70,30 +75,67 @@ def build(workload: Workload) -> nn.Module:
             nn.ReLU(),
             nn.Linear(512, CLASSES),
         )
-    raise ValueError(f"model={workload.model}: must be logistic, mlp or cnn")
+    raise ValueError(f"model={workload.model}: must be logistic, mlp, lenet or cnn")
 
 
-def train(module: nn.Module, x: Tensor, y: Tensor, workload: Workload) -> None:
-    """Train a module for one epoch of SGD on the examples of one client, in random order.
+def optimizer_for(method: str, parameters: Iterable[Tensor], lr: float) -> torch.optim.Optimizer:
+    """Return the optimizer with which the clients of a method make their steps."""
+    if method == "adam":
+        return torch.optim.Adam(parameters, lr, eps=ADAM_EPSILON, fused=True)
+    if method == "momentum":
+        return torch.optim.SGD(parameters, lr, momentum=MOMENTUM, weight_decay=WEIGHT_DECAY)
+    return torch.optim.SGD(parameters, lr)
 
-    The steps are written out, which is the fastest way in plain PyTorch: with ``torch.optim.SGD`` the small models take
-    25 to 40 % more processor time.
+
+def train(
+    module: nn.Module, x: Tensor, y: Tensor, workload: Workload, correct: Callable[[list[Tensor]], None] | None = None
+) -> None:
+    """Train a module on the examples of one client, in random order.
+
+    FedAvg's steps are written out, which is the fastest way in plain PyTorch: with ``torch.optim.SGD`` the small models
+    take 25 to 40 % more processor time. The other methods use ``torch.optim``.
+
+    Args:
+        module: the module.
+        x: the examples, ``[samples, *shape]``.
+        y: their classes, ``[samples]``.
+        workload: the method and its settings.
+        correct: changes the gradients of a step in place.
     """
-    parameters = list(module.parameters())
-    order = torch.randperm(len(y), device=y.device)
-    for first in range(0, len(y), workload.batch):
-        rows = order[first : first + workload.batch]
+    parameters: list[Tensor] = list(module.parameters())
+    optimizer = None if workload.method == "fedavg" else optimizer_for(workload.method, parameters, workload.lr)
+
+    def backward(inputs: Tensor, classes: Tensor) -> list[Tensor]:
         for parameter in parameters:
             parameter.grad = None
-        torch.autograd.backward(cross_entropy(module(x[rows]), y[rows]))
-        with torch.no_grad():
-            for parameter in parameters:
-                if parameter.grad is not None:
-                    parameter.add_(parameter.grad, alpha=-workload.lr)
+        torch.autograd.backward(cross_entropy(module(inputs), classes))
+        return [parameter.grad for parameter in parameters if parameter.grad is not None]
+
+    for _ in range(workload.epochs):
+        for rows in torch.randperm(len(y), device=y.device).split(workload.batch):
+            batch = x[rows], y[rows]
+            gradients = backward(*batch)
+            if workload.method in ("fedsam", "dfedsam_mgs"):
+                uphill, factor = gradients, SAM_RADIUS / float(torch.stack(torch._foreach_norm(gradients)).norm())
+                add_to(parameters, uphill, factor)
+                gradients = backward(*batch)
+                add_to(parameters, uphill, -factor)
+            if correct is not None:
+                correct(gradients)
+            if optimizer is None:
+                add_to(parameters, gradients, -workload.lr)
+            else:
+                optimizer.step()
+
+
+def add_to(tensors: list[Tensor], others: list[Tensor], factor: float = 1.0) -> None:
+    """Add ``factor`` times each of ``others`` to one of ``tensors``, in place."""
+    with torch.no_grad():
+        torch._foreach_add_(tensors, others, alpha=factor)
 
 
 class NaiveLoop:
-    """Synchronous FedAvg in plain PyTorch.
+    """Synchronous FedAvg in plain PyTorch, with the local steps of :func:`train`.
 
     Args:
         workload: the workload.
@@ -103,23 +145,33 @@ class NaiveLoop:
 
     def __init__(self, workload: Workload, tensors: Tensors, module: nn.Module) -> None:
         self.workload, self.tensors, self.module = workload, tensors, module
-        self.parameters = list(module.parameters())
+        self.parameters = [each.detach() for each in module.parameters()]
         self.current = [tensors.initial[name].clone() for name, _ in module.named_parameters()]
         self._random = random.Random(0)
 
     def round(self) -> None:
         """Train the model on each client of a random cohort, and replace it by the mean of the results."""
         workload = self.workload
-        total = [torch.zeros_like(each) for each in self.current]
+        total = self.zeros()
         for client in self._random.sample(range(workload.clients), workload.cohort):
-            with torch.no_grad():
-                for parameter, value in zip(self.parameters, self.current, strict=True):
-                    parameter.copy_(value)
-            train(self.module, *self.tensors.examples_of(client), workload)
-            with torch.no_grad():
-                for part, parameter in zip(total, self.parameters, strict=True):
-                    part.add_(parameter, alpha=1 / workload.cohort)
+            add_to(total, self.task(client), 1 / workload.cohort)
         self.current = total
+
+    def task(self, client: int) -> list[Tensor]:
+        """Train one client, and return the model that it contributes to the mean."""
+        return self.trained(client, self.current)
+
+    def trained(
+        self, client: int, start: list[Tensor], correct: Callable[[list[Tensor]], None] | None = None
+    ) -> list[Tensor]:
+        """Return the module's parameters after a client's steps from ``start``; ``correct`` is for :func:`train`."""
+        torch._foreach_copy_(self.parameters, start)
+        train(self.module, *self.tensors.examples_of(client), self.workload, correct)
+        return self.parameters
+
+    def zeros(self) -> list[Tensor]:
+        """Return zeros in the shapes of the parameters."""
+        return [torch.zeros_like(each) for each in self.current]
 
     def model(self) -> NDArray[np.float32]:
         """Return the model as one vector ``[d]``, with the parameters in the module's order."""

@@ -12,7 +12,7 @@ import torch
 
 from experiments.benchmarks.contest import Measured
 from experiments.benchmarks.targets import TARGETS
-from experiments.benchmarks.workloads import Workload
+from experiments.benchmarks.workloads import METHODS, Workload
 
 
 @dataclass
@@ -67,8 +67,27 @@ def contest_table(workload: Workload, measured: Mapping[str, Measured]) -> str:
                 f"{each.first_round:.1f}",
             ]
         )
-    heads = ["", "wall ms / round", "CPU ms / round", "speed, wall", "speed, CPU", "memory MB", "first round s"]
+    heads = ["", "wall ms / round", "CPU ms / round", "speed, wall", "speed, CPU", "memory MB", "start-up s"]
     return markdown(heads, rows)
+
+
+def speed_table(rows: Sequence[tuple[Workload, float, Mapping[str, Measured]]], names: Sequence[str]) -> str:
+    """Return a table with a row for each workload, and the speed per core of the contestants with these names.
+
+    Args:
+        rows: a workload, the largest difference between its contestants' weights, and their measurements.
+        names: contestants other than the naive loop.
+    """
+    lines = [
+        [
+            f"{workload.name}: {METHODS[workload.method]}, {workload.model}, batch {workload.batch}",
+            f"{difference:.0e}",
+            f"{1000 * workload.cohort * measured['naive'].seconds_per_task('cpu'):.0f}",
+            *(f"{measured[name].speed('cpu'):.2f}" if name in measured else "" for name in names),
+        ]
+        for workload, difference, measured in rows
+    ]
+    return markdown(["", "models agree to", "naive, CPU ms / round", *names], lines)
 
 
 def describe(workload: Workload) -> str:
@@ -119,8 +138,10 @@ def machine() -> str:
     """Return a description of this machine in one line."""
     cores = len(os.sched_getaffinity(0))
     load = os.getloadavg()[0]
+    # This process may have loaded torch before the limit was set for the contestants.
+    instructions = os.environ.get("ATEN_CPU_CAPABILITY", torch.backends.cpu.get_cpu_capability()).upper()
     return (
-        f"{_processor()}, {torch.backends.cpu.get_cpu_capability()}, {cores} cores, load before the start {load:.1f}; "
+        f"{_processor()}, {instructions}, {cores} cores, load before the start {load:.1f}; "
         f"Python {platform.python_version()}, torch {torch.__version__}"
     )
 
@@ -135,5 +156,5 @@ def _processor() -> str:
 
 
 def _short(number: float) -> str:
-    """Return a number as text, with two decimals if it is below 1000."""
-    return f"{number:,.0f}" if number >= 1000 else f"{number:.2f}"
+    """Return a number as text, with two decimals below 1000 and three below 0.1."""
+    return f"{number:,.0f}" if number >= 1000 else f"{number:.{2 if number >= 0.1 else 3}f}"

@@ -38,18 +38,21 @@ class Target:
 TASKS_PER_SECOND = 50_000.0
 """Client tasks per processor second in a run without training."""
 
-SHARE_OF_BARE_LOOP = 0.05
-"""The same, relative to a bare event loop in Python (:class:`~experiments.benchmarks.whole_runs.BareLoop`)."""
+SHARE_OF_BARE_LOOP, FEDBUFF_SHARE = 0.05, 0.04
+"""The same for FedAvg and FedBuff, relative to a bare event loop in Python (``whole_runs.BareLoop``)."""
+
+SPEEDS = {
+    "W1a": 4.5, "W1c": 2.3, "W1b": 1.8, "W2a": 1.35, "W2b": 1.2, "W3": 4.0, "momentum": 2.2, "scaffold": 2.0,
+    "scaffold_m": 2.0, "fedadmm": 2.0, "fedsam": 1.8, "dfedsam_mgs": 1.8, "adam": 1.3, "lenet": 1.2,
+}  # fmt: skip
+"""Speed per core of one process, relative to the naive loop of the same method, by workload."""
 
 TARGETS = (
-    Target("W1a", "W1a inline, speed per core", 2.8, "x naive"),
-    Target("W1b", "W1b inline, speed per core", 1.4, "x naive"),
-    Target("W2a", "W2a inline, speed per core", 1.15, "x naive"),
-    Target("W2b", "W2b inline, speed per core", 1.15, "x naive"),
-    Target("W3", "W3 inline, speed per core", 4.0, "x naive"),
+    *(Target(name, f"{name} inline, speed per core", speed, "x naive") for name, speed in SPEEDS.items()),
     Target("W1a ray", "W1a, Ray with 2 workers against 1, wall", 1.7, "x"),
     Target("W2a ray", "W2a, Ray with 2 workers against 1, wall", 1.7, "x"),
     Target("W2b ray", "W2b, Ray with 2 workers against 1, wall", 1.7, "x"),
+    Target("W3 ray memory", "W3, memory of two Ray workers beyond one process", 1.5, "GB", maximum=True),
     Target("asynchronous", "FedBuff's samples per second against FedAvg's, W1a, 50 in flight", 0.8, "x"),
     Target("fedavg 10", "schedule only, FedAvg, 10 in flight", TASKS_PER_SECOND, "tasks/s", gated=False),
     Target("fedavg 100", "schedule only, FedAvg, 100 in flight", TASKS_PER_SECOND, "tasks/s", gated=False),
@@ -59,10 +62,8 @@ TARGETS = (
     Target("fedbuff 1000", "schedule only, FedBuff, 1,000 in flight", TASKS_PER_SECOND, "tasks/s", gated=False),
     Target("fedavg 100 bare", "schedule only, FedAvg, 100 in flight, against a bare loop", SHARE_OF_BARE_LOOP, "x"),
     Target("fedavg 1000 bare", "schedule only, FedAvg, 1,000 in flight, against a bare loop", SHARE_OF_BARE_LOOP, "x"),
-    Target("fedbuff 50 bare", "schedule only, FedBuff, 50 in flight, against a bare loop", SHARE_OF_BARE_LOOP, "x"),
-    Target(
-        "fedbuff 1000 bare", "schedule only, FedBuff, 1,000 in flight, against a bare loop", SHARE_OF_BARE_LOOP, "x"
-    ),
+    Target("fedbuff 50 bare", "schedule only, FedBuff, 50 in flight, against a bare loop", FEDBUFF_SHARE, "x"),
+    Target("fedbuff 1000 bare", "schedule only, FedBuff, 1,000 in flight, against a bare loop", FEDBUFF_SHARE, "x"),
     Target("million", "a million clients, peak memory", 2.0, "GB", maximum=True),
     Target("start", "`fedsim run rounds=1`, the whole command", 6.0, "s", maximum=True),
     Target("resnet fedavg", "ResNet-18, FedAvg, cohorts of 10 and 40", 10.0, "copies", maximum=True),

@@ -18,9 +18,15 @@ from experiments.benchmarks.workloads import CLASSES, Workload
 from fedsim.core.randomness import Randomness
 from fedsim.data.images import Embedded
 from fedsim.problems.classification import torch_seeded
-from fedsim.problems.models import Cnn, Logistic, Mlp, Model, ResNet18Gn
+from fedsim.problems.models import Cnn, LeNet, Logistic, Mlp, Model, ResNet18Gn
 
-MODELS: dict[str, Model] = {"logistic": Logistic(), "mlp": Mlp(200), "cnn": Cnn(), "resnet18_gn": ResNet18Gn()}
+MODELS: dict[str, Model] = {
+    "logistic": Logistic(),
+    "mlp": Mlp(200),
+    "lenet": LeNet(),
+    "cnn": Cnn(),
+    "resnet18_gn": ResNet18Gn(),
+}
 
 
 def module_of(workload: Workload) -> nn.Module:

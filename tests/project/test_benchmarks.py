@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import os
 import subprocess
 import sys
 from dataclasses import replace
@@ -14,20 +15,19 @@ import torch
 from support import ROOT
 
 import fedsim
-from fedsim.strategies.fedavg import FedAvg
 
 sys.path.insert(0, str(ROOT))  # experiments/ is not installed
 
-from experiments.benchmarks import ours, plain, processes, tables, targets, tensors, training, whole_runs
+from experiments.benchmarks import ours, plain, plain_methods, processes, tables, targets, tensors, training, whole_runs
 from experiments.benchmarks.__main__ import main, parse
-from experiments.benchmarks.contest import Block, Contestant, Measured, contest, measure_in_turns, rounds_in
+from experiments.benchmarks.contest import AVX2, Block, Contestant, Measured, contest, measure_in_turns, rounds_in
 from experiments.benchmarks.workloads import GPU_WORKLOADS, WORKLOADS, Workload, from_json
 
 TINY = Workload("tiny", "mlp", clients=6, cohort=3, samples=8, batch=4, sets=6)
 
 
 def naive_model(workload: Workload, path: Path, rounds: int = 1) -> np.ndarray:
-    loop = plain.NaiveLoop(workload, plain.Tensors(path), plain.build(workload))
+    loop = plain_methods.loop_for(workload, plain.Tensors(path), plain.build(workload))
     for _ in range(rounds):
         loop.round()
     return loop.model()
@@ -35,7 +35,7 @@ def naive_model(workload: Workload, path: Path, rounds: int = 1) -> np.ndarray:
 
 def our_model(workload: Workload, path: Path, rounds: int = 1) -> np.ndarray:
     run = fedsim.simulate(
-        FedAvg(fedsim.LocalSGD(lr=workload.lr, batch_size=workload.batch)),
+        ours.strategy_of(workload),
         ours.problem_of(workload, plain.Tensors(path)),
         stop=fedsim.Stop(rounds=rounds),
         clients=workload.clients,
@@ -48,18 +48,40 @@ def our_model(workload: Workload, path: Path, rounds: int = 1) -> np.ndarray:
 # ---- the same work -------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("model", ["logistic", "mlp", "cnn"])
-def test_the_naive_loop_equals_fedavg_after_rounds_on_whole_batches(model: str, tmp_path: Path) -> None:
-    workload = replace(TINY, model=model).without_randomness()
+@pytest.mark.parametrize("name", [name for name in WORKLOADS if name not in ("W1b", "W1c", "W2b")])
+def test_the_naive_loop_equals_fedsim_after_rounds_on_whole_batches(name: str, tmp_path: Path) -> None:
+    workload = replace(WORKLOADS[name], cohort=2 if name == "W2a" else 10).without_randomness()
     path = tensors.write(workload, tmp_path)
-    theirs, own = naive_model(workload, path, rounds=2), our_model(workload, path, rounds=2)
+    theirs, own = (model(workload, path, training.CHECKED_ROUNDS) for model in (naive_model, our_model))
     start = torch.cat([part.reshape(-1) for part in plain.Tensors(path).initial.values()]).numpy()
     assert np.abs(theirs - start).max() > 100 * training.AGREEMENT  # something was learnt
     assert np.abs(theirs - own).max() <= training.AGREEMENT
 
 
+@pytest.mark.parametrize(
+    ("name", "constant", "without"),
+    [
+        ("momentum", "plain.MOMENTUM", 0.0),
+        ("momentum", "plain.WEIGHT_DECAY", 0.0),
+        ("fedsam", "plain.SAM_RADIUS", 0.0),
+        ("scaffold", "plain_methods.ScaffoldLoop", plain.NaiveLoop),
+        ("scaffold_m", "plain_methods.BETA", 1.0),
+        ("fedadmm", "plain_methods.PENALTY", 0.01),
+        ("dfedsam_mgs", "plain_methods.GOSSIP_STEPS", 1),
+    ],
+)
+def test_the_check_notices_a_loop_without_a_part_of_its_method(
+    name: str, constant: str, without: object, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    workload = WORKLOADS[name].without_randomness()
+    path = tensors.write(workload, tmp_path)
+    complete = naive_model(workload, path, training.CHECKED_ROUNDS)
+    monkeypatch.setattr(f"experiments.benchmarks.{constant}", without)
+    assert np.abs(naive_model(workload, path, training.CHECKED_ROUNDS) - complete).max() > 2 * training.AGREEMENT
+
+
 def test_one_step_of_the_naive_loop_is_what_calculus_says(tmp_path: Path) -> None:
-    workload = replace(TINY, model="logistic", clients=1, cohort=1, sets=1).without_randomness()
+    workload = replace(TINY, model="logistic", clients=1, cohort=1, sets=1, batch=TINY.samples)
     path = tensors.write(workload, tmp_path)
     given = plain.Tensors(path)
     x = given.x[0].reshape(workload.samples, -1).double()
@@ -104,7 +126,7 @@ def test_the_workload_tensors_are_the_same_for_all(tmp_path: Path) -> None:
     assert torch.equal(problem.initial(), torch.cat([part.reshape(-1) for part in given.initial.values()]))
 
 
-@pytest.mark.parametrize("name", WORKLOADS)
+@pytest.mark.parametrize("name", ["W1a", "W2a", "W3", "lenet"])
 def test_the_plain_module_is_fedsims(name: str) -> None:
     workload = WORKLOADS[name]
     theirs, own = plain.build(workload), tensors.module_of(workload)
@@ -151,23 +173,29 @@ PUPIL = """
 import numpy as np
 from experiments.benchmarks.commands import Commands
 
-commands, done, held = Commands(), 0, bytearray(10**8)
+commands, held = Commands(), bytearray(10**8)
 print("not an answer")
-while count := commands.next_rounds(lambda: np.array([done])):
-    done += count
-    commands.answer(tasks=2 * count)
-commands.answer(done=done)
+for _, workload in commands.runs():
+    done = 0
+    while count := commands.next_rounds(lambda: np.array([done, workload.clients])):
+        done += count
+        commands.answer(tasks=2 * count)
+    commands.answer(done=done)
 """
 
 
 def test_a_contestant_does_what_it_is_told_and_leaves() -> None:
     with contest([Contestant("pupil", [sys.executable, "-c", PUPIL])]) as (pupil,):
+        pupil.begin(Path(), replace(TINY, clients=3))
         assert pupil.train(5).tasks == 10
-        assert pupil.model().tolist() == [6]  # the first one was to warm up
+        assert pupil.model().tolist() == [6, 3]  # begin() has trained the first round
+        process = pupil._process.pid
+        pupil.begin(Path(), TINY)
+        assert pupil.model().tolist() == [1, 6]
         pupil.measure_memory(4)
         assert 1e8 < pupil.peak < 2e8
-        assert pupil.finish() == {"done": 10}
-        process = pupil._process.pid
+        assert pupil.finish() == {"done": 5}
+        assert pupil._process.pid == process
     assert processes.tree(process) == []
 
 
@@ -188,6 +216,8 @@ def test_blocks_last_about_as_long_as_wanted_and_one_round_at_least() -> None:
 def test_contestants_take_turns_and_are_compared_within_a_repeat() -> None:
     contestants = [Contestant(name, [sys.executable, "-c", PUPIL]) for name in ("first", "second")]
     with contest(contestants):
+        for each in contestants:
+            each.begin(Path(), TINY)
         measured = measure_in_turns(contestants, repeats=3, seconds=0.0, minimum=2)
     assert list(measured) == ["first", "second"]
     assert measured["first"].speed("wall") == 1.0
@@ -201,8 +231,9 @@ def test_contestants_take_turns_and_are_compared_within_a_repeat() -> None:
 def test_contestants_in_processes_of_their_own_agree_and_leave_nobody_behind(tmp_path: Path) -> None:
     workload = TINY.without_randomness()
     path = tensors.write(workload, tmp_path)
-    contestants = [training.naive(path, workload), training.ours(path, workload)]
-    with contest(contestants, warm_up=0.0):  # so that all make equally many rounds
+    with contest(training.contestants_for(["inline"], {})) as contestants:
+        assert training.check_agreement(contestants, WORKLOADS["scaffold"], tmp_path) <= training.AGREEMENT
+        training.begin(contestants, workload, tmp_path)
         blocks = [each.train(3) for each in contestants]
         models = [each.model() for each in contestants]
         ids = [each._process.pid for each in contestants]
@@ -210,14 +241,14 @@ def test_contestants_in_processes_of_their_own_agree_and_leave_nobody_behind(tmp
     assert [block.tasks for block in blocks] == [9, 9]
     assert all(block.wall > 0 and block.cpu > 0 for block in blocks)
     assert np.abs(models[0] - models[1]).max() <= training.AGREEMENT
-    assert np.abs(models[0] - naive_model(workload, path, rounds=4)).max() <= training.AGREEMENT  # one was to warm up
+    assert np.abs(models[0] - naive_model(workload, path, rounds=4)).max() <= training.AGREEMENT  # and begin()
     assert not any(processes.tree(each) for each in ids)
 
 
 def test_a_contestant_that_fails_says_why() -> None:
     broken = Contestant("broken", [sys.executable, "-c", "raise ValueError('no such thing')"])
     with pytest.raises(RuntimeError, match=r"(?s)broken has ended.*no such thing"), contest([broken]):
-        pass
+        broken.begin(Path(), TINY)
 
 
 def test_processor_time_and_memory_of_a_process_and_its_child() -> None:
@@ -266,9 +297,9 @@ def test_schedules_are_timed_from_a_warm_start_to_the_last_table(tmp_path: Path)
 
 
 def test_the_gate_fails_below_sixty_per_cent_and_passes_above() -> None:
-    assert targets.missed({"W1a": 0.61 * 2.8, "million": 2.0 / 0.61}) == []
-    (line,) = targets.missed({"W1a": 0.59 * 2.8, "W3": 4.0})
-    assert line == "W1a inline, speed per core: 1.652 x naive is 59% of the target 2.8"
+    assert targets.missed({"W1a": 0.61 * 4.5, "million": 2.0 / 0.61}) == []
+    (line,) = targets.missed({"W1a": 0.59 * 4.5, "W3": 4.0})
+    assert line == "W1a inline, speed per core: 2.655 x naive is 59% of the target 4.5"
     (line,) = targets.missed({"million": 2.0 / 0.59})  # a limit: more is worse
     assert line.startswith("a million clients")
     assert len(targets.missed({"W1a": float("nan")})) == 1
@@ -276,7 +307,7 @@ def test_the_gate_fails_below_sixty_per_cent_and_passes_above() -> None:
         targets.missed({"no such result": 1.0})
 
 
-@pytest.mark.parametrize(("result", "status"), [(1.6, 1), (1.8, 0)])
+@pytest.mark.parametrize(("result", "status"), [(2.6, 1), (2.8, 0)])
 def test_only_a_long_run_fails_for_a_missed_target(
     result: float, status: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -293,18 +324,34 @@ def test_only_a_long_run_fails_for_a_missed_target(
 @pytest.mark.parametrize("off", [1e-4, float("nan")])
 def test_a_run_fails_if_one_model_disagrees(off: float, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     class Finished(Contestant):
-        def start(self) -> None:
+        def begin(self, tensors: Path, workload: Workload) -> None:
             pass
+
+        def train(self, rounds: int) -> Block:
+            return Block(1.0, 1.0, rounds)
 
         def model(self) -> np.ndarray:
             return np.array([0.0, off if self.name == "ray:2" else 1e-6])
 
-    monkeypatch.setattr(training, "naive", lambda path, workload: Finished("naive", []))
-    monkeypatch.setattr(training, "ours", lambda path, workload, pool: Finished(pool, []))
-    assert training.check_agreement(TINY, tmp_path, ["inline", "torch"], {}) == 0
+    monkeypatch.setattr(training, "naive", lambda: Finished("naive", []))
+    monkeypatch.setattr(training, "ours", lambda pool: Finished(pool, []))
+    assert training.check_agreement(training.contestants_for(["inline", "torch"], {}), TINY, tmp_path) == 0
     monkeypatch.setitem(WORKLOADS, "W1a", TINY)
     with pytest.raises(RuntimeError, match="tiny: the model of ray:2 differs from the naive loop by"):
         main(["--short", "--only", "W1a"])
+
+
+def test_avx2_sets_the_limits_before_anything_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in AVX2:
+        monkeypatch.setenv(name, "default")
+    seen = {}
+    monkeypatch.setattr("experiments.benchmarks.__main__.measure", lambda *_: seen.update(os.environ))
+    assert main(["--avx2", "--short"]) == 0
+    assert AVX2.items() <= seen.items()
+
+
+def test_every_workload_has_a_target() -> None:
+    assert targets.SPEEDS.keys() == WORKLOADS.keys()
 
 
 def test_every_part_can_be_asked_for_and_no_other(capsys: pytest.CaptureFixture[str]) -> None:
