@@ -424,6 +424,10 @@ class Simulation(RunState):
             self.queue.now = to_ns(limit)
             self.stop("time_limit")
             return
+        if not self._needs_seeds:  # even an empty context is a noticeable part of an instant
+            self.queue.run_instant(self._handle, self._conclude)
+            self._end_instant()
+            return
         with self._seeded("instant", due):
             self.queue.run_instant(self._handle, self._conclude)
             self._end_instant()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Iterable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,15 +12,17 @@ from fedsim.core.randomness import Randomness
 CANDIDATES = 4096
 """Number of random clients that are drawn at once for many calls of ``fed.pick``."""
 
+_NO_BLOCK = 0, 0, memoryview(b"")
+
 
 class Candidates:
     """Random clients for each call of ``fed.pick``. They depend only on the seed and the number of the call."""
 
     def __init__(self, clients: int, randomness: Randomness) -> None:
         self.clients, self.randomness = clients, randomness
-        self._blocks: dict[int, tuple[int, list[list[int]]]] = {}
-        """The newest block of random clients of each width, see :meth:`_draw`: the number of the call that gets the
-        first row, and the rows."""
+        self._blocks: dict[int, tuple[int, int, memoryview]] = {}
+        """The newest block of random clients of each width, see :meth:`_draw`: the numbers of the first call that it
+        serves and of the first call after it, and its rows one after another."""
 
     def first_idle(
         self, pick: int, k: int, online: NDArray[np.bool_], busy: Container[int], samples: NDArray[np.int64]
@@ -39,23 +41,24 @@ class Candidates:
         """
         idle: set[int] = set()
         for client in self._draw(pick, 4 * k + 8):
-            if client not in busy and online[client] and samples[client]:
+            if client not in busy and online.item(client) and samples.item(client):
                 idle.add(client)
                 if len(idle) == k:
                     return np.array(sorted(idle))
         return None
 
-    def _draw(self, pick: int, count: int) -> list[int]:
+    def _draw(self, pick: int, count: int) -> Iterable[int]:
         """Return ``count`` random clients for the ``pick``-th call of ``fed.pick``.
 
         They are a row of a block, which is drawn at once for many calls, because many small draws are slow.
         """
         width = 1 << (count - 1).bit_length()  # a power of 2, so that calls with similar counts share a block
-        first, rows = self._blocks.get(width, (0, []))
-        if not first <= pick < first + len(rows):
+        first, end, rows = self._blocks.get(width, _NO_BLOCK)
+        if not first <= pick < end:
             height = max(1, CANDIDATES // width)
             first = pick // height * height
             draw = self.randomness("pick by trial", first + np.arange(height))
-            rows = draw.integers(self.clients, width).tolist()
-            self._blocks[width] = first, rows
-        return rows[pick - first][:count]
+            rows = draw.integers(self.clients, width).ravel().data  # unlike a list, converts only what is read
+            self._blocks[width] = first, first + height, rows
+        start = (pick - first) * width
+        return rows[start : start + count]
