@@ -1,1 +1,0 @@
-"""Compares methods against client drift while the clients' labels differ more and more; see README.md."""

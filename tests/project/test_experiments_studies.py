@@ -1,0 +1,70 @@
+"""The study files of the experiments are valid, and the front page has the rates that its tuning has chosen."""
+
+from __future__ import annotations
+
+import re
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import yaml
+from support import ROOT
+
+import fedsim
+from fedsim.report.choice import values_text
+from fedsim.studies.file import Study, read_study
+from fedsim.studies.plan import Plan
+
+sys.path.insert(0, str(ROOT))  # experiments/ is not installed
+
+from experiments import late_accuracy
+
+FILES = [*sorted(ROOT.glob("experiments/*/study.yaml")), ROOT / "experiments/methods/tuning.yaml"]
+
+
+def study_in(path: Path) -> Study:
+    return read_study(yaml.safe_load(path.read_text()), {})
+
+
+@pytest.mark.parametrize("path", FILES, ids=lambda path: f"{path.parent.name}/{path.stem}")
+def test_a_study_is_valid_and_its_page_has_its_command(path: Path) -> None:
+    study = study_in(path)
+    # Two values of one setting are enough for the checks of tuning; all would take ten times as long.
+    methods = [
+        replace(each, grid={key: values[-1 if at else -2 :] for at, (key, values) in enumerate(each.grid.items())})
+        for each in study.methods
+    ]
+    plan = Plan(replace(study, methods=methods), [], trust=False, rerun=False)
+    assert len(plan.runs(methods[0], methods[0].points[0], study.seeds)) >= 3
+    assert f"fedsim compare {path.relative_to(ROOT)}" in (path.parent / "README.md").read_text()
+
+
+def test_the_front_page_has_the_chosen_rates_of_equal_grids() -> None:
+    folder = ROOT / "experiments/methods"
+    tuning, final = study_in(folder / "tuning.yaml"), study_in(folder / "study.yaml")
+    assert (tuning.settings, tuning.budget, tuning.seeds) == (final.settings, final.budget, final.seeds)
+    assert {len(each.points) for each in tuning.methods if not each.epochs} == {16}
+    chosen = dict(re.findall(r"^\| (.+?) +\| +(.+?) \|.* chosen \|$", (folder / "tuning.md").read_text(), re.M))
+    for tuned, method in zip(tuning.methods, final.methods, strict=True):
+        (point,) = (each for each in tuned.points if values_text(each) == chosen[tuned.label])
+        assert method == replace(tuned, settings={**tuned.settings, **point}, grid={})
+        assert all(min(tuned.grid[key]) < value < max(tuned.grid[key]) for key, value in point.items())
+
+
+@pytest.mark.slow
+def test_the_late_accuracy_is_the_mean_of_the_last_fifth(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    study = {
+        "settings": {"data": "digits", "model": "logistic", "clients": 4, "cohort": 4, "compute": "constant"},
+        "budget": {"rounds": 10},
+        "seeds": [0],
+        "methods": {"slow": {"local.lr": 0.001}, "fast": {"local.lr": 0.1}},
+    }
+    groups = fedsim.compare(study, out=tmp_path / "rates", jobs=1).groups
+    slow, fast = (runs[0].metrics.accuracy.iloc[-2:].mean() for runs in groups.values())
+    capsys.readouterr()
+    late_accuracy.main([str(tmp_path / "rates")])
+    assert capsys.readouterr().out.splitlines()[2:] == [
+        f"| rates | slow | {slow:.4f} | - |",
+        f"| rates | fast | {fast:.4f} | {fast - slow:+.4f} |",
+    ]
