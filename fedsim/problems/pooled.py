@@ -67,7 +67,7 @@ class PooledGradients(Problem):
     def _divide(self, batch: Tensor) -> Iterable[tuple[int, Tensor, Tensor]]:
         """Yield each client that has examples of a batch, a mask of these in the batch, and their positions there."""
         holders = torch.searchsorted(self._ends, batch.contiguous(), right=True)
-        for holder in holders.unique().tolist():
+        for holder in sorted(set(holders.tolist())):
             is_held = holders == holder
             yield holder, is_held, batch[is_held] - (self._ends[holder] - int(self.problem.samples[holder]))
 
