@@ -50,6 +50,8 @@ def _execute(notebook: NotebookNode) -> None:
 
 def _shown(output: NotebookNode, figure: Path) -> str:
     """Return an output of a cell as Markdown; if it is an image, it is written to ``figure``."""
+    if output.get("name") == "stderr":  # warnings of libraries, with paths of this machine
+        return ""
     data = output.get("data", {})
     if "image/png" in data:
         figure.write_bytes(base64.b64decode(data["image/png"]))

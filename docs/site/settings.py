@@ -38,8 +38,12 @@ def settings_table(rows: Iterable[Setting]) -> str:
     """Return settings as a table, with entries by which a search finds them first; empty if there are none."""
     rows = list(rows)
     entries = block("\n   ".join([".. index::", *(f"! {each.key}" for each in rows)]), "{eval-rst}") if rows else ""
-    cells = ((f"`{each.key}`", f"`{each.default}`" if each.default else "", prose(each.meaning)) for each in rows)
+    cells = ((f"`{each.key}`", _default(each.default), prose(each.meaning)) for each in rows)
     return join(entries, table(("setting", "default", "meaning"), cells)).strip()
+
+
+def _default(value: str) -> str:
+    return {"???": "required", "": ""}.get(value, f"`{value}`")
 
 
 def pages() -> dict[str, str]:

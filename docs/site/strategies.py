@@ -70,6 +70,9 @@ def _with_papers(text: str) -> str:
 def _header(text: str) -> Iterator[str]:
     """Yield the entries and paragraphs of a header as Markdown."""
     for paragraph in filter(None, text.split("\n\n")):
+        if paragraph.startswith("- "):
+            yield "\n".join(map(prose, re.split(r"\n(?=- )", paragraph)))
+            continue
         if not re.match(r"\S.{0,9}  +\S", paragraph):
             is_formatted = re.search(r"^ ", paragraph, re.M)
             yield _formulas(paragraph) if is_formatted else _with_papers(prose(paragraph.replace("::", ":")))

@@ -44,7 +44,7 @@ def fedsim(*words):
     """The command line, as in a terminal."""
     command = [sys.executable, "-m", "fedsim.cli.main", *words]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
-    print(done.stdout[-600:], done.stderr[-600:])
+    print(done.stderr if done.returncode else done.stdout)
     done.check_returncode()
 
 
