@@ -290,6 +290,8 @@ def main_metric(columns: Iterable[Any]) -> str | None:
     if "loss" in names:  # every problem has a loss; metrics without one are not those of a problem
         # Names such as nodes_accuracy belong to other models or examples, for which there is also a nodes_loss.
         of_others = {name for name in names if f"{name.partition('_')[0]}_loss" in names}
+        # An app's clients need not report a loss, and a strategy's rates say nothing about the model.
+        of_others |= {name for name in names if name.startswith(("client_", "train_", "server_rate", "local_rate"))}
         candidates += [name for name in names if name not in {*of_others, "loss", "epsilon", "consensus"}]
         candidates.append("loss")
     return candidates[0] if candidates else _metric_of_app(names)
@@ -301,11 +303,10 @@ def _metric_of_app(names: list[str]) -> str | None:
 
     evaluated = [name for name in names if name.startswith("client_")]
     trained = [name for name in names if name.startswith("train_") and has_known_word(name)]
-    if not evaluated and not trained:
-        return None
     of_server = [name for name in names if has_known_word(name) and not name.startswith(("client_", "train_", "own_"))]
     # Scores first, then losses, then numbers such as a duration.
-    return min(of_server or evaluated or trained, key=lambda name: ("larger", "smaller", None).index(direction(name)))
+    order = ("larger", "smaller", None)
+    return min(of_server or evaluated or trained, key=lambda name: order.index(direction(name)), default=None)
 
 
 def _megabytes(value: float) -> str:
