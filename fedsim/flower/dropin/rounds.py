@@ -11,6 +11,7 @@ from typing import Any
 from flwr.app import ArrayRecord, MetricRecord, RecordDict
 from flwr.serverapp.strategy import Result
 
+from fedsim.core.errors import ConfigError
 from fedsim.flower.dropin.federation import AppFederation
 from fedsim.flower.dropin.mailboxes import Request
 from fedsim.flower.dropin.replies import mean_metrics, metrics_only, read_weight
@@ -84,7 +85,7 @@ class Rounds:
         self.unwritten.append(ended)
         if ended.number and settings.fraction_evaluate:
             clients = sim.connected_clients()
-            count = min(len(clients), max(2, int(len(clients) * settings.fraction_evaluate)))  # as in Flower
+            count = min(len(clients), max(settings.min_evaluate_nodes, int(len(clients) * settings.fraction_evaluate)))
             for position in sorted(sim.randomness("evaluation", ended.number).permutation(len(clients))[:count]):
                 request = sim.request(
                     clients[position], "evaluate", sim.current, self._config | {ROUND_KEY: ended.number}
@@ -95,6 +96,8 @@ class Rounds:
         if self._evaluate_fn is not None:
             sim.mailboxes.send()  # so that the nodes work meanwhile
             metrics = self._evaluate_fn(ended.number, sim.arrays(sim.current))
+            if not isinstance(metrics, Mapping | None):
+                raise ConfigError(f"evaluate_fn: must return a MetricRecord or None, not a {type(metrics).__name__}")
             if metrics is not None:
                 self.result.evaluate_metrics_serverapp[ended.number] = metrics
                 ended.columns |= metric_columns(metrics, "")

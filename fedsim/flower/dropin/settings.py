@@ -69,6 +69,8 @@ class DropInSettings:
         seed: seed for the choice of nodes; default: 0, or under ``strategy=flower`` a number from that run's seed.
         out: run directory; default: nothing is written.
         overwrite: replace a run in ``out``.
+        min_train_nodes: the least that ``fraction_train`` gives. The run waits for so many nodes, too; default: 2.
+        min_evaluate_nodes: the least that ``fraction_evaluate`` gives, if so many nodes are connected.
     """
 
     cohort: int | None = None
@@ -90,6 +92,8 @@ class DropInSettings:
     seed: int | None = None
     out: str | Path | None = None
     overwrite: bool = False
+    min_train_nodes: int | None = None
+    min_evaluate_nodes: int = 2
 
     def __post_init__(self) -> None:
         checked = {
@@ -98,6 +102,8 @@ class DropInSettings:
             "fraction_evaluate": check_number("fraction_evaluate", self.fraction_evaluate, minimum=0, maximum=1),
             "eval_every": check_int("eval_every", self.eval_every, minimum=1),
             "min_available_nodes": check_int("min_available_nodes", self.min_available_nodes, minimum=1),
+            "min_train_nodes": check_optional_int("min_train_nodes", self.min_train_nodes, minimum=1),
+            "min_evaluate_nodes": check_int("min_evaluate_nodes", self.min_evaluate_nodes),
             "clients": check_optional_int("clients", self.clients, minimum=1, maximum=10**7),
             "privacy": Privacy() if self.privacy is None else self.privacy,
             "seed": check_optional_int("seed", self.seed),
@@ -109,7 +115,7 @@ class DropInSettings:
             out = check_path("out", Path(self.out) if isinstance(self.out, PathLike) else self.out)
             object.__setattr__(self, "out", out)
         self._check_types()
-        for one, other in (("cohort", "fraction_train"), ("steps_key", "epochs_key")):
+        for one, other in (("cohort", "fraction_train"), ("cohort", "min_train_nodes"), ("steps_key", "epochs_key")):
             if getattr(self, one) is not None and getattr(self, other) is not None:
                 raise ConfigError(f"{one}={getattr(self, one)}: {other} sets the same; give one of the two")
         if self.arrayrecord_key == self.configrecord_key:
@@ -133,8 +139,8 @@ class DropInSettings:
         return self.steps_key or self.epochs_key
 
     def cohort_of(self, clients: int) -> int:
-        """Return the cohort of a run with this many clients. As in Flower, a share is at least two nodes."""
-        return min(clients, self.cohort or max(2, int(clients * (self.fraction_train or 1))))
+        """Return the cohort of a run with this many clients."""
+        return min(clients, self.cohort or max(self.min_train_nodes or 2, int(clients * (self.fraction_train or 1))))
 
     def check(self, strategy: Strategy, problem: Problem | None = None, needs: str = "") -> None:
         """Reject a strategy that a ``ClientApp`` cannot serve.

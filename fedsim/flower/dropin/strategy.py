@@ -75,7 +75,7 @@ class DropIn(FlowerStrategy):
 
     def __init__(self, strategy: Strategy, settings: DropInSettings) -> None:
         if not isinstance(strategy, Strategy):
-            raise ConfigError(f"strategy={strategy!r}: must be a fedsim.Strategy object")
+            raise ConfigError(_no_strategy_message(strategy))
         if getattr(strategy, "_used", False):
             raise ConfigError("strategy: this object was used for a run and contains its state; create a new one")
         settings.check(strategy)
@@ -147,15 +147,18 @@ class DropIn(FlowerStrategy):
         return self.strategy
 
     def _wait_for_nodes(self, host: Host, timeout: int) -> Places:
-        """Wait until ``min_available_nodes`` are connected, and return the clients of the run."""
-        needed, began, shown = self.settings.min_available_nodes, host.now(), -1
+        """Wait until ``min_available_nodes`` and ``min_train_nodes`` are connected, and return the run's clients."""
+        key = max("min_available_nodes", "min_train_nodes", key=lambda name: getattr(self.settings, name) or 0)
+        needed, began, shown = getattr(self.settings, key), host.now(), -1
         if self.settings.clients is not None:
             needed = min(needed, self.settings.clients)
         end = began + max(timeout, host.longest_absence)
+        if 0 < (simulated := len(host.known_nodes())) < needed:
+            raise ConfigError(f"{key}={needed}: the simulation has clients={simulated}; lower one or raise the other")
         while len(nodes := sorted(host.grid.get_node_ids())) < needed:
-            if host.now() >= end or 0 < len(host.known_nodes()) < needed:
+            if host.now() >= end:
                 waited = (host.now() - began) / NS
-                raise SimulationError(f"min_available_nodes={needed}: {len(nodes)} are connected after {waited:.6g} s")
+                raise SimulationError(f"{key}={needed}: {len(nodes)} are connected after {waited:.6g} s")
             if len(nodes) != shown:
                 logger.info("Waiting for nodes to connect: %d connected, %d needed", shown := len(nodes), needed)
             host.wait(end, began)
@@ -190,6 +193,16 @@ class DropIn(FlowerStrategy):
         )
 
     configure_train = aggregate_train = configure_evaluate = aggregate_evaluate = _only_start
+
+
+def _no_strategy_message(given: Any) -> str:
+    """Return the text of the error for an argument that is no strategy of fedsim, with the remedy."""
+    problem = "must be a fedsim.Strategy object"
+    if isinstance(given, type) and issubclass(given, Strategy):
+        return f"strategy={given.__name__}: {problem}, not the class; write {given.__name__}()"
+    if isinstance(given, FlowerStrategy):
+        return f"strategy={type(given).__name__}: {problem}; this one is Flower's, and starts without as_strategy"
+    return f"strategy={given!r}: {problem}, such as fedsim.strategies.fedbuff.FedBuff()"
 
 
 def _checked_config(name: str, config: Any) -> Mapping[str, Any]:

@@ -100,6 +100,8 @@ class AppClients(ProblemWithTrainer, Trainer):
             reply = self._call_app(task, message, context, timeline)
         except (Exception, SystemExit) as raised:
             text = f"the client app raised {type(raised).__name__}: {error_text(raised)}"
+            if "No evaluate function registered" in text:  # Flower's strategies evaluate by default
+                text += "; give the app's strategy fraction_evaluate=0"
             fatal = isinstance(raised, (MemoryError, torch.OutOfMemoryError))
             error = TaskError(f"{text} (client {task.client}, task {task.id}, '{task.job}')", task.id, fatal)
             error.__cause__ = raised
