@@ -139,7 +139,7 @@ class LocalDeployment:
         def is_created() -> bool:  # False for the directory of an earlier run, which this run will replace
             return _creation_time(out) not in (None, earlier_creation)
 
-        process = self.launch(command)
+        process, is_refused = self.launch(command), False
         try:
             with process.log.open("rb") as output:
                 while process.status is None:
@@ -148,11 +148,13 @@ class LocalDeployment:
                     time.sleep(CHECK_SECONDS)
                 _print_messages(output)
             if process.status or not is_created() or not is_complete(out):
-                raise _error_of_run(process)
+                error = _error_of_run(process)
+                is_refused = resume and isinstance(error, ConfigError)  # the same command would be refused again
+                raise error
         finally:
             if is_created():
                 _copy_logs(self.logs, out / "logs")
-                if (out / DEPLOYMENT_FILE).exists():
+                if (out / DEPLOYMENT_FILE).exists() and not is_refused:
                     _print_line(f"to continue the run: {shlex.join(['fedsim', 'resume', str(out)])}")
 
     def launch(self, command: Command) -> Process:

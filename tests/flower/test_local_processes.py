@@ -14,11 +14,12 @@ from typing import Any
 import psutil
 import pytest
 
-from fedsim.core.errors import Interrupted, SimulationError
+from fedsim.core.errors import ConfigError, Interrupted, SimulationError
 from fedsim.core.process import interruptible
 from fedsim.flower import local
 from fedsim.flower.commands import Command
 from fedsim.flower.local import LocalDeployment, Process
+from fedsim.runs.loading import DEPLOYMENT_FILE, MARKER
 
 WAIT = "import time; time.sleep(600)"
 DEAF = "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('deaf', flush=True); time.sleep(600)"
@@ -196,3 +197,15 @@ def test_a_program_that_is_missing_is_named(deployment: LocalDeployment) -> None
 def test_ctrl_c_in_the_terminal_does_not_reach_them(deployment: LocalDeployment) -> None:
     pid = python(deployment, WAIT).popen.pid
     assert os.getsid(pid) == pid != os.getsid(0)
+
+
+@pytest.mark.parametrize("kind", [ConfigError, SimulationError])
+def test_a_resume_that_is_refused_is_not_advised_again(deployment: LocalDeployment, kind: type, capsys) -> None:
+    out = deployment.folder / "run"
+    (out / DEPLOYMENT_FILE).parent.mkdir(parents=True)
+    for name in (DEPLOYMENT_FILE, MARKER):
+        (out / name).touch()
+    code = f"raise SystemExit('{kind.__module__}.{kind.__name__}: the reason')"
+    with pytest.raises(kind, match="the reason"):
+        deployment.run(Command("run", [sys.executable, "-c", code], deployment.folder / "home"), out, resume=True)
+    assert ("to continue the run" in capsys.readouterr().err) == (kind is SimulationError)
