@@ -53,12 +53,13 @@ def assert_is_one_step_on(grid, run, x, y):
 
 def test_nodes_read_their_tables_with_the_columns_scaling_and_classes_of_the_server(tmp_path):
     (tmp_path / "server").mkdir()
-    table(60, 0).to_csv(tmp_path / "server/all.csv", index=False)
+    table(60, 0).assign(doctor="A").to_csv(tmp_path / "server/all.csv", index=False)
     sites = [table(30, 1), table(20, 2).assign(sick="yes", ward="c"), table(3, 3)]
-    sites[0].to_csv(tmp_path / "0.csv", index=False)
+    sites[0].assign(doctor="B").to_csv(tmp_path / "0.csv", index=False)
     sites[1][["sick", "ward", "age"]].to_csv(tmp_path / "1.csv", index=False, sep=";", decimal=",")
     sites[2].to_parquet(tmp_path / "other.parquet")
     data = ("data=table", f"data.path={tmp_path}/server/all.csv", "data.label=sick", "data.scaling=features")
+    data += ("data.exclude=[doctor]",)  # which only one node has
     grid = grid_of(tmp_path, *ONE_STEP, *data, node_data=f"{tmp_path}/{{client}}.csv", wait_seconds=1.0)
     grid.nodes[1002].config["data"] = str(tmp_path / "other.parquet")
     run, encoding = without_the_server(grid, tmp_path / "server")

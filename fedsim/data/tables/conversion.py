@@ -157,9 +157,9 @@ class Conversion:
         roles = self.roles
         taken = {*labels, *(table.require(each) for each in as_list(roles.client))}
         others = [each for each in table.frame.columns if each not in taken]
-        excluded = [
-            table.require(each) if table.find(each) is None else table.find(each) for each in as_list(roles.exclude)
-        ]
+        # If an encoding names the inputs, a table need not have the excluded columns, such as another site's ids.
+        named = [each for each in as_list(roles.exclude) if self.encoding is None or table.find(each) is not None]
+        excluded = [table.require(each) if table.find(each) is None else table.find(each) for each in named]
         left_out = {each: "excluded" for each in excluded if each not in taken}
         if needless := [each for each in excluded if each in taken]:
             table.warn(
