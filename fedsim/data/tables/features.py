@@ -16,6 +16,7 @@ from fedsim.data.arrays import as_array
 from fedsim.data.frames import MAXIMUM_CATEGORIES
 from fedsim.data.summary import counted, listed, shown
 from fedsim.data.tables import dates
+from fedsim.data.tables.date_columns import column_days, holds_dates
 from fedsim.data.tables.numbers import FEW, GAPS, is_number
 from fedsim.data.tables.settings import MISSING, ColumnRoles
 from fedsim.data.tables.table import Table, as_text, plain_name
@@ -58,7 +59,7 @@ def fit_feature(
     if kind == "list":
         return replace(feature, width=int(np.size(table.column(name).dropna().iloc[0])))
     if kind == "date":
-        values, day_first = _days(table, feature, roles.markers)
+        values, day_first = column_days(table, feature.name, roles.markers, feature.day_first)
         feature = replace(feature, day_first=day_first)
     else:
         values = table.numbers(name, roles.markers)
@@ -103,7 +104,7 @@ def _kind(table: Table, name: Any, roles: ColumnRoles) -> str:
         return "category" if roles.fill is None else "number"
     known = stripped[is_known].tolist()[:10_000]
     counts = np.bincount(codes, minlength=len(texts))[is_known][: len(known)]
-    if _are_dates(known):
+    if holds_dates(table, name, is_known):
         return "date"
     symbols = SYMBOLS if len(known) <= FEW else re.compile(f"{SYMBOLS.pattern}|{NEGATIVE}")
     numeric = is_number(pa.array([symbols.sub("", each) if len(each) < 99 else "" for each in known], pa.string()))
@@ -140,45 +141,6 @@ def _has_units(table: Table, name: Any, known: list[str]) -> bool:
             f"numbers, or confirm it by {table.setting('categories', [name])}"
         )
     return False
-
-
-def _are_dates(texts: list[str]) -> bool:
-    if 2 * sum(bool(dates.WHOLE_DATE.fullmatch(each)) for each in texts) > len(texts):
-        return True
-    if not all(map(dates.looks_like_date, texts)):
-        return False
-    return any(not np.isnan(each).any() for each in dates.readings(texts).values())
-
-
-def _days(table: Table, feature: Feature, markers: Sequence[str]) -> tuple[NDArray[np.float64], bool | None]:
-    """Return a column of dates as days, and whether it has the day first."""
-    name = feature.name
-    if table.column(name).dtype.kind in "mM":
-        return dates.days(table.column(name)), feature.day_first
-    texts, codes = table.texts(name)
-    texts = [each.strip() for each in texts]
-    is_gap = pd.Series(texts, dtype=object).isin([*GAPS, *markers]).to_numpy()
-    readings = dates.readings(texts) or {"": np.full(len(texts), np.nan)}
-    wrong = {form: np.isnan(days) & ~is_gap for form, days in readings.items()}
-    fitting = [form for form in readings if not wrong[form].any()]
-    if not fitting:
-        first = int(min(wrong.values(), key=np.sum).argmax())
-        raise table.error(
-            name,
-            f"holds dates, but '{shown(texts[first])}' in {table.place(codes == first)} is none, or has another "
-            f"format; write them as 2024-12-31, or {table.leave_out(name)}",
-        )
-    fitting = [form for form in fitting if dates.is_day_first(form) == feature.day_first] or fitting
-    differs = ~is_gap & (readings[fitting[0]] != readings[fitting[-1]])
-    if differs.any():
-        first = int(differs.argmax())
-        choices = "data.day_first=true or false" if table.files else "day_first=True or False"
-        raise table.error(
-            name,
-            f"has '{texts[first]}' in {table.place(codes == first)}, whose day may be first or second; set {choices}",
-        )
-    order = dates.is_day_first(fitting[0]) if len(fitting) == 1 else None
-    return np.where(is_gap, np.nan, readings[fitting[0]])[codes], feature.day_first if order is None else order
 
 
 def _categories(table: Table, name: Any, rows: NDArray[np.int64], markers: Sequence[str]) -> list[str]:
@@ -244,7 +206,9 @@ def feature_values(table: Table, feature: Feature, markers: Sequence[str]) -> ND
 
 def numbers_with_gaps(table: Table, feature: Feature, markers: Sequence[str]) -> NDArray[Any]:
     """Return a column of numbers or dates, with NaN for missing values."""
-    return _days(table, feature, markers)[0] if feature.kind == "date" else table.numbers(feature.name, markers)
+    if feature.kind == "date":
+        return column_days(table, feature.name, markers, feature.day_first)[0]
+    return table.numbers(feature.name, markers)
 
 
 def warn_of_empty_rows(table: Table, features: Sequence[Feature], markers: Sequence[str]) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import date, time, timedelta
 from functools import cached_property
+from itertools import pairwise
 from numbers import Number
 from typing import Any
 
@@ -49,6 +50,7 @@ class Table:
         lacking: for each column that not all files have, the first file without it.
         decimal: the decimal mark of the files; None if unknown.
         notes: lines for the summary of the data.
+        decimals: the decimal mark of each of several files.
     """
 
     where: str
@@ -58,6 +60,7 @@ class Table:
     lacking: dict[Any, str] = field(default_factory=dict)
     decimal: str | None = None
     notes: list[str] = field(default_factory=list)
+    decimals: Sequence[str | None] = ()
 
     def __len__(self) -> int:
         return len(self.frame)
@@ -149,12 +152,20 @@ class Table:
         else:
             texts, codes = self.texts(name)
             cells = without(pa.array([each.strip() for each in texts], pa.large_string()), [*GAPS, *missing])
-            if (distinct := as_numbers(cells, self.decimal)) is None:
-                raise self._no_numbers(name, cells, codes)
-            values = distinct[codes]
+            values = np.concatenate([self._numbers_of_file(name, cells, codes, rows) for rows in self.rows_by_file()])
         markers = pd.to_numeric(pd.Series(missing, dtype=object), errors="coerce").dropna() if missing else ()
         is_marker = np.isin(values, markers) if len(markers) else np.False_
         return np.where(is_marker, np.nan, values) if is_marker.any() else values
+
+    def _numbers_of_file(self, name: Any, cells: Any, codes: NDArray[Any], rows: slice) -> NDArray[Any]:
+        """Convert the cells of one file by its own decimal mark, or else by that which the whole column shows."""
+        if self.file_of_row is not None and self.decimals and len(self):
+            local, positions = pd.factorize(codes[rows])
+            if (own := as_numbers(cells.take(positions), self.decimals[self.file_of_row[rows.start]])) is not None:
+                return np.asarray(own[local])
+        if (distinct := as_numbers(cells, self.decimal)) is None:
+            raise self._no_numbers(name, cells, codes)
+        return np.asarray(distinct[codes[rows]])
 
     def _no_numbers(self, name: Any, cells: Any, codes: NDArray[Any]) -> ConfigError:
         is_other = ~is_number(cells) & np.asarray(cells.is_valid())
@@ -190,6 +201,11 @@ class Table:
         self.frame = self.frame.iloc[rows].copy()
         self.file_of_row = None if self.file_of_row is None else self.file_of_row[rows]
         self._texts.clear()
+
+    def rows_by_file(self) -> list[slice]:
+        """Return the rows of each file that has any."""
+        starts = [] if self.file_of_row is None else (np.flatnonzero(np.diff(self.file_of_row)) + 1).tolist()
+        return [slice(start, end) for start, end in pairwise([0, *starts, len(self)])]
 
     def place(self, row: int | NDArray[np.bool_]) -> str:
         """Return the words for a row in a message, given its position or a mask whose first row is meant."""
@@ -241,6 +257,7 @@ def joined(where: str, tables: Sequence[Table]) -> Table:
         {name: table.files[0] for table, frame in pairs for name in names.values() if name not in frame.columns},
         tables[0].decimal if len({each.decimal for each in tables}) == 1 else None,
         _joined_notes(tables),
+        [each.decimal for each in tables],
     )
 
 
