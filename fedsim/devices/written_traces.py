@@ -44,9 +44,11 @@ def read_written_tables(
     import pandas as pd
     import pyarrow as pa
 
+    from fedsim.data.tables.oddities import check_rows
     from fedsim.data.tables.reading import read_file
 
     devices = read_file(paths[0], verbatim=["device"], where=places[0], expected=optional)
+    check_rows(devices)
     columns = {name: _numbers(devices, name) for name in optional if devices.find(name)}
     tables = [(Place(places[0], devices.frame.index.to_numpy()), pa.table({"device": range(len(devices)), **columns}))]
     if len(paths) == 1:
@@ -66,7 +68,23 @@ def read_written_tables(
 
 
 def _numbers(table: Table, name: str) -> NDArray[np.float64]:
-    values = np.asarray(table.numbers(table.require(name)), dtype=np.float64)
+    import pyarrow as pa
+
+    from fedsim.data.summary import shown
+    from fedsim.data.tables.numbers import GAPS, is_number
+
+    column = table.require(name)
+    try:
+        values = np.asarray(table.numbers(column), dtype=np.float64)
+    except ConfigError:  # its remedies are settings of data, which a trace does not have
+        texts, codes = table.texts(column)
+        cells = [each.strip() for each in texts]
+        wrong = ~is_number(pa.array(cells, pa.string())) & [each not in GAPS for each in cells]
+        at = int(wrong.argmax()) if wrong.any() else next((at for at, each in enumerate(cells) if "," in each), 0)
+        raise ConfigError(
+            f"{table.where}: {table.place(codes == at)} has '{shown(cells[at])}' as {name}; write a plain number, "
+            "such as 1500 or 0.8"
+        ) from None
     _reject_first(table, np.isnan(values), f"has no {name}; fill it in, or delete the row")
     return values
 

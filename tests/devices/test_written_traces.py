@@ -57,13 +57,14 @@ def test_one_file_without_names_is_a_trace(tmp_path: Path) -> None:
     [
         (DEVICES + "7,1,1\n", PRESENCE, r"devices\.csv: row 5 repeats an earlier device"),
         (DEVICES + "8,,1\n", PRESENCE, "row 5 has no seconds_per_step"),
-        (DEVICES + "8,fast,1\n", PRESENCE, "seconds_per_step.*fast|fast.*seconds_per_step"),
+        (DEVICES + "8,fast,1\n", PRESENCE, "row 5 has 'fast' as seconds_per_step; write a plain number"),
+        (DEVICES + "8,1,1\nTotal,4.75,41\n", PRESENCE, "row 6 holds totals"),
         (DEVICES + "8,-1,1\n", PRESENCE, "seconds_per_step is -1.0 in row 5"),
         (DEVICES, PRESENCE + "07,1,2\n", r"presence\.csv: row 5 has a device that is not in devices\.csv"),
         (DEVICES, PRESENCE + "007,2,3\n", "row 5 overlaps another span"),
         (DEVICES, PRESENCE.replace("offline", "end"), "no column offline"),
     ],
-    ids=["repeated", "gap", "text", "negative", "unknown", "overlap", "column"],
+    ids=["repeated", "gap", "text", "totals", "negative", "unknown", "overlap", "column"],
 )
 def test_a_wrong_row_is_named(devices: str, presence: str, said: str, tmp_path: Path) -> None:
     (tmp_path / "devices.csv").write_text(devices)
