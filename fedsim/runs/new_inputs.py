@@ -75,7 +75,13 @@ def read_inputs(given: Any, encoding: Encoding, interface: ModelInterface, model
         batches = _image_batches(images, encoding, interface)
         return NewInputs(batches, [str(each) for each in images] if isinstance(images[0], Path) else None)
     if isinstance(given, Path):
-        given = _read_array(given)
+        path, given = given, _read_array(given)
+        if (
+            encoding.inputs["kind"] == "images"
+            and isinstance(given, pd.DataFrame)
+            and given.shape[1] < prod(encoding.shape)
+        ):
+            raise ConfigError(f"{path}: is a table, but the run was trained on images; give an image or a folder")
     if interface.is_lazy and encoding.inputs["kind"] != "images":
         return NewInputs(_example_batches(given, encoding, interface, collate))
     return NewInputs(_array_batches(given, encoding, interface.batch))
