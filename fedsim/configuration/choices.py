@@ -114,7 +114,7 @@ def _user_choice_file(group: str, name: str, folder: Path) -> Path | None:
     files = [place / f"{name}{suffix}" for suffix in SUFFIXES for place in places]
     if group == "experiment":  # also by its file's name or path; Hydra removes the suffix .yaml
         files += [place / f"{name}{suffix}" for place in (*places, folder) for suffix in ("", *SUFFIXES)]
-        files = [path for path in files if path.suffix in SUFFIXES]
+        files = [path for path in files if path.suffix.lower() in SUFFIXES]
     return next((path for path in files if _is_choice(group, path)), None)
 
 

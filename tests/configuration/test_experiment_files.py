@@ -50,7 +50,13 @@ def test_every_form_gives_the_same_configuration(content: bytes, expected: tuple
 
 
 @pytest.mark.parametrize(
-    ("file", "name"), [("conf/experiment/mine.yml", "mine"), ("mine.yaml", "mine.yaml"), ("a/mine.yml", "a/mine.yml")]
+    ("file", "name"),
+    [
+        ("conf/experiment/mine.yml", "mine"),
+        ("mine.yaml", "mine.yaml"),
+        ("a/mine.yml", "a/mine.yml"),
+        ("A.YAML", "A.YAML"),
+    ],
 )
 def test_a_file_is_found_by_its_name_or_path(file: str, name: str, expected: tuple, tmp_path: Path) -> None:
     assert composed(tmp_path, file, PLAIN.encode(), f"experiment={name}") == expected
