@@ -15,7 +15,10 @@ from fedsim.simulation.state import logger
 from fedsim.strategy import Synchronous
 
 REMEDIES = {
-    "pooled scaling": "one client changes the inputs of all; scale by public constants, and set data.scaling=none",
+    "pooled scaling": (
+        "one client changes the inputs of all; for images give a public data.mean and data.std, else scale by public "
+        "constants, and set data.scaling=none"
+    ),
     "pooled categories": "a client's own value adds a feature; encode such columns by a public list of values",
     "the losses that select clients": "they are sent without noise; set selection=random",
     "colluding attackers": "they see honest updates without noise; set privacy.noise_by=client",
