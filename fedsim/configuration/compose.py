@@ -45,7 +45,7 @@ from fedsim.configuration.choices import (
     settings,
 )
 from fedsim.configuration.constructors import convert, parameters
-from fedsim.configuration.own_defaults import own_default_overrides, with_experiment
+from fedsim.configuration.own_defaults import adapter_overrides, own_default_overrides, with_experiment
 from fedsim.core.checks import MAXIMUM_LISTED, check_path, suggest
 from fedsim.core.errors import ConfigError
 from fedsim.core.shell import quoted as quoted
@@ -246,8 +246,10 @@ class Composer:
         """
         given = parse(todays_overrides(overrides))
         command = with_experiment({each.key_or_group: each.value() for each in given}, Path.cwd())
+        moved = parse(adapter_overrides(command, Path.cwd()))
+        command |= {each.key_or_group: each.value() for each in moved}
         own = parse(own_default_overrides(command, Path.cwd()))
-        parsed = [*own, *given]
+        parsed = [*own, *given, *moved]
         # Hydra composes all choices before it sets values. So the values can be set here, in a copy.
         last = {each.key_or_group: each for each in parsed}  # a later `++key=value` is set by Hydra, and must stay
         value_overrides = [each for each in parsed if _sets_value(each) and not last[each.key_or_group].is_force_add()]

@@ -11,6 +11,7 @@ from fedsim.configuration.choices import CONFIG_FOLDER, EXECUTION, GROUPS, PARTS
 from fedsim.configuration.constructors import locate
 from fedsim.configuration.experiments import as_command, for_hydra
 from fedsim.configuration.yaml_files import read_settings
+from fedsim.core.errors import ConfigError
 from fedsim.runs import preset_values
 from fedsim.runs.own_defaults import choice_class
 
@@ -64,6 +65,33 @@ def own_default_overrides(given: Mapping[str, Any], folder: Path) -> list[str]:
     elif groups - {"partition"}:
         return []
     return [f"{key}={value}" for key, value in own.items() if key not in settings]
+
+
+def adapter_overrides(given: Mapping[str, Any], folder: Path) -> list[str]:
+    """Return overrides that move the adapters of ``model.lora`` to a strategy that cannot train those of peft.
+
+    FLoRA and FedEx-LoRA change the weights below their adapters. The result replaces the command's own values, so that
+    one sweep can compare these methods with others at one rank. Arguments are those of :func:`own_default_overrides`.
+
+    Raises:
+        ConfigError: if the command gives the strategy another rank or alpha than the model.
+    """
+    rank, path = given.get("model.lora"), choice_file("strategy", str(given.get("strategy")), folder)
+    is_pretrained = given.get("model") == "huggingface" and choice_file("model", "huggingface", folder) == PRETRAINED
+    if not is_pretrained or path is None or {"experiment", "model._target_", "strategy._target_"} & given.keys():
+        return []
+    if type(rank) is not int or rank < 1 or given.get("model.train") is not None:
+        return []  # no adapters, or settings that the model rejects
+    settings = _given_settings(given, path)
+    if settings.get("strategy.merge") not in ("stacked", "exact"):
+        return []
+    moved = {"strategy.rank": rank, "strategy.alpha": settings.get("strategy.alpha", 2 * rank)}
+    for of_model, key in (("model.lora", "strategy.rank"), ("model.alpha", "strategy.alpha")):
+        if (value := given.get(of_model)) is not None:
+            if settings.get(key, value) != value:
+                raise ConfigError(f"{key}={settings[key]}: differs from {of_model}={value}; give only one of them")
+            moved[key] = value
+    return ["model.lora=null", "model.alpha=null", *(f"{key}={value}" for key, value in moved.items())]
 
 
 def _pretrained_overrides(given: Mapping[str, Any], path: Path | None) -> list[str]:

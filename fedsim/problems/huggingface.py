@@ -185,6 +185,8 @@ class HuggingFace(Model):
             config.problem_type = PROBLEM_TYPES[self._targets]
         options = {"dtype": "float32", "ignore_mismatched_sizes": True, "output_loading_info": True}
         model, report = self._load(self._task, config=config, **options)
+        if self._task == CAUSAL and getattr(model, "loss_type", "") is None:
+            model.loss_type = "ForCausalLM"  # what transformers falls back to for GPT-2, with a warning
         new = {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}
         head = _language_head(model) if self._task == CAUSAL else _new_head(model, new)
         ends = self._tokenizer("").input_ids if self._task == TEXTS and self._tokenizer is not None else []

@@ -213,6 +213,29 @@ def test_the_default_rate_suits_what_is_trained(settings, rate):
     assert own_rate.uses_sgd == ("optimizer" not in settings)
 
 
+@pytest.mark.parametrize(
+    ("strategy", "of_model", "of_strategy"),
+    [
+        ("flora", "model.lora=2", "strategy.rank=2 strategy.alpha=4"),
+        (
+            "fedex_lora",
+            "model.lora=3 model.alpha=5 model.layers=[key]",
+            "strategy.rank=3 strategy.alpha=5 strategy.layers=[key]",
+        ),
+    ],
+)
+def test_methods_that_merge_adapters_take_the_rank_of_the_model(strategy, of_model, of_strategy):
+    first = assembled("bert", f"strategy={strategy} {of_model}", out="first").run()
+    assert hashes(first) == hashes(assembled("bert", f"strategy={strategy} {of_strategy}").run())
+
+
+def test_a_language_model_trains_without_a_warning_of_transformers(monkeypatch):
+    warnings = []
+    monkeypatch.setattr("transformers.modeling_utils.logger.warning_once", warnings.append)
+    assembled("gpt2", "model.lora=2 rounds=1").run()
+    assert warnings == []
+
+
 def error_line(capfd, settings, kind="bert"):
     capfd.readouterr()
     assert main(last_of_each(f"run {BY_NAME[kind]} {SHORT} {settings} out=run")) == 2
@@ -229,7 +252,7 @@ def error_line(capfd, settings, kind="bert"):
         ("model.name=resnet", "model.name=resnet: has no tokenizer"),
         ("model.lora=2 model.layers=[quarry]", "matches no layer of bert; there are query, key, value, dense"),
         ("model.lora=2 model.train=head", "model.train=head: has no effect with model.lora"),
-        ("model.lora=2 strategy=flora", "leave out model.lora"),
+        ("model.lora=2 strategy=flora strategy.rank=3", "strategy.rank=3: differs from model.lora=2"),
         ("model.lora=2 strategy=fedit strategy.rank=3", "strategy.rank=3: has no effect"),
         ("model.size=8", "model.size=8: has no effect"),
         ("data.text=txt", "there is no column txt"),
