@@ -5,6 +5,7 @@ transformers loads the model and peft adds the adapters. Both are imported when 
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
@@ -31,6 +32,9 @@ PROBLEM_TYPES = {
     "numbers": "regression",
 }
 """transformers' name of the loss for each kind of targets."""
+
+LARGE_MODEL = 5_000_000
+"""From this number of parameters, freeing the models of earlier runs is worth a full garbage collection."""
 
 CAUSAL, TEXTS, IMAGES = "AutoModelForCausalLM", "AutoModelForSequenceClassification", "AutoModelForImageClassification"
 
@@ -185,6 +189,8 @@ class HuggingFace(Model):
             config.problem_type = PROBLEM_TYPES[self._targets]
         options = {"dtype": "float32", "ignore_mismatched_sizes": True, "output_loading_info": True}
         model, report = self._load(self._task, config=config, **options)
+        if model.num_parameters() >= LARGE_MODEL:
+            gc.collect()  # reference cycles hold a finished run, so a loop over runs would keep all their models
         if self._task == CAUSAL and getattr(model, "loss_type", "") is None:
             model.loss_type = "ForCausalLM"  # what transformers falls back to for GPT-2, with a warning
         new = {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}

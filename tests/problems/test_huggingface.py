@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import copy
+import gc
 import re
 import shlex
 import shutil
 import threading
+import weakref
 from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -33,6 +35,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.configuration.stored import reject_foreign_code
 from fedsim.core.randomness import Draw
+from fedsim.problems.huggingface import HuggingFace
 from fedsim.strategies.lora import LoRA
 
 pytestmark = [needs("transformers"), needs("peft")]
@@ -234,6 +237,25 @@ def test_a_language_model_trains_without_a_warning_of_transformers(monkeypatch):
     monkeypatch.setattr("transformers.modeling_utils.logger.warning_once", warnings.append)
     assembled("gpt2", "model.lora=2 rounds=1").run()
     assert warnings == []
+
+
+def test_loading_a_large_model_frees_that_of_a_finished_run(monkeypatch):
+    build, weights = HuggingFace.build, []
+
+    def recorded(self, shape, outputs):
+        module = build(self, shape, outputs)
+        weights.append(weakref.ref(module.get_input_embeddings().weight))
+        return module
+
+    monkeypatch.setattr(HuggingFace, "build", recorded)
+    gc.disable()
+    try:
+        assembled("bert", "model.lora=2 rounds=1", out="first").run()
+        monkeypatch.setattr("fedsim.problems.huggingface.LARGE_MODEL", 0)
+        assembled("bert", "model.lora=2 rounds=1").run()
+        assert weights[0]() is None
+    finally:
+        gc.enable()
 
 
 def error_line(capfd, settings, kind="bert"):
