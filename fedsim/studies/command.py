@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.configuration.assemble import new_folder
-from fedsim.configuration.compose import parse, read_words, swept_values
+from fedsim.configuration.compose import Composer, parse, read_words, resolved, swept_values
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.checks import check_bool, check_choice, check_optional_int, check_path, parse_scalar
 from fedsim.core.errors import ConfigError, Interrupted
@@ -116,6 +116,8 @@ def _read_overrides(words: Sequence[str]) -> tuple[dict[str, Any], list[str]]:
             changes[key] = [parse_scalar(value) for value in swept_values(each)]
         elif each.is_sweep_override():
             raise ConfigError(f"{text}: must be one value; write several into a grid, or run a study for each")
+        elif key == "out" and "${" in text:  # such as ${oc.env:SCRATCH}, with the same meaning as for a run
+            changes[key] = resolved(Composer()([text]))["out"]
         else:
             changes[key] = str(each.value()) if key == "out" and each.value() is not None else each.value()
     return changes, for_hydra

@@ -29,6 +29,7 @@ LIMITS = ("time_limit", "updates", "bytes", "rounds")
 ELSEWHERE = {
     **dict.fromkeys(LIMITS, "all methods have the same limit; write it under budget"),
     "seed": "the study sets it; write seeds beside methods",
+    "grid": "belongs to a method; write it under each label that is to be tuned",
     "target": "would stop runs before their budget; write it beside methods",
     **dict.fromkeys(("out", "overwrite", "hydra"), "is not part of a study; give it on the command line"),
 }
@@ -64,7 +65,9 @@ class Method:
         try:
             yield
         except ConfigError as error:
-            raise ConfigError(f"method {self.label}: {error}") from None
+            is_list = re.match(r"[\w.]+=\[.*\]: must be a (whole )?number", str(error))
+            hint = "; to try several values, write the list under the method's grid" if is_list else ""
+            raise ConfigError(f"method {self.label}: {error}{hint}") from None
 
 
 @dataclass(frozen=True)
@@ -178,6 +181,8 @@ def _method(label: str, value: Any) -> Method:
     where = f"method {label}"
     if not label.strip() or not label.isprintable():
         raise ConfigError(f"{where}: a label must be one line of text")
+    if value is not None and not isinstance(value, Mapping):
+        raise ConfigError(f"{where}: {value}: must be a mapping of settings, such as {{strategy: fedavg}}")
     content = _mapping(where, value)
     grid, epochs = _settings(f"{where}: grid", content.pop("grid", None)), content.pop("epochs", None)
     settings = _settings(where, content)

@@ -24,7 +24,7 @@ ONE_EPOCH = {"local.epochs": 1, "local.steps": None}
 
 def is_of_federations(key: str) -> bool:
     """Return whether a shared setting does not apply to reference lines. They also run all their epochs."""
-    return key_of(key).partition(".")[0] in (*OF_FEDERATIONS, "patience")
+    return key_of(key).partition(".")[0] in (*OF_FEDERATIONS, "cohort", "patience")
 
 
 def without_federation(settings: Mapping[str, Any], composer: Composer, search_path: Sequence[str]) -> list[str]:

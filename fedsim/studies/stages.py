@@ -39,6 +39,8 @@ class Stages:
         Raises:
             FedsimError: if no method has a complete run.
         """
+        for line in self.plan.warnings:
+            self._warn(line)
         study, choices = self.study, self._tune()
         chosen = {each.label: each.points[0] for each in study.methods if each.label not in choices}
         chosen |= {label: dict(each.best.values) for label, each in choices.items() if each.best is not None}

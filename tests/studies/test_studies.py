@@ -119,6 +119,16 @@ def test_a_changed_study_reuses_equal_runs_and_shows_no_others(
     assert [line.partition(",")[0] for line in output.out.splitlines()] == ["group", "Renamed", "Buff"]
 
 
+@pytest.mark.usefixtures("started")
+def test_a_label_that_names_another_strategy_gets_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
+    methods = {"FedAvg": None, "FedBuff": {"local.lr": 0.02}, "SCAFFOLD": {"strategy": "fedavg"}}
+    assert main(["compare", write(methods=methods, seeds=[0]), r'out="a\${b}"']) == 0
+    assert Path("a${b}/report.md").exists()
+    text = capsys.readouterr().err
+    assert text.count("a label chooses nothing") == 1
+    assert "add strategy: fedbuff" in text
+
+
 def planned(content: dict[str, Any]) -> dict[str, dict[str, Any]]:
     """The configuration of the first run of each method."""
     plan = Plan(read_study(content, {}), [], trust=True, rerun=False)
@@ -127,7 +137,7 @@ def planned(content: dict[str, Any]) -> dict[str, dict[str, Any]]:
 
 def test_there_is_one_limit_and_references_have_their_own() -> None:
     methods = {"A": {"strategy": "fedavg"}, "C": {"strategy": "centralized", "epochs": 3}}
-    settings = {"experiment": "own", "compression": "topk"}
+    settings = {"experiment": "own", "compression": "topk", "cohort": 3}
     Path("conf/experiment").mkdir(parents=True)
     own = {"problem": "quadratic", "time_limit": 9, "patience": 2, "attack": "noise", "attack.share": 0.1}
     Path("conf/experiment/own.yaml").write_text(yaml.safe_dump({**own, "strategy.weighting": "uniform"}))
@@ -138,6 +148,7 @@ def test_there_is_one_limit_and_references_have_their_own() -> None:
     assert (reference["local"]["epochs"], reference["local"]["steps"]) == (1, None)
     assert reference["compression"] != method["compression"]
     assert reference["attack"] != method["attack"]
+    assert reference["cohort"] != method["cohort"]
 
 
 def test_a_shared_setting_is_for_the_methods_that_use_it() -> None:
@@ -185,6 +196,11 @@ def method(**settings: Any) -> dict[str, Any]:
         (method(grid={"cohort": [1, 2]}, cohort=1), "in its settings and in its grid"),
         (method(strategy="centralized"), "add epochs"),
         (method(epochs=2), "is for centralized and local"),
+        (method(**{"local.lr": [0.1, 0.2]}), "write the list under the method's grid"),
+        ({"settings": {"grid": {"local.lr": [0.1, 0.2]}}}, "belongs to a method"),
+        ({"methods": {"M": "fedavg"}}, "such as {strategy: fedavg}"),
+        (method(privacy="gaussian", **{"privacy.epsilon": 8, "strategy.weighting": "uniform"}), "M: privacy.epsilon"),
+        (method(privacy="gaussian", grid={"strategy.weighting": ["uniform", "samples"]}), "must be uniform"),
     ],
 )
 def test_a_wrong_study_gets_one_line_before_anything_runs(
