@@ -9,7 +9,7 @@ import pytest
 from fedsim.configuration.choices import LATER_CHOICES, choices
 from fedsim.configuration.compose import compose_run
 
-TARGETS = {"strategy": "fedsim.strategies.fedavg.FedAvg", "tracker": "fedsim.Tracker"}
+TARGETS = {"strategy": "fedsim.strategies.fedavg.FedAvg", "tracker": "fedsim.Tracker", "model": "torch.nn.Flatten"}
 
 
 @pytest.mark.parametrize(("group", "name"), sorted(LATER_CHOICES))
@@ -17,6 +17,8 @@ def test_the_users_file_is_taken(group: str, name: str, tmp_path: Path, monkeypa
     monkeypatch.chdir(tmp_path)
     path = tmp_path / "conf" / group / f"{name}.yaml"
     path.parent.mkdir(parents=True)
-    path.write_text(f"_target_: {TARGETS[group]}\n")
-    assert compose_run([f"{group}={name}"], tmp_path)[0][group]["_target_"] == TARGETS[group]
+    key, value = ("clients", 7) if group == "experiment" else ("_target_", TARGETS[group])
+    path.write_text(f"{key}: {value}\n")
+    config, _ = compose_run([f"{group}={name}"], tmp_path)
+    assert config.get(group, config)[key] == value
     assert choices(group, tmp_path)[name] == path

@@ -5,14 +5,20 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Sequence
 from functools import cache, wraps
+from pathlib import Path
 from typing import Any
 
 from hydra.types import RunMode
 from omegaconf import DictConfig, open_dict
 
-from fedsim.configuration.choices import CONFIG_FOLDER, GROUPS
+from fedsim.configuration.choices import CONFIG_FOLDER, GROUPS, choice_file
 
 Compose = Callable[..., DictConfig]
+
+
+def is_ours(group: str, name: str) -> bool:
+    """False if a test has written a file that takes precedence."""
+    return choice_file(group, name, Path.cwd()) == CONFIG_FOLDER / group / f"{name}.yaml"
 
 
 def sharing(compose: Compose) -> Compose:
@@ -38,7 +44,7 @@ def sharing(compose: Compose) -> Compose:
     def shared(overrides: Sequence[str], mode: RunMode = RunMode.RUN) -> DictConfig:
         named = [tuple(one.split("=", 1)) for one in overrides if "=" in one]
         groups = [group for group, _ in named]
-        known = all(name in ours.get(group, ()) for group, name in named)
+        known = all(name in ours.get(group, ()) and is_ours(group, name) for group, name in named)
         if mode is not RunMode.RUN or not known or len(named) < len(overrides) or len(set(groups)) < len(groups):
             return compose(overrides, mode)
         nodes = [alone(group, name) for group, name in named]

@@ -18,7 +18,8 @@ from hydra._internal.config_repository import ConfigRepository
 from hydra._internal.defaults_list import Overrides
 from hydra.core.override_parser.types import Override, OverrideType
 
-from fedsim.configuration.choices import CONFIG_FOLDER, CONFIG_MODULE
+from fedsim.configuration.choices import CONFIG_MODULE
+from support.shared_choices import is_ours
 
 
 def _has_usual_sources(repo: Any) -> bool:
@@ -27,7 +28,8 @@ def _has_usual_sources(repo: Any) -> bool:
 
 
 def _is_installed(path: str) -> bool:
-    return path.startswith("hydra/") or (CONFIG_FOLDER / f"{path.removesuffix('.yaml')}.yaml").is_file()
+    group, _, name = path.removesuffix(".yaml").rpartition("/")
+    return path.startswith("hydra/") or is_ours(group, name)
 
 
 def share_stages(patch: pytest.MonkeyPatch) -> None:
