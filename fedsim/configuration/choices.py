@@ -37,7 +37,7 @@ from typing_extensions import override
 from fedsim.configuration.constructors import defaults, locate, meanings
 from fedsim.configuration.experiments import for_hydra
 from fedsim.configuration.yaml_files import SUFFIXES, decode, read_settings, yaml_source
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.legacy.table import CHOICES as OLD_CHOICES
 from fedsim.legacy.table import warn
 from fedsim.runs import print_warning
@@ -194,6 +194,8 @@ def load_choice(group: str, path: Path) -> DictConfig:
     """
     config = read_settings(path)
     if group == "experiment":
+        if not config:
+            warn_once(f"{path}: has no settings, so the run has the defaults")
         return OmegaConf.create(for_hydra(config, (*PARTS, *EXECUTION), path))
     # A file with `defaults` changes another choice. The defaults of the class would replace the values of this choice.
     if isinstance(config.get("_target_"), str) and "defaults" not in config:

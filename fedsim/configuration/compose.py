@@ -471,6 +471,9 @@ def _first_line(error: BaseException) -> str:
 def _unknown_choice(error: MissingConfigException) -> str:
     """Return the message for a choice that does not exist. It suggests a similar name."""
     group, _, name = str(error.missing_cfg_file or "").rpartition("/")
+    if group.partition("/")[0] == "experiment" and (group != "experiment" or "." in name):
+        given = f"{group}/{name}".removeprefix("experiment/")
+        return f"experiment={given}: no such .yaml or .yml file; give its path from {Path.cwd()}"
     if group == "hydra/sweeper" and name == "optuna":
         return "hydra/sweeper=optuna: needs an extra: pip install -c constraints.txt '.[optuna]'"
     if group in GROUPS:
