@@ -14,12 +14,12 @@ from torch import Tensor, nn
 
 from fedsim.client.context import ConvexBound, ExampleChange
 from fedsim.core.checks import check_choice
+from fedsim.core.directions import check_better, direction_of_target
 from fedsim.core.errors import ConfigError
 from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import Layout, read_tensors, same_values
 from fedsim.data.hashing import content_sha256
-from fedsim.problems.directions import check_better, direction_of_target
 from fedsim.problems.frozen import FROZEN_HASH, frozen_sha256, saved_state, tied_names
 from fedsim.problems.layers import Chain, ManualLayer
 from fedsim.problems.modules import StackableModule

@@ -10,11 +10,11 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedsim.core.checks import check_number
+from fedsim.core.directions import FALLING as FALLING
+from fedsim.core.directions import RISING as RISING
+from fedsim.core.directions import is_rising as is_rising
+from fedsim.core.directions import is_unclear as is_unclear
 from fedsim.core.errors import ConfigError, error_text
-from fedsim.problems.directions import FALLING as FALLING
-from fedsim.problems.directions import RISING as RISING
-from fedsim.problems.directions import is_rising as is_rising
-from fedsim.problems.directions import is_unclear as is_unclear
 from fedsim.problems.measures import (
     Measure,
     MeasureFunction,

@@ -11,13 +11,13 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fedsim.core.directions import FALLING as FALLING
+from fedsim.core.directions import RISING as RISING
+from fedsim.core.directions import is_rising as is_rising
+from fedsim.core.directions import is_unclear as is_unclear
 from fedsim.core.errors import ConfigError
 from fedsim.core.log import METRIC_COLUMNS
 from fedsim.data.labels import IGNORED
-from fedsim.problems.directions import FALLING as FALLING
-from fedsim.problems.directions import RISING as RISING
-from fedsim.problems.directions import is_rising as is_rising
-from fedsim.problems.directions import is_unclear as is_unclear
 from fedsim.problems.losses import CrossEntropy, binary
 from fedsim.problems.measures import Measure, example_means, label_counts, measure_by_name, measure_name, predictions
 from fedsim.problems.predictions import Predictions

@@ -33,6 +33,7 @@ from typing_extensions import override
 
 from fedsim.client.context import ExampleChange
 from fedsim.core.checks import check_bool, check_choice, check_number
+from fedsim.core.directions import assume_direction, check_better, direction_of_target
 from fedsim.core.errors import ConfigError, SimulationError, error_text, warn_once
 from fedsim.core.randomness import Randomness, torch_seeded
 from fedsim.data.augmentation import augmented
@@ -46,7 +47,6 @@ from fedsim.problems.batch import Batch, Objective
 from fedsim.problems.calls import ModuleCall
 from fedsim.problems.class_weights import cancelling_weights
 from fedsim.problems.client_split import ClientSplit
-from fedsim.problems.directions import assume_direction, check_better, direction_of_target
 from fedsim.problems.evaluation_batches import BatchLimit, read_batches, try_evaluation
 from fedsim.problems.flat_module import FlatModule, aligned_vector
 from fedsim.problems.frozen import saved_state

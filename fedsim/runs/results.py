@@ -299,7 +299,7 @@ def main_metric(columns: Iterable[Any]) -> str | None:
 
 def _metric_of_app(names: list[str]) -> str | None:
     """Return the main metric among those that a Flower app has named; evaluations come before training."""
-    from fedsim.problems.directions import direction, has_known_word  # imports torch, which takes seconds
+    from fedsim.core.directions import direction, has_known_word  # imports torch, which takes seconds
 
     evaluated = [name for name in names if name.startswith("client_")]
     trained = [name for name in names if name.startswith("train_") and has_known_word(name)]

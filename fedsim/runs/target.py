@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from fedsim.core.checks import check_accuracy, check_choice
+from fedsim.core.directions import assume_direction, direction, has_known_word, how_to_state
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.problems import Problem
-from fedsim.problems.directions import assume_direction, direction, has_known_word, how_to_state
 from fedsim.simulation.best import validation_metric
 
 

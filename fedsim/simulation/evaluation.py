@@ -24,11 +24,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fedsim.core.directions import assume_direction, direction, has_known_word, is_error
 from fedsim.core.errors import SimulationError, warn_once
 from fedsim.core.log import METRIC_COLUMNS, Log
 from fedsim.core.randomness import needs_seeding, seeded
 from fedsim.problems import Problem
-from fedsim.problems.directions import assume_direction, direction, has_known_word, is_error
 from fedsim.problems.sharing import PRIVATE
 from fedsim.simulation import divergence
 from fedsim.simulation.best import BestModel, validation_metric

@@ -20,8 +20,8 @@ from fedsim.configuration.compose import (
 )
 from fedsim.configuration.own_defaults import own_default_overrides
 from fedsim.core.checks import check_int
+from fedsim.core.directions import assume_direction
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.problems.directions import assume_direction
 from fedsim.sweeps.members import GRID_SWEEPERS, Objective, check_member
 from fedsim.sweeps.shared_settings import fit, naming_the_method, optional_keys, without_unused
 

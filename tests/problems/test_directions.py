@@ -16,9 +16,9 @@ from fedsim import Classification, Stop
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_command
+from fedsim.core.directions import direction
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.partitions import Iid
-from fedsim.problems.directions import direction
 from fedsim.problems.models import Logistic
 from fedsim.report.comparison import choose_target, compare
 from fedsim.strategies.fedavg import FedAvg
