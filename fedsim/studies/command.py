@@ -73,7 +73,7 @@ def compare(
         check_names(described, changes)
     folder = None if out is None else check_path("out", out)
     if folder is not None:
-        check_study_folder(folder, html, overwrite)
+        check_study_folder(folder, html, overwrite, beside_sweep=rerun is True)
     launch = _launcher(hydra_overrides, check_optional_int("jobs", jobs, minimum=1), address, allow_changes)
     plan = Plan(described, hydra_overrides, trust, check_bool("overwrite", rerun))
     if address is not None and plan.has_workers:

@@ -33,16 +33,20 @@ TUNING, FINAL = "tuning", "final"
 CHOSEN_FILE, TUNING_FILE = "chosen.yaml", "tuning.md"
 
 
-def check_study_folder(folder: Path, html: bool, overwrite: bool) -> None:
+def check_study_folder(folder: Path, html: bool, overwrite: bool, beside_sweep: bool = True) -> None:
     """Check that a study can write to a folder without loss.
+
+    With ``beside_sweep``, the folder may have a sweep. Its runs stay, but its report is replaced.
 
     Raises:
         ConfigError: naming the folder or the file.
     """
     if os.path.lexists(folder) and not folder.is_dir():
         raise ConfigError(f"out={folder}: is not a directory")
-    if (folder / MARKER).exists() or (folder / "multirun.yaml").exists():
-        raise ConfigError(f"out={folder}: is the folder of a run or a sweep, give another directory")
+    if (folder / MARKER).exists():
+        raise ConfigError(f"out={folder}: is the folder of a run, give another directory")
+    if (folder / "multirun.yaml").exists() and not (beside_sweep or (folder / FINAL).exists()):
+        raise ConfigError(f"out={folder}: has a sweep; give another directory, or overwrite=true to replace its report")
     for stage in (TUNING, FINAL):
         check_folder(folder / stage)
     check_outputs(folder, [CHOSEN_FILE, TUNING_FILE, GROUP_LIST, *file_names(html, latex=True)], overwrite)

@@ -297,3 +297,15 @@ def test_a_sweep_from_python_returns_its_own_runs() -> None:
 def test_a_sweep_from_python_rejects_what_is_no_setting(settings: dict[str, Any]) -> None:
     with pytest.raises(fedsim.ConfigError):
         fedsim.sweep(**settings)
+
+
+@pytest.mark.usefixtures("started")
+def test_a_study_uses_the_folder_of_a_sweep_only_with_overwrite(capsys: pytest.CaptureFixture[str]) -> None:
+    Path("study.yaml").write_text(yaml.safe_dump({**STUDY, "methods": {"Buff": STUDY["methods"]["Buff"]}}))
+    assert main(["run", "problem=quadratic", "rounds=1", "out=old/member"]) == 0
+    Path("old/multirun.yaml").touch()
+    assert main(["compare", "study.yaml", "out=old"]) == 2
+    assert "or overwrite=true to replace its report" in capsys.readouterr().err
+    assert main(["compare", "study.yaml", "out=old", "overwrite=true"]) == 0
+    assert is_complete(Path("old/member"))
+    assert list(as_groups("old")) == ["Buff"]
