@@ -18,7 +18,7 @@ from fedsim.runs.reference import is_reference
 from fedsim.studies.federation import check_together
 from fedsim.studies.file import LIMITS, Method, Study
 from fedsim.studies.metric import check_metric
-from fedsim.studies.references import ONE_EPOCH, is_of_federations, without_federation
+from fedsim.studies.references import OF_CLIENT_MODELS, ONE_EPOCH, is_of_federations, without_federation
 from fedsim.studies.trust import WaryComposer
 from fedsim.studies.values import value_text
 from fedsim.sweeps.members import data_key
@@ -98,10 +98,11 @@ class Plan:
         """Return the overrides of a run, without its seed and without the shared settings that it has no use for."""
         own = {**(ONE_EPOCH if method.epochs else {}), **method.settings, **point}
         own |= {"rounds": method.epochs} if method.epochs else self.study.budget
+        skipped = {*own, *(OF_CLIENT_MODELS if own.get("strategy") == "centralized" else ())}
         shared = {
             key: value
             for key, value in self.study.settings.items()
-            if key not in own and not (method.epochs and is_of_federations(key))
+            if key not in skipped and not (method.epochs and is_of_federations(key))
         }
         no_limits = dict.fromkeys((*LIMITS, "target", "patience"))  # an experiment may bring any of them
         settings = {**no_limits, **shared, **own, "overwrite": self._rerun}

@@ -18,6 +18,9 @@ OF_FEDERATIONS = (
 )  # fmt: skip
 """The groups whose shared settings reference lines do not get."""
 
+OF_CLIENT_MODELS = ("problem.buffers", "problem.private")
+"""The shared settings that ``centralized`` does not get either, because it has one model for all clients."""
+
 ONE_EPOCH = {"local.epochs": 1, "local.steps": None}
 """With these settings, a round of a reference line is an epoch."""
 

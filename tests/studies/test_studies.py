@@ -151,6 +151,14 @@ def test_there_is_one_limit_and_references_have_their_own() -> None:
     assert reference["cohort"] != method["cohort"]
 
 
+def test_the_centralized_line_keeps_no_statistics_at_clients() -> None:
+    settings = {"data": "digits", "clients": 4, "model.batch_norm": True}
+    settings |= {"problem.buffers": "local", "problem.client_test": 0.2}
+    methods = {"A": {"strategy": "fedavg"}, "C": {"strategy": "centralized", "epochs": 1}}
+    method, reference = planned({**STUDY, "settings": settings, "methods": methods}).values()
+    assert (method["problem"]["buffers"], reference["problem"]["buffers"]) == ("local", "average")
+
+
 def test_a_shared_setting_is_for_the_methods_that_use_it() -> None:
     settings = {**STUDY["settings"], "strategy.buffer_size": 3, "topology": "full", "local.lr": 0.3}
     methods = {"A": {"strategy": "fedavg", "local.lr": 0.2}, "B": {"strategy": "fedbuff"}, "D": {"strategy": "dfedavg"}}
