@@ -11,6 +11,7 @@ Therefore a member's folder may contain a run already. :func:`next_action` retur
 from __future__ import annotations
 
 import math
+import os
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -115,6 +116,24 @@ def next_action(
     Raises:
         ConfigError: if the folder has a run with other settings or data, or files that must not be replaced.
     """
+    while True:
+        before = _progress_in(path)
+        try:
+            return _action_for(assembly, path, allow_changes, data, warn)
+        except ConfigError:
+            if _progress_in(path) == before:  # otherwise another process has started or ended the member meanwhile
+                raise
+
+
+def _progress_in(path: Path) -> tuple[bool, ...]:
+    has_run = (path / MARKER).is_file()
+    complete = has_run and is_complete(path)
+    return has_run, complete, has_run and not complete and os.access(path / MARKER, os.W_OK) and in_use(path)
+
+
+def _action_for(
+    assembly: Assembly, path: Path, allow_changes: bool, data: Mapping[str, Any] | None, warn: Callable[[str], None]
+) -> Action:
     has_run = (path / MARKER).is_file()
     if assembly.overwrite or not has_run:
         check_free(path, assembly.overwrite)

@@ -21,11 +21,14 @@ import pytest
 from support import wait_until
 
 from fedsim.cli.main import main
+from fedsim.configuration.assemble import Assembly
+from fedsim.configuration.compose import compose_run
 from fedsim.core.errors import ConfigError
 from fedsim.core.process.signals import SIGNALS
 from fedsim.runs.directory import RunDirectory
 from fedsim.runs.loading import MARKER
 from fedsim.runs.progress import SweepProgress
+from fedsim.sweeps import members
 from fedsim.sweeps.index import Index
 from fedsim.sweeps.launcher import ProcessLauncher, Running, process_context
 
@@ -279,6 +282,21 @@ def test_members_of_another_process_are_waited_for_and_taken_over_if_it_stops(
     assert capsys.readouterr().out.count("stopped by rounds") == 3  # the single run, seed1 and seed2
     assert (folder / "sweep/seed0/run.log").read_text() == (folder / "whole/run.log").read_text()
     assert pd.read_csv("sweep/index.csv")["status"].tolist() == ["complete"] * 3
+
+
+def test_a_member_that_another_process_starts_during_its_check_is_waited_for(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    check_free, others = members.check_free, []
+
+    def overtaken(path: Path, overwrite: bool) -> None:
+        others.append(RunDirectory.create(path))
+        check_free(path, overwrite)
+
+    monkeypatch.setattr(members, "check_free", overtaken)
+    assembly = Assembly(*compose_run(QUICK, folder))
+    assert members.next_action(assembly, folder / "member", allow_changes=False) is members.Action.WAIT
+    others[0].close()
 
 
 @pytest.mark.slow
