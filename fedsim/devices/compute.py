@@ -1,13 +1,15 @@
 """Compute models: how long the local training of a task takes.
 
-The duration of a task is ``seconds_per_step[client] * steps * jitter_factor``. A step is one mini-batch gradient step.
-The seconds per step of each client are drawn once per run. The jitter factor is drawn for each task, with mean 1.
+The duration of a task is ``(startup + seconds_per_step[client] * steps) * jitter_factor``. A step is one mini-batch
+gradient step. The seconds per step of each client are drawn once per run. The jitter factor is drawn for each task,
+with mean 1.
 """
 
 from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -31,14 +33,38 @@ class Compute(Overridable, ABC):
         jitter_law: distribution of the jitter factor: ``lognormal``; ``exponential``, which is
             ``1 - jitter + jitter * Exp(1)`` and needs ``jitter <= 1``; or ``normal``, which needs ``jitter <= 0.3``.
             Normal factors are drawn again until they are positive, which raises their mean by less than 0.05 %.
+        startup: seconds that each task takes besides its steps, for example to load the model and the data.
+        server_update: seconds that the server itself needs for each update that arrives.
+        server_step: seconds that the server itself needs for each of its steps.
     """
 
     seconds_per_step: NDArray[np.float64]
     """Mean seconds of one local step, ``[clients]``; set by :meth:`prepare`."""
 
-    def __init__(self, jitter: float = 0.0, jitter_law: str = "lognormal") -> None:
+    server_update = 0.0
+    server_step = 0.0
+
+    counts_flops = False
+    """Whether the duration of a step follows from the model and the batch; see :mod:`fedsim.devices.flop_compute`."""
+
+    _startup: float | NDArray[np.float64] = 0.0
+    """The fixed seconds of a task, one number or ``[clients]``. A subclass may use the name ``startup`` for a time that
+    it adds itself."""
+
+    def __init__(
+        self,
+        jitter: float = 0.0,
+        jitter_law: str = "lognormal",
+        *,
+        startup: float = 0.0,
+        server_update: float = 0.0,
+        server_step: float = 0.0,
+    ) -> None:
         self.jitter_law = check_choice("jitter_law", jitter_law, MAXIMUM_JITTER)
         self.jitter = check_number("jitter", jitter, minimum=0, maximum=MAXIMUM_JITTER[self.jitter_law])
+        self.startup = self._startup = check_seconds("startup", startup, minimum=0)
+        self.server_update = check_seconds("server_update", server_update, minimum=0)
+        self.server_step = check_seconds("server_step", server_step, minimum=0)
 
     @abstractmethod
     def draw_seconds_per_step(self, clients: int, draw: Draw) -> NDArray[np.float64]:
@@ -67,17 +93,43 @@ class Compute(Overridable, ABC):
 
         Args:
             clients: ids of the clients, ``[k]``.
-            steps: number of local steps, one number or ``[k]``.
+            steps: number of local steps, one number or ``[k]``; with :attr:`counts_flops`, :meth:`mean_steps`.
             nth: number of tasks that each client had before, ``[k]``.
         """
-        seconds = self.seconds_per_step[clients] * steps
+        seconds = self._startup_of(clients) + self.seconds_per_step[clients] * steps
         if self.jitter > 0:
             seconds = seconds * self._jitter_factors(self._randomness("compute.jitter", clients, nth))
         return nanoseconds(seconds)
 
     def expected(self, clients: Ids, steps: int | NDArray[np.int64]) -> Nanoseconds:
         """Return the mean duration of ``steps`` local steps, without jitter, in ns, ``[k]``."""
-        return nanoseconds(self.seconds_per_step[clients] * steps)
+        return nanoseconds(self._startup_of(clients) + self.seconds_per_step[clients] * steps)
+
+    def mean_steps(self, client: int, steps: int, examples: int) -> Any:
+        """Return how many of a client's mean steps take as long as ``steps`` steps over ``examples`` examples."""
+        return steps
+
+    def loss_durations(self, clients: Ids, batches: NDArray[np.int64], examples: NDArray[np.int64]) -> Nanoseconds:
+        """Return how long each client needs to compute its loss, in ns, ``[k]``.
+
+        This is the fixed time of a task, and a third of the time of a step for each batch.
+
+        Args:
+            clients: ids of the clients, ``[k]``.
+            batches: number of batches of each client, ``[k]``.
+            examples: number of examples in all of these batches, ``[k]``.
+        """
+        return (self.expected(clients, batches) + 2 * nanoseconds(self._startup_of(clients))) // 3
+
+    def watts(self) -> tuple[NDArray[np.float64], NDArray[np.float64]] | None:
+        """Return each client's power while it trains and while it is idle (W), ``[clients]`` each; after ``prepare``.
+
+        Unknown values are NaN. The result is None if the model has no powers.
+        """
+        return None
+
+    def _startup_of(self, clients: Ids) -> Any:
+        return self._startup[clients] if isinstance(self._startup, np.ndarray) else self._startup
 
     def _jitter_factors(self, draw: Draw) -> NDArray[np.float64]:
         """Return a jitter factor for each task, given the random numbers of the tasks."""
@@ -97,8 +149,8 @@ class ConstantCompute(Compute):
         mean: seconds per local step.
     """
 
-    def __init__(self, mean: float = 0.1, jitter: float = 0.0, jitter_law: str = "lognormal") -> None:
-        super().__init__(jitter, jitter_law)
+    def __init__(self, mean: float = 0.1, jitter: float = 0.0, jitter_law: str = "lognormal", **more: float) -> None:
+        super().__init__(jitter, jitter_law, **more)
         self.mean = check_seconds("mean", mean, above=0)
 
     @override
@@ -115,9 +167,9 @@ class UniformCompute(Compute):
     """
 
     def __init__(
-        self, low: float = 0.05, high: float = 0.5, jitter: float = 0.0, jitter_law: str = "lognormal"
+        self, low: float = 0.05, high: float = 0.5, jitter: float = 0.0, jitter_law: str = "lognormal", **more: float
     ) -> None:
-        super().__init__(jitter, jitter_law)
+        super().__init__(jitter, jitter_law, **more)
         self.low = check_seconds("low", low, minimum=0)
         self.high = check_seconds("high", high, minimum=self.low, above=0)
 
@@ -135,9 +187,9 @@ class LognormalCompute(Compute):
     """
 
     def __init__(
-        self, mean: float = 0.1, sigma: float = 1.0, jitter: float = 0.0, jitter_law: str = "lognormal"
+        self, mean: float = 0.1, sigma: float = 1.0, jitter: float = 0.0, jitter_law: str = "lognormal", **more: float
     ) -> None:
-        super().__init__(jitter, jitter_law)
+        super().__init__(jitter, jitter_law, **more)
         self.mean = check_seconds("mean", mean, above=0)
         self.sigma = check_number("sigma", sigma, minimum=0, maximum=MAXIMUM_SIGMA)
 
@@ -153,8 +205,8 @@ class ExponentialCompute(Compute):
         mean: mean seconds per local step.
     """
 
-    def __init__(self, mean: float = 0.1, jitter: float = 0.0, jitter_law: str = "lognormal") -> None:
-        super().__init__(jitter, jitter_law)
+    def __init__(self, mean: float = 0.1, jitter: float = 0.0, jitter_law: str = "lognormal", **more: float) -> None:
+        super().__init__(jitter, jitter_law, **more)
         self.mean = check_seconds("mean", mean, above=0)
 
     @override
@@ -177,9 +229,9 @@ class NormalCompute(Compute):
     """
 
     def __init__(
-        self, mean: float = 0.1, spread: float = 0.3, jitter: float = 0.05, jitter_law: str = "normal"
+        self, mean: float = 0.1, spread: float = 0.3, jitter: float = 0.05, jitter_law: str = "normal", **more: float
     ) -> None:
-        super().__init__(jitter, jitter_law)
+        super().__init__(jitter, jitter_law, **more)
         self.mean = check_seconds("mean", mean, above=0)
         self.spread = check_number("spread", spread, minimum=0, maximum=1)
 
@@ -201,9 +253,14 @@ class LinearCompute(Compute):
     """
 
     def __init__(
-        self, slowest: float = 0.1, spread: float = 80.0, jitter: float = 0.0, jitter_law: str = "lognormal"
+        self,
+        slowest: float = 0.1,
+        spread: float = 80.0,
+        jitter: float = 0.0,
+        jitter_law: str = "lognormal",
+        **more: float,
     ) -> None:
-        super().__init__(jitter, jitter_law)
+        super().__init__(jitter, jitter_law, **more)
         self.slowest = check_seconds("slowest", slowest, above=0)
         self.spread = check_number("spread", spread, minimum=0, below=100)
 
@@ -237,8 +294,9 @@ class BurstyCompute(Compute):
         factor: float = 10.0,
         jitter: float = 0.0,
         jitter_law: str = "lognormal",
+        **more: float,
     ) -> None:
-        super().__init__(jitter, jitter_law)
+        super().__init__(jitter, jitter_law, **more)
         self.mean = check_seconds("mean", mean, above=0)
         self.startup = check_seconds("startup", startup, minimum=0)
         self.slow_share = check_number("slow_share", slow_share, minimum=0, below=1)

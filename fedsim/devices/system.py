@@ -42,9 +42,6 @@ class System:
         faults: which tasks are lost; default: none.
     """
 
-    _plain_floats = False
-    """Whether :meth:`durations` gets the results of the models with Python's floats, without calling them."""
-
     def __init__(
         self,
         compute: Compute | None = None,
@@ -95,11 +92,6 @@ class System:
             or self.faults.redefines(Faults, "dropouts")
         )
         self.maximum_one_by_one = 0 if overridden else MAXIMUM_ONE_BY_ONE  # methods of users may accept arrays only
-        own = overridden or self.network.redefines(Network, "prepare") or self.compute.redefines(Compute, "prepare")
-        self._plain_floats = not own and all(
-            isinstance(each, np.ndarray) and each.dtype == np.float64
-            for each in (self.network.down_bytes_per_second, self.network.up_bytes_per_second)
-        )
 
     def _check_pace(self) -> None:
         """Warn of an availability that changes very often during one local step, or reject it: each change is an event.
@@ -132,7 +124,7 @@ class System:
         Raises:
             SimulationError: if a method of a user's model does not return whole numbers.
         """
-        columns = self.durations(*np.array(tasks).T)
+        columns = self.durations(*(np.array(column) for column in zip(*tasks, strict=True)))
         methods = ((self.network, "down"), (self.compute, "durations"), (self.network, "up"))
         for (model, method), duration in zip(methods, columns[:3], strict=True):  # the last column has shares
             if np.asarray(duration).dtype.kind not in "iu":
@@ -157,18 +149,9 @@ class System:
             The durations of download, local training and upload (ns), and the share of its local training after which
             the client drops out (infinity if it does not drop out).
         """
-        network, compute = self.network, self.compute
-        # The models' formulas for one task. Their calls and NumPy's scalars would take 5 % of a schedule of FedBuff.
-        if self._plain_floats and type(client) is int and not compute.jitter:
-            down = down_bytes / network.down_bytes_per_second.item(client) * 1e9
-            training = compute.seconds_per_step.item(client) * steps * 1e9
-            up = up_bytes / network.up_bytes_per_second.item(client) * 1e9
-            if down + training + up < 1e18:  # the models shorten durations that are longer than the clock
-                latency, dropout = network._latency_ns, self.faults.dropouts(client, nth)  # type: ignore[arg-type]
-                return latency + round(down), round(training), latency + round(up), dropout
         return (
-            network.down(client, down_bytes),
-            compute.durations(client, steps, nth),
-            network.up(client, up_bytes),
+            self.network.down(client, down_bytes),
+            self.compute.durations(client, steps, nth),
+            self.network.up(client, up_bytes),
             self.faults.dropouts(client, nth),
         )

@@ -28,8 +28,10 @@ class TraceCompute(Compute):
         path: folder of the trace.
     """
 
-    def __init__(self, path: str | None = None, jitter: float = 0.0, jitter_law: str = "lognormal") -> None:
-        super().__init__(jitter, jitter_law)
+    def __init__(
+        self, path: str | None = None, jitter: float = 0.0, jitter_law: str = "lognormal", **more: float
+    ) -> None:
+        super().__init__(jitter, jitter_law, **more)
         self.path, self._trace = _configured_trace(path, "seconds_per_step")
         self.sha256 = self._trace.sha256
 

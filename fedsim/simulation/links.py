@@ -136,8 +136,6 @@ class Links:
     def send_losses(self, clients: NDArray[np.int64], chosen: NDArray[np.int64]) -> int:
         """Let clients download the model and report their losses. Return when the last report will arrive (ns).
 
-        The loss of an example takes a third of the time of its gradient.
-
         Args:
             clients: ids of the clients, ``[k]``.
             chosen: clients that get a task now. They only download the model once, which is part of their tasks.
@@ -147,7 +145,7 @@ class Links:
         model_bytes = np.array([sim.channel.download(each, sim.current, sim.version)[1] for each in clients.tolist()])
         batches = sim.strategy.jobs["train"].batches_per_epoch(sim.samples[clients])
         download, upload = network.down(clients, model_bytes), network.up(clients, LOSS_BYTES)
-        sent_at = now + download + compute.expected(clients, batches) // 3
+        sent_at = now + download + compute.loss_durations(clients, batches, sim.samples[clients])
         others = ~np.isin(clients, chosen)
         sim.channel.client_versions[clients[others]] = sim.version
         self._start(

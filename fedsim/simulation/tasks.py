@@ -427,22 +427,22 @@ def plan_times(tasks: Sequence[LiveTask], system: System, now: int) -> None:
     """
     if len(tasks) <= system.maximum_one_by_one:  # computing with arrays is only faster for many tasks
         for task in tasks:
-            steps = task.steps * task.gradients_per_step + task.extra_gradients
+            steps = _timed_steps(task, system)
             durations = system.durations(task.client, task.earlier_tasks, steps, task.down_bytes, task.up_bytes)
             task.plan(now, durations)
     else:
         columns = [
-            (
-                task.client,
-                task.earlier_tasks,
-                task.steps * task.gradients_per_step + task.extra_gradients,
-                task.down_bytes,
-                task.up_bytes,
-            )
+            (task.client, task.earlier_tasks, _timed_steps(task, system), task.down_bytes, task.up_bytes)
             for task in tasks
         ]
         for task, durations in zip(tasks, system.durations_of_many(columns), strict=True):
             task.plan(now, durations)
+
+
+def _timed_steps(task: LiveTask, system: System) -> Any:
+    """Return the number of steps for which a task takes time. Each gradient counts as a step."""
+    steps = system.compute.mean_steps(task.client, task.steps, task.samples)
+    return steps * task.gradients_per_step + task.extra_gradients
 
 
 def whole_numbers(name: str, values: Any) -> NDArray[np.int64]:
