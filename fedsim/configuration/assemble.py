@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import secrets
 from collections.abc import Iterable, Mapping
+from dataclasses import fields
 from datetime import datetime
 from itertools import count
 from pathlib import Path
@@ -37,12 +38,11 @@ from fedsim.runs.checkpoint import CheckpointSchedule
 from fedsim.runs.directory import check_free
 from fedsim.runs.limits import LIMITS
 from fedsim.runs.migrations import OLD_BEHAVIOUR
-from fedsim.runs.saved_encoding import prepare_encoded
+from fedsim.runs.prepare import Setup, check_stop, load_data
 from fedsim.runs.simulate import (
     MAXIMUM_CLIENTS,
     Observer,
     check_client_evaluation,
-    check_stop,
     simulate,
 )
 from fedsim.runs.tracking import Tracker
@@ -224,7 +224,12 @@ class Assembly:
         Raises:
             ConfigError: naming the setting that is wrong.
         """
-        prepare_encoded(self.problem, self.clients, Randomness(self.seed), self.initial)
+        load_data(self.problem, self.clients, self.seed, self.initial)
+
+    def setup(self, **changes: Any) -> Setup:
+        """Return the parts for :func:`~fedsim.runs.prepare.prepare`; ``changes`` replace fields of the result."""
+        own = {each.name: getattr(self, each.name) for each in fields(Setup) if hasattr(self, each.name)}
+        return Setup(**own | changes)
 
     def channel(self, layout: Layout, randomness: Randomness) -> Channel:
         """Return the channel of a deployment, which applies attacks, noise and compression to models and updates.

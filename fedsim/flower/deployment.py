@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import secrets
 from collections.abc import Callable, Iterable, Sequence
 from heapq import heapify
 from typing import Any
@@ -41,9 +42,7 @@ from fedsim.flower.measured_devices import ConnectedClients, MeasuredSpeeds, Unk
 from fedsim.flower.messages import DeploymentConfig
 from fedsim.flower.node_pool import GridChanges, NodePool
 from fedsim.flower.remote_tasks import RemoteRun, RemoteTasks
-from fedsim.runs.simulate import (
-    starting_model,
-)
+from fedsim.runs.prepare import connect, starting_model
 from fedsim.simulation.engine import Simulation
 from fedsim.strategy import Synchronous
 
@@ -74,26 +73,11 @@ class Deployment(RemoteRun):
         self.connections = ConnectedClients()
         self.speeds = MeasuredSpeeds()
         system = System(self.speeds, UnknownNetwork(), self.connections, Faults(on_offline="lose", on_error="drop"))
-        randomness = Randomness(assembly.seed)
-        problem = assembly.problem
-        system.prepare(problem.clients, randomness)
-        cohort = min(assembly.cohort, assembly.clients)
-        channel = assembly.channel(problem.layout, randomness)
-        channel.poison(problem)  # adds the attack's metrics; the nodes change their own copies of the examples
-        local_data = bool(config.loader or config.settings.node_data)
-        super().__init__(
-            strategy=assembly.strategy,
-            problem=problem,
-            system=system,
-            pool=NodePool(grid, config.settings, local_data, channel),
-            stop=assembly.stop,
-            randomness=randomness,
-            cohort=cohort,
-            eval_every=assembly.eval_every,
-            client_eval_every=assembly.client_eval_every,
-            channel=channel,
-            selection=assembly.selection,
-        )
+        problem, local_data = assembly.problem, bool(config.loader or config.settings.node_data)
+        # An attack on data adds its metrics here; the nodes change their own copies of the examples.
+        parts = connect(assembly.setup(system=system, is_loaded=True, nodes_have_data=local_data))
+        parts["channel"].noise_source = Randomness(secrets.randbits(64))  # server and nodes know the run's seed
+        super().__init__(**parts | {"pool": NodePool(grid, config.settings, local_data, parts["channel"])})
         self.current = starting_model(assembly.initial, problem)
         self.queue = WallClockQueue(limit=self.queue.limit)
         self.tasks = RemoteTasks(self)

@@ -40,6 +40,7 @@ from fedsim.problems import Problem
 from fedsim.problems.labelled import LabelledProblem
 from fedsim.problems.supervised import Supervised
 from fedsim.runs.noise_level import choose_noise
+from fedsim.runs.prepare import load_data
 from fedsim.training import TaskInput, Trainer
 from fedsim.training.backend import trainer_for
 
@@ -112,7 +113,7 @@ def _build_learner(
     elif encoding and config.config["initial"] is not None and isinstance(problem, LabelledProblem):
         problem.given_encoding = _parse_encoding(encoding)  # that of the run from whose model this one starts
     torch.set_num_threads(1)  # several threads would add numbers in another order, and are slower for small models
-    problem.prepare(assembly.clients, randomness)
+    load_data(problem, assembly.clients, assembly.seed)
     if data_owner is not None and problem.samples[client] != problem.samples.sum():
         raise ConfigError(f"loader={config.loader}: all examples of its Problem must belong to client {client}")
     jobs = copy.deepcopy(dict(assembly.strategy.jobs))

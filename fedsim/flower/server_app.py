@@ -14,16 +14,14 @@ from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
 from fedsim.configuration.assemble import Assembly, new_folder
-from fedsim.core.randomness import Randomness
 from fedsim.flower.deployable import check_deployable
 from fedsim.flower.deployment import Deployment
 from fedsim.flower.messages import DeploymentConfig
 from fedsim.flower.restarts import DeploymentRecorder
 from fedsim.runs import Run
-from fedsim.runs.privacy import prepare_privacy
+from fedsim.runs.prepare import complete, load_data
 from fedsim.runs.progress import LiveProgress
 from fedsim.runs.resuming import check_resumable
-from fedsim.runs.saved_encoding import prepare_encoded
 from fedsim.runs.simulate import (
     Observer,
     identity_of,
@@ -80,17 +78,12 @@ def deploy(
     if not config.resume:
         assembly.check_out()
     with one_thread():
-        if config.resume and assembly.initial is not None:  # the encoding of the earlier run may have changed since
-            prepare_encoded(
-                assembly.problem, assembly.clients, Randomness(assembly.seed), assembly.initial, assembly.out
-            )
-        else:
-            assembly.prepare()
+        # The encoding of the run of `initial` may have changed since the start.
+        resumed = assembly.out if config.resume and assembly.initial is not None else None
+        load_data(assembly.problem, assembly.clients, assembly.seed, assembly.initial, resumed)
         check_deployable(assembly)
         deployment = Deployment(grid, assembly, config, read_clock, sleep)
-        assembly.strategy.check_federation(deployment)
-        deployment.selection.prepare(deployment)
-        prepare_privacy(deployment)
+        complete(deployment)
         identity = identity_of(deployment, assembly.config, assembly.choices, assembly.initial)
         identity["versions"]["flwr"] = metadata.version("flwr")
         identity["clock"] = deployment.clock

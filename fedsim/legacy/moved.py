@@ -41,7 +41,7 @@ _SPLIT = {
     "runs": ".results .loading",
     "runs.checkpoint": "runs.serialization",
     "runs.directory": "runs.recorder runs.trust runs.summary",
-    "runs.simulate": "runs.unused",
+    "runs.simulate": "runs.unused runs.prepare",
     "runs.tracking": "runs.progress",
     "simulation": ".stop .state",
     "simulation.engine": "simulation.picking",

@@ -1,8 +1,8 @@
 """The function :func:`simulate`, which runs one simulation. The command ``fedsim run`` calls it, too.
 
-:func:`simulate` checks all arguments and prepares the data before it writes any file. Then :func:`run_recorded` runs
-the simulation while a :class:`~fedsim.runs.recorder.Recorder` writes the results. Deployments also use
-:func:`run_recorded`.
+:func:`simulate` checks all arguments and calls :func:`~fedsim.runs.prepare.prepare` before it writes any file. Then
+:func:`run_recorded` runs the simulation while a :class:`~fedsim.runs.recorder.Recorder` writes the results. Deployments
+also use :func:`run_recorded`.
 """
 
 from __future__ import annotations
@@ -13,11 +13,8 @@ from os import PathLike
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
-from torch import Tensor
 
-from fedsim.communication import Channel
 from fedsim.communication.attacks import Attack
 from fedsim.communication.compression import Compression
 from fedsim.communication.privacy import Privacy
@@ -25,7 +22,6 @@ from fedsim.core.budget import MemoryBudget
 from fedsim.core.checks import check_int, check_path
 from fedsim.core.errors import ConfigError, Interrupted, PoolLostError, SimulationError
 from fedsim.core.process import SignalHandler
-from fedsim.core.randomness import Randomness, seeded
 from fedsim.devices import System
 from fedsim.pool import InlinePool, Pool
 from fedsim.problems import Problem
@@ -36,15 +32,14 @@ from fedsim.runs.limits import DEFAULT_ROUNDS, load_continuable
 from fedsim.runs.memory import check_memory
 from fedsim.runs.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
 from fedsim.runs.parts import objects_of
-from fedsim.runs.privacy import announce_privacy, prepare_privacy
+from fedsim.runs.prepare import Setup, prepare
+from fedsim.runs.privacy import announce_privacy
 from fedsim.runs.progress import with_progress
 from fedsim.runs.recompute import must_recompute, redirect
 from fedsim.runs.recorder import Recorder
 from fedsim.runs.reference import prepare_training
 from fedsim.runs.results import Run
 from fedsim.runs.resuming import check_resumable
-from fedsim.runs.saved_encoding import prepare_encoded
-from fedsim.runs.target import check_patience, check_target
 from fedsim.runs.tracking import Tracker, TrackerObserver
 from fedsim.runs.traits import traits_of
 from fedsim.runs.unused import DEFAULT_COHORT, check_unused
@@ -166,25 +161,17 @@ def simulate(
     check_client_evaluation(problem, client_eval_every, eval_every)
     if config is None:  # otherwise the settings in the configuration have been checked
         check_unused({"strategy": strategy, **parts}, cohort, clients)
-    randomness = Randomness(check_int("seed", seed))
+    setup = Setup(
+        strategy=strategy, problem=problem, system=system, pool=pool, stop=stop, seed=check_int("seed", seed),
+        clients=clients, cohort=cohort, eval_every=eval_every, client_eval_every=client_eval_every, selection=selection,
+        compression=compression, attack=attack, privacy=privacy, initial=initial, resumed=out if resume else None,
+    )  # fmt: skip
     tracker = tracker or Tracker()
     tracker.check(out if isinstance(out, Path) else None)
 
     with one_thread():
-        with seeded(randomness("global generators: prepare").torch_seed()):  # user code may draw from them
-            prepare_encoded(problem, clients, randomness, initial, out if resume else None)
-            system.prepare(clients, randomness, problem.class_counts)
-            strategy.check(clients)
-        check_stop(problem, stop, eval_every)
-        clients_with_data = int(np.count_nonzero(problem.samples))
-        cohort = clients if strategy.all_clients_participate else max(1, min(cohort, clients_with_data))
-        channel = Channel(problem.layout, clients, randomness, compression, attack, privacy, cohort)
-        channel.poison(problem)  # some attacks change the training data of malicious clients
-        sim = Simulation(
-            strategy, problem, system, pool, stop, randomness, cohort, eval_every, client_eval_every, channel, selection
-        )
-        sim.current = starting_model(initial, problem)
-        _prepare_parts(sim, _budget_bytes(checkpoint))
+        sim = prepare(setup)
+        check_memory(sim, _budget_bytes(checkpoint))
 
         settings = {**config_of(sim, seed), "initial": initial and str(initial)} if config is None else config
         identity = identity_of(sim, settings, choices or {}, initial)
@@ -205,15 +192,6 @@ def simulate(
             display = with_progress(sim, observer, progress)
             with _limited_memory(sim, _budget_bytes(checkpoint), directory), display as watch:
                 return run_recorded(sim, recorder, tracker, watch, resume)
-
-
-def _prepare_parts(sim: Simulation, memory: float | None) -> None:
-    """Check and prepare the parts that depend on the whole simulation; ``memory`` is for the state of clients."""
-    sim.strategy.check_federation(sim)
-    sim.selection.prepare(sim)
-    check_devices(sim)
-    check_memory(sim, memory)
-    prepare_privacy(sim)
 
 
 def _budget_bytes(checkpoint: CheckpointSchedule | None) -> float | None:
@@ -347,25 +325,6 @@ def run_recorded(
             tracking.end(sim, summary)
 
 
-def starting_model(initial: str | Path | None, problem: Problem) -> Tensor:
-    """Return the model ``[d]`` from which a run starts.
-
-    Args:
-        initial: a safetensors file; None for the problem's initial model.
-        problem: the learning problem; its ``prepare`` must have been called.
-
-    Raises:
-        ConfigError: if the file cannot be read, or does not have the tensors of the model.
-    """
-    if initial is None:
-        return problem.initial()
-    model = problem.read_model(initial, "initial")
-    if problem.sharing is None:
-        return model
-    problem.sharing.initial.copy_(model)  # also sets the private parameters, which the returned vector lacks
-    return model[problem.sharing.shared_positions]
-
-
 def identity_of(
     sim: Simulation, config: Mapping[str, Any], choices: Mapping[str, str], initial: str | Path | None
 ) -> dict[str, Any]:
@@ -375,23 +334,6 @@ def identity_of(
     """
     identity = identify(config, choices, objects_of(sim), sim.pool.identity(), sim.problem) | traits_of(sim, config)
     return identity if initial is None else identity | initial_identity(sim.problem, sim.current)
-
-
-def check_stop(problem: Problem, stop: Stop, eval_every: int) -> None:
-    """Reject limits that depend on evaluations if these cannot show them, with a :class:`ConfigError`."""
-    if stop.target is not None:
-        check_target(problem, stop.target, eval_every)
-    if stop.patience is not None:
-        check_patience(problem, stop.patience, eval_every)
-
-
-def check_devices(sim: Simulation) -> None:
-    """Reject devices that may miss a message, if the method needs every client in every round.
-
-    Raises:
-        ConfigError: if they are rejected; the message names the setting.
-    """
-    check(Combination.of(sim), "devices")
 
 
 def check_own_models(strategy: Strategy, problem: Problem, checkpoint: CheckpointSchedule, out: object) -> None:

@@ -8,8 +8,8 @@ from fedsim.communication import Channel
 from fedsim.configuration.assemble import Assembly
 from fedsim.core.randomness import Randomness, seeded
 from fedsim.problems import Problem
+from fedsim.runs.prepare import check_devices
 from fedsim.runs.privacy import prepare_privacy
-from fedsim.runs.simulate import check_devices
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.program import ServerProgram
 

@@ -40,9 +40,9 @@ from fedsim.runs.identity import (
 from fedsim.runs.limits import has_final_state
 from fedsim.runs.loading import MARKER
 from fedsim.runs.parts import objects_of
+from fedsim.runs.prepare import starting_model
 from fedsim.runs.recompute import announce, predecessor
 from fedsim.runs.resuming import only_limits
-from fedsim.runs.simulate import starting_model
 from fedsim.sweeps.naming import has_default_name, method_prefix, prefixed
 
 if TYPE_CHECKING:

@@ -22,7 +22,6 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.client import LocalSGD
-from fedsim.communication import Channel
 from fedsim.core.event_queue import Phase
 from fedsim.core.randomness import Randomness
 from fedsim.devices import Faults, System
@@ -34,6 +33,7 @@ from fedsim.flower.measured_devices import ConnectedClients, MeasuredSpeeds, Unk
 from fedsim.pool import Pool
 from fedsim.pool.base import no_result
 from fedsim.problems import Problem
+from fedsim.runs.prepare import Setup, connect
 from fedsim.runs.serialization import CheckpointError
 from fedsim.simulation import Stop
 from fedsim.simulation.engine import Simulation
@@ -56,16 +56,16 @@ class AppFederation(Simulation):
         self.settings, self.mailboxes, self.places, self.host = settings, mailboxes, places, mailboxes.host
         vars(self)["clock"] = self.host.clock
         self.seed = self.host.seed() if settings.seed is None else settings.seed
-        clients, randomness = len(places.nodes), Randomness(self.seed)
+        clients = len(places.nodes)
         self.connections, self.speeds = ConnectedClients(), MeasuredSpeeds()
         # The mailboxes say which tasks are lost.
         system = System(self.speeds, UnknownNetwork(), self.connections, Faults(on_offline="finish", on_error="drop"))
-        problem.prepare(clients, randomness)
-        system.prepare(clients, randomness)
-        channel = Channel(problem.layout, clients, randomness, privacy=settings.privacy)
-        channel.noise_source = self.host.noise_source(randomness)
-        cohort = settings.cohort_of(clients)
-        super().__init__(strategy, problem, system, NoPool(), Stop(rounds), randomness, cohort, 0, 0, channel)
+        setup = Setup(
+            strategy=strategy, problem=problem, system=system, pool=NoPool(), stop=Stop(rounds), seed=self.seed,
+            clients=clients, cohort=settings.cohort_of(clients), privacy=settings.privacy, nodes_have_data=True,
+        )  # fmt: skip
+        super().__init__(**connect(setup))
+        self.channel.noise_source = self.host.noise_source(self.randomness)
         self._needs_seeds = False  # the global generators belong to the app
         is_per_client = any(isinstance(x, list) for rule in strategy.jobs.values() for x in (rule.steps, rule.epochs))
         places.can_grow = not (settings.privacy.active or is_per_client or strategy.redefines(Strategy, "check"))

@@ -31,7 +31,7 @@ from fedsim.runs import Run
 from fedsim.runs.checkpoint import CheckpointSchedule
 from fedsim.runs.directory import check_free
 from fedsim.runs.identity import config_of
-from fedsim.runs.privacy import prepare_privacy
+from fedsim.runs.prepare import complete
 from fedsim.runs.recorder import Recorder
 from fedsim.runs.simulate import identity_of, open_directory, run_recorded
 from fedsim.runs.tracking import Tracker
@@ -170,9 +170,7 @@ class DropIn(FlowerStrategy):
         settings, strategy = self.settings, sim.strategy
         is_given = settings.cohort is not None or settings.fraction_train is not None
         check_unused({"strategy": strategy}, sim.cohort if is_given else DEFAULT_COHORT, sim.clients)
-        strategy.check(sim.clients)
-        strategy.check_federation(sim)
-        prepare_privacy(sim)
+        complete(sim)
         names = [name for name in vars(settings) if name.endswith("_key") or name == "fraction_evaluate"]
         flower = {name: getattr(settings, name) for name in names}
         for name, config in zip(("train_config", "evaluate_config"), configs, strict=True):

@@ -1,0 +1,150 @@
+"""Prepares a run from its parts, in the same way for simulations, sweeps, studies, deployments and Flower's drop-in.
+
+The steps are: data, devices, cohort, channel, attack, checks, privacy. None of them writes a file or opens a pool.
+:func:`prepare` makes all of them. A subclass of :class:`~fedsim.simulation.engine.Simulation` takes the arguments of
+its constructor from :func:`connect`, and is passed to :func:`complete` afterwards.
+"""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+
+from fedsim.communication import Channel
+from fedsim.communication.attacks import Attack
+from fedsim.communication.compression import Compression
+from fedsim.communication.privacy import Privacy
+from fedsim.core.randomness import Randomness, seeded
+from fedsim.devices import System
+from fedsim.pool import Pool
+from fedsim.problems import Problem
+from fedsim.runs.privacy import prepare_privacy
+from fedsim.runs.saved_encoding import prepare_encoded
+from fedsim.runs.target import check_patience, check_target
+from fedsim.simulation import Stop
+from fedsim.simulation.compatibility import Combination, check
+from fedsim.simulation.engine import Simulation
+from fedsim.simulation.selection import Selection
+from fedsim.strategy import Strategy
+
+
+@dataclass(frozen=True, kw_only=True)
+class Setup:
+    """The parts and settings of a run that is not prepared yet; see :func:`~fedsim.runs.simulate.simulate`."""
+
+    strategy: Strategy
+    problem: Problem
+    system: System
+    pool: Pool
+    stop: Stop
+    seed: int
+    clients: int
+    cohort: int
+    eval_every: int = 0
+    client_eval_every: int = 0
+    selection: Selection | None = None
+    compression: Compression = field(default_factory=Compression)
+    attack: Attack = field(default_factory=Attack)
+    privacy: Privacy = field(default_factory=Privacy)
+    initial: str | Path | None = None
+    resumed: Any = None
+    """The directory of the run if it is resumed, otherwise None."""
+    is_loaded: bool = False
+    """Whether :func:`load_data` was called for the problem."""
+    nodes_have_data: bool = False
+    """Whether clients train on data of their own, so that the problem does not say which of them have examples."""
+
+
+def prepare(setup: Setup) -> Simulation:
+    """Return a simulation whose parts are prepared and fit together.
+
+    Raises:
+        ConfigError: naming the setting.
+    """
+    sim = Simulation(**connect(setup))
+    sim.current = starting_model(setup.initial, setup.problem)
+    complete(sim)
+    return sim
+
+
+def load_data(problem: Problem, clients: int, seed: int, initial: Any = None, resumed: Any = None) -> None:
+    """Load the data as :func:`connect` does; arguments as in :func:`~fedsim.runs.saved_encoding.prepare_encoded`."""
+    randomness = Randomness(seed)
+    with _seeded_for_preparation(randomness):
+        prepare_encoded(problem, clients, randomness, initial, resumed)
+
+
+def connect(setup: Setup) -> dict[str, Any]:
+    """Prepare data, devices, cohort, channel and attack, and return the arguments of a simulation's constructor."""
+    strategy, problem, clients, randomness = setup.strategy, setup.problem, setup.clients, Randomness(setup.seed)
+    with _seeded_for_preparation(randomness):
+        if not setup.is_loaded:
+            prepare_encoded(problem, clients, randomness, setup.initial, setup.resumed)
+        setup.system.prepare(clients, randomness, problem.class_counts)
+        strategy.check(clients)
+    check_stop(problem, setup.stop, setup.eval_every)
+    with_data = clients if setup.nodes_have_data else int(np.count_nonzero(problem.samples))
+    cohort = clients if strategy.all_clients_participate else max(1, min(setup.cohort, with_data))
+    channel = Channel(problem.layout, clients, randomness, setup.compression, setup.attack, setup.privacy, cohort)
+    channel.poison(problem)  # some attacks change the training data of malicious clients
+    given = ("strategy", "problem", "system", "pool", "stop", "eval_every", "client_eval_every", "selection")
+    return {name: getattr(setup, name) for name in given} | {
+        "randomness": randomness,
+        "cohort": cohort,
+        "channel": channel,
+    }
+
+
+def complete(sim: Simulation) -> None:
+    """Check and prepare the parts that depend on the whole simulation."""
+    sim.strategy.check_federation(sim)
+    sim.selection.prepare(sim)
+    if type(sim) is Simulation:  # subclasses measure their devices, and have rules of their own for real nodes
+        check_devices(sim)
+    prepare_privacy(sim)
+
+
+def _seeded_for_preparation(randomness: Randomness) -> AbstractContextManager[None]:
+    """Context that seeds the global generators, from which user code may draw."""
+    return seeded(randomness("global generators: prepare").torch_seed())
+
+
+def starting_model(initial: str | Path | None, problem: Problem) -> Tensor:
+    """Return the model ``[d]`` from which a run starts.
+
+    Args:
+        initial: a safetensors file; None for the problem's initial model.
+        problem: the learning problem; its ``prepare`` must have been called.
+
+    Raises:
+        ConfigError: if the file cannot be read, or does not have the tensors of the model.
+    """
+    if initial is None:
+        return problem.initial()
+    model = problem.read_model(initial, "initial")
+    if problem.sharing is None:
+        return model
+    problem.sharing.initial.copy_(model)  # also sets the private parameters, which the returned vector lacks
+    return model[problem.sharing.shared_positions]
+
+
+def check_stop(problem: Problem, stop: Stop, eval_every: int) -> None:
+    """Reject limits that depend on evaluations if these cannot show them, with a :class:`ConfigError`."""
+    if stop.target is not None:
+        check_target(problem, stop.target, eval_every)
+    if stop.patience is not None:
+        check_patience(problem, stop.patience, eval_every)
+
+
+def check_devices(sim: Simulation) -> None:
+    """Reject devices that may miss a message, if the method needs every client in every round.
+
+    Raises:
+        ConfigError: if they are rejected; the message names the setting.
+    """
+    check(Combination.of(sim), "devices")
