@@ -6,6 +6,7 @@ import json
 import re
 import shutil
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -16,13 +17,32 @@ from fedsim.cli.main import main
 from fedsim.configuration.stored import completed
 from fedsim.runs.added_settings import changed_settings
 from fedsim.runs.groups import as_groups
-from fedsim.runs.identity import implied_by
+from fedsim.runs.identity import PROCESSOR, implied_by
 
 RELEASES = sorted(path.parent for path in Path(__file__).parents[1].glob("releases/*/settings.json"))
 NAMES = [*COMMANDS, *PROGRAMS]
 
-CORRECTED = {"python_private"}
-"""Runs whose models a later release has corrected: a round without clients gets noise."""
+CORRECTED = {("0.1.0", "python_private")}
+"""Runs whose models a later release has corrected, also after a resume: a round without clients gets noise."""
+
+OLD_RULE: set[str] = set()
+"""Runs that go on with the clock or the data of their release, so that they differ from new runs."""
+
+SAME_BITS = {"0.2.0"}
+"""The releases since which the order of sums has not changed."""
+
+
+def names_in(release: Path) -> list[str]:
+    return [name for name in NAMES if (release / "complete" / name).is_dir()]
+
+
+def stored(slow: bool) -> list[Any]:
+    """Return pairs of a release and the name of a run. Those of earlier releases are slow tests, or all."""
+    return [
+        pytest.param(each, name, id=f"{each.name}-{name}", marks=[pytest.mark.slow] * (slow or each != RELEASES[-1]))
+        for each in RELEASES
+        for name in names_in(each)
+    ]
 
 
 @pytest.fixture(params=RELEASES, ids=lambda path: path.name)
@@ -49,8 +69,15 @@ def assert_same_results(run: fedsim.Run, expected: fedsim.Run) -> None:
     assert run.metrics["round"].tolist() == expected.metrics["round"].tolist()
 
 
-@pytest.mark.parametrize("name", NAMES)
-def test_a_stopped_run_ends_as_if_uninterrupted_and_groups_with_a_new_seed(name: str, release: Path) -> None:
+def assert_ends_as_in_its_release(run: fedsim.Run, complete: fedsim.Run) -> None:
+    assert_same_results(run, complete)
+    environment = (*PROCESSOR, "python", "versions", "execution")
+    if complete.manifest["fedsim"] in SAME_BITS and all(run.manifest[k] == complete.manifest[k] for k in environment):
+        for key in ("model_sha256", "events_sha256", "data_sha256", "config_sha256"):
+            assert run.manifest[key] == complete.manifest[key]
+
+
+def resume(name: str) -> fedsim.Run:
     stopped = f"stopped/{name}"
     if name in PROGRAMS:
         with pytest.raises(fedsim.ConfigError, match="allow-changes"):
@@ -59,49 +86,90 @@ def test_a_stopped_run_ends_as_if_uninterrupted_and_groups_with_a_new_seed(name:
     else:
         assert main(["resume", stopped, "--allow-changes"]) == 0
     assert "run resumed at" in Path(stopped, "run.log").read_text()
-    resumed, uninterrupted = fedsim.load(stopped), run_again(name, 0)
-    assert_same_results(resumed, uninterrupted)
-    assert resumed.summary["metrics"] == pytest.approx(uninterrupted.summary["metrics"], rel=1e-3)
-    if name not in CORRECTED:
-        assert_same_results(resumed, fedsim.load(f"complete/{name}"))
+    return fedsim.load(stopped)
+
+
+@pytest.mark.parametrize(("release", "name"), stored(slow=False), indirect=["release"])
+def test_a_stopped_run_ends_as_the_complete_one(release: Path, name: str) -> None:
+    resumed, complete = resume(name), fedsim.load(f"complete/{name}")
+    assert resumed.manifest.keys() >= complete.manifest.keys()
+    if (release.name, name) not in CORRECTED:
+        assert_ends_as_in_its_release(resumed, complete)
+
+
+@pytest.mark.parametrize(("release", "name"), stored(slow=True), indirect=["release"])
+def test_a_stopped_run_ends_as_a_new_one_and_groups_with_a_new_seed(release: Path, name: str) -> None:
+    resumed = resume(name)
+    if name not in OLD_RULE:
+        uninterrupted = run_again(name, 0)
+        assert_same_results(resumed, uninterrupted)
+        assert resumed.summary["metrics"] == pytest.approx(uninterrupted.summary["metrics"], rel=1e-3)
     new_seed = run_again(name, 1)
-    for old in (f"complete/{name}", stopped):
+    for old in (f"complete/{name}", f"stopped/{name}"):
         (group,) = as_groups([old, new_seed], lambda _: None).values()
         assert sorted(run.seed for run in group) == [0, 1]
 
 
-def test_all_runs_load_and_are_reported(release: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    for name in NAMES:
+def test_all_runs_open_whole(release: Path) -> None:
+    for name in names_in(release):
         run, stopped = fedsim.load(f"complete/{name}"), fedsim.load(f"stopped/{name}")
         assert (len(run.clients), run.history["round"].iloc[-1]) == (6, 6)
+        assert run.manifest["fedsim"] == release.name
+        assert sum(run.outcomes.values()) == len(run.events) > len(stopped.events) > 0
+        assert run.model
         assert "stopped by rounds" in run.describe()
         assert "unfinished" in stopped.describe()
+
+
+@pytest.mark.slow
+def test_all_runs_are_reported(release: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["report", "complete"]) == 0
     assert "left out" not in capsys.readouterr().err
-    assert len(as_groups("complete")) == len(NAMES)
+    assert len(as_groups("complete")) == len(names_in(release))
 
 
+@pytest.mark.slow
 def test_a_sweep_skips_complete_members_and_continues_stopped_ones(release: Path) -> None:
-    manifest = Path("sweep/0/manifest.json").read_bytes()
+    (complete,) = Path("sweep").glob("*/manifest.json")
+    manifest = complete.read_bytes()
     words = ["run", "-m", *SWEEP.split(), "seed=0,1,2", "out=sweep"]
     assert main(words) == 2
     assert main([*words, "--allow-changes"]) == 0
-    assert sorted(path.parent.name for path in Path("sweep").glob("*/manifest.json")) == ["0", "seed1", "seed2"]
-    assert Path("sweep/0/manifest.json").read_bytes() == manifest
+    members = {path.parent.name for path in Path("sweep").glob("*/manifest.json")}
+    assert members == {complete.parent.name, "seed1", "seed2"}
+    assert complete.read_bytes() == manifest
     assert "run resumed at" in Path("sweep/seed1/run.log").read_text()
     assert [len(group) for group in as_groups("sweep").values()] == [3]
     assert main(words) == 0
 
 
+def manifests(folder: str) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in Path(folder).glob("*/*/manifest.json")}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", [each for each in RELEASES if (each / "study").is_dir()], indirect=True)
+def test_a_study_keeps_complete_runs_and_continues_stopped_ones(release: Path) -> None:
+    complete, begun = manifests("study/complete"), manifests("study/stopped")
+    assert main(["compare", "study.yaml", "out=study/complete"]) == 0
+    assert manifests("study/complete") == complete
+    assert main(["compare", "study.yaml", "out=study/stopped", "--allow-changes"]) == 0
+    assert manifests("study/stopped").items() > begun.items()
+    assert sum("run resumed at" in path.read_text() for path in Path("study/stopped").glob("*/*/run.log")) == 1
+    assert len(manifests("study/stopped")) == len(complete)
+    for path in complete:
+        assert_ends_as_in_its_release(fedsim.load(Path("study/stopped", *path.parts[2:-1])), fedsim.load(path.parent))
+
+
 @pytest.mark.parametrize("folder", RELEASES, ids=lambda path: path.name)
 def test_every_setting_that_a_class_has_gained_has_an_implied_value(folder: Path) -> None:
     """A failure means that stored runs of this class no longer match new ones; see ``OLD_BEHAVIOUR``."""
-    stored, present = json.loads((folder / "settings.json").read_text()), default_settings()
+    settings, present = json.loads((folder / "settings.json").read_text()), default_settings()
     unmatched = {}
     for kind, marks in (("command", {}), ("python", {"stop": None})):
-        for choice in stored[kind].keys() & present[kind].keys():
+        for choice in settings[kind].keys() & present[kind].keys():
             group = choice.partition("=")[0]
-            old, new = {group: stored[kind][choice], **marks}, {group: present[kind][choice], **marks}
+            old, new = {group: settings[kind][choice], **marks}, {group: present[kind][choice], **marks}
             changed = changed_settings((old, {"code_sha256": "old"}), (new, implied_by(new)))
             # A default may change: stored runs have the old value.
             unmatched[kind, choice] = [each for each in changed if re.search(r"unset|_target_", each)]

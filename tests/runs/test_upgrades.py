@@ -204,15 +204,17 @@ def test_a_move_does_not_allow_a_class_in_checkpoints(tmp_path: Path, monkeypatc
 
 
 def test_released_classes_keep_their_stored_names() -> None:
-    """A class that has moved must be in ``stored_names.RELEASED``, under the module of its first release."""
+    """A class that has moved must be in the table of released names, under the module of its first release."""
     names_of: dict[type, list[str]] = {}
-    for path in Path(__file__).parents[1].glob("releases/*/names.txt"):
+    for path in sorted(Path(__file__).parents[1].glob("releases/*/names.txt")):
+        earlier = set(names_of)
         for name in (line.partition("(")[0] for line in path.read_text().splitlines()):
             module, _, last = name.rpartition(".")
             if last[0].isupper() and module.islower() and module != "fedsim":
                 value = pkgutil.resolve_name(name)
-                if isinstance(value, type) and value.__module__.startswith("fedsim."):
+                if isinstance(value, type) and value.__module__.startswith("fedsim.") and value not in earlier:
                     names_of.setdefault(value, []).append(name)
+    names_of = {cls: names for cls, names in names_of.items() if "stored_as" not in vars(cls)}  # retired strategies
     assert len(names_of) > 400
     assert [names for cls, names in names_of.items() if stored_name(cls) not in names] == []
 

@@ -1,9 +1,9 @@
 """The script that writes the public names of a release with their arguments, ``tests/releases/VERSION/names.txt``.
 
-Run the script once per release, with the Python of an environment in which this release is installed. It reads dotted
-names, one per line, and adds the arguments and the public members of classes::
+Run the script once per release, with the Python of an environment in which this release is installed. It lists the
+top-level names without ``_`` that a module defines or exports, and the public members of classes::
 
-    python -P tests/support/released_names.py < names > tests/releases/VERSION/names.txt
+    python -P tests/support/released_names.py > tests/releases/VERSION/names.txt
 
 A line is a name, followed by its arguments if it can be called: ``fedsim.load(path)``. An argument with a default ends
 with ``=``. Members that a class inherits from another listed class are listed there only.
@@ -11,11 +11,13 @@ with ``=``. Members that a class inherits from another listed class are listed t
 
 from __future__ import annotations
 
+import ast
 import inspect
 import pkgutil
-import sys
 from collections.abc import Iterator
+from importlib import import_module
 from inspect import Parameter, Signature
+from pathlib import Path
 from typing import Any
 
 
@@ -44,6 +46,30 @@ def line_of(name: str, value: Any) -> str:
     return name + str(Signature(bare)).replace("Ellipsis", "")
 
 
+def names_in(statements: list[ast.stmt]) -> Iterator[str]:
+    """Yield the names that statements define, or export with ``import name as name``."""
+    for each in statements:
+        if isinstance(each, ast.FunctionDef | ast.ClassDef):
+            yield each.name
+        elif isinstance(each, ast.Assign | ast.AnnAssign):
+            for target in each.targets if isinstance(each, ast.Assign) else [each.target]:
+                yield from (one.id for one in getattr(target, "elts", [target]) if isinstance(one, ast.Name))
+        elif isinstance(each, ast.ImportFrom):
+            yield from (one.name for one in each.names if one.asname == one.name)
+
+
+def top_level_names() -> list[str]:
+    """Return the dotted names in all modules of the installed fedsim."""
+    found = {"fedsim.__version__"}
+    folders = [import_module(name) for name in ("fedsim", "fedsim.strategies")]
+    modules = {each.name for one in folders for each in pkgutil.walk_packages(one.__path__, f"{one.__name__}.")}
+    for module in map(import_module, ["fedsim", *sorted(each for each in modules if not each.endswith("__main__"))]):
+        source = Path(module.__file__).read_text() if module.__file__.endswith(".py") else ""  # the kernel is in C
+        names = {*names_in(ast.parse(source).body), *vars(module).get("__all__", ())}
+        found |= {f"{module.__name__}.{name}" for name in names if name[0] != "_" and hasattr(module, name)}
+    return sorted(found)
+
+
 def lines(names: list[str]) -> Iterator[str]:
     values = {name: pkgutil.resolve_name(name) for name in names}
     classes = {value for value in values.values() if inspect.isclass(value)}
@@ -58,4 +84,4 @@ def lines(names: list[str]) -> Iterator[str]:
 
 
 if __name__ == "__main__":
-    print("\n".join(lines(sys.stdin.read().split())))
+    print("\n".join(lines(top_level_names())))

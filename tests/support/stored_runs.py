@@ -4,10 +4,12 @@ Run the script once per release, with the Python of an environment in which this
 
     python -P tests/support/stored_runs.py tests/releases/VERSION
 
-Never make the files of a release again with a later one. The script writes:
+Never make the files of a release again with a later one. Earlier releases lack the newer runs. The script writes:
 
 - ``complete/NAME`` and ``stopped/NAME``: the ``COMMANDS`` and ``PROGRAMS``. Stopped runs have received SIGTERM.
 - ``sweep``: the ``SWEEP`` with seed 0 complete, seed 1 stopped, and seed 2 not started.
+- ``study/complete`` and ``study/stopped``: the ``STUDY``. The stopped one has its tuning and one final run complete,
+  the second one stopped, and two not started.
 - ``settings.json``: the default settings of every choice, as the command line and Python store them.
 """
 
@@ -22,6 +24,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from unittest import mock
+
+import yaml
 
 import fedsim
 from fedsim.aggregation.robust import CentredClipping
@@ -42,9 +46,12 @@ from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.scaffold import Scaffold
+from fedsim.studies.launch import Launch
 
 SIZE = "clients=6 rounds=6"
 QUADRATIC = f"{SIZE} problem=quadratic problem.dimension=4"
+UNEQUAL = "compute=exponential network=lognormal"
+BUFFERED = f"{UNEQUAL} cohort=4 strategy=fedbuff strategy.buffer_size=3"
 TABLE = f"{SIZE} data=table data.path=table.csv data.label=label data.scaling=none partition=iid model.hidden=3"
 
 COMMANDS = {
@@ -53,8 +60,27 @@ COMMANDS = {
     "peers": f"{QUADRATIC} strategy=dfedavg",
     "private": f"{QUADRATIC} cohort=3 privacy=gaussian privacy.quantile=0.5 strategy.weighting=uniform",
     "table": f"{TABLE} cohort=3 strategy=fedbuff strategy.buffer_size=2 optimizer=adamw local.lr=0.01",
+    "gossip": f"{QUADRATIC} {UNEQUAL} strategy=dfedavg strategy.gossip=2 availability=markov",
+    "dpsgd": f"{QUADRATIC} {UNEQUAL} strategy=dpsgd topology=exponential",
+    "dadao": f"{QUADRATIC} {UNEQUAL} strategy=dadao",
+    "buffered": f"{QUADRATIC} {BUFFERED}",
+    "buffered_state": f"{TABLE} {BUFFERED} problem.private=head problem.client_test=0.25",
+    "kept_optimizer": f"{TABLE} cohort=3 optimizer=adamw local.lr=0.01 local.keep_optimizer=true",
 }
 """Runs from the command line: the words after ``fedsim run``."""
+
+MIDWAY = {"gossip", "buffered", "buffered_state"}
+"""Runs that are stopped within a gossip step, or with updates in the buffer and others in flight."""
+
+STUDY = {
+    "settings": {"clients": 6, "cohort": 3, "problem": "quadratic", "problem.dimension": 4},
+    "budget": {"rounds": 6},
+    "seeds": [0, 1],
+    "methods": {
+        "FedAvg": {"strategy": "fedavg", "grid": {"local.lr": [0.03, 0.1]}},
+        "FedBuff": {"strategy": "fedbuff", "strategy.buffer_size": 2},
+    },
+}
 
 SWEEP = f"{QUADRATIC} cohort=3 strategy=fedbuff strategy.buffer_size=2"
 
@@ -111,9 +137,30 @@ def stop(sim: Any) -> None:
         os.kill(os.getpid(), signal.SIGTERM)
 
 
-def stopped_command(words: str) -> None:
+def stop_midway(sim: Any) -> None:
+    if getattr(sim.strategy, "mixing", False) or getattr(sim.strategy, "buffer", None):
+        stop(sim)
+
+
+def stopped_command(words: str, stop: Callable[[Any], None] = stop) -> None:
     with mock.patch.object(LiveProgress, "__call__", lambda _, sim: stop(sim)):
         assert main(["run", *words.split()]) == 128 + signal.SIGTERM
+
+
+def make_studies() -> None:
+    launch = Launch.__call__
+
+    def launch_and_stop(self: Launch, runs: Any, folder: Path, columns: Any) -> None:
+        if folder.name == "tuning":
+            return launch(self, runs, folder, columns)
+        launch(self, runs[:1], folder, columns)
+        stopped_command(" ".join([*runs[1].overrides, f"out={folder / runs[1].name}"]))
+        raise KeyboardInterrupt
+
+    Path("study.yaml").write_text(yaml.safe_dump(STUDY, sort_keys=False))
+    fedsim.compare("study.yaml", out="study/complete", jobs=1)
+    with mock.patch.object(Launch, "__call__", launch_and_stop), contextlib.suppress(KeyboardInterrupt):
+        fedsim.compare("study.yaml", out="study/stopped", jobs=1)
 
 
 def make() -> None:
@@ -121,15 +168,16 @@ def make() -> None:
     Path("table.csv").write_text("a,b,c,label\n" + "".join(",".join(map(str, row)) + "\n" for row in rows))
     for name, words in COMMANDS.items():
         assert main(["run", *words.split(), f"out=complete/{name}"]) == 0
-        stopped_command(f"{words} out=stopped/{name}")
+        stopped_command(f"{words} out=stopped/{name}", stop_midway if name in MIDWAY else stop)
     for name in PROGRAMS:
         simulate(name, out=f"complete/{name}")
         with contextlib.suppress(KeyboardInterrupt):
             simulate(name, out=f"stopped/{name}", observer=stop)
     assert main(["run", "-m", *SWEEP.split(), "seed=0", "out=sweep"]) == 0
     stopped_command(f"{SWEEP} seed=1 out=sweep/seed1")
-    multirun = Path("sweep/multirun.yaml")  # Hydra stores the current folder
-    multirun.write_text(multirun.read_text().replace(os.getcwd(), "."))
+    make_studies()
+    for multirun in Path().glob("**/multirun.yaml"):  # Hydra stores the current folder
+        multirun.write_text(multirun.read_text().replace(os.getcwd(), "."))
     for reserve in Path().glob("**/checkpoint/reserve"):  # 256 kB of random bytes
         reserve.unlink()
     sections = [
