@@ -252,7 +252,8 @@ class Federation(ABC):
         """Make ``vector`` the current model, and record which updates were used for it.
 
         The version grows by one. The tasks of these updates get the outcome ``applied``, and their clients store the
-        state that the tasks have produced. Without this call, a client keeps its old state.
+        state that the tasks have produced, unless a later task has stored a newer one. While an update waits for this
+        call, the next task of its client already starts from its state.
 
         Args:
             vector: the new model, ``[d]``.
@@ -266,7 +267,13 @@ class Federation(ABC):
 
     @abstractmethod
     def reject(self, reply: Reply, why: str) -> None:
-        """Record that an update is not used. Its outcome is ``late`` if ``why`` is ``"late"``, else ``rejected``."""
+        """Record that an update is not used. Its outcome is ``late`` if ``why`` is ``"late"``, else ``rejected``.
+
+        The state that its task has produced is dropped, unless the client has begun another task from it. Then private
+        parameters, personal model, optimizer and :attr:`~fedsim.LocalSGD.unmirrored_state` stay. Any other state, such
+        as a control variate, is dropped, and the client's later tasks are rejected, too: ``on_lost`` is called for a
+        running one when it ends, and for a waiting one during this call. The strategy must then drop its reply.
+        """
 
     @abstractmethod
     def staleness(self, reply: Reply) -> int:
@@ -276,7 +283,10 @@ class Federation(ABC):
 
     @abstractmethod
     def state(self, client: int, name: str) -> Tensor:
-        """Return a copy of the tensor ``name`` in the state of a client. All jobs of a client share this state."""
+        """Return a copy of the tensor ``name`` in the state of a client, as of its newest used update.
+
+        All jobs of a client share this state.
+        """
 
     @abstractmethod
     def client_states(self, name: str) -> dict[int, Tensor]:

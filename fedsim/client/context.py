@@ -73,7 +73,7 @@ class Context(ABC):
         start: ``[n, d]``, the model each client downloaded.
         message: the tensors that the strategy sends beside the model, each ``[n, ...]``.
         state: the tensors that each client keeps between its tasks, each ``[n, ...]``. Assign to an entry to change it.
-            The client keeps the change only if the server accepts its update.
+            The client keeps the change unless the task is lost or its update is rejected.
         lr: ``[n, 1]``, learning rates of this task.
         steps: ``[n]``, number of local steps of each client, largest first.
         step: number of the current local step, from 0; -1 before the first.

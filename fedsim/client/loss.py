@@ -58,7 +58,7 @@ class LossContext(ABC):
         step: number of the current local step, from 0; -1 before the first.
         message: the tensors that the strategy sends beside the model.
         state: the tensors that the client keeps between its tasks (:meth:`LocalSGD.initial_state`). Assign to an entry
-            to change it. The client keeps the change only if the server accepts its update.
+            to change it. The client keeps the change unless the task is lost or its update is rejected.
         current: the model that is being trained.
     """
 

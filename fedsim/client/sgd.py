@@ -78,8 +78,8 @@ class LocalSGD(Overridable):
         prox: FedProx's mu, the penalty ``mu / 2 * ||x - start||^2``.
         optimizer: computes the direction of a step from the gradient.
         schedule: gives the factor of the learning rate in each round of the run.
-        keep_optimizer: True if a client keeps the memory of its optimizer from one task to the next, if the server
-            accepts its update. The memory is never sent. False if every task begins with an empty memory.
+        keep_optimizer: True if a client keeps the memory of its optimizer from one task to the next, unless the task is
+            lost or rejected. The memory is never sent. False if every task begins with an empty memory.
         keep_model: True if a client keeps the model that it has trained, if the server accepts its update. The model is
             the client's state ``"own"``, which takes ``d`` numbers of memory (:meth:`Strategy.own_models`).
     """
@@ -109,6 +109,10 @@ class LocalSGD(Overridable):
     write_only_state: ClassVar[tuple[str, ...]] = ("own",)
     """Names in a client's state that the rule writes and never reads. They are not sent to workers, the processes that
     train tasks."""
+    unmirrored_state: ClassVar[tuple[str, ...]] = ()
+    """Names in a client's state on which no state of the server depends, in contrast to control variates. They stay if
+    a waiting update is rejected after the client's next task has begun (:meth:`fedsim.Federation.reject`). Private
+    parameters, the personal and the previous model, and the optimizer's memory need no entry."""
     replaced_methods: ClassVar[tuple[str, ...]] = ("run",)
     """Methods that a user's rule must not override if a strategy changes it by :meth:`wrapping`. A user's ``run`` might
     not call the strategy's methods. The other names are methods that the strategy defines without ``super()``, so the

@@ -44,6 +44,8 @@ class GrowingBatches(LocalSGD):
 
     noise: float = 0.5
 
+    unmirrored_state = ("batches",)
+
     def __post_init__(self) -> None:
         super().__post_init__()
         self.noise = check_number("noise", self.noise, above=0)

@@ -224,6 +224,8 @@ class APFL(PersonalModel):
     share: float = 0.5
     adapt: bool = False
 
+    unmirrored_state = ("local", "share")
+
     def __post_init__(self) -> None:
         super().__post_init__()
         self.share = check_number("share", self.share, minimum=0, maximum=1)

@@ -19,6 +19,7 @@ running              an update with wrong shapes or infinite values arrives   cl
 arrived              the strategy publishes a model made from the update      closed       applied
 arrived              the strategy rejects the update                          closed       late if that is the
                                                                                            reason, or rejected
+running, arrived     the task began from rejected state, see below            closed       rejected
 dispatched, running  the strategy cancels the task                            closed       cancelled
 any but closed       the run ends                                             closed       pending
 ===================  =======================================================  ===========  ===================
@@ -34,6 +35,9 @@ the pool a few at a time, in the order in which they are due (:mod:`fedsim.simul
 stops before its update has arrived, the server notices this after a delay. Only then is the task closed and the client
 idle. With the setting ``faults.on_offline=pause``, a client that goes offline only pauses its task, and continues when
 it is online again.
+
+**Client state.** A task starts from the state of its client's newest waiting update. If that update is rejected later,
+the task may be rejected with it (:mod:`fedsim.simulation.waiting`).
 """
 
 from __future__ import annotations
@@ -197,6 +201,7 @@ class Lifecycle:
             task.version = version
             if online[task.client]:
                 reachable.append(task)
+                self.client_states.waiting.begin_task(task.client)
             else:
                 task.status = RUNNING
                 never = now + 1  # the client stops now, so the row in `events` leaves all later times empty
@@ -338,8 +343,7 @@ class Lifecycle:
             reason = self._why_invalid(result, self.preparation.specs[task.arguments.job])
             if reason:
                 sim.warn(f"rejected the result of client {task.client}, task {task.id}: {reason}", "rejected results")
-                self._close(task, "rejected")
-                sim.strategy.on_lost(sim, task.view(), "rejected")
+                self._reject_unasked([task])
                 return
             task.statistics = sim.channel.take_statistics(payload)
             if task.downloaded is not None:
@@ -348,6 +352,10 @@ class Lifecycle:
                 payload["model"][-len(task.statistics) :] = task.statistics
         if task.arguments.transfer:  # compressed downloads only contain what has changed since this version
             sim.channel.client_versions[task.client] = task.version
+        if task.id in self.client_states.waiting.revoked:
+            self._reject_unasked([task])
+            return
+        self.client_states.add_waiting(task.client, task.id, result.state)
         reply = Reply(task.view(), task.arrives_at / NS, sim.samples.item(task.client), payload)
         if self._large_bytes:
             self._deliver_large(task, result, reply)
@@ -525,10 +533,11 @@ class Lifecycle:
         if self.sums:
             self.sums = {}
         for reply in replies:
+            if reply.task.id in self.client_states.waiting.revoked:
+                self._warn_of_rejected_state(reply)
+                continue
             task = self._arrived_task(reply)
-            assert task.result is not None
-            if task.result.state:
-                self.client_states.store(task.client, task.result.state)
+            self.client_states.accept(task.client, task.id)
             self.sim.staleness_sum += version - task.version
             self._close(task, "applied", version)
 
@@ -538,13 +547,39 @@ class Lifecycle:
 
     def statistics_of(self, reply: Reply) -> Tensor:
         """Return the running statistics that a client has sent with its update."""
+        if reply.task.id in self.client_states.waiting.revoked:
+            return self.sim.current[-self.sim.layout.statistics :]
         statistics = self._arrived_task(reply).statistics
         assert statistics is not None
         return statistics
 
     def reject(self, reply: Reply, why: str) -> None:
         """Close the task of an update that the strategy does not use; see :meth:`fedsim.Federation.reject`."""
-        self._close(self._arrived_task(reply), "late" if why == "late" else "rejected")
+        states = self.client_states.waiting
+        if reply.task.id in states.revoked:  # it was rejected with an earlier update of its client
+            return
+        task, next_task = self._arrived_task(reply), self.of_client.get(reply.client)
+        self._close(task, "late" if why == "late" else "rejected")
+        if states.is_irrevocable(task.client, task.id):
+            self._warn_of_rejected_state(reply)
+        running = next_task.id if next_task is not None and next_task.status == RUNNING else None
+        self._reject_unasked([self._open[each] for each in states.reject(task.client, task.id, running)])
+
+    def _reject_unasked(self, tasks: Sequence[LiveTask]) -> None:
+        """Reject updates that have arrived, without a call of the strategy, and call its ``on_lost``."""
+        for task in tasks:
+            self._close(task, "rejected")
+        for task in tasks:
+            self.sim.strategy.on_lost(self.sim, task.view(), "rejected")
+
+    def _warn_of_rejected_state(self, reply: Reply) -> None:
+        self.sim.announce(
+            f"{type(self.sim.strategy).__name__} has rejected an update of client {reply.client} and used a later one "
+            "that began from its state, so the server's copy of this state is wrong. Reject a client's updates in the "
+            "order of their arrival, and drop those that on_lost names. If the server has no copy, list the state's "
+            "names in unmirrored_state of the local rule",
+            "updates from rejected state",
+        )
 
     def _arrived_task(self, reply: Reply) -> LiveTask:
         task = self._open.get(reply.task.id)
@@ -613,6 +648,7 @@ class Lifecycle:
             "next_id": self._next_id,
             "sums": self.sums,
             "client_states": self.client_states.stored,
+            "waiting_states": self.client_states.waiting.snapshot(),
             "lost_in_a_row": self._lost_in_a_row,
             "rows": rows_on_disk,
             "later_rows": self.log.rows(rows_on_disk),
@@ -629,6 +665,12 @@ class Lifecycle:
         self._untrained = snapshot.get("untrained", {})
         self.sums = snapshot.get("sums")
         self.client_states.stored = snapshot["client_states"]
+        if "waiting_states" in snapshot:
+            self.client_states.waiting.restore(snapshot["waiting_states"])
+        else:  # before release 0.3, no task began from the state of a waiting update
+            for task in snapshot["open"]:
+                if task.status == ARRIVED:
+                    self.client_states.add_waiting(task.client, task.id, task.result.state)
         self._lost_in_a_row = snapshot["lost_in_a_row"]
         self.log.load(rows, snapshot["later_rows"])
 

@@ -27,6 +27,7 @@ from fedsim.federation import Federation
 from fedsim.pool import Pool
 from fedsim.problems import Problem
 from fedsim.simulation.stop import Stop
+from fedsim.simulation.waiting import WaitingStates, is_mirrored
 from fedsim.strategy import Strategy
 
 logger = logging.getLogger("fedsim")
@@ -140,7 +141,8 @@ class ClientStates:
     """The tensors that clients keep between their tasks, such as the control variates of SCAFFOLD.
 
     The input of a task contains the state of its client, and the result contains a new state. The new state is stored
-    here if the strategy uses the update, so that workers keep nothing. Tensors are replaced, and never changed.
+    here if the strategy uses the update, so that workers keep nothing. Until then it is in :attr:`waiting`.
+    Tensors are replaced, and never changed.
 
     With a :attr:`budget`, stored states, results and the inputs of untrained tasks have
     :class:`~fedsim.core.budget.KeptTensor` objects in place of tensors.
@@ -154,21 +156,35 @@ class ClientStates:
         self.rules, self.layout = rules, layout
         self.stored: dict[int, State] = {}
         """States by client. Clients without a used update are missing: they have the initial state."""
+        self.waiting = WaitingStates()
         self.budget: MemoryBudget | None = None
         """Moves new states to the disk if they do not fit; None keeps all in memory."""
 
     def of(self, client: int) -> State:
-        """Return the state of a client."""
+        """Return the state from which the next task of a client starts: that of its newest waiting update, if any."""
         return loaded(self.held(client))
 
     def held(self, client: int) -> State:
-        """Return the state of a client without loading its tensors."""
+        """Return :meth:`of` without loading its tensors."""
+        return self.waiting.newest(client, self._accepted(client))
+
+    def _accepted(self, client: int) -> State:
         stored = self.stored.get(client)
         return self.initial if stored is None else stored
 
     def store(self, client: int, new: State) -> None:
         """Replace the tensors in a client's state that ``new`` contains; the other tensors stay."""
-        self.stored[client] = {**self.held(client), **new}
+        self.stored[client] = {**self._accepted(client), **new}
+
+    def add_waiting(self, client: int, task: int, new: State) -> None:
+        """Keep the new state of a task whose update arrives now, until the strategy uses or rejects the update."""
+        if new:
+            self.waiting.add(client, task, new, [name for name in new if is_mirrored(name, self.rules.values())])
+
+    def accept(self, client: int, task: int) -> None:
+        """Store the state of a task whose update the strategy uses."""
+        if new := self.waiting.accept(client, task):
+            self.store(client, new)
 
     def copies(self, name: str) -> dict[int, Tensor]:
         """Return copies of the tensor ``name`` in all stored states that contain it, by client in ascending order."""
@@ -180,8 +196,8 @@ class ClientStates:
         return OnDemand(clients, lambda client: self.copy(client, name))
 
     def copy(self, client: int, name: str) -> Tensor:
-        """Return a copy of one tensor in the state of a client."""
-        return tensor_of(self.held(client)[name]).clone()
+        """Return a copy of one tensor in the stored state of a client."""
+        return tensor_of(self._accepted(client)[name]).clone()
 
     @cached_property
     def initial(self) -> State:

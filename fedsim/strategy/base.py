@@ -183,8 +183,9 @@ class Strategy(Overridable):
             task: the task.
             why: ``"offline"``: the client was offline when the task started; ``"interrupted"``: it went offline later;
                 ``"dropped"``: the fault model made it fail; ``"deadline"``: the task's deadline has passed;
-                ``"rejected"``: the update had wrong shapes or non-finite values; ``"failed"``: the client's code raised
-                an error.
+                ``"rejected"``: the update had wrong shapes or non-finite values, or began from rejected state (see
+                :meth:`~fedsim.Federation.reject`; if that update was waiting, the client may be busy); ``"failed"``:
+                the client's code raised an error.
         """
 
     def on_online(self, fed: Federation, client: int) -> None:
