@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
 import re
 from collections.abc import Mapping, Sequence
@@ -23,7 +24,7 @@ from fedsim.runs.limits import LIMITS, load_continuable
 from fedsim.runs.progress import LiveProgress
 from fedsim.runs.recompute import follow
 from fedsim.runs.recorder import STARTED_IN
-from fedsim.runs.trust import is_trusted
+from fedsim.runs.trust import distrusting, is_trusted
 from fedsim.sweeps import sweep
 
 FLAGS = ("-m", "--multirun", "-j", "--jobs", "--allow-changes", "--cfg", "--help")
@@ -122,8 +123,14 @@ def resume(directory: str, overrides: Sequence[str], allow_changes: bool, trust:
         if config != stopped.config:
             raise ConfigError(f"{limits[0]}: the budget of a deployment cannot change; start another one with initial=")
         from fedsim.cli.resume import resume_deployment  # late, because it imports Flower
+        from fedsim.flower.restarts import read_start
 
-        return resume_deployment(path, _execution_settings(overrides, choices), allow_changes, trust)
+        _, started_in = read_start(path, trust)  # rejects the deployment of another user
+        with contextlib.chdir(
+            "." if trust else started_in
+        ):  # the signature only vouches for the choices of this folder
+            execution = _execution_settings(overrides, choices)
+        return resume_deployment(path, execution, allow_changes, trust)
     trusted = trust or is_trusted(path)
     try:
         return _resume(path, config, choices, overrides, allow_changes, trusted)
@@ -157,7 +164,8 @@ def _resume(
     if not trusted:
         reject_foreign_code(path, config)
     if overrides or not trusted:
-        changed = _execution_settings(overrides, choices if trusted else None)
+        with contextlib.nullcontext() if trusted else distrusting("if you trust it, add --trust"):
+            changed = _execution_settings(overrides, choices if trusted else None)
         if "checkpoint" in changed and not any(each.startswith("checkpoint.keep_final=") for each in overrides):
             changed["checkpoint"]["keep_final"] = find_setting(config, "checkpoint.keep_final") is True
         if not trusted and any(_differs(config.get(group), settings) for group, settings in changed.items()):

@@ -41,6 +41,7 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.legacy.table import CHOICES as OLD_CHOICES
 from fedsim.legacy.table import warn
 from fedsim.runs import print_warning
+from fedsim.runs.trust import check_replacement
 
 CONFIG_MODULE = "fedsim.conf"
 CONFIG_NAME = "config"
@@ -104,6 +105,7 @@ def choice_file(group: str, name: str, folder: Path) -> Path | None:
     """Return the yaml file of a choice: fedsim's, or else the user's; None if neither exists."""
     ours = CONFIG_FOLDER / group / f"{name}.yaml"
     if (group, name) in LATER_CHOICES and (theirs := _user_choice_file(group, name, folder)):
+        check_replacement(theirs, f"{group}={name}")
         return theirs
     return ours if ours.is_file() else _user_choice_file(group, name, folder)
 

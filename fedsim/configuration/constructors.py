@@ -26,6 +26,7 @@ from typing import Any
 from fedsim.core.checks import parse_scalar, suggest
 from fedsim.core.errors import ConfigError, FedsimError, error_text
 from fedsim.core.introspection import signature
+from fedsim.runs.trust import check_import
 
 # ---- checking and calling ------------------------------------------------------------------------
 
@@ -143,8 +144,9 @@ def locate(dotted: str, key: str) -> Any:
         key: the key in the configuration whose value is ``dotted``, such as ``local._target_``.
 
     Raises:
-        ConfigError: if the module or the name does not exist, or the import fails.
+        ConfigError: if the module or the name does not exist, is not trusted, or the import fails.
     """
+    check_import(dotted, key)
     module_name, _, name = dotted.rpartition(".")
     if not module_name:
         raise ConfigError(f"{key}={dotted}: must be module.Name")

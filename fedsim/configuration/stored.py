@@ -7,25 +7,19 @@ Building a configuration imports and calls the code that it names. Unless the us
 from __future__ import annotations
 
 import copy
-import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from fedsim.configuration.choices import CONFIG_FOLDER, EXECUTION, PROVIDED
+from fedsim.configuration.choices import EXECUTION, PROVIDED
 from fedsim.configuration.constructors import defaults, locate, parameters
 from fedsim.core.errors import ConfigError
-from fedsim.legacy.table import CHOICES as OLD_CHOICES
 from fedsim.runs.added_settings import old_behaviour
 from fedsim.runs.migrations import OLD_BEHAVIOUR
-from fedsim.runs.parts import PARTS, named_code, sections
-from fedsim.runs.stored_names import RELEASED
-
-RUNS_ANY_CODE = {"fedsim.flower.simulated.FlowerApp"}
-"""The choices that run the code of a folder that their settings name."""
-
-ARITHMETIC = ("fedsim.aggregation", "fedsim.communication.compression", "fedsim.problems.losses")
-"""Modules whose classes and functions only compute. Like the choices, they may be settings of any run."""
+from fedsim.runs.parts import PARTS, sections
+from fedsim.runs.trust import ARITHMETIC as ARITHMETIC
+from fedsim.runs.trust import RUNS_ANY_CODE as RUNS_ANY_CODE
+from fedsim.runs.trust import foreign_code
 
 
 def reject_foreign_code(path: Path, config: Mapping[str, Any]) -> None:
@@ -36,27 +30,11 @@ def reject_foreign_code(path: Path, config: Mapping[str, Any]) -> None:
     Raises:
         ConfigError: naming the key and the code.
     """
-    choices = {group: _classes_of(group) for group in PARTS}
-    choices["partition"] |= {f"fedsim.{each}" for each in OLD_CHOICES.values()}
-    nested = {f"{module}.{name}" for module in ARITHMETIC for name in RELEASED[module].split()}.union(*choices.values())
-    for key, section in sections(config):
-        if section.get("trust_remote_code", False) is not False:
-            raise ConfigError(
-                f"{path}: was started by another user or in another folder, and its {key}.trust_remote_code runs the "
-                f"code of {section.get('name')}; if you trust this code, add --trust"
-            )
-    for key, dotted in named_code(config):
-        if dotted not in choices.get(key, nested):
-            raise ConfigError(
-                f"{path}: was started by another user or in another folder, and its {key} is not part of fedsim "
-                f"({dotted}); if you trust this code, add --trust"
-            )
-
-
-def _classes_of(group: str) -> set[str]:
-    """Return the classes of fedsim's choices in a group."""
-    files = "\n".join(path.read_text() for path in (CONFIG_FOLDER / group).glob("*.yaml"))
-    return set(re.findall(r"^_target_: (\S+)", files, re.M)) - RUNS_ANY_CODE
+    if code := foreign_code(config):
+        raise ConfigError(
+            f"{path}: was started by another user or in another folder, and its {code}; if you trust this code, add "
+            "--trust"
+        )
 
 
 def completed(config: Mapping[str, Any]) -> dict[str, Any]:

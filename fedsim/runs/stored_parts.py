@@ -12,11 +12,9 @@ from importlib import import_module
 from typing import Any
 
 from fedsim.core.errors import ConfigError, error_text
-from fedsim.runs.parts import sections
+from fedsim.runs.trust import OWN_CLASSES as OWN_CLASSES
+from fedsim.runs.trust import is_foreign as is_foreign
 from fedsim.runs.trust import sign
-
-OWN_CLASSES = {"fedsim.problems.models.": "build", "fedsim.problems.huggingface.": "build", "fedsim.data.": "load"}
-"""Where fedsim's models and data sources are, and the method that these classes have."""
 
 
 def section_of(config: Any, group: str) -> Mapping[str, Any]:
@@ -25,27 +23,6 @@ def section_of(config: Any, group: str) -> Mapping[str, Any]:
         if isinstance(owner, Mapping) and isinstance(found := owner.get(group), Mapping):
             return found
     return {}
-
-
-def is_foreign(section: Mapping[str, Any]) -> bool:
-    """Return whether building a section may run code that is not part of fedsim. No such code is imported."""
-    return any(
-        each.get("trust_remote_code", False) is not False or ("_target_" in each and not _is_own(str(each["_target_"])))
-        for _, each in sections(section)
-    )
-
-
-def _is_own(dotted: str) -> bool:
-    module, _, name = dotted.rpartition(".")
-    for prefix, method in OWN_CLASSES.items():
-        if dotted.startswith(prefix):
-            try:
-                found = getattr(import_module(module), name, None)
-            except ImportError:
-                return False
-            # A module also has the names that it imports.
-            return isinstance(found, type) and f"{found.__module__}.".startswith(prefix) and hasattr(found, method)
-    return False
 
 
 def model_signature(section: Mapping[str, Any]) -> str:

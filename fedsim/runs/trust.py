@@ -1,7 +1,9 @@
-"""Checks whether the current user has started a run.
+"""Decides which code may run for files that may be another person's: a study, a stored run, and the current folder.
 
-Resuming a run executes the code that its ``config.yaml`` names, and a run directory may come from another person.
-Therefore a signature of ``config.yaml`` is stored that only the same user can create.
+Files are trusted with ``--trust``, and a run also if it has a signature that only this user can create. Otherwise:
+
+- Configurations are composed within :func:`distrusting`, because composing imports classes to read their defaults.
+- Parts are only built if :func:`foreign_code` finds nothing, or for a prediction, :func:`is_foreign`.
 """
 
 from __future__ import annotations
@@ -9,23 +11,110 @@ from __future__ import annotations
 import contextlib
 import hmac
 import os
+import re
+from collections.abc import Iterator, Mapping
+from contextvars import ContextVar
+from functools import cache
+from importlib import import_module, resources
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Any
 
-from fedsim.core.files import (
-    read_text,
-    write_draft,
-)
-
-if TYPE_CHECKING:
-    pass
+from fedsim.core.errors import ConfigError
+from fedsim.core.files import read_text, write_draft
+from fedsim.legacy.table import CHOICES as OLD_CHOICES
+from fedsim.runs.parts import PARTS, named_code, sections
+from fedsim.runs.results import EXECUTION_KEYS
+from fedsim.runs.stored_names import RELEASED
 
 SIGNATURE_FILE = "checkpoint/signature"
 """File by which :func:`is_trusted` recognises the user who has started the run."""
 
+RUNS_ANY_CODE = {"fedsim.flower.simulated.FlowerApp"}
+"""The choices that run the code of a folder that their settings name."""
 
-# Resuming a run executes the code that its config.yaml names, and a run directory may come from another person.
-# Therefore a signature of config.yaml is stored that only the same user can create.
+ARITHMETIC = ("fedsim.aggregation", "fedsim.communication.compression", "fedsim.problems.losses")
+"""Modules whose classes and functions only compute. Like the choices, they may be settings of any run."""
+
+OWN_CLASSES = {"fedsim.problems.models.": "build", "fedsim.problems.huggingface.": "build", "fedsim.data.": "load"}
+"""Where fedsim's models and data sources are, and the method that these classes have."""
+
+_REMEDY: ContextVar[str | None] = ContextVar("remedy", default=None)
+"""The argument of :func:`distrusting` within its block, else None."""
+
+
+@contextlib.contextmanager
+def distrusting(remedy: str) -> Iterator[None]:
+    """Within the block, :func:`check_import` and :func:`check_replacement` raise errors that end with ``remedy``."""
+    token = _REMEDY.set(remedy)
+    try:
+        yield
+    finally:
+        _REMEDY.reset(token)
+
+
+def check_import(dotted: str, key: str) -> None:
+    """Reject the import of a name outside fedsim for the setting ``key``, within :func:`distrusting`.
+
+    Pools, checkpoints and trackers are exempt. Untrusted files cannot set them, so the user has named them.
+    """
+    remedy = _REMEDY.get()
+    if remedy and not dotted.startswith("fedsim.") and key.partition(".")[0] not in EXECUTION_KEYS:
+        raise ConfigError(f"its {key.removesuffix('._target_')} is not part of fedsim ({dotted}); {remedy}")
+
+
+def check_replacement(path: Path, choice: str) -> None:
+    """Reject a file that takes the place of one of fedsim's choices, within :func:`distrusting`.
+
+    Its content does not matter. Without naming a class, it could choose a Ray cluster, or set handlers of Hydra's log.
+    """
+    if remedy := _REMEDY.get():
+        raise ConfigError(f"{path}: takes the place of fedsim's {choice}, and may name code; remove it, or {remedy}")
+
+
+def foreign_code(config: Mapping[str, Any]) -> str | None:
+    """Return a text about the first setting, at any depth, that runs code outside fedsim; None if there is none.
+
+    Nothing is imported. Pool, checkpoint and tracker are not checked.
+    """
+    choices = {group: _classes_of(group) for group in PARTS}
+    choices["partition"] |= {f"fedsim.{each}" for each in OLD_CHOICES.values()}
+    nested = {f"{module}.{name}" for module in ARITHMETIC for name in RELEASED[module].split()}.union(*choices.values())
+    for key, section in sections(config):
+        if section.get("trust_remote_code", False) is not False:
+            return f"{key}.trust_remote_code runs the code of {section.get('name')}"
+    for key, dotted in named_code(config):
+        if dotted not in choices.get(key, nested):
+            return f"{key} is not part of fedsim ({dotted})"
+    return None
+
+
+@cache
+def _classes_of(group: str) -> frozenset[str]:
+    """Return the classes of fedsim's choices in a group."""
+    files = [each for each in (resources.files("fedsim.conf") / group).iterdir() if each.name.endswith(".yaml")]
+    text = "\n".join(each.read_text() for each in files)
+    return frozenset(re.findall(r"^_target_: (\S+)", text, re.M)) - RUNS_ANY_CODE
+
+
+def is_foreign(section: Mapping[str, Any]) -> bool:
+    """Return whether building a section may run code that is not part of fedsim. No such code is imported."""
+    return any(
+        each.get("trust_remote_code", False) is not False or ("_target_" in each and not _is_own(str(each["_target_"])))
+        for _, each in sections(section)
+    )
+
+
+def _is_own(dotted: str) -> bool:
+    module, _, name = dotted.rpartition(".")
+    for prefix, method in OWN_CLASSES.items():
+        if dotted.startswith(prefix):
+            try:
+                found = getattr(import_module(module), name, None)
+            except ImportError:
+                return False
+            # A module also has the names that it imports.
+            return isinstance(found, type) and f"{found.__module__}.".startswith(prefix) and hasattr(found, method)
+    return False
 
 
 def is_trusted(path: Path) -> bool:

@@ -11,10 +11,10 @@ from typing_extensions import override
 
 from fedsim.configuration.choices import CONFIG_FOLDER, EXECUTION, GROUPS, choices
 from fedsim.configuration.compose import Composer, resolved
-from fedsim.configuration.stored import reject_foreign_code
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
 from fedsim.runs.parts import sections
+from fedsim.runs.trust import distrusting, foreign_code
 from fedsim.studies.file import Study
 
 REMEDY = "if you trust this study, add --trust (in Python trust=True)"
@@ -58,15 +58,12 @@ def _danger(key: str, value: Any) -> str | None:
 
 
 class WaryComposer(Composer):
-    """Rejects a configuration whose parts would run code that is not part of fedsim, before they can be built."""
+    """Rejects a configuration whose parts would run code that is not part of fedsim, before any of it is imported."""
 
     @override
     def __call__(self, overrides: Sequence[str]) -> DictConfig:
-        config = super().__call__(overrides)
-        values = resolved(config)
-        try:
-            reject_foreign_code(Path(), values)
-        except ConfigError as error:  # its message is about a stored run
-            what = str(error).partition(", and its ")[2].rpartition("; ")[0]
-            raise ConfigError(f"its {what}; {REMEDY}") from None
+        with distrusting(REMEDY):
+            config = super().__call__(overrides)
+        if code := foreign_code(resolved(config)):
+            raise ConfigError(f"its {code}; {REMEDY}")
         return config

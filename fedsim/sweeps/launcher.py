@@ -395,17 +395,33 @@ def process_context() -> ForkServerContext | SpawnContext:
     if len(os.fsencode(folder)) > LONGEST_FOLDER:
         folder = next((each for each in SOCKET_FOLDERS if os.access(each, os.W_OK)), folder)
     # The fork server needs this helper process, whose start unblocks signals. So start it before they are blocked.
-    resource_tracker.ensure_running()
+    with _safe_path():
+        resource_tracker.ensure_running()
     # Terminals and schedulers send signals to all processes. The fork server must not exit then, because it starts all
     # members and reports their ends. So it runs with blocked signals, and members unblock them.
     folder_before, blocked_before = tempfile.tempdir, signal.pthread_sigmask(signal.SIG_BLOCK, ALL_SIGNALS)
     tempfile.tempdir = folder
     try:
-        forkserver.ensure_running()
+        with _safe_path():
+            forkserver.ensure_running()
     finally:
         tempfile.tempdir = folder_before
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked_before)
     return context
+
+
+@contextlib.contextmanager
+def _safe_path() -> Iterator[None]:
+    """Within the block, a new Python does not search the current folder, which may have a foreign torch.py."""
+    before = os.environ.get("PYTHONSAFEPATH")
+    os.environ["PYTHONSAFEPATH"] = "1"
+    try:
+        yield
+    finally:
+        if before is None:
+            del os.environ["PYTHONSAFEPATH"]
+        else:
+            os.environ["PYTHONSAFEPATH"] = before
 
 
 # ---- in the process of a member ------------------------------------------------------------------
