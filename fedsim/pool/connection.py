@@ -222,10 +222,6 @@ def find_head(address: str) -> str:
     import grpc
 
     services: Any = import_module("ray._private.services")
-    gcs: Any = import_module("ray._private.gcs_utils")
-    messages: Any = import_module("ray.core.generated.gcs_service_pb2")
-    stubs: Any = import_module("ray.core.generated.gcs_service_pb2_grpc")
-
     setting = f"pool.address={address}"
     allowed = "give auto or host:port of a running Ray"
     getattr(services.find_gcs_addresses, "cache_clear", lambda: None)()  # not in all versions
@@ -236,12 +232,32 @@ def find_head(address: str) -> str:
     if not isinstance(head, str):
         raise ConfigError(f"{setting}: no Ray found on this machine, {allowed}")
     try:
-        with gcs.create_gcs_channel(head) as channel:
-            nodes = stubs.NodeInfoGcsServiceStub(channel)
-            nodes.GetAllNodeInfo(messages.GetAllNodeInfoRequest(), timeout=CONNECT_SECONDS)
+        _ask_head(head)
     except grpc.RpcError as error:
         if error.code() == grpc.StatusCode.UNAUTHENTICATED:
             how = "set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN"
             raise ConfigError(f"{setting}: the Ray at {head} requires its token, {how}") from None
         raise ConfigError(f"{setting}: no Ray at {head} ({error.details()}), {allowed}") from None
     return head
+
+
+def head_answers(head: str) -> bool:
+    """Return whether the head at ``host:port`` answers within :data:`CONNECT_SECONDS`.
+
+    A head that hangs still accepts connections, so :func:`is_reachable` is not enough.
+    """
+    import grpc
+
+    try:
+        _ask_head(head)
+    except grpc.RpcError as error:
+        return error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+    return True
+
+
+def _ask_head(head: str) -> None:
+    gcs: Any = import_module("ray._private.gcs_utils")
+    messages: Any = import_module("ray.core.generated.gcs_service_pb2")
+    stubs: Any = import_module("ray.core.generated.gcs_service_pb2_grpc")
+    with gcs.create_gcs_channel(head) as channel:
+        stubs.NodeInfoGcsServiceStub(channel).GetAllNodeInfo(messages.GetAllNodeInfoRequest(), timeout=CONNECT_SECONDS)
