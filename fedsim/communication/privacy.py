@@ -48,8 +48,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.aggregation import Mean
-from fedsim.communication.renyi import ORDERS as ORDERS
-from fedsim.communication.renyi import divergences
+from fedsim.communication.renyi import ORDERS, divergences
 from fedsim.core.checks import check_choice, check_number, check_optional_number
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.introspection import Overridable

@@ -48,7 +48,7 @@ from fedsim.configuration.constructors import convert, parameters
 from fedsim.configuration.own_defaults import adapter_overrides, own_default_overrides, with_experiment
 from fedsim.core.checks import MAXIMUM_LISTED, check_path, suggest
 from fedsim.core.errors import ConfigError
-from fedsim.core.shell import quoted as quoted
+from fedsim.core.shell import quoted
 from fedsim.legacy.settings import OLD_KEYS, is_old_key, todays_overrides, translate
 from fedsim.legacy.table import warn
 from fedsim.runs import print_warning

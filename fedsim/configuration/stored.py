@@ -17,8 +17,6 @@ from fedsim.core.errors import ConfigError
 from fedsim.runs.added_settings import old_behaviour
 from fedsim.runs.migrations import OLD_BEHAVIOUR
 from fedsim.runs.parts import PARTS, sections
-from fedsim.runs.trust import ARITHMETIC as ARITHMETIC
-from fedsim.runs.trust import RUNS_ANY_CODE as RUNS_ANY_CODE
 from fedsim.runs.trust import foreign_code
 
 

@@ -22,11 +22,8 @@ from fedsim.core.checks import check_choice, check_int, suggest
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.data.arrays import as_inputs
 from fedsim.data.augmentation import check_augment
-from fedsim.data.batches import LABEL_COLUMNS as LABEL_COLUMNS
-from fedsim.data.batches import inputs_and_target
-from fedsim.data.encoding import EARLIER, Encoding, fit_and_scale, shaped_inputs
-from fedsim.data.encoding import SCALINGS as SCALINGS
-from fedsim.data.examples import READ_TWICE as READ_TWICE
+from fedsim.data.batches import LABEL_COLUMNS, inputs_and_target
+from fedsim.data.encoding import EARLIER, SCALINGS, Encoding, fit_and_scale, shaped_inputs
 from fedsim.data.examples import Collate, Examples, as_features, first_sha256, is_indexable
 from fedsim.data.hashing import content_sha256
 from fedsim.data.labels import IGNORED, TARGETS, ClientNames, as_labels, number_classes, number_clients, were_merged

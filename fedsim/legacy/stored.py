@@ -10,8 +10,9 @@ from typing import Any
 
 import yaml
 
+from fedsim.legacy.names import TODAY
 from fedsim.legacy.settings import Config, translate
-from fedsim.legacy.table import ADDED_GROUPS, ADDED_SETTINGS, ATTRIBUTES, PRESETS, TODAY
+from fedsim.legacy.table import ADDED_GROUPS, ADDED_SETTINGS, ATTRIBUTES, PRESETS
 
 _EXECUTION_KEYS = ("out", "overwrite", "pool", "checkpoint", "tracker")
 _DEVICES = ("compute", "network", "availability")

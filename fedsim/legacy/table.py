@@ -1,107 +1,9 @@
-"""The names of the first release, and what they are today. All paths are below ``fedsim``."""
+"""The arguments, members and settings of the first release, and what they are today. Paths are below ``fedsim``."""
 
 from __future__ import annotations
 
 import warnings
 from typing import Any, NamedTuple
-
-_CHECKS = "number optional_number optional_seconds whole optional_whole"
-_BY_SIZE, _BY_LABEL = "Linear Square Exponential", "Distribution InnerDirichlet"
-
-MOVED = (
-    # old module, today's module, names; `Old=New` if the name has changed, too
-    ("", "aggregation", "expected_seconds=expected_task_seconds"),
-    ("", "core.checks", "flag=check_bool one_of=check_choice"),
-    ("", "retired.functions", f"{_CHECKS} idle_with_data"),
-    ("", "retired.rules", "ControlVariateSGD"),
-    ("", "strategies._retired", "Anarchic"),
-    ("", "strategies.fedcompass", "Compass"),
-    ("aggregate", "aggregation", "StalenessWeight expected_seconds=expected_task_seconds"),
-    ("aggregate", "aggregation", "mean_direction mean_update reply_weights"),
-    ("app", "runs.simulate", "Run simulate"),
-    ("checkpoint", "runs.checkpoint", "CheckpointSchedule"),
-    ("checks", "core.checks", "ConfigError FedsimError Interrupted SimulationError TaskError"),
-    ("checks", "core.checks", "flag=check_bool one_of=check_choice"),
-    ("checks", "retired.functions", f"{_CHECKS} seconds"),
-    ("compass", "strategies.fedcompass", "Arrival Assignment Compass Group"),
-    ("data", "data.partitions", "Table=LabelTable"),
-    ("data.images", "data.files", "Femnist"),
-    ("data.images", "data.packaged", "Digits Mnist5k"),
-    ("data.partitions", "data.partitions", "Divided=DisjointSpread Table=LabelTable"),
-    ("data.partitions", "retired.partitions", f"Continuous {_BY_LABEL} {_BY_SIZE}"),
-    ("data.partitions.appfl", "data.partitions", "AppflClass DualDirichlet"),
-    ("data.partitions.base", "data.partitions", "Divided=DisjointSpread Partition Spread Table=LabelTable"),
-    ("data.partitions.by_example", "data.partitions", "Natural"),
-    ("data.partitions.by_example", "retired.partitions", "Continuous"),
-    ("data.partitions.by_label", "data.partitions", "Dirichlet Pathological Shard"),
-    ("data.partitions.by_label", "retired.partitions", _BY_LABEL),
-    ("data.partitions.by_size", "data.partitions", "Iid Size"),
-    ("data.partitions.by_size", "retired.partitions", _BY_SIZE),
-    ("data.partitions.drawn", "data.partitions", "Sampled"),
-    ("data.partitions.flwr", "data.partitions", "FlwrDatasets"),
-    ("data.sources", "data.dataset", "Dataset Source"),
-    ("data.sources", "data.files", "NpzFile"),
-    ("data.sources", "data.images", "Embedded"),
-    ("data.tabular", "data.packaged", "Adult BreastCancer"),
-    ("data.watch", "data.packaged", "Watch"),
-    ("data.writers", "data.packaged", "Writers"),
-    ("flower.simulated.folder", "flower.simulated", "AppFolder flower_app=FlowerApp"),
-    ("flower.simulated.strategy", "flower.simulated", "App FlowerApp"),
-    ("kernel", "core.event_queue", "to_ns whole_periods"),
-    ("local", "client", "Context Extras=StepTerms LocalSGD TensorSpec"),
-    ("local", "local_rules", "SAM"),
-    ("local", "retired.rules", "ControlVariateSGD"),
-    ("pool.base", "pool", "Pool"),
-    ("pool.inline", "pool", "InlinePool"),
-    ("problems.base", "problems", "Problem objective_weights"),
-    ("problems.least_squares", "problems.convex", "LeastSquares"),
-    ("problems.logistic", "problems.convex", "LogisticRegression"),
-    ("problems.quadratic", "problems.convex", "Quadratic"),
-    ("problems.schedule_only", "problems", "ScheduleOnly"),
-    ("recording", "runs", "Run"),
-    ("rng", "core.randomness", "Draw Randomness"),
-    ("runs", "runs.groups", "Interval"),
-    ("server", "aggregation", "Momentum PlainStep"),
-    ("simulation", "simulation.engine", "Simulation"),
-    ("simulation.stop", "simulation", "Stop"),
-    ("strategies.afa_cd", "strategies.afa", "AfaCd"),
-    ("strategies.afa_cs", "strategies.afa", "AfaCs"),
-    ("strategies.average_all", "strategies._retired", "AverageAll"),
-    ("strategies.average_participating", "strategies._retired", "AverageParticipating"),
-    ("strategies.dfedavgm", "strategies._retired", "DFedAvgM"),
-    ("strategies.dfedsam", "strategies._retired", "DFedSAM"),
-    ("strategies.dfedsam_mgs", "strategies._retired", "DFedSAMMGS"),
-    ("strategies.fedadagrad", "strategies._retired", "FedAdagrad"),
-    ("strategies.fedadam", "strategies._retired", "FedAdam"),
-    ("strategies.fedadmm", "strategies._retired", "FedADMMReleased"),
-    ("strategies.fedadmm", "strategies.fedadmm", "DualSGD=AugmentedSGD"),
-    ("strategies.fedavg_m_vr", "strategies.fedavg_m", "FedAvgMomentumVR ReducedVarianceSteps"),
-    ("strategies.fedavgm", "strategies._retired", "FedAvgM"),
-    ("strategies.fedprox", "strategies._retired", "FedProx"),
-    ("strategies.fedyogi", "strategies._retired", "FedYogi"),
-    ("strategies.known_probability", "strategies.fedau", "KnownProbability"),
-    ("strategies.rerce", "strategies.rerce", "UnselectedStep=ContinualStep"),
-    ("strategies.scaffold_m_vr", "strategies.scaffold_m", "ScaffoldMomentumVR ScaffoldReducedVarianceSteps"),
-    ("strategy", "retired.functions", "idle_with_data"),
-    ("strategy", "strategies._retired", "Anarchic"),
-    ("system", "devices", "Availability Compute Faults Network System"),
-    ("system.availability", "devices.availability", "Always Availability Bernoulli Cyclic Markov"),
-    ("system.charging", "devices.availability", "Charging"),
-    ("system.compute", "devices.compute", "Compute Constant=ConstantCompute Exponential=ExponentialCompute"),
-    ("system.compute", "devices.compute", "Linear=LinearCompute Lognormal=LognormalCompute"),
-    ("system.compute", "devices.compute", "Normal=NormalCompute Uniform=UniformCompute"),
-    ("system.faults", "devices", "Faults"),
-    ("system.network", "devices.network", "Constant=ConstantNetwork Lognormal=LognormalNetwork"),
-    ("system.network", "devices.network", "Mobile=MobileNetwork Network NoNetwork"),
-    ("system.participation", "devices.availability", "Diurnal LabelCorrelated"),
-    ("system.traces", "devices.traces", "TraceAvailability TraceCompute TraceNetwork load_trace write_trace"),
-    ("tracking", "runs.tracking", "Tracker"),
-    ("tracking.base", "runs.tracking", "Tracker"),
-    ("tracking.tensorboard", "runs.tracking", "TensorBoard"),
-    ("vectors", "core.vectors", "Layout mean weighted_sum"),
-    ("version", "core", "__version__"),
-    ("wire.quantisation", "communication.compression", "Quantiser"),
-)
 
 _ROUND = {
     "over_selection": "round.over_selection",
@@ -355,13 +257,6 @@ ADVICE = {
     },
 }
 """What to use instead of the classes and functions in :mod:`fedsim.retired`."""
-
-TODAY = {
-    ".".join(filter(None, ("fedsim", old, name.partition("=")[0]))): f"fedsim.{new}.{name.rpartition('=')[2]}"
-    for old, new, names in MOVED
-    for name in names.split()
-}
-"""``MOVED`` as a mapping from each old dotted name to today's."""
 
 
 class FedsimDeprecationWarning(DeprecationWarning):

@@ -18,17 +18,6 @@ from fedsim.core.errors import ConfigError, one_line
 from fedsim.plots.names import shown_label
 from fedsim.plots.single_run import first_run, with_lowest_seed
 from fedsim.plots.style import COLOURS, FONT, axes_for, figure_of, format_frame, literal
-from fedsim.plots.timeline import BAR_HEIGHT as BAR_HEIGHT
-from fedsim.plots.timeline import DEFAULT_TASKS as DEFAULT_TASKS
-from fedsim.plots.timeline import IDLE as IDLE
-from fedsim.plots.timeline import LOST as LOST
-from fedsim.plots.timeline import STAGES as STAGES
-from fedsim.plots.timeline import TIMES as TIMES
-from fedsim.plots.timeline import client_timeline as client_timeline
-from fedsim.plots.timeline import lost_tasks as lost_tasks
-from fedsim.plots.timeline import server_versions as server_versions
-from fedsim.plots.timeline import task_stages as task_stages
-from fedsim.plots.timeline import timeline_legend as timeline_legend
 from fedsim.runs import Run
 from fedsim.runs.groups import Groups, Runs, as_groups, distinctions, without_references
 from fedsim.runs.results import Floats

@@ -10,10 +10,6 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedsim.core.checks import check_number
-from fedsim.core.directions import FALLING as FALLING
-from fedsim.core.directions import RISING as RISING
-from fedsim.core.directions import is_rising as is_rising
-from fedsim.core.directions import is_unclear as is_unclear
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.problems.measures import (
     Measure,

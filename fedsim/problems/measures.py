@@ -26,10 +26,6 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedsim.core.checks import check_choice
-from fedsim.core.directions import FALLING as FALLING
-from fedsim.core.directions import RISING as RISING
-from fedsim.core.directions import is_rising as is_rising
-from fedsim.core.directions import is_unclear as is_unclear
 from fedsim.core.errors import ConfigError, SimulationError, error_text
 from fedsim.data.labels import IGNORED
 from fedsim.problems.calls import PLAIN, ModuleCall

@@ -11,10 +11,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.core.directions import FALLING as FALLING
-from fedsim.core.directions import RISING as RISING
-from fedsim.core.directions import is_rising as is_rising
-from fedsim.core.directions import is_unclear as is_unclear
 from fedsim.core.errors import ConfigError
 from fedsim.core.log import METRIC_COLUMNS
 from fedsim.data.labels import IGNORED

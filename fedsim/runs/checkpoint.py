@@ -30,9 +30,9 @@ from fedsim.core.checks import check_bool, check_optional_int, check_optional_nu
 from fedsim.core.errors import SimulationError, error_text
 from fedsim.core.files import open_plain, sync, write
 from fedsim.core.introspection import modules_of
+from fedsim.legacy.names import find_stored, is_fedsim, stored_module
 from fedsim.runs.migrations import FORMAT, FormatError, format_of
 from fedsim.runs.serialization import KIND, CheckpointError, Packer, Restorer
-from fedsim.runs.stored_names import find_stored, is_fedsim, stored_module
 
 logger = logging.getLogger("fedsim")
 

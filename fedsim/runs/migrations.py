@@ -5,7 +5,7 @@ have no number.
 
 Most changes need no entry here. A setting that a stored run lacks has the default of its constructor
 (:mod:`~fedsim.runs.added_settings`), an attribute that a checkpoint lacks has the value of a new run
-(:mod:`~fedsim.runs.added_state`), and a class that has moved keeps its name (:mod:`~fedsim.runs.stored_names`).
+(:mod:`~fedsim.runs.added_state`), and a class that has moved keeps its name (:mod:`~fedsim.legacy.names`).
 """
 
 from __future__ import annotations

@@ -26,6 +26,7 @@ from fedsim.core.files import (
     yaml_text,
 )
 from fedsim.core.process import peak_memory
+from fedsim.legacy.names import is_fedsim
 from fedsim.problems.frozen import FROZEN_HASH
 from fedsim.runs.added_state import complete_state
 from fedsim.runs.checkpoint import CheckpointFolder, CheckpointSchedule
@@ -38,7 +39,6 @@ from fedsim.runs.results import Run, read_mapping
 from fedsim.runs.saved_encoding import encoding_files
 from fedsim.runs.saved_models import SavedModels
 from fedsim.runs.serialization import CheckpointError
-from fedsim.runs.stored_names import is_fedsim
 from fedsim.runs.summary import client_table, summarise
 from fedsim.runs.trained_model import remember
 from fedsim.runs.trust import SIGNATURE_FILE, is_trusted, sign

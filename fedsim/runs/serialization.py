@@ -20,7 +20,7 @@ from torch import Tensor
 from fedsim.core.budget import KeptTensor
 from fedsim.core.errors import FedsimError
 from fedsim.core.introspection import attributes_of, slots_of
-from fedsim.runs.stored_names import stored_name
+from fedsim.legacy.names import stored_name
 
 MAPPINGS = {each.__name__: each for each in (dict, OrderedDict, Counter, defaultdict)}
 """Mappings that a checkpoint may contain, by class name."""

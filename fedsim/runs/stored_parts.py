@@ -12,8 +12,6 @@ from importlib import import_module
 from typing import Any
 
 from fedsim.core.errors import ConfigError, error_text
-from fedsim.runs.trust import OWN_CLASSES as OWN_CLASSES
-from fedsim.runs.trust import is_foreign as is_foreign
 from fedsim.runs.trust import sign
 
 

@@ -24,7 +24,6 @@ from fedsim.core.files import read_text, write_draft
 from fedsim.legacy.table import CHOICES as OLD_CHOICES
 from fedsim.runs.parts import PARTS, named_code, sections
 from fedsim.runs.results import EXECUTION_KEYS
-from fedsim.runs.stored_names import RELEASED
 
 SIGNATURE_FILE = "checkpoint/signature"
 """File by which :func:`is_trusted` recognises the user who has started the run."""
@@ -32,8 +31,14 @@ SIGNATURE_FILE = "checkpoint/signature"
 RUNS_ANY_CODE = {"fedsim.flower.simulated.FlowerApp"}
 """The choices that run the code of a folder that their settings name."""
 
-ARITHMETIC = ("fedsim.aggregation", "fedsim.communication.compression", "fedsim.problems.losses")
-"""Modules whose classes and functions only compute. Like the choices, they may be settings of any run."""
+ARITHMETIC = {
+    "fedsim.aggregation": "Adagrad Adam Mean Momentum NesterovMomentum PlainStep StalenessWeight Yogi",
+    "fedsim.communication.compression": "Compression Half Int8 NaturalCompression Part QSGD Quantiser RandomK Sign "
+    "TopK",
+    "fedsim.problems.losses": "CrossEntropy Measure accuracy auc binary huber macro_f1 mean_absolute_error perplexity "
+    "r2 squared",
+}
+"""Classes and functions that only compute, by stored module. Like the choices, they may be settings of any run."""
 
 OWN_CLASSES = {"fedsim.problems.models.": "build", "fedsim.problems.huggingface.": "build", "fedsim.data.": "load"}
 """Where fedsim's models and data sources are, and the method that these classes have."""
@@ -78,7 +83,8 @@ def foreign_code(config: Mapping[str, Any]) -> str | None:
     """
     choices = {group: _classes_of(group) for group in PARTS}
     choices["partition"] |= {f"fedsim.{each}" for each in OLD_CHOICES.values()}
-    nested = {f"{module}.{name}" for module in ARITHMETIC for name in RELEASED[module].split()}.union(*choices.values())
+    nested = {f"{module}.{name}" for module in ARITHMETIC for name in ARITHMETIC[module].split()}
+    nested = nested.union(*choices.values())
     for key, section in sections(config):
         if section.get("trust_remote_code", False) is not False:
             return f"{key}.trust_remote_code runs the code of {section.get('name')}"

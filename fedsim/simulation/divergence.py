@@ -6,17 +6,6 @@ import inspect
 
 from fedsim.aggregation import PlainStep
 from fedsim.communication import Channel
-from fedsim.core.explosion import ALL_REJECTED as ALL_REJECTED
-from fedsim.core.explosion import CERTAIN_GROWTH as CERTAIN_GROWTH
-from fedsim.core.explosion import FINAL_GROWTH as FINAL_GROWTH
-from fedsim.core.explosion import LARGE_GROWTH as LARGE_GROWTH
-from fedsim.core.explosion import LEARNT as LEARNT
-from fedsim.core.explosion import RECOVERED as RECOVERED
-from fedsim.core.explosion import SMALL_GROWTH as SMALL_GROWTH
-from fedsim.core.explosion import describe_growth as describe_growth
-from fedsim.core.explosion import explosion as explosion
-from fedsim.core.explosion import growth as growth
-from fedsim.core.explosion import watched as watched
 from fedsim.strategy import Strategy
 
 STRATEGY_RATES = ("lr", "solver_lr", "step_size", "server_lr")

@@ -20,8 +20,9 @@ from support.first_release import PROGRAMS, RELEASE, last_numbers
 import fedsim
 from fedsim.devices.compute import Compute, UniformCompute
 from fedsim.devices.network import ConstantNetwork, Network
+from fedsim.legacy.names import TODAY
 from fedsim.legacy.settings import translate
-from fedsim.legacy.table import MEMBERS, TODAY, FedsimDeprecationWarning
+from fedsim.legacy.table import MEMBERS, FedsimDeprecationWarning
 from fedsim.optimizers import ExponentialDecay
 from fedsim.strategies.afa import AfaCd
 from fedsim.strategies.dfedavg import DFedAvg

@@ -5,12 +5,15 @@ from __future__ import annotations
 import functools
 import importlib
 import inspect
+import pkgutil
 from inspect import Parameter
 from pathlib import Path
 from typing import Any
 
 import pytest
 from support.released_names import signature_of
+
+from fedsim.legacy.names import MODULES, ROWS, todays_module
 
 LISTS = sorted(Path(__file__).parents[1].glob("releases/*/names.txt"))
 
@@ -60,6 +63,29 @@ def test_released_names_exist_and_take_their_arguments(path: Path) -> None:
             broken[name] = "cannot be called" if signature is None else broken_call(arguments, signature)
     assert len(broken) > 1000
     assert {name: why for name, why in broken.items() if why} == {}
+
+
+def test_every_row_of_the_table_leads_to_the_same_object() -> None:
+    for row in ROWS:
+        if row.name not in ("", "*") and not row.warns:
+            assert pkgutil.resolve_name(f"{row.old}:{row.name}") is pkgutil.resolve_name(f"{row.new}:{row.name}")
+
+
+def test_a_moved_module_is_one_object_under_both_paths() -> None:
+    """Otherwise a patch of the old path would have no effect."""
+    for old in MODULES:
+        package, _, name = old.rpartition(".")
+        vars(resolve(package)).pop(name, None)  # as in a program that has only imported the package
+        module = getattr(resolve(package), name)
+        assert module is importlib.import_module(old) is importlib.import_module(todays_module(old))
+        assert module.__name__ == module.__spec__.name == todays_module(old)
+
+
+def test_a_star_import_has_the_names_that_have_moved_away() -> None:
+    for module, name in (("plots.clients", "client_timeline"), ("core.checks", "ConfigError")):
+        found: dict[str, Any] = {}
+        exec(f"from fedsim.{module} import *", found)
+        assert found[name] is resolve(f"fedsim.{module}.{name}")
 
 
 @pytest.mark.parametrize(

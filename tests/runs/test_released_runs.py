@@ -22,11 +22,12 @@ from fedsim.runs.identity import PROCESSOR, implied_by
 RELEASES = sorted(path.parent for path in Path(__file__).parents[1].glob("releases/*/settings.json"))
 NAMES = [*COMMANDS, *PROGRAMS]
 
-CORRECTED = {("0.1.0", "python_private")}
-"""Runs whose models a later release has corrected, also after a resume: a round without clients gets noise."""
+CORRECTED = {("0.1.0", "python_private"), ("0.2.0", "buffered_state")}
+"""Runs whose models a later release has corrected, also after a resume: a round without clients gets noise, and a task
+starts from the state of its client's update in the buffer."""
 
-OLD_RULE: set[str] = set()
-"""Runs that go on with the clock or the data of their release, so that they differ from new runs."""
+OLD_RULE = {"buffered_state"}
+"""Runs that began with a rule of their release that is corrected since, so that they differ from new runs."""
 
 SAME_BITS = {"0.2.0"}
 """The releases since which the order of sums has not changed."""
@@ -73,7 +74,7 @@ def assert_ends_as_in_its_release(run: fedsim.Run, complete: fedsim.Run) -> None
     assert_same_results(run, complete)
     environment = (*PROCESSOR, "python", "versions", "execution")
     if complete.manifest["fedsim"] in SAME_BITS and all(run.manifest[k] == complete.manifest[k] for k in environment):
-        for key in ("model_sha256", "events_sha256", "data_sha256", "config_sha256"):
+        for key in ("model_sha256", "events_sha256", "data_sha256"):
             assert run.manifest[key] == complete.manifest[key]
 
 
@@ -93,8 +94,10 @@ def resume(name: str) -> fedsim.Run:
 def test_a_stopped_run_ends_as_the_complete_one(release: Path, name: str) -> None:
     resumed, complete = resume(name), fedsim.load(f"complete/{name}")
     assert resumed.manifest.keys() >= complete.manifest.keys()
+    assert resumed.manifest["config_sha256"] == complete.manifest["config_sha256"]
     if (release.name, name) not in CORRECTED:
         assert_ends_as_in_its_release(resumed, complete)
+    assert resumed.totals == pytest.approx(complete.totals)
 
 
 @pytest.mark.parametrize(("release", "name"), stored(slow=True), indirect=["release"])
@@ -158,7 +161,9 @@ def test_a_study_keeps_complete_runs_and_continues_stopped_ones(release: Path) -
     assert sum("run resumed at" in path.read_text() for path in Path("study/stopped").glob("*/*/run.log")) == 1
     assert len(manifests("study/stopped")) == len(complete)
     for path in complete:
-        assert_ends_as_in_its_release(fedsim.load(Path("study/stopped", *path.parts[2:-1])), fedsim.load(path.parent))
+        # A name ends with a hash of all settings, of which a new run may have more.
+        (twin,) = Path("study/stopped", path.parts[2]).glob(f"{path.parent.name.rpartition('_')[0]}_*")
+        assert_ends_as_in_its_release(fedsim.load(twin), fedsim.load(path.parent))
 
 
 @pytest.mark.parametrize("folder", RELEASES, ids=lambda path: path.name)

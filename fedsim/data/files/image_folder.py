@@ -12,10 +12,9 @@ import numpy as np
 
 from fedsim.core.checks import check_bool, check_choice, check_int, check_path
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.data.dataset import SCALINGS, Dataset
-from fedsim.data.encoding import EARLIER, Encoding
+from fedsim.data.dataset import Dataset
+from fedsim.data.encoding import EARLIER, SCALINGS, Encoding
 from fedsim.data.files.image_files import ImageFiles, raw_pixels
-from fedsim.data.files.image_paths import IMAGE_SUFFIXES as IMAGE_SUFFIXES
 from fedsim.data.files.image_paths import Labelled, describe_left_out, labelled_images, released_images
 from fedsim.data.files.pixels import DecodingStep
 from fedsim.data.image_source import ImageSource

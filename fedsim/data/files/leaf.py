@@ -15,9 +15,10 @@ from numpy.typing import NDArray
 
 from fedsim.core.checks import check_choice, check_optional_int, check_path
 from fedsim.core.errors import ConfigError, error_text, warn_once
-from fedsim.data.dataset import SCALINGS, Dataset
-from fedsim.data.encoding import EARLIER, Encoding
-from fedsim.data.files.image_folder import IMAGE_SUFFIXES, check_size, read_images
+from fedsim.data.dataset import Dataset
+from fedsim.data.encoding import EARLIER, SCALINGS, Encoding
+from fedsim.data.files.image_folder import check_size, read_images
+from fedsim.data.files.image_paths import IMAGE_SUFFIXES
 from fedsim.data.files.reading import unreadable
 from fedsim.data.image_source import ImageSource
 from fedsim.data.limits import check_fits

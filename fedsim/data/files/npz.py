@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 
 from fedsim.core.checks import check_choice, check_path
 from fedsim.core.errors import ConfigError, error_text, warn_once
-from fedsim.data.dataset import ARRAYS, SCALINGS, Dataset
-from fedsim.data.encoding import EARLIER, Encoding
+from fedsim.data.dataset import ARRAYS, Dataset
+from fedsim.data.encoding import EARLIER, SCALINGS, Encoding
 from fedsim.data.files.reading import unreadable
 from fedsim.data.files.splits import SPLITS, UNUSED_VALIDATION
 from fedsim.data.image_source import ImageSource

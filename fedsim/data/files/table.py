@@ -11,11 +11,10 @@ from torch import Tensor
 
 from fedsim.core.checks import check_bool, check_choice, check_int, check_path
 from fedsim.core.errors import ConfigError
-from fedsim.data.dataset import SCALINGS, Dataset
-from fedsim.data.encoding import EARLIER, Encoding
+from fedsim.data.dataset import Dataset
+from fedsim.data.encoding import EARLIER, SCALINGS, Encoding
 from fedsim.data.tables.folders import matches
 from fedsim.data.tables.settings import DECIMALS, FILLS, SEPARATORS, ColumnRoles, FileFormat, as_list
-from fedsim.data.tables.settings import MISSING as MISSING
 
 if TYPE_CHECKING:  # the modules that import pandas are imported on use, because it takes half a second
     import pandas as pd
