@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 from fedsim.report.comparison import Comparison, reversed_metrics
+from fedsim.runs.corrections import correction_warnings
 from fedsim.runs.groups import Groups
 from fedsim.runs.limits import cut_short
 from fedsim.runs.origins import named_groups
@@ -24,7 +25,8 @@ def run_warnings(groups: Groups) -> list[str]:
                     "and the columns *_worst of its runs are wrong; run them again"
                 )
                 affected[line][label] = None
-    return [f"{named_groups(list(labels))}: {line}" for line, labels in affected.items()]
+    lines = [f"{named_groups(list(labels))}: {line}" for line, labels in affected.items()]
+    return [*lines, *correction_warnings(groups)]
 
 
 def divergence_warnings(comparison: Comparison) -> list[str]:

@@ -1,0 +1,138 @@
+"""The corrected results of the changelog that can be told from a stored run, so that reports can name them.
+
+Not listed are corrections that reports show in other ways: files that are read differently have another hash of the
+data, a changed default is another setting, and reversed metrics and too small epsilons have warnings of their own.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from fedsim.core.errors import FedsimError
+from fedsim.runs.guarantee import guarantee_of
+from fedsim.runs.origins import named_groups
+from fedsim.runs.parts import sections
+from fedsim.runs.results import EXECUTION_KEYS, Run
+
+
+class Correction(NamedTuple):
+    """A change of results: its release, whether it applies to a run of an earlier release, and what was wrong."""
+
+    release: str
+    touches: Callable[[Run], bool]
+    text: str
+
+
+def _values(run: Run, name: str) -> list[Any]:
+    """Return all settings of this name, at any depth, because runs from Python store them in other places."""
+    config = {key: value for key, value in run.config.items() if key not in EXECUTION_KEYS}
+    return [section[name] for _, section in sections(config) if section.get(name) not in (None, False, "none")]
+
+
+def _uses(run: Run, *classes: str) -> bool:
+    return any(str(each).rpartition(".")[2] in classes for each in _values(run, "_target_"))
+
+
+def _has_own_code(run: Run) -> bool:
+    return any(not str(each).startswith("fedsim.") for each in _values(run, "_target_"))
+
+
+def _has_foreign_module(run: Run) -> bool:
+    models = [str(each.get("_target_")) for each in _values(run, "model") if isinstance(each, Mapping)]
+    return any(not each.startswith("fedsim.problems.models.") for each in models)
+
+
+def _is_private(run: Run) -> bool:
+    return guarantee_of(run.config, run.summary) is not None
+
+
+def _lost_client_state(run: Run) -> bool:
+    """Return whether clients may keep a state, and one of them began a task while its last update waited."""
+    keeps = any(_values(run, name) for name in ("private", "keep_optimizer")) or "local" in _values(run, "buffers")
+    rules = ("APFL", "Curriculum", "Ditto", "GrowingBatches")
+    if not (keeps or _uses(run, *rules) or _has_own_code(run)):
+        return False
+    tasks = run.events.sort_values("task")
+    return bool((tasks["version"] <= tasks.groupby("client")["applied_version"].shift()).any())
+
+
+CORRECTIONS = (
+    Correction("0.2.0", _is_private, "epsilon was computed differently, and a round without updates had no noise"),
+    Correction(
+        "0.2.0",
+        lambda run: bool(_values(run, "batch_norm")) and (
+            not _uses(run, "Mean") or _uses(run, "FreeRider", "Noise", "SVRS", "AccSVRS", "SpiderBoost", "DADAO")
+        ),
+        "BatchNorm's statistics bypassed the aggregator, were changed by attacks, or were never updated",
+    ),
+    Correction(
+        "0.2.0",
+        lambda run: "head" in _values(run, "private") and (_uses(run, "Transformer") or _has_foreign_module(run)),
+        "the private head was the layer declared last, which may not be the one that makes the output",
+    ),
+    Correction("0.2.0", lambda run: _uses(run, "FedRep"), "FedRep did not train head and body separately in each task"),
+    Correction(
+        "0.2.0",
+        lambda run: _uses(run, "LoRA") and (_uses(run, "Transformer") or _has_foreign_module(run)),
+        "LoRA did not adapt the input projections of attention",
+    ),
+    Correction(
+        "0.2.0",
+        lambda run: bool(_values(run, "private"))
+        and _uses(run, "FedAvgMomentum", "FedAvgMomentumVR", "ScaffoldMomentum", "ScaffoldMomentumVR"),
+        "private parameters were trained at a share of local.lr",
+    ),
+    Correction("0.2.0", lambda run: _uses(run, "Backdoor"), "a backdoor poisoned the first examples, not random ones"),
+    Correction("0.3.0", _lost_client_state, "a client that keeps a state lost it while its update waited in a buffer"),
+    Correction(
+        "0.3.0",
+        lambda run: _has_foreign_module(run) or (_has_own_code(run) and _uses(run, "Classification", "Regression")),
+        "a module was trained wrongly if it assigns weight.data or has global hooks, which a run does not record",
+    ),
+    Correction("0.3.0", lambda run: bool(_values(run, "patience")), "patience also counted an unchanged model"),
+    Correction(
+        "0.3.0",
+        lambda run: bool(run.config.get("initial")) and _is_private(run),
+        "epsilon did not count the training of the initial model",
+    ),
+    Correction(
+        "0.3.0",
+        lambda run: not _uses(run, "NoNetwork") and len(run.links) > 0,
+        "the messages of a peer did not share its link, so times were too short",
+    ),
+)  # fmt: skip
+
+
+def correction_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
+    """Return a line for each correction that some runs lack, if there are also runs of its release or a later one."""
+    began = [(label, run, number) for label, runs in groups.items() for run in runs if (number := _began_in(run))]
+    lines = []
+    for each in CORRECTIONS:
+        release = _number(each.release)
+        if any(number >= release for _, _, number in began):
+            labels = {label: None for label, run, number in began if number < release and _touches(each, run)}
+            if labels:
+                lines.append(
+                    f"{named_groups(list(labels))}: runs lie on both sides of a corrected result: before fedsim "
+                    f"{each.release}, {each.text}; make the older runs again"
+                )
+    return lines
+
+
+def _touches(correction: Correction, run: Run) -> bool:
+    try:
+        return correction.touches(run)
+    except (FedsimError, LookupError, TypeError, ValueError):  # a table is missing or damaged
+        return False
+
+
+def _began_in(run: Run) -> tuple[int, ...]:
+    """Return the release that began a run; empty if unknown. The manifest names the release that ended it."""
+    first = re.search(r"'fedsim (\S+) -> ", str(run.manifest.get("changed_on_resume")))
+    return _number(first[1] if first else str(run.manifest.get("fedsim")))
+
+
+def _number(release: str) -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"\d{1,9}", release)[:3]))
