@@ -72,6 +72,7 @@ def test_so_does_a_choice_that_another_one_brings() -> None:
     Path("conf/experiment/finetune.yaml").unlink()
     with pytest.raises(fedsim.ConfigError, match=r"huggingface\.yaml: takes the place of fedsim's model=huggingface"):
         fedsim.compare(study(experiment="finetune"))
+    assert main(["run", "experiment=finetune"]) == main(["run", "-m", "experiment=finetune", "seed=0,1"]) == 2
 
 
 def test_a_class_on_the_command_line_needs_trust_before_it_is_imported() -> None:
