@@ -13,7 +13,8 @@ configuration, and uses the same trainer and the same random numbers.
 
 Some local rules keep *state* at the client between its tasks, such as control variates. As in a simulation, the new
 state of a task replaces the old one only if the server uses the task's update. The node learns this from a later
-``train`` message. Until then, :mod:`fedsim.flower.client_store` keeps the new state as *pending*.
+``train`` message. Until then, :mod:`fedsim.flower.client_store` keeps the new state as *pending*, and the client's
+next tasks start from it.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from flwr.app import Context, Error, Message, RecordDict
+from flwr.app import ConfigRecord, Context, Error, Message, RecordDict
 from flwr.clientapp import ClientApp
 from torch import Tensor
 
@@ -38,6 +39,7 @@ from fedsim.flower.client_store import ClientStore, store_for
 from fedsim.flower.internals import ErrorCode
 from fedsim.flower.learner import Learner, has_local_data, learner_for, seconds_per_gradient
 from fedsim.flower.messages import (
+    MIRRORED,
     ClientOffer,
     MessageError,
     NodeDescription,
@@ -48,6 +50,7 @@ from fedsim.flower.messages import (
     unpack_tensors,
 )
 from fedsim.simulation.tasks import untrained_payload
+from fedsim.simulation.waiting import is_mirrored
 from fedsim.training import TaskInput
 
 app = ClientApp()
@@ -125,7 +128,7 @@ def _train_task(content: RecordDict, context: Context) -> RecordDict:
     learner = learner_for(context, request.client, content)
     start, extra_tensors = _task_tensors(content, request, learner)
     with store_for(request, context.state) as store:
-        store.resolve(request.accepted, request.undecided)
+        store.resolve(request.accepted, request.undecided, lambda name: is_mirrored(name, learner.jobs.values()))
         store.reconcile(request.state_changes)
         return _train_with_state(request, start, extra_tensors, learner, store, context.node_config)
 
@@ -134,16 +137,18 @@ def _train_with_state(
     request: TaskRequest, start: Tensor, extra_tensors: dict[str, Tensor], learner: Learner, store: ClientStore,
     node_config: Mapping[str, Any],
 ) -> RecordDict:  # fmt: skip
-    """Train a checked task from the current state in ``store``, and return the records of the reply."""
+    """Train a checked task from the newest state in ``store``, and return the records of the reply."""
     rule = learner.jobs[request.job]
-    state = {**learner.initial_state(), **store.current()}
+    pending = store.begin(request.task)
+    state = {**learner.initial_state(), **store.current(), **pending}
+    state_changes = store.state_changes() + bool(pending)
     task = TaskInput(
         request.task, request.client, request.earlier_tasks, request.job, start, extra_tensors,
         {name: tensor for name, tensor in state.items() if name not in rule.write_only_state},
         request.lr, request.steps,
     )  # fmt: skip
     untrained = untrained_payload(rule, task, learner.randomness)
-    if store.state_changes():  # the server does not have this state, and could not add these vectors again
+    if state_changes:  # the server does not have this state, and could not add these vectors again
         untrained = {name: x for name, x in untrained.items() if name not in learner.channel.origins(untrained)}
     began = time.perf_counter()
     (result,) = learner.trainer.train([task])
@@ -168,13 +173,16 @@ def _train_with_state(
         steps=result.steps,
         samples=int(learner.problem.samples[request.client]),
         seconds=seconds,
-        state_changes=store.state_changes(),
+        state_changes=state_changes,
         pause=pause,
         next_steps=next_steps,
         has_state=bool(result.state),
         reset_at=store.reset_at(),
     )
-    return RecordDict({"report": report.pack(), "payload": pack_tensors(payload)})
+    reply = RecordDict({"report": report.pack(), "payload": pack_tensors(payload)})
+    if any(is_mirrored(name, learner.jobs.values()) for name in result.state):
+        reply[MIRRORED] = ConfigRecord()
+    return reply
 
 
 def _task_tensors(content: RecordDict, request: TaskRequest, learner: Learner) -> tuple[Tensor, dict[str, Tensor]]:

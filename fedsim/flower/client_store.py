@@ -7,7 +7,7 @@ import json
 import logging
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 import safetensors.torch
@@ -27,6 +27,13 @@ CURRENT = "fedsim.committed"
 PENDING = "fedsim.pending."
 """The beginning of the names of records with pending states. The id of the task follows."""
 
+_LEFT = "fedsim.left."
+"""The beginning of the names of records with the unmirrored state of a task that was rejected after a successor had
+begun. The id of the task follows."""
+
+_BEGUN = "fedsim.begun"
+"""The name of the record with the id of the last task that has begun from a pending state."""
+
 FEEDBACK = "fedsim.feedback"
 """The name of the record with the vectors by which the client corrects the errors of the compression in its next
 update."""
@@ -41,7 +48,8 @@ RESET = "fedsim.reset"
 class ClientStore:
     """The client's state, in Flower's records.
 
-    The new state of a task is pending until the server has used or discarded the task's update.
+    The new state of a task is pending until the server has used or discarded the task's update. Later tasks start from
+    it, by the rules of :mod:`fedsim.simulation.waiting`.
 
     Args:
         records: the attribute ``state`` of the Flower context.
@@ -50,22 +58,62 @@ class ClientStore:
     def __init__(self, records: RecordDict) -> None:
         self.records = records
 
-    def resolve(self, accepted: Iterable[int], undecided: Iterable[int]) -> None:
+    def resolve(
+        self, accepted: Iterable[int], undecided: Iterable[int], is_mirrored: Callable[[str], bool] = lambda name: True
+    ) -> None:
         """Replace the current state by the pending states of accepted tasks, and delete the states of discarded tasks.
 
         Args:
             accepted: ids of tasks whose updates the server has used, in this order. The server may list a task more
                 than once, so tasks without a pending state are ignored.
             undecided: ids of tasks whose updates the server may still use. Their states stay pending.
+            is_mirrored: returns whether the server's state may include a tensor, given its name.
         """
+        accepted = list(accepted)
+        not_discarded = {*accepted, *undecided}
+        begun = int(str(self.records[_BEGUN]["task"])) if _BEGUN in self.records else -1
+        for task, name in self._newer(PENDING):
+            if task not in not_discarded:
+                state = self.records.array_records.pop(name)
+                if task < begun and (left := {key: x for key, x in state.items() if not is_mirrored(key)}):
+                    self.records[f"{_LEFT}{task}"] = ArrayRecord(left)
+                    self._remove_from_older(task, left, _LEFT)
         for task in accepted:
-            state = self.records.pop(f"{PENDING}{task}", None)
-            if isinstance(state, ArrayRecord):
-                self.records[CURRENT] = ArrayRecord({**self.records.get(CURRENT, {}), **state})
+            if f"{PENDING}{task}" in self.records:
+                for older, name in [*self._newer(_LEFT), (task, f"{PENDING}{task}")]:
+                    if older <= task:
+                        state = self.records.array_records.pop(name)
+                        self.records[CURRENT] = ArrayRecord({**self.records.get(CURRENT, {}), **state})
+                        self._remove_from_older(older, state, PENDING)
                 self.records[STATE_CHANGES] = ConfigRecord({"count": self.state_changes() + 1})
-        still_pending = {f"{PENDING}{task}" for task in undecided}
-        for name in [each for each in self.records if each.startswith(PENDING) and each not in still_pending]:
-            del self.records[name]
+
+    def _newer(self, *prefixes: str) -> list[tuple[int, str]]:
+        """Return the task and the name of each record with one of these prefixes, the oldest task first."""
+        return sorted((int(name.rpartition(".")[2]), name) for name in self.records if name.startswith(prefixes))
+
+    def _remove_from_older(self, task: int, keys: Iterable[str], prefix: str) -> None:
+        """Delete the tensors that a task has replaced from the records of earlier tasks that have this prefix."""
+        replaced = set(keys)
+        for older, name in self._newer(prefix):
+            if older < task:
+                rest = {key: x for key, x in self.records.array_records[name].items() if key not in replaced}
+                self.records[name] = ArrayRecord(rest)
+                if prefix == _LEFT and not rest:  # an empty pending state still counts when it is accepted
+                    del self.records[name]
+
+    def begin(self, task: int) -> dict[str, Tensor]:
+        """Record that a task begins, and return the tensors of its start that are newer than :meth:`current`."""
+        newer: dict[str, Tensor] = {}
+        for earlier, name in self._newer(PENDING, _LEFT):
+            if earlier < task:
+                newer |= unpack_tensors(self.records, name)
+            else:  # the server has gone back to a checkpoint
+                del self.records[name]
+        if self._newer(PENDING):
+            self.records[_BEGUN] = ConfigRecord({"task": task})
+        else:
+            self.records.pop(_BEGUN, None)
+        return newer
 
     def reconcile(self, expected_changes: int) -> None:
         """Go back to the initial state if the current one is not the one that the server's state includes.

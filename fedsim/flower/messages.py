@@ -305,7 +305,7 @@ class TaskReport(PlainRecord):
     seconds: float
     """The duration of the training (s)."""
     state_changes: int
-    """How often the client's state has changed since it was the initial one."""
+    """How often the client's state has changed since it was the initial one; pending states count as one change."""
     pause: float
     """Seconds until the node accepts its next task."""
     next_steps: int
@@ -315,6 +315,11 @@ class TaskReport(PlainRecord):
     reset_at: int = -1
     """The last :attr:`TaskRequest.state_changes` that did not fit the node's state, so that the node went back to the
     initial state; -1 if all have fitted."""
+
+
+MIRRORED = "mirrored_state"
+"""The name of an empty record in the reply to a task that has produced mirrored state, such as a control variate. It is
+no field of :class:`TaskReport`, so that servers and nodes of other releases can read each other's messages."""
 
 
 # ---- Tensors ------------------------------------------------------------------------------------------------

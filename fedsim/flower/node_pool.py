@@ -56,6 +56,7 @@ from fedsim.flower.backlog import Backlog
 from fedsim.flower.internals import ErrorCode
 from fedsim.flower.messages import (
     DESCRIBE,
+    MIRRORED,
     PING,
     TRAIN,
     ClientOffer,
@@ -501,7 +502,9 @@ class NodePool(Pool):
             )  # fmt: skip
         node.reset_at = report.reset_at
         node.next_steps = report.next_steps
-        return TaskEnd(task.id, TaskResult(update, {}, report.steps), report)
+        # The state stays at the node. This stand-in makes the server reject the task's successors with the task.
+        state = {MIRRORED: torch.empty(0)} if MIRRORED in reply.content else {}
+        return TaskEnd(task.id, TaskResult(update, state, report.steps), report)
 
     def _checked_content(self, node_id: int, reply: Message) -> RecordDict:
         """Return the records of a reply, if the reply comes from the node ``node_id`` and is not too large.

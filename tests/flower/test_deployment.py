@@ -53,6 +53,7 @@ def test_two_rounds_on_nodes_give_the_simulated_model(tmp_path, choice):
         ["strategy=fedadam", "rounds=3"],
         ["strategy=fedbuff", "cohort=2", "rounds=6"],
         ["strategy=fedbuff", "cohort=2", "rounds=6", "strategy.max_staleness=0"],
+        ["strategy=fedbuff", "strategy.buffer_size=5", "rounds=5", "optimizer=adamw", "local.keep_optimizer=true"],
         ["strategy=fedasync", "cohort=2", "rounds=6"],
         ["strategy=afa_cs", "cohort=2", "rounds=6", "strategy.pause=3"],
         ["strategy=afa_cd", "cohort=2", "rounds=6"],
@@ -222,7 +223,7 @@ def test_weights_by_speed_use_what_the_nodes_have_measured(tmp_path, overrides):
 
 
 def test_what_clients_keep_at_their_nodes_is_what_they_keep_in_the_simulation(tmp_path):
-    # A buffered result is used while its client is at work on the next one, which began without what it had made.
+    # A buffered result is used while its client is at work on the next one, which began from what it had made.
     speeds = (0.25, 0.625, 1.125)
     grid = grid_of(tmp_path, "strategy=fedbuff", "cohort=2", "rounds=6", "local.keep_model=true", speeds=speeds)
     seen, theirs = [], {}

@@ -293,13 +293,13 @@ def kept_state(grid, client):
     return unpack_tensors(records, CURRENT) if CURRENT in records else {}
 
 
-def test_a_node_commits_what_was_accepted_in_that_order_and_drops_what_was_not():
+def test_a_node_commits_the_newest_accepted_state_and_drops_what_was_not():
     records = RecordDict()
     kept = ClientStore(records)
     for task in range(5):
         kept.put_pending(task, {"control": torch.tensor([float(task)]), f"own{task}": torch.tensor([1.0])})
     kept.resolve(accepted=(3, 1), undecided=(4,))
-    assert kept.current()["control"].item() == 1.0
+    assert kept.current()["control"].item() == 3.0
     assert set(kept.current()) == {"control", "own3", "own1"}
     kept.resolve(accepted=(3, 1, 4), undecided=())  # told again, for it did not answer
     assert kept.current()["control"].item() == 4.0
