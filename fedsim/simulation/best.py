@@ -44,7 +44,11 @@ class BestModel:
         self.own_models: dict[int, Any] | None = None
         """What :attr:`copy_own_models` returned at this evaluation."""
         self.since = 0
-        """Number of evaluations since the best one."""
+        """Number of evaluations of new models since the best one."""
+        self.unchanged = 0
+        """Number of evaluations since the last one of a new model."""
+        self._last: tuple[float | None, float | None] | None = None
+        """Version of the model and value of the metric in the last evaluation."""
         self.copy_own_models: Callable[[], dict[int, Any]] | None = None
         """Returns copies of the personal models; None if they are not kept."""
 
@@ -54,8 +58,12 @@ class BestModel:
             return
         name, side = self.metric
         value, sign = row.get(name, math.nan), 1 if side == "above" else -1
+        # The value is compared, too, because the models of peers and other views can change without a server step.
+        before, self._last = self._last, (row.get("version"), value if math.isfinite(value) else None)
+        is_new = before != self._last or "version" not in row
+        self.unchanged = 0 if is_new else self.unchanged + 1
         if not math.isfinite(value) or (self.row and sign * value <= sign * self.row[name]):
-            self.since += 1
+            self.since += is_new
             return
         self.model = self.own_models = None  # frees their memory before the copies are made
         self.row, self.model, self.since = dict(row), model(), 0
@@ -67,6 +75,7 @@ class BestModel:
         return {name: getattr(self, name) for name in self.SAVED}
 
     def restore(self, snapshot: Mapping[str, Any]) -> None:
-        """Load a state returned by :meth:`snapshot`."""
+        """Load a state returned by :meth:`snapshot`, after the rows of the run were offered again, if at all."""
         for name in self.SAVED:
-            setattr(self, name, snapshot[name])
+            if name != "since" or self._last is None:  # earlier releases have also counted unchanged models
+                setattr(self, name, snapshot[name])

@@ -41,6 +41,10 @@ Columns = dict[str, NDArray[np.float64]]
 PREFIXES = {"test": "", "validation": "val_"}
 """Prefixes of the names of metrics, by the part of the examples on which they are computed."""
 
+_MAXIMUM_UNCHANGED = 1000
+"""A run whose only limit is ``patience`` ends after so many evaluations of one model, for example if all updates are
+rejected. It would never end otherwise."""
+
 Moment = tuple[int, int, int]
 """Virtual time (ns), number of updates and version of the model. If these are unchanged, so are the metrics."""
 
@@ -143,9 +147,13 @@ class Evaluation:
         return self.latest[name] >= target if side == "above" else self.latest[name] <= target
 
     def is_out_of_patience(self, patience: int) -> bool:
-        """Return whether the last ``patience`` evaluations were no better than an earlier one."""
+        """Return whether the last ``patience`` evaluations of new models were no better than an earlier one."""
         if self.best.metric is not None and self.latest and self.best.metric[0] not in self.latest:
             raise SimulationError(f"patience={patience}: the evaluations have no '{self.best.metric[0]}'; leave it out")
+        if self.best.unchanged >= _MAXIMUM_UNCHANGED:
+            limits = self.sim.limits
+            if (limits.rounds, limits.time_limit, limits.updates, limits.bytes) == (None,) * 4:
+                return True
         return self.best.since >= patience
 
     def progress(self) -> tuple[Any, ...]:
@@ -215,12 +223,11 @@ class Evaluation:
         self.log.columns = snapshot["columns"]
         self.log.load([], snapshot["rows"])
         self._first = {name: values[0] for name, values in self._history().items() if values}
-        if "best" in snapshot:
-            self.best.restore(snapshot["best"])
-            return
-        for row in self.log.rows():  # checkpoints of version 0.1 have the values, but not the best model
+        for row in self.log.rows():
             values = zip(self.log.columns, row or (), strict=False)
             self.best.offer({name: value for name, value in values if value is not None}, lambda: None)
+        if "best" in snapshot:  # checkpoints of version 0.1 have the values, but not the best model
+            self.best.restore(snapshot["best"])
 
     def _moment(self) -> Moment:
         return self.sim.queue.now, self.sim.updates, self.sim.version

@@ -23,7 +23,7 @@ class Stop:
         bytes: number of bytes sent, up and down together.
         target: value of the problem's main metric that ends the run: for example an accuracy on validation examples, in
             (0, 1], or for problems with a known solution the ``distance`` from it, which must fall to the target.
-        patience: number of evaluations in a row without a better validation value.
+        patience: number of evaluations in a row without a better validation value; an unchanged model does not count.
     """
 
     rounds: int | None = None

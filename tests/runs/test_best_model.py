@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 from safetensors.torch import load_file
-from support import pretrained
+from support import interrupted, pretrained
 from support.grids import deployed, grid_of
 from support.small_runs import small
 from torch import nn
@@ -82,6 +82,24 @@ def test_the_best_models_survive_a_resume_on_the_disk(tmp_path: Path) -> None:
     assert models(out, "best_").items() <= models(tmp_path / "whole", "best_").items()
     assert simulate("personal", out, patient, resume=True, checkpoint=schedule).summary == whole.summary
     assert models(out, "best_") == models(tmp_path / "whole", "best_") != models(out)
+
+
+@pytest.mark.parametrize("resumed", [False, True])
+def test_patience_counts_new_models_only(tmp_path: Path, resumed: bool) -> None:
+    def run(**more: Any) -> fedsim.Run:
+        strategy = FedBuff(fedsim.LocalSGD(lr=0), buffer_size=8)  # a step in every fourth round, and none is better
+        return fedsim.simulate(strategy, fedsim.Quadratic(), stop=fedsim.Stop(patience=2), clients=4, cohort=2, **more)
+
+    summary = (interrupted(run, tmp_path / "run", lambda sim: sim.round >= 6) if resumed else run()).summary
+    assert (summary["stopped"], summary["version"], summary["round"]) == ("patience", 2, 8)
+
+
+def test_patience_alone_ends_a_run_whose_model_never_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fedsim.simulation.evaluation._MAXIMUM_UNCHANGED", 5)
+    for rounds, expected in ((None, ("patience", 5)), (9, ("rounds", 9))):
+        stop = fedsim.Stop(rounds=rounds, patience=2)
+        summary = fedsim.simulate(FedBuff(buffer_size=100), fedsim.Quadratic(), stop=stop, clients=2, cohort=2).summary
+        assert (summary["stopped"], summary["round"]) == expected
 
 
 def test_test_data_never_decide(tmp_path: Path) -> None:
