@@ -96,6 +96,9 @@ def connect(ray: Any, address: str | None, workers: int | None) -> ExitStack:
         else:
             settings["address"] = find_head(address)
             stack.enter_context(_ray_environment(CONTINUE_WITHOUT_HEAD))
+        # If its node fails, Ray ends this process unless the process of this variable lives. Without the variable, it
+        # does so if the parent is process 1, as under nohup or in a container. Workers get their node's id instead.
+        stack.enter_context(_ray_environment({"RAY_RAYLET_PID": str(os.getpid())}))
         stack.callback(ray.shutdown)
         job = ray.job_config.JobConfig()
         # By default, Ray's workers search the current folder for modules first, and would import a numpy.py from there.
