@@ -48,8 +48,11 @@ def saved_of(problem: Problem) -> Saved | None:
 
 
 def encoding_files(problem: Problem, config: Mapping[str, Any], directory: Path) -> dict[str, str]:
-    """Return the name and the text of the file for a new run; empty if its problem has no examples."""
-    if (saved := saved_of(problem)) is None:
+    """Return the name and the text of the file for a new run; empty if its problem has no examples.
+
+    A run with the reading of fedsim 0.1 has no file, as those of that release: it is resumed with this reading.
+    """
+    if (saved := saved_of(problem)) is None or getattr(problem, "given_encoding", None) is EARLIER:
         return {}
     content: dict[str, Any] = {"data": saved.encoding.to_json(), "model": saved.interface and asdict(saved.interface)}
     model = section_of(config, "model")

@@ -14,13 +14,17 @@ from hydra.core.utils import JobStatus
 from hydra.types import HydraContext, RunMode
 from omegaconf import open_dict
 
+from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose, initialized_hydra, quoted
 from fedsim.core.errors import error_text
 from fedsim.runs import Run, is_complete, load, print_warning
 from fedsim.studies.plan import PlannedRun
+from fedsim.sweeps.checks import MemberChecks
 from fedsim.sweeps.command import _compose_sweep, _plugin_settings
+from fedsim.sweeps.loader import MemberLoader
 from fedsim.sweeps.members import MemberRunner
 from fedsim.sweeps.naming import existing_names, member_key
+from fedsim.sweeps.validation import plugin_choice
 
 
 class Launch:
@@ -46,12 +50,17 @@ class Launch:
         with open_dict(config):
             config.hydra.sweeper.params = dict.fromkeys(columns, "")
         paths = folders_of(runs, folder)
+        runner, checks = MemberRunner(self._allow_changes), MemberChecks()
+        for each in runs if plugin_choice(config, "launcher") != "fedsim" else ():  # fedsim's launcher does the same
+            assembly = Assembly({**each.config, "out": None}, each.choices)
+            checks.action_for(assembly, paths[each.name], runner, print_warning, whole=False)
+        checks.forget_data()
         members = [
             [*each.overrides, f"hydra.sweep.subdir={quoted(paths[each.name].name, literally=True)}"] for each in runs
         ]
         with initialized_hydra() as hydra, without_main_script():
-            context = HydraContext(hydra.config_loader, Callbacks(config))
-            launcher = Plugins.instance().instantiate_launcher(context, MemberRunner(self._allow_changes), config)
+            context = HydraContext(MemberLoader(hydra.config_loader, runner), Callbacks(config))
+            launcher = Plugins.instance().instantiate_launcher(context, runner, config)
             for run, result in zip(runs, launcher.launch(members, initial_job_idx=0), strict=False):
                 if result.status is JobStatus.FAILED:  # fedsim's launcher has printed its errors
                     print_warning(f"{run.name}: {error_text(result._return_value)}")

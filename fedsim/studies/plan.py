@@ -11,16 +11,15 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import Composer, choice_names, resolved
 from fedsim.core.errors import ConfigError
 from fedsim.plots.names import METHOD_NAMES
-from fedsim.problems import Problem
 from fedsim.runs import print_warning
 from fedsim.runs.progress import LiveProgress
 from fedsim.runs.reference import is_reference
-from fedsim.studies.federation import check_together
 from fedsim.studies.file import LIMITS, Method, Study
 from fedsim.studies.metric import check_metric
 from fedsim.studies.references import OF_CLIENT_MODELS, ONE_EPOCH, is_of_federations, without_federation
 from fedsim.studies.trust import WaryComposer
 from fedsim.studies.values import value_text
+from fedsim.sweeps.checks import MemberChecks
 from fedsim.sweeps.members import data_key
 from fedsim.sweeps.naming import member_key
 from fedsim.sweeps.shared_settings import Fitted, fit, key_of
@@ -65,10 +64,7 @@ class Plan:
         """The overrides that a run uses and those that it leaves out, by label and values of the grid."""
         self._metrics: dict[str, dict[str, float]] = {}
         """The metrics of the initial model, by :func:`data_key`."""
-        self._prepared: dict[str, Problem] = {}
-        """The latest problem, by :func:`data_key`. Others are not kept, because data may be large."""
-        self._checked: set[tuple[str, str]] = set()
-        """Labels and values of grids, without rates, whose parts are known to work together."""
+        self._checks = MemberChecks()
         self.warnings: list[str] = []
         """Doubts about the methods, which also belong on the page of the report."""
         points = [(method, point) for method in study.methods for point in method.points]
@@ -77,7 +73,7 @@ class Plan:
                 with method.named_in_errors():
                     self._fitted[method.label, repr(point)] = self._fit(method, point)
                     self._check(method, point)
-        self._prepared.clear()
+        self._checks.forget_data()
         self._check_shared()
 
     def runs(self, method: Method, point: Mapping[str, Any], seeds: Sequence[int]) -> list[PlannedRun]:
@@ -136,17 +132,13 @@ class Plan:
         self.has_workers |= run.choices["pool"] != "inline"
         if not assembly.eval_every:
             raise ConfigError("eval_every=0: a study needs evaluations; take 1 or more")
-        # A learning rate does not change what works together.
-        kind = method.label, repr({key: value for key, value in point.items() if not re.search(r"[._]lr$", key)})
         key = data_key(assembly)
-        if key not in self._metrics or (kind not in self._checked and key not in self._prepared):
-            assembly.prepare()
-            self._prepared = {key: assembly.problem}
-            self._metrics[key] = assembly.problem.evaluate(assembly.problem.initial())
+        if key not in self._metrics:
+            problem = self._checks.problem_of(assembly)
+            self._metrics[key] = problem.evaluate(problem.initial())
         check_metric(self.study, assembly, self._metrics[key], is_tuned)
-        if kind not in self._checked:
-            self._checked.add(kind)
-            check_together(assembly, self._prepared[key])
+        self._checks.check(assembly)
+        if point == method.points[0]:
             self._check_label(method, run.choices["strategy"])
 
     def _check_label(self, method: Method, strategy: str) -> None:

@@ -31,8 +31,12 @@ from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.runs import print_warning
 from fedsim.sweeps.index import check_folder
+from fedsim.sweeps.loader import MemberLoader
 from fedsim.sweeps.members import MemberRunner, Objective, Outcome
+from fedsim.sweeps.storage import stored_trials
 from fedsim.sweeps.validation import check_members, plugin_choice, values_by_key, warn_of_own_defaults
+
+_SAMPLER_SEED = "hydra.sweeper.sampler.seed=${seed}"
 
 
 class SweepResult(NamedTuple):
@@ -79,13 +83,19 @@ def run_sweep(words: Sequence[str], processes: int | None = None, allow_changes:
         keys = ",".join(key for key, values in varied.items() if len(values) > 1)
         name = "${member_name:" + keys + "}"
         overrides.append(f"hydra.sweep.subdir={quoted(name)}")
-    objective, optional = check_members(config, [*params, *overrides], varied)
+    runner = MemberRunner(allow_changes)
+    objective, runner.optional_keys = check_members(config, [*params, *overrides], varied, given_folder, runner)
     warn_of_own_defaults([*params, *overrides], varied)
+    if plugin_choice(config, "sweeper") == "optuna" and isinstance(url := config.hydra.sweeper.storage, str):
+        trials = stored_trials(url, config.hydra.sweeper.study_name)
+        if _SAMPLER_SEED in overrides:  # with the seed of its start, a search would try its first values again
+            overrides[overrides.index(_SAMPLER_SEED)] = f"hydra.sweeper.sampler.seed={int(config.seed) + trials}"
 
-    folder, runner = given_folder or new_folder(), MemberRunner(allow_changes, optional_keys=optional)
+    folder = given_folder or new_folder()
     overrides.append(f"hydra.sweep.dir={quoted(folder, literally=True)}")
     try:
         with initialized_hydra() as hydra:
+            hydra.config_loader = MemberLoader(hydra.config_loader, runner)
             hydra.multirun(CONFIG_NAME, runner, overrides, with_log_configuration=False)
     except ConfigError:
         if given_folder is None:

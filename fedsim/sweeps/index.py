@@ -226,7 +226,8 @@ def check_folder(folder: Path) -> None:
         return
     for entry in sorted(folder.iterdir()):
         is_member = entry.is_dir() and ((entry / MARKER).exists() or not any(entry.iterdir()))
-        if not (entry.name[0] == "." or is_output(folder, entry.name) or is_member):
+        is_result = entry.name == "optimization_results.yaml" and any(folder.glob(f"*/{MARKER}"))  # of a search
+        if not (entry.name[0] == "." or is_output(folder, entry.name) or is_member or is_result):
             raise ConfigError(f"out={folder}: exists and is not a sweep (it has {entry.name}), give another directory")
 
 

@@ -49,6 +49,7 @@ from hydra.types import HydraContext
 from omegaconf import DictConfig, OmegaConf, open_dict
 from typing_extensions import override
 
+from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import Composer, choice_names, resolved
 from fedsim.core.checks import check_optional_int
 from fedsim.core.errors import ConfigError, FedsimError, Interrupted
@@ -59,16 +60,15 @@ from fedsim.core.shell import override as shell_word
 from fedsim.runs import is_complete, load, print_warning
 from fedsim.runs.directory import InUseError
 from fedsim.runs.progress import LiveProgress, SweepProgress, completed_share, status_line
+from fedsim.sweeps.checks import MemberChecks
 from fedsim.sweeps.index import Index, check_folder
 from fedsim.sweeps.members import (
+    DATA_KEYS,
     GRID_SWEEPERS,
     Action,
     MemberRunner,
     Objective,
     Outcome,
-    check_member,
-    data_key,
-    next_action,
 )
 from fedsim.sweeps.naming import existing_names, has_default_name, member_key, method_prefix, prefixed
 from fedsim.sweeps.shared_settings import fit, naming_the_method
@@ -141,8 +141,7 @@ class ProcessLauncher(Launcher):
         """The running members by name."""
         self._stop_signal = 0
         """Number of the signal that has stopped the sweep; 0 without a signal."""
-        self._data_cache: dict[str, dict[str, Any]] = {}
-        """The cache of :func:`check_member`, so that no data are loaded twice."""
+        self._checks = MemberChecks(runs_here=True)
 
     @override
     def setup(self, *, hydra_context: HydraContext, task_function: Any, config: DictConfig) -> None:
@@ -213,7 +212,7 @@ class ProcessLauncher(Launcher):
         return in_order
 
     def _check_members(self, members: Sequence[Member]) -> None:
-        """Check every member: build its parts, load its data, and determine whether it is complete.
+        """Check every member: prepare it as its run will, and determine whether it is complete.
 
         Raises:
             ConfigError: if a member cannot run.
@@ -222,16 +221,21 @@ class ProcessLauncher(Launcher):
         overrides = [each.overrides for each in members]
         about_data: dict[str, None] = {}  # only members that have loaded data have these lines
         warnings: list[str] = []
+        self.runner.readings.find(self.folder, [each.values for each in members])
+        by_data: dict[str, list[Member]] = {}  # members with the same data follow each other, which loads them once
+        for member in members:
+            by_data.setdefault(repr([member.values.get(key) for key in DATA_KEYS]), []).append(member)
         with LiveProgress(f"sweep of {len(members)}") as progress:
-            for member in progress.show_each(members, "checking"):
+            for member in progress.show_each([each for same in by_data.values() for each in same], "checking"):
                 with naming_the_method(member.overrides, overrides):
-                    assembly = check_member(member.config, self._data_cache)
-                data = self._data_cache[data_key(assembly)]
-                path = self.folder / member.name
-                action = next_action(assembly, path, self.runner.allow_changes, data, warnings.append)
+                    assembly = Assembly({**member.values, "out": None}, member.choices)
+                    path = self.folder / member.name
+                    # A search was checked before its first trial, and goes on if a later one is rejected.
+                    action = self._checks.action_for(assembly, path, self.runner, warnings.append, not self.is_search)
                 member.complete = action is Action.SKIP
                 member.objective = Objective.of(assembly) if self.is_search else None
                 about_data |= dict.fromkeys(getattr(assembly.problem, "data_summary", ()))
+        self._checks.forget_data()
         _print_alike_once(warnings)
         for line in about_data:
             progress.print(line)

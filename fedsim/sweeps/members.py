@@ -1,7 +1,7 @@
 """Runs the members of a sweep.
 
 A *member* is one run of a sweep. Its files are in a subfolder of the sweep's folder. Before the sweep starts,
-:func:`check_member` builds all parts of the member, an :class:`~fedsim.configuration.assemble.Assembly`.
+:mod:`fedsim.sweeps.checks` checks the parts of the member, an :class:`~fedsim.configuration.assemble.Assembly`.
 :class:`MemberRunner` runs the member.
 
 A sweep that was stopped can be started again, and several processes can run members of one sweep at the same time.
@@ -24,8 +24,9 @@ from hydra.core.hydra_config import HydraConfig
 from omegaconf import DictConfig
 
 from fedsim.configuration.assemble import Assembly
-from fedsim.configuration.compose import Composer, choice_names, resolved
+from fedsim.configuration.compose import choice_names, resolved
 from fedsim.core.errors import ConfigError
+from fedsim.problems import LabelledProblem
 from fedsim.runs import Run, check_format, is_complete, load, load_unfinished
 from fedsim.runs.directory import InUseError, check_free, in_use
 from fedsim.runs.identity import (
@@ -43,13 +44,17 @@ from fedsim.runs.parts import objects_of
 from fedsim.runs.prepare import starting_model
 from fedsim.runs.recompute import announce, predecessor
 from fedsim.runs.resuming import only_limits
-from fedsim.sweeps.naming import has_default_name, method_prefix, prefixed
+from fedsim.sweeps.naming import MemberKey, has_default_name, method_prefix, prefixed
+from fedsim.sweeps.readings import Readings
 
 if TYPE_CHECKING:
     from fedsim.runs.simulate import Observer
 
 GRID_SWEEPERS = ("fedsim", "basic")
 """The sweepers that run all combinations of the given values. All others search for the best values."""
+
+DATA_KEYS = ("problem", "data", "partition", "model", "clients", "initial")
+"""The settings on which the data of a member depend, apart from its seed."""
 
 
 def check_member(config: DictConfig, data_cache: dict[str, dict[str, Any]]) -> Assembly:
@@ -72,11 +77,12 @@ def check_member(config: DictConfig, data_cache: dict[str, dict[str, Any]]) -> A
 
 
 def data_key(assembly: Assembly) -> str:
-    """Return the key of a member's data in the cache of :func:`check_member`: the settings on which the data depend.
+    """Return the key of a member's data in a cache: the settings on which the data depend, and their reading.
 
     The seed is left out, because most data do not depend on it. They are then loaded once for all seeds.
     """
-    return repr([assembly.config[key] for key in ("problem", "data", "partition", "model", "clients", "initial")])
+    settings = [assembly.config[key] for key in DATA_KEYS]
+    return repr([*settings, getattr(assembly.problem, "given_encoding", None)])
 
 
 class Action(Enum):
@@ -108,8 +114,8 @@ def next_action(
         assembly: the parts of the member.
         path: folder of the member, which need not exist.
         allow_changes: resume a stopped run although code or versions of libraries have changed.
-        data: the entry of the member in the cache of :func:`check_member`, which is compared with the data of the run
-            in the folder; None for no comparison.
+        data: the identity of the member's data, which is compared with that of the run in the folder;
+            None for no comparison.
         warn: a function that is called with a line of text if a complete run has used other code or versions, or if a
             stopped run cannot be resumed and starts again.
 
@@ -181,6 +187,8 @@ def _initial(assembly: Assembly) -> dict[str, str]:
     if assembly.initial is None:
         return {}
     other = Assembly(assembly.config, assembly.choices)  # the member's own problem is prepared when it runs
+    if isinstance(assembly.problem, LabelledProblem) and isinstance(other.problem, LabelledProblem):
+        other.problem.given_encoding = assembly.problem.given_encoding
     other.prepare()
     return initial_identity(other.problem, starting_model(other.initial, other.problem))
 
@@ -211,13 +219,17 @@ class MemberRunner:
         allow_changes: resume a stopped run although code or versions of libraries have changed.
         wait: whether to wait if another process runs the member; False to raise an :class:`InUseError`.
         outcomes: the outcomes of members, by name. Only :class:`~fedsim.sweeps.launcher.ProcessLauncher` writes them.
-        optional_keys: keys that fedsim's launcher leaves out for members that have no use for them.
+        optional_keys: keys that are left out for members that have no use for them.
+        names: the folders of stored members, for launchers other than fedsim's.
+        readings: chooses how each member reads its data.
     """
 
     allow_changes: bool = False
     wait: bool = True
     outcomes: dict[str, Outcome] = field(default_factory=dict)
     optional_keys: Collection[str] = ()
+    names: Mapping[MemberKey, str] = field(default_factory=dict)
+    readings: Readings = field(default_factory=Readings)
 
     def __call__(self, config: DictConfig, observer: Observer | None = None) -> float | None:
         """Execute the actions that :func:`next_action` returns, until the member is complete.
@@ -231,16 +243,12 @@ class MemberRunner:
         """
         hydra = HydraConfig.get()
         path = Path(hydra.sweep.dir, hydra.sweep.subdir)
-        if hydra.runtime.choices["hydra/launcher"] == "fedsim":
-            choices = choice_names(hydra)
-        else:  # Hydra alone has composed the member: without old choices, and defaults that depend on other choices
-            search_path = [each for each in hydra.overrides.hydra if each.startswith("hydra.searchpath")]
-            config = Composer()([*search_path, *hydra.overrides.task])
-            choices = choice_names(config.hydra)
-            if has_default_name(hydra) and not config.overwrite:
-                path = path.with_name(prefixed(method_prefix(path.parent, path.name, choices), path.name))
+        choices = choice_names(hydra)
+        if hydra.runtime.choices["hydra/launcher"] != "fedsim" and has_default_name(hydra) and not config.overwrite:
+            path = path.with_name(prefixed(method_prefix(path.parent, path.name, choices), path.name))
         while True:
             assembly = Assembly({**resolved(config), "out": str(path)}, choices)
+            self.readings.choose(assembly, path)
             action = next_action(assembly, path, self.allow_changes)
             if action is Action.SKIP:
                 break

@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import product
 from pathlib import Path
-from typing import Any
 
 from hydra.core.override_parser.types import Override
 from omegaconf import DictConfig, open_dict
 
+from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import GROUPS
 from fedsim.configuration.compose import (
     Composer,
+    choice_names,
     expand,
     parse,
     resolved,
@@ -22,7 +23,10 @@ from fedsim.configuration.own_defaults import own_default_overrides
 from fedsim.core.checks import check_int
 from fedsim.core.directions import assume_direction
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.sweeps.members import GRID_SWEEPERS, Objective, check_member
+from fedsim.runs import print_warning
+from fedsim.sweeps.checks import MemberChecks
+from fedsim.sweeps.members import GRID_SWEEPERS, MemberRunner, Objective
+from fedsim.sweeps.naming import existing_names, has_default_name, member_key, method_prefix, prefixed
 from fedsim.sweeps.shared_settings import fit, naming_the_method, optional_keys, without_unused
 
 ONE_VALUE = ("seed", "out", "overwrite", "target")
@@ -40,7 +44,11 @@ def plugin_choice(config: DictConfig, plugin: str) -> str:
 
 
 def check_members(
-    config: DictConfig, overrides: Sequence[str], varied: Mapping[str, Sequence[str]]
+    config: DictConfig,
+    overrides: Sequence[str],
+    varied: Mapping[str, Sequence[str]],
+    folder: Path | None = None,
+    runner: MemberRunner | None = None,
 ) -> tuple[Objective | None, set[str]]:
     """Check the members of a sweep before the first one starts.
 
@@ -51,6 +59,8 @@ def check_members(
         config: the configuration of the sweep.
         overrides: all overrides of the sweep.
         varied: the values of each key that has several. For an interval, these are both ends.
+        folder: the folder of the sweep; None for a new one.
+        runner: the object that will run the members. It gets the names and the reading of the stored runs.
 
     Returns:
         The objective of a search, else None; and the keys that the launcher must leave out where they have no effect.
@@ -72,18 +82,35 @@ def check_members(
     def compose(member: Sequence[str]) -> DictConfig:
         return composer([*hydra_overrides, *member])
 
-    optional = optional_keys(members, compose) if launcher == "fedsim" else set()
+    optional = optional_keys(members, compose) if sweeper != "fedsim" else set()
     if optional:
         members = [fit(each, compose, optional.__contains__).kept for each in members]
     elif sweeper == "fedsim":
         members = without_unused(members, composer=compose)
-    configs = []
-    data_cache: dict[str, dict[str, Any]] = {}
+    composed = []
+    for number, member in enumerate(members):
+        with naming_the_method(member, members), open_dict(each := compose(member)):
+            each.hydra.job.num = each.hydra.job.id = number
+            composed.append((each, resolved(each), choice_names(each.hydra)))
+    runner, checks = runner or MemberRunner(), MemberChecks()
+    if folder is not None:
+        runner.names = existing_names(folder, [values for _, values, _ in composed])
+        runner.readings.find(folder, [values for _, values, _ in composed])
+    if not is_search and launcher != "fedsim":  # fedsim's launcher gives each member a different name
+        new = [each for each, values, choices in composed if member_key(values, choices) not in runner.names]
+        _check_names(new, launcher)
+    # fedsim's launcher prints the warnings itself.
+    warn = print_warning if launcher != "fedsim" and not is_search else lambda _: None
     objective: Objective | None = None
-    for member in members:
+    for member, (each, values, choices) in zip(members, composed, strict=True):
         with naming_the_method(member, members):
-            configs.append(compose(member))
-            assembly = check_member(configs[-1], data_cache)
+            assembly = Assembly({**values, "out": None}, choices)
+            name = runner.names.get(member_key(values, choices))
+            if name is None and folder is not None and not is_search and launcher != "fedsim":
+                name = str(each.hydra.sweep.subdir)
+                if has_default_name(each.hydra) and not values["overwrite"]:
+                    name = prefixed(method_prefix(folder, name, choices), name)
+            checks.action_for(assembly, folder / name if folder and name else None, runner, warn)
         if is_search:
             earlier, objective = objective, Objective.of(assembly)
             assume_direction(objective.column, assembly.problem.metric_directions, warn_once)
@@ -92,8 +119,6 @@ def check_members(
                     f"hydra/sweeper: cannot compare the {earlier} of some runs with the {objective} of others; choose "
                     "among values with the same validation metric"
                 )
-    if not is_search and launcher != "fedsim":  # fedsim's launcher gives each member a different name
-        _check_names(configs, launcher)
     return objective, optional
 
 
@@ -119,15 +144,12 @@ def _check_names(configs: Sequence[DictConfig], launcher: str) -> None:
         ConfigError: naming the folder, and the settings in which the two members differ.
     """
     members: dict[str, DictConfig] = {}
-    for number, config in enumerate(configs):
-        with open_dict(config):
-            config.hydra.job.num = config.hydra.job.id = number
+    for config in configs:
         name = str(config.hydra.sweep.subdir)
         earlier = members.setdefault(name, config)
         if resolved(earlier) != resolved(config):  # without the section `hydra`, which differs between all members
-            pairs = zip(earlier.hydra.overrides.task, config.hydra.overrides.task, strict=True)
-            different = [(text, other_text) for text, other_text in pairs if text != other_text]
-            one, other = (" ".join(texts) for texts in zip(*different, strict=True))
+            both = earlier.hydra.overrides.task, config.hydra.overrides.task
+            one, other = (" ".join(each for each in own if each not in rest) for own, rest in (both, both[::-1]))
             raise ConfigError(
                 f"hydra/launcher={launcher}: would run {one} and {other} in the same folder {name}; "
                 "hydra/launcher=fedsim gives each run its own"

@@ -13,7 +13,7 @@ import yaml
 
 from fedsim.cli.main import main
 from fedsim.configuration.compose import parse, swept_values
-from fedsim.runs import Run
+from fedsim.runs import Run, load_all
 from fedsim.runs.progress import SweepProgress
 from fedsim.sweeps.members import Objective
 
@@ -144,3 +144,27 @@ def test_a_search_that_cannot_be_made_is_one_line_and_leaves_nothing(
     (line,) = capsys.readouterr().err.splitlines()
     assert said in line
     assert list(folder.iterdir()) == []
+
+
+@pytest.mark.filterwarnings("ignore:The ``declarative_base")  # in Optuna
+def test_a_search_with_a_database_continues_with_new_values() -> None:
+    import optuna
+
+    url = "sqlite:///trials.db"
+    stored = [f"hydra.sweeper.storage={url}", "hydra.sweeper.study_name=rates", "hydra/launcher=basic"]
+    for _ in range(2):
+        assert main(["run", "-m", *QUICK, *OPTUNA, *stored, "local.lr=interval(0.01,0.1)", "out=tried"]) == 0
+    runs = load_all(["tried"])
+    trials = optuna.load_study("rates", url).trials
+    assert len(runs) == 4
+    expected = {run.config["local"]["lr"]: run.metrics["distance"].min() for run in runs}
+    assert {trial.params["local.lr"]: trial.value for trial in trials} == expected
+
+
+@pytest.mark.parametrize("url", ["trials.db", "sqlite:///missing/trials.db", "unknown://me:secret@host/trials"])
+def test_a_database_that_cannot_be_opened_gets_one_line(url: str, capsys: pytest.CaptureFixture[str]) -> None:
+    words = [*QUICK, *OPTUNA, f"hydra.sweeper.storage='{url}'", "local.lr=interval(0.01,0.1)", "out=tried"]
+    assert main(["run", "-m", *words]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith(f"fedsim: hydra.sweeper.storage={url.replace('secret', '***')}: cannot be opened")
+    assert not Path("tried").exists()

@@ -1,0 +1,109 @@
+"""Makes the checks of single runs for all members of a sweep or a study, before the first one starts."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from fedsim.configuration.assemble import Assembly
+from fedsim.core.errors import ConfigError
+from fedsim.problems import Problem
+from fedsim.runs.identity import data_identity
+from fedsim.runs.memory import check_memory
+from fedsim.runs.prepare import prepare
+from fedsim.runs.reference import prepare_training
+from fedsim.runs.simulate import check_final_state, check_own_models
+from fedsim.simulation.program import ServerProgram
+from fedsim.sweeps.members import Action, MemberRunner, data_key, next_action
+
+
+class MemberChecks:
+    """Checks members one after the other. Those that differ only in their seeds are prepared once.
+
+    Args:
+        runs_here: whether the members will run on this machine, whose memory is then checked.
+    """
+
+    def __init__(self, runs_here: bool = False) -> None:
+        self._runs_here = runs_here
+        self._data: dict[str, dict[str, Any]] = {}
+        """Results of :func:`~fedsim.runs.identity.data_identity`, by :func:`data_key`."""
+        self._latest: dict[tuple[str, int], Problem] = {}
+        """The latest problem, by :func:`data_key` and seed. Others are not kept, because data may be large."""
+        self._kinds: set[str] = set()
+
+    def problem_of(self, assembly: Assembly) -> Problem:
+        """Return a problem with the data of a member, which other members share."""
+        key = data_key(assembly), assembly.seed
+        if key not in self._latest:
+            self.forget_data()
+            assembly.prepare()
+            self._latest[key] = assembly.problem
+        return self._latest[key]
+
+    def forget_data(self) -> None:
+        """Free the memory of the latest data."""
+        self._latest.clear()
+
+    def data_of(self, assembly: Assembly) -> dict[str, Any]:
+        """Check that the data of a member can be loaded, and return their identity."""
+        key = data_key(assembly)
+        if key not in self._data:
+            self._data[key] = data_identity(self.problem_of(assembly))
+        return self._data[key]
+
+    def check(self, assembly: Assembly) -> None:
+        """Prepare a member as its run will. Its parts cannot be used for a run afterwards.
+
+        Raises:
+            ConfigError: if a single run with these settings would be rejected.
+        """
+        kind = repr([data_key(assembly), {**assembly.config, "seed": None}])
+        if kind in self._kinds:
+            return
+        strategy = assembly.strategy
+        check_final_state(strategy, assembly.checkpoint, out=Path())  # every member gets a folder
+        if not isinstance(strategy, ServerProgram):  # it would import its app, whose modules other apps may share
+            problem = copy.copy(self.problem_of(assembly))  # an attack replaces the examples
+            sim = prepare(assembly.setup(problem=problem, is_loaded=True))
+            check_own_models(strategy, problem, assembly.checkpoint, out=Path())
+            if self._runs_here:
+                gigabytes = assembly.checkpoint.client_gigabytes
+                check_memory(sim, None if gigabytes is None else 1e9 * gigabytes)
+            prepare_training(sim)
+        self._kinds.add(kind)
+
+    def action_for(
+        self,
+        assembly: Assembly,
+        path: Path | None,
+        runner: MemberRunner,
+        warn: Callable[[str], None],
+        whole: bool = True,
+    ) -> Action:
+        """Check a member of a sweep and its folder, and return what :func:`next_action` returns.
+
+        Args:
+            assembly: the parts of the member.
+            path: its folder; None if it is not known yet.
+            runner: the object that will run it.
+            warn: is called with each warning, of the form ``path: text``.
+            whole: False to check only the data and the folder.
+        """
+        if runner.readings.choose(assembly, path):
+            warn(
+                f"{path or 'a new run'}: reads its data as fedsim 0.1 did, like the stored runs of this sweep; "
+                "for the corrected reading give another directory or overwrite=true"
+            )
+        data = self.data_of(assembly)
+        action = Action.START if path is None else next_action(assembly, path, runner.allow_changes, data, warn)
+        if whole and action not in (Action.SKIP, Action.WAIT):
+            try:
+                self.check(assembly)
+            except (ConfigError, MemoryError):
+                raise
+            except Exception:  # an error in the user's code: the member fails with its traceback, and the others run
+                return action
+        return action

@@ -1,0 +1,86 @@
+"""Lets a sweep of fedsim 0.1 go on with the reading of its data that it began with.
+
+Later releases read some files differently: a column of ids, for example, is no feature any more. The runs of one sweep
+are compared with each other, so those that had not started get the earlier reading, too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from fedsim.configuration.assemble import Assembly
+from fedsim.configuration.constructors import defaults
+from fedsim.core.errors import ConfigError, FedsimError
+from fedsim.data.encoding import EARLIER
+from fedsim.problems import LabelledProblem
+from fedsim.runs import load
+from fedsim.runs.loading import MARKER
+from fedsim.runs.saved_encoding import ENCODING_FILE
+
+
+@dataclass
+class Readings:
+    """Chooses the reading of each member of a sweep. The object is copied to the processes of the members."""
+
+    _known: set[str] | None = None
+    """The settings that data had when the sweep began; None if it began with the present reading."""
+    _differs: dict[str, bool] = field(default_factory=dict)
+    """Whether the earlier reading gives other examples, by the settings of data and problem."""
+
+    def find(self, folder: Path, configs: Iterable[Mapping[str, Any]]) -> None:
+        """Find out whether runs in the folder have read the data of one of these members in the earlier way."""
+        sources = [_source(each["data"]) for each in configs]
+        for marker in folder.glob(f"*/{MARKER}"):
+            with contextlib.suppress(FedsimError, LookupError, TypeError, AttributeError):  # a run that cannot be read
+                if _lacks_encoding(marker.parent) and _source(data := load(marker.parent).config["data"]) in sources:
+                    self._known = set(data) if self._known is None else self._known & set(data)
+
+    def choose(self, assembly: Assembly, path: Path | None) -> bool:
+        """Give the earlier reading to the member in ``path`` if it needs it; return True if it is a new run with it."""
+        problem = assembly.problem
+        if not isinstance(problem, LabelledProblem) or assembly.overwrite:
+            return False
+        is_stored = path is not None and (path / "config.yaml").exists()
+        is_earlier = _lacks_encoding(path) if path and is_stored else self._needs_earlier(assembly)
+        if is_earlier:
+            problem.given_encoding = EARLIER
+        return is_earlier and not is_stored
+
+    def _needs_earlier(self, assembly: Assembly) -> bool:
+        """Return whether a new member would have other examples than the stored runs of its sweep."""
+        data = assembly.config["data"]
+        if self._known is None or (assembly.initial and Path(str(assembly.initial)).with_name(ENCODING_FILE).exists()):
+            return False
+        later = {key: value for key, value in defaults(data["_target_"], "data").items() if key not in self._known}
+        if any(data.get(key, value) != value for key, value in later.items()):  # the earlier reading would ignore them
+            return False
+        key = repr([data, assembly.config["problem"]])
+        if key not in self._differs:
+            self._differs[key] = _data_sha256(assembly, earlier=True) not in (None, _data_sha256(assembly))
+        return self._differs[key]
+
+
+def _source(data: Mapping[str, Any]) -> Any:
+    """Return the path of some data, or else their class."""
+    return data.get("path") or data["_target_"]
+
+
+def _lacks_encoding(path: Path) -> bool:
+    """Return whether a folder has a run that has saved no encoding, which stands for the earlier reading."""
+    return (path / "config.yaml").exists() and not (path / ENCODING_FILE).exists()
+
+
+def _data_sha256(assembly: Assembly, earlier: bool = False) -> str | None:
+    """Return the hash of a member's data in one of the two readings; None if this reading rejects them."""
+    other = Assembly(assembly.config, assembly.choices)
+    assert isinstance(other.problem, LabelledProblem)
+    other.problem.given_encoding = EARLIER if earlier else None
+    try:
+        other.prepare()
+    except ConfigError:
+        return None
+    return other.problem.data_sha256()
