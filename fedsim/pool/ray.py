@@ -51,6 +51,7 @@ from fedsim.pool.transport import (
     unpack,
 )
 from fedsim.problems import Problem
+from fedsim.problems.modules import global_hook_state
 from fedsim.training import TaskInput, TaskResult, out_of_memory_message
 from fedsim.training.native import kernel_for
 
@@ -238,7 +239,8 @@ class RayPool(Pool):
         kernel = self.kernel if self.mixed else kernel_for(self.kernel)
         found = (vars(problem).get(name) for name in EXAMPLES)
         data = [each for each in found if type(each) is Tensor and each.nbytes >= STORED_BYTES]
-        trainer_arguments = pack_with_code((problem, dict(jobs), randomness, self.device, kernel), data)
+        arguments = problem, dict(jobs), randomness, self.device, kernel
+        trainer_arguments = pack_with_code((*arguments, global_hook_state()), data)
         self._connection = connect(ray, self.address, self.workers)
         self._ray = ray
         self.why_no_workers = ""

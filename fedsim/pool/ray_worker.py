@@ -20,6 +20,7 @@ from fedsim.pool.transport import (
     unpack_with_code,
     view_of,
 )
+from fedsim.problems.modules import set_global_hook_state
 from fedsim.training.backend import trainer_for
 from fedsim.training.native import kernel_for
 
@@ -45,7 +46,8 @@ class Worker:
     """The object that Ray creates in each worker process. It trains groups of tasks.
 
     Args:
-        trainer_arguments: the packed arguments of :func:`trainer_for`. They are the same for all workers.
+        trainer_arguments: the packed arguments of :func:`trainer_for`, and optionally the driver's global hooks of
+            torch. They are the same for all workers.
         kernel: the setting ``kernel`` of the pool.
         required: the driver uses only workers with this arithmetic; None allows any.
         data: the tensors that were left out of ``trainer_arguments``, each packed by itself. They stay in Ray's object
@@ -57,7 +59,10 @@ class Worker:
         self._arithmetic = arithmetic_with(kernel)
         # The driver does not use a worker with other library versions, which might even fail to unpack the problem.
         if required is None or self._arithmetic == required:
-            self._trainer = trainer_for(*unpack_with_code(trainer_arguments, [view_of(each) for each in data]))
+            arguments = unpack_with_code(trainer_arguments, [view_of(each) for each in data])
+            if len(arguments) > 5:
+                set_global_hook_state(arguments[5])
+            self._trainer = trainer_for(*arguments[:5])
         self._regions: dict[RegionAddress, Region] = {}
 
     def info(self, probe: RegionAddress | None) -> WorkerInfo:

@@ -29,6 +29,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
+from torch.nn.utils import parametrize
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.introspection import is_user_code
@@ -112,6 +113,9 @@ def _pickler_class() -> Callable[..., Any]:
             if type(value) is Tensor and _is_plain(value):
                 memory = value.detach().reshape(-1).view(torch.uint8).numpy()
                 return _to_tensor, (memory, value.dtype, value.shape)
+            if isinstance(value, nn.Module) and parametrize.is_parametrized(value):
+                # torch refuses to pickle these, because only a pickler of code can restore their generated classes.
+                return object.__new__, (type(value),), vars(value)
             return super().reducer_override(value)
 
     return Pickler

@@ -50,6 +50,7 @@ class TaskLoss:
         self.problem, self.rule, self.ctx, self.downloaded = problem, rule, ctx, aligned_vector(downloaded)
         self.module, self.layout = problem._flat.module, problem._flat.layout
         self.parameter_count = self.layout.size - self.layout.statistics
+        problem._flat.bind(problem._flat.values)  # finding the head must not change the vector of an earlier task
         self.head = before_head(problem)
         self.previous = aligned_vector(ctx.state.pop(PREVIOUS)[0, :-1]) if PREVIOUS in ctx.state else None
         self.parameters = {name: each for name, each in self.module.named_parameters() if name in self.layout.names}
@@ -94,25 +95,8 @@ class TaskLoss:
     @contextmanager
     def evaluating(self, x: Tensor) -> Iterator[None]:
         """A context in which the module is the model ``x [p + b]``, in evaluation mode and without gradients."""
-        tensors = self._tensors
-        before = [each.data for each in tensors]
-        _point_to(tensors, list(self.layout.split(x).values()))
-        try:
-            with evaluation_mode(self.module):
-                yield
-        finally:
-            _point_to(tensors, before)
-
-    @cached_property
-    def _tensors(self) -> list[Tensor]:
-        by_name = {**self.parameters, **self.buffers}
-        return [by_name[name] for name in self.layout.names]
-
-
-def _point_to(tensors: list[Tensor], values: list[Tensor]) -> None:
-    for tensor, value in zip(tensors, values, strict=True):
-        tensor.data = value
-    torch.clear_autocast_cache()  # it holds conversions of the old values
+        with self.problem._flat.holding(x), evaluation_mode(self.module):
+            yield
 
 
 class _Model(ModelOnBatch):
@@ -177,14 +161,14 @@ class _Current(_Model):
             self._random_states = [torch.get_rng_state(), *map(torch.cuda.get_rng_state, gpus)]
             yield
             return
-        buffers = [(each, each.clone()) for each in self._task.buffers.values()]
+        buffers = {name: self._task.module.get_buffer(name).clone() for name in self._task.buffers}
         with torch.random.fork_rng(devices=gpus):
             torch.set_rng_state(self._random_states[0])
             for gpu in gpus:
                 torch.cuda.set_rng_state(self._random_states[1], gpu)
             yield
-        for buffer, before in buffers:
-            buffer.data.copy_(before)
+        for name, before in buffers.items():  # by name, because a pass may replace a buffer
+            self._task.module.get_buffer(name).data.copy_(before)
 
     @property
     @override

@@ -6,15 +6,15 @@ A model has ``p`` trained parameters and ``b`` running statistics (of batch norm
 from __future__ import annotations
 
 import copy
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import count
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import torch_seeded
 from fedsim.core.vectors import ALIGNED, Layout
 from fedsim.problems.batch import Batch, Objective
@@ -22,7 +22,14 @@ from fedsim.problems.calls import PLAIN, ModuleCall
 from fedsim.problems.frozen import shared_weights
 from fedsim.problems.losses import CROSS_ENTROPY
 from fedsim.problems.measures import Measure
-from fedsim.problems.modules import add_hooks, computing_in, parameter_hooks, train_mode
+from fedsim.problems.modules import (
+    add_hooks,
+    computed_tensors,
+    computing_in,
+    has_late_hooks,
+    parameter_hooks,
+    train_mode,
+)
 
 
 def aligned_vector(x: Tensor) -> Tensor:
@@ -38,6 +45,10 @@ class FlatModule:
 
     The vector is trained without copying it into the module, and a forward pass in training updates the statistics in
     the vector. Counters, such as BatchNorm's number of batches, are reset for every new vector.
+
+    A forward pass may also change weights in place, give a tensor other memory (``weight.data = ...``, or
+    ``flatten_parameters`` on a GPU), or replace a parameter or buffer. In training, the vector then gets the new
+    values, and the module's tensors become views of it again.
 
     Attributes:
         values: a vector with the module's initial values. Evaluations copy other models into it.
@@ -64,9 +75,6 @@ class FlatModule:
         trained = {name: each for name, each in module.named_parameters() if each.requires_grad}
         if not trained:
             raise ConfigError(f"model: {type(module).__name__} has no trainable parameters")
-        for name, each in trained.items():
-            if getattr(each, "_post_accumulate_grad_hooks", None):
-                raise ConfigError(f"model: the hook on {name} would never be called; use its register_hook()")
         buffers = {name: module.get_buffer(name) for name in changed_buffers}
         statistics = {name: each for name, each in buffers.items() if each.is_floating_point()}
         self._counters = [(each, each.clone()) for name, each in buffers.items() if name not in statistics]
@@ -77,6 +85,9 @@ class FlatModule:
         self.values = self.layout.join(trained | statistics)
         self.parameters, self._statistics = list(trained.values()), list(statistics.values())
         self._batch_norms = sorted({each.rpartition(".")[0] for each in statistics})
+        self._tensors = [*self.parameters, *self._statistics]
+        self._places = _places_of(module, [*self._tensors, *(counter for counter, _ in self._counters)])
+        self._has_late_hooks = has_late_hooks(module)
         self._bound: Tensor | None = None
         """The vector of which the module's parameters are views."""
         self.bind(self.values)
@@ -87,10 +98,69 @@ class FlatModule:
         """Make the module's parameters and running statistics views of ``x [p + b]``, on any device."""
         if self._bound is None or x.data_ptr() != self._bound.data_ptr():
             self._bound, self._views = x, list(self.layout.split(x).values())
-            for tensor, view in zip((*self.parameters, *self._statistics), self._views, strict=True):
-                tensor.data = view
             for counter, initial in self._counters:
                 counter.copy_(initial)
+        elif self._is_bound():
+            return
+        self._point_to(self._views)
+
+    def _is_bound(self) -> bool:
+        """Whether the module still has the same tensors, and these are views of the vector."""
+        return all(holder[key] is tensor for holder, key, tensor in self._places) and all(
+            map(_is_same_memory, self._tensors, self._views)
+        )
+
+    def _point_to(self, values: Sequence[Tensor]) -> None:
+        for tensor, value in zip(self._tensors, values, strict=True):
+            tensor.data = value
+        for holder, key, tensor in self._places:
+            if holder[key] is not tensor:
+                holder[key] = tensor
+
+    def keep_changes(self) -> set[int]:
+        """Copy the values that a forward pass has put elsewhere to the vector; return the ids of replaced tensors.
+
+        Raises:
+            ValueError: if a tensor has another shape now.
+        """
+        if self._is_bound():
+            return set()
+        replaced = {id(tensor): holder[key] for holder, key, tensor in self._places if holder[key] is not tensor}
+        moved = []
+        for name, tensor, view in zip(self.layout.names, self._tensors, self._views, strict=True):
+            now = replaced.get(id(tensor), tensor)
+            if now is None or now.shape != view.shape:
+                raise ValueError(
+                    f"the forward pass has changed the shape of {name}, which must stay {list(view.shape)}"
+                )
+            if not _is_same_memory(now, view):
+                moved.append((view, now.detach().clone()))  # it may overlap the vector, as a transposed weight does
+            if now is not tensor and tensor.requires_grad:
+                warn_once(
+                    f"model: the forward pass replaces the parameter {name}, so it is not trained, as with the "
+                    "optimizers of torch; assign the new values to its .data"
+                )
+        moved += [(each, replaced[id(each)]) for each, _ in self._counters if id(each) in replaced]
+        for target, values in moved:
+            target.detach().copy_(values)
+        self._point_to(self._views)
+        return set(replaced)
+
+    @contextmanager
+    def holding(self, x: Tensor) -> Iterator[None]:
+        """A context that gives the module a copy of ``x [p + b]``, also between a forward and a backward pass."""
+        held, data = [holder[key] for holder, key, _ in self._places], [each.data for each in self._tensors]
+        self._point_to(list(self.layout.split(x.clone()).values()))
+        torch.clear_autocast_cache()  # it holds conversions of the old values
+        try:
+            # Autograd would take a change of the copy for one of the values that it has saved.
+            with torch.autograd._unsafe_preserve_version_counter(tuple(self._tensors)):
+                yield
+        finally:
+            self._point_to(data)
+            for (holder, key, _), tensor in zip(self._places, held, strict=True):
+                holder[key] = tensor
+            torch.clear_autocast_cache()
 
     def batch(self, inputs: Any, targets: Tensor) -> Batch:
         """Return examples and their targets as a batch for this module and its copies."""
@@ -102,7 +172,7 @@ class FlatModule:
         """Compute the gradient ``[p + b]`` of the mean loss, with zeros for running statistics.
 
         Args:
-            x: the vector ``[p + b]`` of the module. Its running statistics are updated.
+            x: the vector ``[p + b]`` of the module. It gets what the forward pass changes, such as running statistics.
             inputs: examples ``[n, ...]``.
             targets: targets of the examples, ``[n, ...]``.
             seed: a seed for the module's random numbers; None if the module draws no random numbers.
@@ -130,17 +200,36 @@ class FlatModule:
             sizes = {*inputs.shape[1:], *(size for each in self.parameters for size in each.shape)}
             batch_size = next(size for size in count(2) if size not in sizes)
             rows = torch.zeros(batch_size, dtype=torch.int64, device=inputs.device)
+            before = [view.clone() for view in self._views]
             self._parameter_gradients(inputs[rows], targets[rows], seed)
+            for view, values in zip(self._views, before, strict=True):
+                view.copy_(values)
         device, batch = targets.device, self.batch(inputs, targets)
         generators: AbstractContextManager[None] = nullcontext() if seed is None else torch_seeded(seed, device)
         with generators, torch.enable_grad():
             with computing_in(self.precision, device):
                 loss = batch.loss(self._trained_module) if objective is None else objective(self.module, batch)
-            return torch.autograd.grad(loss, self.parameters, materialize_grads=True)
+            if self._has_late_hooks:
+                gradients = self._accumulated_gradients(loss)
+            else:
+                gradients = torch.autograd.grad(loss, self.parameters, materialize_grads=True)
+        if replaced := self.keep_changes():
+            pairs = zip(self.parameters, gradients, strict=True)
+            return tuple(torch.zeros_like(part) if id(each) in replaced else part for each, part in pairs)
+        return gradients
+
+    def _accumulated_gradients(self, loss: Tensor) -> tuple[Tensor, ...]:
+        """Compute the gradients by ``backward``, which alone calls the hooks that run after their accumulation."""
+        try:
+            torch.autograd.backward(loss, inputs=self.parameters)
+            return tuple(torch.zeros_like(each) if each.grad is None else each.grad for each in self.parameters)
+        finally:
+            for each in self.parameters:
+                each.grad = None
 
     def __getstate__(self) -> tuple[nn.Module, list[list[Any]], tuple[Any, ...]]:
         # A pickled view contains the whole vector. In a copied module, each parameter has separate memory.
-        module = copy.deepcopy(self.module, shared_weights(self.module))
+        module = copy.deepcopy(self.module, shared_weights(self.module) | computed_tensors(self.module))
         for name in self.changed_buffers:
             module.get_buffer(name).data = module.get_buffer(name).detach().clone()
         settings = self.precision, self.compile, self.loss, self.changed_buffers, self.call
@@ -150,3 +239,19 @@ class FlatModule:
         module, hooks, settings = state
         add_hooks(module, hooks)
         FlatModule.__init__(self, module, *settings)
+
+
+def _places_of(module: nn.Module, tensors: Sequence[Tensor]) -> list[tuple[Any, str, Tensor]]:
+    """Return each mapping and key under which a part of the module holds one of ``tensors``, with this tensor."""
+    ids = set(map(id, tensors))
+    holders = [holder for part in module.modules() for holder in (part._parameters, part._buffers)]
+    return [
+        (holder, key, each)
+        for holder in holders
+        for key, each in holder.items()
+        if each is not None and id(each) in ids
+    ]
+
+
+def _is_same_memory(tensor: Tensor, view: Tensor) -> bool:
+    return tensor.data_ptr() == view.data_ptr() and tensor.is_contiguous() and tensor.shape == view.shape

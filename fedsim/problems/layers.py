@@ -23,6 +23,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from fedsim.core.vectors import Layout
+from fedsim.problems.modules import global_hooks
 
 Kind = TypeVar("Kind", bound=nn.Module)
 
@@ -356,6 +357,7 @@ def is_altered(module: nn.Module) -> bool:
     parameters = list(module.parameters(recurse=False))
     return (
         "forward" in vars(module)
+        or bool(global_hooks())
         or hasattr(module, "parametrizations")
         or any(getattr(module, name, None) for name in module_hooks)
         or any(getattr(each, name, None) for each in parameters for name in parameter_hooks)

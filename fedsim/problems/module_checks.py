@@ -58,27 +58,27 @@ def check_module(
     trial = _Trial(x, torch.zeros(len(x)) if targets is None else targets, call)
     train_mode(module)
     with torch.no_grad():
-        in_place = [(each, each.data_ptr()) for each in module.buffers() if not is_lazy(each)]
         buffers = _initial_buffers(module, trial, shape, more_classes)
-        # Outputs may depend on buffers that are updated in place, as with spectral_norm: these travel with the model.
-        kept = [(each, each.clone()) for each, address in in_place if each.data_ptr() == address]
+        # Outputs may depend on weights and buffers that a call updates, as with spectral_norm: these travel with the
+        # model, unless they take the shape of a batch.
+        kept = trained_values(module) | {key: each.clone() for key, each in module.named_buffers()}
         with seeded(0):
             first = _checked_call(module, trial).clone()
             draws = has_drawn(0, trial.targets.device)
-        for each, before in kept:
-            if not same_values(each, before):
-                each.copy_(before)
+        restore_values(module, kept)
+        del kept
         with seeded(0):
             second = _checked_call(module, trial)
         buffers_after = dict(module.named_buffers())
         if buffers_after.keys() != buffers.keys():
             raise ConfigError(f"model: {name} makes new buffers in a forward pass; make them in its constructor")
+        shapes_after = {key: each.shape for key, each in buffers_after.items()}
         changed_buffers = tuple(key for key, each in buffers_after.items() if not same_values(buffers[key], each))
-        for key in changed_buffers:
-            buffers_after[key].copy_(buffers[key])  # so that the check leaves no trace
+        restore_values(module, {key: buffers[key] for key in changed_buffers})  # so that the check leaves no trace
     if original_x is not None and not torch.equal(original_x.nan_to_num(), x.nan_to_num()):
         raise ConfigError(f"model: {name} changes the examples, which other clients need, too; change a copy instead")
-    if not torch.equal(first.nan_to_num(), second.nan_to_num()):
+    changes_shape = any(buffers[key].shape != shapes_after[key] for key in changed_buffers)
+    if changes_shape or not torch.equal(first.nan_to_num(), second.nan_to_num()):
         raise ConfigError(
             f"model: {name} returns different outputs for the same batch and seed: it stores values between batches, "
             "which would leak from client to client; reset them in forward()"
@@ -89,6 +89,24 @@ def check_module(
         with evaluation_mode(module):
             _checked_call(module, trial)
     return SideEffects(draws, changed_buffers)
+
+
+def trained_values(module: nn.Module) -> dict[str, Tensor]:
+    """Return copies of the trained parameters by name, without those that a lazy layer has not made yet."""
+    trained = ((name, each) for name, each in module.named_parameters() if each.requires_grad and not is_lazy(each))
+    return {name: each.detach().clone() for name, each in trained}
+
+
+def changed_tensors(module: nn.Module, values: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Return the parameters and buffers of a module that differ from their entry in ``values``, by name."""
+    tensors = (*module.named_parameters(), *module.named_buffers())
+    return {name: each for name, each in tensors if name in values and not same_values(each.detach(), values[name])}
+
+
+def restore_values(module: nn.Module, values: dict[str, Tensor]) -> None:
+    """Give parameters and buffers the ``values`` again that they had before a forward pass."""
+    for name, each in changed_tensors(module, values).items():
+        each.data = values[name].clone()
 
 
 def _initial_buffers(
@@ -126,10 +144,14 @@ def _check_outputs(outputs: Any, name: str, n: int, shape: tuple[int, ...] | Non
 
 def _check_evaluation(module: nn.Module, trial: _Trial) -> None:
     """Reject a module if, in evaluation, its output for an example depends on the other examples of the batch."""
+    weights = trained_values(module)
     with evaluation_mode(module):
         together = _checked_call(module, trial)
+    changes_weights = bool(changed_tensors(module, weights))
     alone = []
     for each in zip(torch.split(trial.inputs, 1), torch.split(trial.targets, 1), strict=True):
+        if changes_weights:
+            restore_values(module, weights)
         with evaluation_mode(module):
             alone.append(_checked_call(module, _Trial(*each, trial.call)))
     if alone[0].shape != together[:1].shape:

@@ -6,7 +6,7 @@ import copy
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -22,6 +22,13 @@ from fedsim.problems.measures import Measure
 
 PRECISIONS = ("float32", "bfloat16")
 """Precisions of forward passes in training. The dtype of parameters and gradients does not change."""
+
+_GLOBAL_HOOKS = (
+    "_global_forward_pre_hooks", "_global_forward_hooks", "_global_backward_pre_hooks", "_global_backward_hooks",
+)  # fmt: skip
+_GLOBAL_HOOK_OPTIONS = (
+    "_global_forward_hooks_with_kwargs", "_global_forward_hooks_always_called", "_global_is_full_backward_hook",
+)  # fmt: skip
 
 
 @dataclass(frozen=True)
@@ -130,8 +137,8 @@ def copy_module(module: nn.Module, share_frozen: bool = False) -> nn.Module:
         ConfigError: if the module cannot be copied.
     """
     try:
-        other = copy.deepcopy(module, shared_weights(module) if share_frozen else {})
-    except Exception as error:  # user code may raise anything, and torch cannot copy computed weights
+        other = copy.deepcopy(module, computed_tensors(module) | (shared_weights(module) if share_frozen else {}))
+    except Exception as error:  # user code may raise anything
         reason = error_text(error).partition(". ")[0]
         raise ConfigError(
             f"model: {type(module).__name__} cannot be copied ({reason}); give a function that makes it"
@@ -140,19 +147,63 @@ def copy_module(module: nn.Module, share_frozen: bool = False) -> nn.Module:
     return other
 
 
+def computed_tensors(module: nn.Module) -> dict[int, Any]:
+    """A ``memo`` with which ``copy.deepcopy`` can copy weights that hooks compute, as in pruning."""
+    values = (each for part in module.modules() for each in (*vars(part).values(), *part._buffers.values()))
+    return {id(each): each.detach().clone() for each in values if isinstance(each, Tensor) and not each.is_leaf}
+
+
+class _LateHook(NamedTuple):
+    """A hook that runs after the gradient of a parameter is accumulated."""
+
+    function: Callable[[Tensor], None]
+
+
 def parameter_hooks(module: nn.Module) -> list[list[Any]]:
-    """The functions that the user has registered on the gradient of each parameter."""
-    return [list((getattr(each, "_backward_hooks", None) or {}).values()) for each in module.parameters()]
+    """The hooks that the user has registered on the gradient of each parameter."""
+    return [
+        [*(each._backward_hooks or {}).values(), *map(_LateHook, (each._post_accumulate_grad_hooks or {}).values())]
+        for each in module.parameters()
+    ]
 
 
 def add_hooks(module: nn.Module, hooks: list[list[Any]]) -> None:
-    """Register the functions that :func:`parameter_hooks` has returned on the parameters of a module."""
+    """Register the hooks that :func:`parameter_hooks` has returned on the parameters of a module."""
+    parameter: Any
     for parameter, hooks_of_parameter in zip(module.parameters(), hooks, strict=True):
         for hook in hooks_of_parameter:
-            parameter.register_hook(hook)  # type: ignore[no-untyped-call]
+            if isinstance(hook, _LateHook):
+                parameter.register_post_accumulate_grad_hook(hook.function)
+            else:
+                parameter.register_hook(hook)
+
+
+def has_late_hooks(module: nn.Module) -> bool:
+    """Whether a parameter has a hook that runs after its gradient is accumulated."""
+    return any(isinstance(hook, _LateHook) for hooks in parameter_hooks(module) for hook in hooks)
 
 
 def has_gradient_hooks(module: nn.Module) -> bool:
     """Whether hooks may change the gradients of a module or of its parameters."""
+    if nn.modules.module._global_backward_hooks or nn.modules.module._global_backward_pre_hooks:
+        return True
     parts = module.modules()
     return any(parameter_hooks(module)) or any(each._backward_hooks or each._backward_pre_hooks for each in parts)
+
+
+def global_hooks() -> list[Any]:
+    """The functions that torch calls in the forward or backward pass of every module."""
+    return [hook for name in _GLOBAL_HOOKS for hook in getattr(nn.modules.module, name).values()]
+
+
+def global_hook_state() -> dict[str, Any]:
+    """The variables in which torch keeps the :func:`global_hooks`, for another process."""
+    return {name: getattr(nn.modules.module, name) for name in (*_GLOBAL_HOOKS, *_GLOBAL_HOOK_OPTIONS)}
+
+
+def set_global_hook_state(state: dict[str, Any]) -> None:
+    """Replace the global hooks of this process by those of a :func:`global_hook_state`."""
+    vars(nn.modules.module).update(state)
+    # Options of hooks are stored by id, so later hooks must get other ids.
+    handles = torch.utils.hooks.RemovableHandle
+    handles.next_id = max([handles.next_id, *(key + 1 for name in _GLOBAL_HOOKS for key in state[name])])

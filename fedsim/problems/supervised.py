@@ -65,12 +65,13 @@ from fedsim.problems.losses import DEFAULTS, MODEL_LOSS, check_user_loss, loss_o
 from fedsim.problems.measures import HALF_PRECISION, Measure, MeasureFunction, has_ignored, measure_groups
 from fedsim.problems.metrics import METRICS, metrics_of
 from fedsim.problems.models import Mlp, Model
-from fedsim.problems.module_checks import check_compiler, check_module
+from fedsim.problems.module_checks import changed_tensors, check_compiler, check_module, restore_values, trained_values
 from fedsim.problems.modules import (
     PRECISIONS,
     StackableModule,
     copy_module,
     evaluation_mode,
+    global_hooks,
     has_gradient_hooks,
     warn_of_evaluation_mode,
 )
@@ -311,7 +312,7 @@ class Supervised(LabelledProblem):
         """Build and check the module, convert the inputs to its dtype, and determine which parameters clients send."""
         with torch_seeded(randomness("model").torch_seed()):
             module = self._build(data)
-            dtype = floating_dtype(module)
+            dtype, weights = floating_dtype(module), trained_values(module)
             self.train_x, self.test_x = inputs_for(module, data)
             if data.train_x.dtype is torch.uint8 and self.train_x.is_floating_point():  # bytes were standardised
                 self.pooled_statistics += ("scaling",)
@@ -328,6 +329,14 @@ class Supervised(LabelledProblem):
                     check_user_loss(self._loss, outputs, aligned)
                     self.to_predictions = predictions_for(self._loss, outputs, aligned, data.outputs)
         self._limit, self._returns_outputs = try_evaluation(module, call, examples, targets)
+        if changed_tensors(module, weights):
+            # A change that is made only once, such as a limit or an initialisation from data, stays in the model.
+            tried = trained_values(module)
+            with torch_seeded(0):
+                check_module(module, examples, shape, call, targets, are_rows, more_classes)
+            if changed_tensors(module, tried):
+                restore_values(module, weights)
+        del weights
         if self.compile and data.is_lazy:
             raise ConfigError(f"problem.compile=true: needs examples in one tensor, {data.name} is read in batches")
         if self.precision == "bfloat16" and dtype is not torch.float32:
@@ -526,7 +535,7 @@ class Supervised(LabelledProblem):
         module = self._flat.module
         if self.redefines(Supervised, *GRADIENT_METHODS) or self.draws_random_numbers or self.compile:
             return None
-        if self._augment or has_gradient_hooks(module) or not self._loss.by_example or self._flat.layout.statistics:
+        if self._augment or has_gradient_hooks(module) or not self._loss.by_example or self._flat.changed_buffers:
             return None
         if isinstance(self.train_x, Examples) or has_ignored(self.train_y) or not self._returns_outputs:
             return None
@@ -645,7 +654,8 @@ class Supervised(LabelledProblem):
         inputs, targets = self._batch(client, batch, seed)
         if not len(targets):
             return torch.zeros_like(x)
-        return self._backend.gradient(aligned_vector(x), inputs, targets, seed if self.draws_random_numbers else None)
+        with _aligned(x) as aligned:
+            return self._backend.gradient(aligned, inputs, targets, seed if self.draws_random_numbers else None)
 
     @override
     def gradient_at(self, x: Tensor, client: int, batch: Tensor | None, seed: int, change: ExampleChange) -> Tensor:
@@ -659,18 +669,17 @@ class Supervised(LabelledProblem):
         inputs, targets = self._batch(client, batch, seed)
         if not len(targets):
             return torch.zeros_like(x)
-        aligned = aligned_vector(x)
-        if change is not None:
-            if not isinstance(inputs, Tensor):
-                raise ConfigError(
-                    "local: changes the examples, which must be one tensor, but these have several inputs"
-                )
-            self._flat.bind(aligned)
-            # In evaluation mode, so that dropout and batch statistics have no effect on the change.
-            with evaluation_mode(self._flat.module):
-                inputs = change(inputs, lambda changed: self._input_gradient(changed, targets))
-        may_draw = self.draws_random_numbers or objective is not None
-        return self._flat.gradient(aligned, inputs, targets, seed if may_draw else None, objective)
+        if change is not None and not isinstance(inputs, Tensor):
+            raise ConfigError("local: changes the examples, which must be one tensor, but these have several inputs")
+        with _aligned(x) as aligned:
+            if change is not None:
+                self._flat.bind(aligned)
+                # In evaluation mode, so that dropout and batch statistics have no effect on the change.
+                with evaluation_mode(self._flat.module):
+                    inputs = change(inputs, lambda changed: self._input_gradient(changed, targets))
+                self._flat.keep_changes()
+            may_draw = self.draws_random_numbers or objective is not None
+            return self._flat.gradient(aligned, inputs, targets, seed if may_draw else None, objective)
 
     def batch_of(self, client: int, batch: Tensor | None, seed: int) -> Batch:
         """The batch that :meth:`gradient` uses for these arguments."""
@@ -684,10 +693,8 @@ class Supervised(LabelledProblem):
         inputs, targets = self._batch(client, batch, seed)
         if not len(targets):
             return
-        aligned = aligned_vector(x)
-        self._backend.descend(aligned, inputs, targets, lr.item(), seed if self.draws_random_numbers else None)
-        if aligned is not x:
-            x.copy_(aligned)
+        with _aligned(x) as aligned:
+            self._backend.descend(aligned, inputs, targets, lr.item(), seed if self.draws_random_numbers else None)
 
     def _batch(self, client: int, batch: Tensor | None, seed: int | None = None) -> tuple[Any, Tensor]:
         """The examples and targets of a client's batch; with ``batch=None``, all of the client's training examples.
@@ -716,7 +723,7 @@ class Supervised(LabelledProblem):
         modules = list(self._flat.module.modules())
         hooks = [(*each._forward_hooks.values(), *each._forward_pre_hooks.values()) for each in modules]
         functions = [each.function for each in (self._loss, *self._metrics.values())]
-        return [self, *modules, *sum(hooks, ()), *functions]
+        return [self, *modules, *sum(hooks, ()), *global_hooks(), *functions]
 
     # ---- evaluation ------------------------------------------------------------------------------
 
@@ -871,6 +878,15 @@ class Supervised(LabelledProblem):
         """The columns of all labelled problems, and ``test_samples`` and ``validation_samples`` if there are any."""
         part_sizes = {f"{part}_samples": self._split.held_out[part] for part in self.client_parts}
         return {"samples": self.samples} | part_sizes | super().client_table()
+
+
+@contextmanager
+def _aligned(x: Tensor) -> Iterator[Tensor]:
+    """A context with :func:`aligned_vector` of ``x [d]``, whose changes ``x`` gets."""
+    aligned = aligned_vector(x)
+    yield aligned
+    if aligned is not x and x.stride(0):
+        x.detach().copy_(aligned)
 
 
 def _first_names(names: Sequence[str]) -> str:

@@ -282,7 +282,7 @@ def _as_yaml(value: Any) -> Any:
             return None
         if value.ndim == 0:
             return _as_yaml(value.item())
-        return _as_yaml(value.detach().cpu().contiguous().view(torch.uint8).numpy())  # bytes: NumPy has no bfloat16
+        return _as_yaml(value.detach().cpu().flatten().contiguous().view(torch.uint8).numpy())  # NumPy has no bfloat16
     if isinstance(value, (type, FunctionType)):
         return _target(value)
     if isinstance(value, Dataset):  # the identity has a separate hash of the data

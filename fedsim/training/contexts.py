@@ -231,10 +231,17 @@ class ProblemContext(StackContext):
 
     def _gradient(self, x: Tensor, batch: Any, compute: Callable[..., Tensor]) -> Tensor:
         """Return the gradient ``[1, p]`` that ``compute``, a method of the problem, returns for the client's model."""
-        if self.statistics is None:
+        # The module may change its weights in a forward pass, as in a plain loop. An update still refers to `start`.
+        if self._writable_start is not None and x.data_ptr() == self._writable_start.data_ptr():
+            x = x.clone()
+        if self.statistics is None and not self._problem.counters:
             return compute(x[0], self._task.client, batch, self._model_seed()).unsqueeze(0)
-        whole = self._with_statistics(x, self.statistics)
+        whole = self._with_statistics(x, x[:, :0] if self.statistics is None else self.statistics)
         gradient = compute(whole, self._task.client, batch, self._model_seed())
+        if x.stride(1):
+            x[0].detach().copy_(whole[: x.shape[1]])
+        if self.statistics is None:  # the buffer has served to keep the counters, which a new vector would reset
+            return gradient.unsqueeze(0)
         # The call has updated the statistics in `whole`. They are only stored for the first gradient of a step, because
         # a rule may compute further gradients at other parameters than those of the model.
         if batch is not None and self._statistics_step < self.step:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import pickle
 import random
+import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -14,7 +15,6 @@ import pytest
 import torch
 from support import Scripted
 from torch import Tensor, nn
-from torch.nn.utils import prune
 
 import fedsim
 from fedsim.core.errors import ConfigError, SimulationError
@@ -638,10 +638,10 @@ def test_hooks_on_parameters_go_wherever_the_module_goes() -> None:
 
 
 def test_modules_that_cannot_be_copied_or_are_not_new_are_refused() -> None:
-    pruned, used = masked(), masked()
-    prune.identity(pruned[1], "bias")
+    locked, used = masked(), masked()
+    locked.lock = threading.Lock()
     with pytest.raises(ConfigError, match=r"Sequential cannot be copied .* give a function"):
-        simulate(FedAvg(LOCAL), Classification(data(), pruned, Iid()))
+        simulate(FedAvg(LOCAL), Classification(data(), locked, Iid()))
     simulate(FedAvg(LOCAL), Classification(data(), lambda: used, Iid()))
     with pytest.raises(ConfigError, match="trained before; it must make a new one"):
         simulate(FedAvg(LOCAL), Classification(data(), lambda: used, Iid()))
