@@ -111,7 +111,7 @@ def draw_curves(ax: Axes, groups: Groups, x: XAxis, metric: str | None, options:
     means = []
     for index, (label, line) in enumerate(group_lines(groups).items()):
         # Without other groups, a reference is a curve against rounds. Its time and traffic mean nothing.
-        if not is_reference(groups[label][0].config) or (label in curves and x == "round"):
+        if not is_reference(groups[label][0]) or (label in curves and x == "round"):
             points, by_run = _values_between_evaluations(groups[label], x, metric, options)
             line.set_markevery(_marked(points, (index + 0.5) / len(groups), ax.get_xscale()))
         else:

@@ -10,7 +10,7 @@ from matplotlib.lines import Line2D
 from fedsim.plots.names import method_of, shown_label
 from fedsim.plots.style import COLOURS, DASHES, artist_label
 from fedsim.runs.groups import Groups
-from fedsim.runs.reference import REFERENCES, is_reference
+from fedsim.runs.reference import REFERENCES, is_reference, reference_of
 
 METHOD_STYLES = {
     "fedavg": (COLOURS[0], "o"),
@@ -51,7 +51,7 @@ def group_lines(groups: Groups) -> dict[str, Line2D]:
     learning rate, the first one has the method's colour, and the others have other colours.
     """
     methods = {label: method_of(runs[0]) for label, runs in groups.items()}
-    compared = [label for label, runs in groups.items() if not is_reference(runs[0].config)]
+    compared = [label for label, runs in groups.items() if not is_reference(runs[0])]
     styles = [method_style(methods[label]) for label in compared]
     if len({methods[label] for label in compared}) == 1:
         palette = [styles[0], *(each for each in METHOD_STYLES.values() if each[0] != styles[0][0])]
@@ -64,7 +64,7 @@ def group_lines(groups: Groups) -> dict[str, Line2D]:
             colour, marker = style_of[label]
             dashes = DASHES[uses[colour] % len(DASHES)]
         else:
-            (colour, dashes), marker = REFERENCE_STYLES[str(runs[0].setting("strategy._target_"))], "none"
+            (colour, dashes), marker = REFERENCE_STYLES[str(reference_of(runs[0]))], "none"
             dashes = (*dashes, *(1, 1.5) * uses[colour])
         uses[colour] += 1
         lines[label] = Line2D(

@@ -63,4 +63,4 @@ def shown_label(label: str, runs: Sequence[Run]) -> str:
 
 
 def _class_name(run: Run) -> str:
-    return str(run.setting("strategy._target_")).rpartition(".")[2]
+    return str(run.manifest.get("method") or run.setting("strategy._target_")).rpartition(".")[2]

@@ -10,7 +10,9 @@ from fedsim.core.errors import ConfigError
 from fedsim.report.choice import Candidate, Choice, Criterion, choose
 from fedsim.runs import Run
 from fedsim.runs.groups import Groups, configuration_differences
+from fedsim.runs.labels import is_within
 from fedsim.runs.loading import Warn
+from fedsim.runs.settings import command_line_key
 
 
 def keep_best(
@@ -30,7 +32,7 @@ def keep_best(
     differences = configuration_differences(groups)
     tuned: set[str] = set()
     for key in keys:
-        found = {name for name in differences for each in _stored_keys(key) if f"{name}.".startswith(f"{each}.")}
+        found = {name for name in differences if is_within(name, [key, command_line_key(key)])}
         if not found:
             hint = suggest(key, [name.removesuffix("._target_") for name in differences])
             raise ConfigError(f"best={key}: the groups do not differ in this setting, {hint}")
@@ -61,14 +63,9 @@ def keep_best(
     return kept, choices
 
 
-def _stored_keys(key: str) -> list[str]:
-    """Return the keys under which a run may store a setting. Runs from Python have the local rule in a subsection."""
-    return [key, key.replace("local.", "local.train.", 1)]
-
-
 def _value(run: Run, key: str) -> Any:
     """Return the value of a setting, or the name of the choice in a group."""
-    value = next((each for each in map(run.setting, _stored_keys(key)) if each is not None), None)
+    value = run.setting(key)
     if isinstance(value, dict) and "_target_" in value:
         return (run.manifest.get("choices") or {}).get(key, value["_target_"])
     return value

@@ -28,7 +28,9 @@ CRITERIA = ("final", "late", "best", "mean", "time")
 over virtual time, or the time to the target."""
 
 
-def validation_column(metric: str, columns: Collection[str], config: Mapping[str, Any]) -> str:
+def validation_column(
+    metric: str, columns: Collection[str], config: Mapping[str, Any], known_solution: bool = False
+) -> str:
     """Return the column by which a choice for ``metric`` is made, such as ``val_accuracy`` or ``nodes_val_loss``.
 
     Problems with a known solution hold no examples out, so their metric itself is the result.
@@ -37,6 +39,7 @@ def validation_column(metric: str, columns: Collection[str], config: Mapping[str
         metric: name of the metric.
         columns: names of the metrics of a run.
         config: settings of this run.
+        known_solution: True if its problem has one, whatever the class in ``config`` is.
 
     Raises:
         ConfigError: if the metric is only measured on test data.
@@ -46,7 +49,7 @@ def validation_column(metric: str, columns: Collection[str], config: Mapping[str
         if (name := "_".join([*words[:position], "val", *words[position:]])) in columns:
             return name
     is_convex = str((config.get("problem") or {}).get("_target_")).startswith("fedsim.problems.convex")
-    if metric in columns and ("val" in words or words[-1] == "distance" or is_convex):
+    if metric in columns and ("val" in words or words[-1] == "distance" or is_convex or known_solution):
         return metric
     others = [name.removeprefix("val_") for name in columns if name.startswith("val_")]
     remedy = f"take the metric {' or '.join(others)}" if others else "hold some out, as by problem.validation=0.1"
@@ -129,7 +132,8 @@ def criterion_for(
         raise ConfigError("by=time: needs a target, such as 0.7")
     target = choose_target({"": runs}, metric=metric, level=level, better=better, warn=warn)
     columns = {str(name): None for run in runs for name in run.history.columns}
-    return Criterion(validation_column(target.metric, columns, runs[0].config), target.larger_is_better, by, level)
+    column = validation_column(target.metric, columns, runs[0].config, runs[0].manifest.get("known_solution") is True)
+    return Criterion(column, target.larger_is_better, by, level)
 
 
 class Candidate(NamedTuple):
@@ -175,7 +179,7 @@ def choose(label: str, candidates: Sequence[Candidate], criterion: Criterion, wa
         criterion: what the runs are judged by.
         warn: receives a line if the choice is doubtful, for example at the edge of the tried values.
     """
-    if any(is_reference(run.config) for each in candidates for run in each.runs):
+    if any(is_reference(run) for each in candidates for run in each.runs):
         criterion = replace(criterion, by="final")  # only this value of a reference line is shown
 
     def rank(each: Candidate) -> tuple[Any, ...]:

@@ -28,6 +28,7 @@ from fedsim.runs.groups import Groups, Interval, distinctions, over_seeds, witho
 from fedsim.runs.guarantee import Guarantee, guarantee_of
 from fedsim.runs.loading import Warn
 from fedsim.runs.origins import named_groups
+from fedsim.runs.parts import METHOD_PARTS
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats
 
@@ -111,7 +112,7 @@ def choose_target(
     if level is not None:
         return Target(metric, column, check_level(groups, metric, level), is_automatic=False, better=better)
     groups = without_references(groups)  # they need no time to reach a target
-    setting, *other_settings = {run.config.get("target") for run in runs if not is_reference(run.config)} or {None}
+    setting, *other_settings = {run.setting("target") for run in runs if not is_reference(run)} or {None}
     setting_refers_to = "distance" if "distance" in common else main
     if setting is not None and not other_settings and metric.removeprefix("val_") == setting_refers_to:
         return Target(metric, column, check_number("target", setting), is_automatic=False, better=better)
@@ -263,7 +264,7 @@ def _results(run: Run, target: Target) -> dict[str, float]:
     best_row = np.nanargmax(selection) if target.larger_is_better else np.nanargmin(selection)
     results = {"final": float(values[-1]), "best": float(values[best_row])}
     row = first_reaching(run, target)
-    if row is not None and not is_reference(run.config):  # the time and traffic of a reference mean nothing
+    if row is not None and not is_reference(run):  # the time and traffic of a reference mean nothing
         columns = {"time": "time", "rounds": "round", "bytes": "bytes"}
         results |= {name: float(run.column(column)[row]) for name, column in columns.items()}
     return results
@@ -315,18 +316,7 @@ def totals(runs: Sequence[Run]) -> Totals:
 SIMILAR_WORK = 1.1
 """If groups differ by more than this factor in examples per update, there is a warning about unequal local work."""
 
-METHOD_SETTINGS = (
-    "strategy",
-    "local",
-    "optimizer",
-    "schedule",
-    "round",
-    "server",
-    "aggregator",
-    "topology",
-    "selection",
-    "cohort",
-)
+METHOD_SETTINGS = (*METHOD_PARTS, "cohort")
 """Settings and parts that are chosen for each method. All others are conditions, such as the partition."""
 
 
@@ -345,8 +335,7 @@ def unequal_conditions(groups: Groups) -> list[str]:
     if len(weightings) > 1:
         names = ", ".join(weightings)
         lines.append(f"groups differ in weighting ({names}); every method takes strategy.weighting=uniform")
-    # Runs that were started in Python have the settings of the local rule in `local.train`.
-    rules = [run.setting("local.train") or run.setting("local") or {} for run in firsts]
+    rules = [run.setting("local") or {} for run in firsts]
     sizes = {str(rule["batch_size"] or "all examples") for rule in rules if "batch_size" in rule}
     if len(sizes) > 1:
         lines.append(f"groups differ in batch size ({', '.join(sorted(sizes))})")
@@ -372,7 +361,7 @@ def reversed_metrics(run: Run) -> list[str]:
     ends = {str(name): float(run.column(name)[-1]) for name in run.history.columns if run.has_metric(name)}
     # Pairs of a metric and a bound that its last value must reach.
     bounds = [(name, ends[f"{name}_worst"]) for name in ends if f"{name}_worst" in ends]
-    level, name = run.setting("target") or run.setting("stop.target"), f"val_{main_metric(ends)}"
+    level, name = run.setting("target"), f"val_{main_metric(ends)}"
     if run.summary.get("stopped") == "target" and isinstance(level, (int, float)) and name in ends:
         bounds.append((name, level))
     signs = {"larger": 1, "smaller": -1, None: 0}
@@ -426,7 +415,7 @@ def _matching_baselines(groups: Groups, name: str, warn: Warn) -> dict[str, str]
         known = dict.fromkeys([*groups, *strategies])
         raise ConfigError(f"baseline={name}: no such group, {suggest(name, known)}")
     # A reference has its own budget, which is no other condition.
-    matches = {label: baselines[0] for label in groups if len(baselines) == 1 and is_reference(groups[label][0].config)}
+    matches = {label: baselines[0] for label in groups if len(baselines) == 1 and is_reference(groups[label][0])}
     for ignored in (("strategy",), METHOD_SETTINGS):
         conditions = {
             label: frozenset(item for item in values.items() if item[0].partition(".")[0] not in ignored)

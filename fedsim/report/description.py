@@ -6,16 +6,14 @@ from collections.abc import Mapping
 
 from fedsim.plots.names import shown_label
 from fedsim.report.tables import NONE, TextTable
-from fedsim.runs import Run
-from fedsim.runs.compared_settings import settings_of, short_name
+from fedsim.runs import Run, parts
+from fedsim.runs.compared_settings import comparable_settings, short_name
 from fedsim.runs.groups import Groups, distinctions, strategy_name, without_references
 from fedsim.runs.labels import is_within, unused_keys
 from fedsim.runs.limits import LIMITS
+from fedsim.runs.settings import settings_view
 
-PARTS = (
-    "problem", "data", "partition", "model", "local", "optimizer", "schedule", "compute", "network", "availability",
-    "faults", "compression", "privacy", "attack",
-)  # fmt: skip
+PARTS = tuple(name for name in parts.PARTS if name not in parts.METHOD_PARTS or "local" in parts.with_owners(name))
 """The parts that a description names, in its order."""
 
 DEFAULT_CHOICES = ("none", "optimizer", "schedule", "faults", "compression", "privacy", "attack")
@@ -26,12 +24,10 @@ def methods_table(groups: Groups) -> TextTable:
     """Return a table with the method, the seeds, the limits and the own settings of each group."""
     rows = []
     for (label, runs), own in zip(groups.items(), distinctions(groups).values(), strict=True):
-        limits = {key: runs[0].setting(key) or runs[0].setting(f"stop.{key}") for key in LIMITS}
+        limits = {key: runs[0].setting(key) for key in LIMITS}
         budget = ", ".join(f"{key}={str(value).removesuffix('.0')}" for key, value in limits.items() if value)
         endings = dict.fromkeys(str(run.summary.get("stopped", NONE)) if run.finished else "unfinished" for run in runs)
-        settings = [
-            f"{key}={text}" for key, text in own.items() if key.removeprefix("stop.") not in ("strategy", *LIMITS)
-        ]
+        settings = [f"{key}={text}" for key, text in own.items() if key not in ("strategy", *LIMITS)]
         seeds = ", ".join(str(run.seed) for run in runs)
         row = [label, shown_label(strategy_name(runs[0]), runs), seeds, budget, ", ".join(endings), ", ".join(settings)]
         rows.append([text or NONE for text in row])
@@ -52,22 +48,19 @@ def shared_table(groups: Groups) -> TextTable:
 
 def _description(run: Run) -> dict[str, tuple[str, list[str]]]:
     """Return the name and the settings of each part that has an effect."""
-    settings, unused = settings_of(run), unused_keys([run])
-    found = {key: (str(run.config[key]), list[str]()) for key in ("clients", "cohort") if key in run.config}
+    view, settings, unused = settings_view(run.config), comparable_settings([run])[0], unused_keys([run])
+    found = {key: (str(view[key]), list[str]()) for key in ("clients", "cohort") if key in view}
     for part in PARTS:
-        # Runs from Python have a part within its owner.
-        places = (part, f"problem.{part}", f"{part}.train", f"local.train.{part}")
-        key = next((each for each in places if f"{each}._target_" in settings.values), None)
-        section = run.setting(key) if key else None
-        if key is None or not isinstance(section, Mapping):
+        section = view.get(part)
+        if not isinstance(section, Mapping) or f"{part}._target_" not in settings.values:
             continue
-        names = [name for name, value in section.items() if isinstance(value, int | float | str | list)]
         texts = [
-            f"{name}={settings.as_text(f'{key}.{name}') if f'{key}.{name}' in settings.values else section[name]}"
-            for name in names
-            if name != "_target_" and not is_within(f"{key}.{name}", unused)
+            f"{name}={settings.as_text(key) if key in settings.values else value}"
+            for name, value in section.items()
+            if isinstance(value, int | float | str | list) and name != "_target_"
+            if ((key := f"{part}.{name}") in settings.values or key == "data.path") and not is_within(key, unused)
         ]
-        name = short_name(key, settings, run)
+        name = short_name(part, settings, run)
         if name not in DEFAULT_CHOICES or (part == "faults" and section.get("dropout")):
             found[part] = name, texts
     return {part: each for part, each in found.items() if part not in unused}

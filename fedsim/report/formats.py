@@ -130,7 +130,7 @@ def _csv_row(comparison: Comparison, label: str, target: Target, summary: Summar
             "target": target.level,
             "target_judged_on": target.selection_column,
             "target_chosen_from_data": str(target.is_automatic).lower(),
-            "reached": "" if is_reference(comparison.groups[label][0].config) else summary.time.n,
+            "reached": "" if is_reference(comparison.groups[label][0]) else summary.time.n,
         }
     if label in comparison.worst:
         row["final_worst_tenth"] = _raw(comparison.worst[label].mean)

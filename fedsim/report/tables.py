@@ -95,7 +95,7 @@ def _effort_columns(comparison: Comparison) -> list[str]:
 
 def _effort(summary: Summary, runs: Sequence[Run]) -> list[str]:
     """Return time, rounds and traffic until a group reached the target, and how many of its seeds did so."""
-    reached = NONE if is_reference(runs[0].config) else f"{summary.time.n}/{len(runs)}"
+    reached = NONE if is_reference(runs[0]) else f"{summary.time.n}/{len(runs)}"
     return [_seconds(summary.time), _count(summary.rounds), _megabytes(summary.bytes), reached]
 
 
@@ -116,7 +116,7 @@ def _totals_table(comparison: Comparison) -> TextTable:
         for label, total in comparison.totals.items()
     ]
     for row in rows:
-        if is_reference(comparison.groups[row[0]][0].config):  # its time and traffic mean nothing
+        if is_reference(comparison.groups[row[0]][0]):  # its time and traffic mean nothing
             row[1] = row[5] = NONE
     caption = "whole runs, mean ± half-width of the 95 % t-interval over seeds"
     return TextTable(caption, [*columns, "weighting"], rows)

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from fedsim.runs.migrations import OLD_BEHAVIOUR, Stored
 from fedsim.runs.parts import sections
 from fedsim.runs.results import EXECUTION_KEYS
+from fedsim.runs.settings import is_from_python
 from fedsim.runs.stored_names import find_stored, is_fedsim, stored_name
 
 
@@ -85,16 +86,11 @@ def implied_settings(
                 # Constructors store 1 as 1.0, and None as an empty container.
                 is_same = as_yaml(default) == section[name] or (default is None and section[name] in ([], {}))
                 implied[key][name] = section[name] if is_same else as_yaml(default)
-        computed[key] = _computed(target, section, defaults) if _is_from_python(config) else []
+        computed[key] = _computed(target, section, defaults) if is_from_python(config) else []
     return {
         "implied": {key: _as_json(values) for key, values in implied.items() if values},
         "computed": {key: names for key, names in computed.items() if names},
     }
-
-
-def _is_from_python(config: Mapping[str, Any]) -> bool:
-    """Return whether a configuration has the attributes of objects, and not the settings of the command line."""
-    return "stop" in config
 
 
 def _computed(target: Any, section: Mapping[str, Any], defaults: Mapping[str, Any]) -> list[str]:
@@ -172,7 +168,7 @@ class Completer:
 
 def _place(config: Mapping[str, Any], key: str, section: Mapping[str, Any]) -> tuple[bool, str, str]:
     """Return a value that is equal for sections that have the same settings in one release."""
-    return _is_from_python(config), key, str(section.get("_target_"))
+    return is_from_python(config), key, str(section.get("_target_"))
 
 
 def _entry(manifest: Mapping[str, Any], name: str, key: str, kind: type) -> Any:

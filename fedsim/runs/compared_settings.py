@@ -11,9 +11,18 @@ from typing import Any, NamedTuple
 from fedsim.core.checks import parse_scalar
 from fedsim.legacy.stored import with_file_hashes
 from fedsim.runs.added_settings import Completer
-from fedsim.runs.parts import sections
+from fedsim.runs.parts import PARTS, sections
 from fedsim.runs.python_models import WEIGHTS, model_settings
 from fedsim.runs.results import EXECUTION_KEYS, Run, preset_values
+from fedsim.runs.settings import (
+    command_line_key,
+    flat_settings,
+    is_from_python,
+    plain_value,
+    recorded_attributes,
+    settings_view,
+)
+from fedsim.runs.twins import adopt_twins
 
 UNSET = "unset"
 """Text for a setting that a run does not have."""
@@ -22,7 +31,7 @@ DATA_HASH = "data_sha256"
 """Key of the hash of the data in a manifest."""
 
 DATA_PATHS = ("data.path", "problem.data.path")
-"""Keys of the path of the data; the second one is used by runs that were started in Python."""
+"""Keys of the path of the data; the second one is how runs from Python store it."""
 
 RANDOMNESS = "fedsim.core.randomness.Randomness"
 """Stored name of the source of a run's random numbers."""
@@ -68,7 +77,7 @@ class ComparedSettings(NamedTuple):
             for key, text in self.preset.items()
             # A key without a dot is a choice such as server=adam. A run cannot change it: the command line rejects
             # strategy=fedadam server=momentum. A text with ${ refers to another setting.
-            if "." in key and "${" not in text and self.as_text(key) != _text(_plain(parse_scalar(text)))
+            if "." in key and "${" not in text and self.as_text(key) != _text(plain_value(parse_scalar(text)))
         }
 
 
@@ -91,7 +100,52 @@ def comparable_settings(runs: Sequence[Run], all_runs: Iterable[Run] | None = No
         for key, (value, text) in model.items():
             each.values[key], each.texts[key] = value, text
     _remove_copies_of_seed(runs, settings)
+    values = [each.values for each in settings]
+    for index, twin in adopt_twins(runs, values, _remove_computed(runs, values)).items():
+        settings[index] = settings[twin]
     return settings
+
+
+def _remove_computed(runs: Sequence[Run], values: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Remove and return the attributes that fedsim's objects compute from their settings.
+
+    An attribute stays if runs with equal settings differ in it, because then the user has assigned it.
+    """
+    known: dict[tuple[str, Any], set[str]] = defaultdict(set)  # by key and class of a part
+    given: dict[tuple[str, Any], set[str]] = defaultdict(set)
+    for run, own in zip(runs, values, strict=True):
+        recorded = run.manifest.get("computed")
+        for key, names in recorded.items() if isinstance(recorded, Mapping) else ():
+            if (part := command_line_key(str(key))) in PARTS and isinstance(names, list):
+                known[part, str(own.get(f"{part}._target_"))].update(map(str, names))
+        for part, name in _settings_of_parts(() if is_from_python(run.config) else own):
+            given[part, str(own.get(f"{part}._target_"))].add(name)
+
+    def is_computed(key: str, run: Run, own: Mapping[str, Any]) -> bool:
+        part, name, *_ = *key.split("."), ""
+        place = part, str(own.get(f"{part}._target_"))
+        if not (is_from_python(run.config) and place[1].startswith("fedsim.")):
+            return False
+        # Releases before 0.2.0 have not recorded the names, but the command line has all their settings.
+        is_no_setting = "implied" not in run.manifest and place in given and name not in given[place]
+        return name in known.get(place, ()) or is_no_setting or (part, name) == ("strategy", "jobs")
+
+    computed, alike = [], defaultdict(list)
+    for index, (run, own) in enumerate(zip(runs, values, strict=True)):
+        computed.append({key: own.pop(key) for key in [key for key in own if is_computed(key, run, own)]})
+        if is_from_python(run.config):
+            alike[json.dumps(own, sort_keys=True, default=str)].append(index)
+    for indices in alike.values():
+        for key in dict.fromkeys(key for index in indices for key in computed[index]):
+            if len({repr(computed[index].get(key, UNSET)) for index in indices}) > 1:
+                for index in indices:
+                    values[index].update({key: computed[index][key]} if key in computed[index] else {})
+    return computed
+
+
+def _settings_of_parts(keys: Iterable[str]) -> list[tuple[str, str]]:
+    """Return the part and the name of each setting that belongs to a part."""
+    return [(names[0], names[1]) for key in keys if len(names := key.split(".")) > 1]
 
 
 def _kind_of_run(run: Run) -> object:
@@ -117,18 +171,19 @@ def _remove_copies_of_seed(runs: Sequence[Run], settings: Sequence[ComparedSetti
 def settings_of(run: Run, config: Mapping[str, Any] | None = None) -> ComparedSettings:
     """Return the settings of a run, from its manifest and its own or another configuration."""
     manifest = run.manifest
-    values = _flat(
-        {key: value for key, value in (config or run.config).items() if key not in ("seed", *EXECUTION_KEYS)}
-    )
+    view = settings_view(config or run.config)
+    values = flat_settings({key: value for key, value in view.items() if key not in ("seed", *EXECUTION_KEYS)})
+    if is_from_python(run.config):
+        values = (recorded_attributes(manifest) or {}) | values
     # Runs from Python store the seed again in the parts that draw random numbers, such as the noise of privacy.
     for key in [key for key, value in values.items() if value == RANDOMNESS]:
         values.pop(key.removesuffix("_target_") + "seed", None)
     texts = {}
     # If the data depend on the seed, their hashes would separate the runs of a group.
     if DATA_HASH in manifest and not manifest.get("data_depends_on_seed"):
-        paths = [str(path) for key in DATA_PATHS if (path := values.pop(key, None)) is not None]
+        path = values.pop("data.path", None)
         values[DATA_HASH] = str(manifest[DATA_HASH])
-        texts[DATA_HASH] = " ".join([values[DATA_HASH][:8], *(f"({path})" for path in paths)])
+        texts[DATA_HASH] = values[DATA_HASH][:8] + ("" if path is None else f" ({path})")
     trace_hashes = dict(manifest.get("traces") or {})  # by the class name of the device model
     for part in DEVICE_MODELS:
         class_name = str(values.get(f"{part}._target_")).rpartition(".")[2]
@@ -146,22 +201,6 @@ def settings_of(run: Run, config: Mapping[str, Any] | None = None) -> ComparedSe
 
 def _text(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value, default=str)
-
-
-def _flat(mapping: Mapping[Any, Any], prefix: str = "") -> dict[str, Any]:
-    """Return nested mappings as one mapping with dotted keys."""
-    flat: dict[str, Any] = {}
-    for key, value in mapping.items():
-        name = f"{prefix}{key}"
-        flat |= _flat(value, f"{name}.") if isinstance(value, Mapping) and value else {name: _plain(value)}
-    return flat
-
-
-def _plain(value: Any) -> Any:
-    """Return a value with whole floats as integers, because 1.0 and 1 are the same setting."""
-    if isinstance(value, list):
-        return [_plain(each) for each in value]
-    return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
 def short_name(part: str, settings: ComparedSettings, run: Run) -> str:

@@ -33,6 +33,7 @@ from fedsim.runs.loading import Warn, load_all, print_warning, readable
 from fedsim.runs.origins import origin_warnings
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats, Run
+from fedsim.runs.settings import is_from_python
 
 Groups = Mapping[str, Sequence[Run]]
 """The runs of each group, by the label of the group."""
@@ -129,7 +130,7 @@ def group(runs: Iterable[Run], warn: Warn = print_warning) -> dict[str, list[Run
     for run, settings in zip(runs, comparable_settings(runs), strict=True):
         key = json.dumps(settings.values, sort_keys=True, default=str) + ("" if run.finished else str(run.path))
         twins = by_seed[key, str(run.seed)]
-        twin = next((each for each in twins if "stop" not in run.config or _have_equal_results(each, run)), None)
+        twin = next((each for each in twins if _is_repetition(each, run)), None)
         if twin is None:
             by_settings.setdefault((key, len(twins)), (settings, []))[1].append(run)
             twins.append(run)
@@ -137,6 +138,9 @@ def group(runs: Iterable[Run], warn: Warn = print_warning) -> dict[str, list[Run
         remark = f", though they differ in {' and '.join(names)}" if (names := _different_hashes(twin, run)) else ""
         warn(f"same configuration and seed {run.seed} twice: {twin.path} kept, {run.path} left out{remark}")
     members = [each for _, each in by_settings.values()]
+    for each in members:  # the first run names the method, and only the command line has the names of presets
+        if len({str(run.manifest.get("strategy")) for run in each}) > 1:
+            each.sort(key=lambda run: is_from_python(run.config))
     groups = dict(zip(automatic_labels(members, [each for each, _ in by_settings.values()]), members, strict=True))
     if any(number for _, number in by_settings):
         warn(
@@ -145,7 +149,7 @@ def group(runs: Iterable[Run], warn: Warn = print_warning) -> dict[str, list[Run
         )
     for line in origin_warnings(groups):
         warn(line)
-    order = sorted(groups, key=lambda label: (is_reference(groups[label][0].config), sort_key(label)))
+    order = sorted(groups, key=lambda label: (is_reference(groups[label][0]), sort_key(label)))
     return {label: groups[label] for label in order}
 
 
@@ -154,7 +158,10 @@ def _different_hashes(first: Run, second: Run) -> list[str]:
     return [name for name in hashes if first.manifest.get(name) != second.manifest.get(name)]
 
 
-def _have_equal_results(first: Run, second: Run) -> bool:
+def _is_repetition(first: Run, second: Run) -> bool:
+    """Return whether two runs with the same settings and seed are the same. Objects may hide a difference."""
+    if not (is_from_python(first.config) or is_from_python(second.config)):
+        return True
     return not _different_hashes(first, second) and first.history.equals(second.history)
 
 
@@ -184,7 +191,7 @@ def configuration_differences(groups: Groups) -> dict[str, list[str]]:
 
 def without_references(groups: Groups) -> dict[str, Sequence[Run]]:
     """Return the groups other than ``centralized`` and ``local``, or all groups if there are no others."""
-    return {label: runs for label, runs in groups.items() if not is_reference(runs[0].config)} or dict(groups)
+    return {label: runs for label, runs in groups.items() if not is_reference(runs[0])} or dict(groups)
 
 
 def prefer_finished(groups: Groups) -> dict[str, Sequence[Run]]:

@@ -12,6 +12,7 @@ from fedsim.core.errors import ConfigError, one_line
 from fedsim.runs.compared_settings import DATA_HASH, UNSET, ComparedSettings, settings_of, short_name
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Run
+from fedsim.runs.settings import is_from_python
 
 
 def strategy_name(run: Run) -> str:
@@ -67,13 +68,16 @@ def distinguishing_settings(
         if len(set(values)) == 1:
             continue
         circles = [_circles(key, run, own, parts) for run, own in zip(firsts, settings, strict=True)]
+        # A part from Python is named as the command line names its class.
+        chosen = {value: run for value, run in zip(values, firsts, strict=True) if not is_from_python(run.config)}
         values_in = defaultdict(set)
         for value, own_circles in zip(values, circles, strict=True):
             for circle in own_circles:
                 values_in[circle].add(value)
         for index, (run, own) in enumerate(zip(firsts, settings, strict=True)):
             if any(len(values_in[circle]) > 1 for circle in circles[index]) and not is_within(key, unused[index]):
-                texts[index][key] = short_name(key, own, run) if key in parts else own.as_text(key)
+                named = chosen.get(values[index], run) if is_from_python(run.config) and key != "strategy" else run
+                texts[index][key] = short_name(key, own, named) if key in parts else own.as_text(key)
     return texts
 
 
@@ -91,10 +95,12 @@ def _circles(key: str, run: Run, settings: ComparedSettings, parts: Collection[s
         parts: dotted keys of all parts that have a class.
     """
     names = key.split(".")
+    if is_from_python(run.config) and names[0] in parts and f"{names[0]}._target_" not in settings.values:
+        return []  # a run from Python lacks the parts that it has no use for
     owners = [".".join(names[:depth]) for depth in range(1, len(names))]  # "a" and "a.b" for the key "a.b.c"
     if key == DATA_HASH:  # it replaces a path, which is a setting of one of these parts
-        owners = ["problem", "data", "problem.data"]
-    if key != "strategy" and is_reference(run.config):
+        owners = ["problem", "data"]
+    if key != "strategy" and is_reference(run):
         owners.append("strategy")
     kinds = repr([settings.kind(owner) for owner in owners if owner in parts])
     with_same_preset = (kinds, settings.as_json("strategy.name"))
@@ -110,9 +116,7 @@ def unused_keys(runs: Sequence[Run]) -> set[str]:
     """Return the keys of the settings and parts that have no effect in a group."""
     for run in runs:
         if isinstance(recorded := run.manifest.get("unused"), list):
-            keys = set(map(str, recorded))
-            # Runs from Python have a part within its owner.
-            return keys | {key.replace("local.", "local.train.") for key in keys} | {f"strategy.{key}" for key in keys}
+            return set(map(str, recorded))
     # Earlier releases have not recorded them. Their tables show at least whether there were peers.
     run = runs[0]
     has_links = "links" in run.in_memory or (run.path is not None and (run.path / "links.parquet").exists())

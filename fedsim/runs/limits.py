@@ -10,7 +10,8 @@ from typing import Any
 from fedsim.core.errors import ConfigError
 from fedsim.core.shell import override
 from fedsim.runs.loading import IDENTITY_FILE, is_complete, load, load_unfinished
-from fedsim.runs.results import Run, find_setting, read_mapping
+from fedsim.runs.results import Run, read_mapping
+from fedsim.runs.settings import command_line_key, find_setting, settings_view
 
 DEFAULT_ROUNDS = 100
 """The default of the setting ``rounds``."""
@@ -45,7 +46,7 @@ def cut_short(config: Mapping[str, Any], choices: Any, stopped: Any) -> str | No
 
 def is_limit(key: str) -> bool:
     """Return whether a dotted key may change in a continued run: a limit, or the length of a schedule of rates."""
-    return key.removeprefix("stop.") in LIMITS or f".{key}".endswith(".schedule.rounds")
+    return command_line_key(key) in LIMITS or f".{key}".endswith(".schedule.rounds")
 
 
 def has_final_state(run: Run) -> bool:
@@ -80,7 +81,7 @@ def check_new_limits(run: Run, config: Mapping[str, Any]) -> None:
     Raises:
         ConfigError: naming the setting.
     """
-    old, new = (each.get("stop", each) for each in (run.config, config))
+    old, new = settings_view(run.config), settings_view(config)
     epsilon = find_setting(config, "privacy.epsilon")
     if epsilon is not None and old.get("rounds") != new.get("rounds"):
         raise ConfigError(

@@ -25,31 +25,47 @@ class PartPlace(NamedTuple):
     """The part, or ``system`` or ``channel``, that has this one as an attribute; None for an attribute of the run."""
     saved: bool = True
     """Whether checkpoints may contain objects of this part."""
+    base: str | None = None
+    """The class of its objects, as a path below ``fedsim``; None if the owner checks the class."""
 
 
 PARTS = {
-    "problem": PartPlace(saved=False),
+    "problem": PartPlace(saved=False, base="problems.Problem"),
     "data": PartPlace("problem", saved=False),
     "partition": PartPlace("problem", saved=False),
     "model": PartPlace("problem", saved=False),
-    "local": PartPlace("strategy"),
-    "optimizer": PartPlace("local"),
-    "schedule": PartPlace("local"),
-    "round": PartPlace("strategy"),
-    "server": PartPlace("strategy"),
-    "aggregator": PartPlace("strategy"),
-    "topology": PartPlace("strategy"),
-    "strategy": PartPlace(),
-    "selection": PartPlace(),
-    "compute": PartPlace("system", saved=False),
-    "network": PartPlace("system", saved=False),
-    "availability": PartPlace("system"),
-    "faults": PartPlace("system", saved=False),
-    "compression": PartPlace("channel"),
-    "attack": PartPlace("channel"),
-    "privacy": PartPlace("channel"),
+    "local": PartPlace("strategy", base="client.LocalSGD"),
+    "optimizer": PartPlace("local", base="optimizers.Optimizer"),
+    "schedule": PartPlace("local", base="optimizers.Schedule"),
+    "round": PartPlace("strategy", base="strategy.Round"),
+    "server": PartPlace("strategy", base="aggregation.PlainStep"),
+    "aggregator": PartPlace("strategy", base="aggregation.Mean"),
+    "topology": PartPlace("strategy", base="topology.Topology"),
+    "strategy": PartPlace(base="strategy.Strategy"),
+    "selection": PartPlace(base="simulation.selection.Selection"),
+    "compute": PartPlace("system", saved=False, base="devices.Compute"),
+    "network": PartPlace("system", saved=False, base="devices.Network"),
+    "availability": PartPlace("system", base="devices.Availability"),
+    "faults": PartPlace("system", saved=False, base="devices.Faults"),
+    "compression": PartPlace("channel", base="communication.compression.Compression"),
+    "attack": PartPlace("channel", base="communication.attacks.Attack"),
+    "privacy": PartPlace("channel", base="communication.privacy.Privacy"),
 }
 """All parts, by the name of their configuration group."""
+
+
+def owned_by(owner: str) -> tuple[str, ...]:
+    """Return the parts that are attributes of a part, of ``system`` or of ``channel``."""
+    return tuple(name for name, place in PARTS.items() if place.owner == owner)
+
+
+def with_owners(name: str | None) -> tuple[str, ...]:
+    """Return a part and those that contain it, such as ``optimizer, local, strategy``."""
+    return () if name is None else (name, *with_owners(PARTS.get(name, PartPlace()).owner))
+
+
+METHOD_PARTS = tuple(name for name in PARTS if with_owners(name)[-1] in ("strategy", "selection"))
+"""The parts that are chosen for each method. The others are the conditions of a comparison."""
 
 IMPORTED_SETTINGS = {"fedsim.data.partitions.FlwrDatasets": "partitioner"}
 """Settings other than ``_target_`` that are imported if they have a dot, by the class of their section."""

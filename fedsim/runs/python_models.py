@@ -11,17 +11,18 @@ from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
-from fedsim.runs.results import Run, find_setting
+from fedsim.runs.results import Run
+from fedsim.runs.settings import is_from_python, settings_view
 
 LAYERS = "layers_sha256"
 """Key of a manifest: the hash of the layers of a module. Earlier releases lack it."""
 
-WEIGHTS, PARAMETERS = "problem.model.weights", "problem.model.parameters"
+WEIGHTS, PARAMETERS = "model.weights", "model.parameters"
 
 
 def has_own_module(config: Mapping[str, Any]) -> bool:
     """Return whether a run from Python got its model as a module, or as a function that returns one."""
-    model = find_setting(config, "problem.model")
+    model = settings_view(config).get("model") if is_from_python(config) else None
     if not isinstance(model, Mapping) or str(model.get("_target_")).startswith("fedsim."):
         return False
     return model.keys() - {"weights"} == {"_target_"}
@@ -42,7 +43,7 @@ def model_settings(runs: Sequence[Run], all_runs: Iterable[Run]) -> list[dict[st
         if has_own_module(run.config):
             seeds[_weights(run)].add(str(run.seed))
     shapes = {run: _shapes(run) for run in runs if has_own_module(run.config)}
-    kinds = {run: (str(run.setting("problem.model._target_")), _hash(each)) for run, each in shapes.items()}
+    kinds = {run: (str(run.setting("model._target_")), _hash(each)) for run, each in shapes.items()}
     for run, kind in kinds.items():
         if LAYERS in run.manifest:
             layers[kind].add(str(run.manifest[LAYERS]))

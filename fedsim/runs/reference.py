@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from fedsim.core.errors import warn_once
+from fedsim.runs.results import Run, find_setting
 
 if TYPE_CHECKING:
     from fedsim.problems import Problem
@@ -14,10 +15,20 @@ if TYPE_CHECKING:
 REFERENCES = ("fedsim.strategies.centralized.Centralized", "fedsim.strategies.local.Local")
 
 
-def is_reference(config: Mapping[str, Any]) -> bool:
-    """Return whether a run's configuration is that of a reference, whose virtual time and traffic mean nothing."""
-    strategy = config.get("strategy")
-    return isinstance(strategy, Mapping) and strategy.get("_target_") in REFERENCES
+def reference_of(run: Run | Mapping[str, Any]) -> str | None:
+    """Return the entry of ``REFERENCES`` that a run, or a configuration, is like; None if it is no reference.
+
+    Manifests record this since 0.3.0. For other runs the class of the strategy decides.
+    """
+    if isinstance(run, Run) and "reference" in run.manifest:
+        return dict(zip(("pooled", "separate"), REFERENCES, strict=True)).get(str(run.manifest["reference"]))
+    kind = find_setting(run.config if isinstance(run, Run) else run, "strategy._target_")
+    return kind if kind in REFERENCES else None
+
+
+def is_reference(config: Run | Mapping[str, Any]) -> bool:
+    """Return whether a run, or a configuration, is that of a reference, whose virtual time and traffic mean nothing."""
+    return reference_of(config) is not None
 
 
 def prepare_training(sim: Simulation) -> Problem:

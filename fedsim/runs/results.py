@@ -16,6 +16,8 @@ from fedsim.core.errors import FedsimError, error_text
 from fedsim.core.files import read_json, shown
 from fedsim.core.log import LINK_COLUMNS, METRIC_COLUMNS, read_table
 from fedsim.runs.guarantee import Guarantee, guarantee_of
+from fedsim.runs.settings import find_setting as find_setting
+from fedsim.runs.settings import is_from_python, settings_view
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -62,8 +64,21 @@ class Run:
         return str(self.manifest.get("clock", "virtual"))
 
     def setting(self, key: str) -> Any:
-        """Return the value of a setting, see :func:`find_setting`."""
-        return find_setting(self.config, key)
+        """Return the value of a setting, such as ``local.lr`` or ``rounds``; None if there is no value.
+
+        The keys of the command line work for every run, and so do the keys in its ``config``.
+        """
+        stored = find_setting(self.config, key)
+        if not is_from_python(self.config):
+            return stored
+        value = find_setting(self._settings, key)
+        if isinstance(stored, Mapping) and isinstance(value, Mapping):
+            return {**value, **stored}
+        return value if stored is None else stored
+
+    @cached_property
+    def _settings(self) -> dict[str, Any]:
+        return settings_view(self.config)
 
     @cached_property
     def summary(self) -> Mapping[str, Any]:
@@ -239,14 +254,6 @@ class Run:
         table = self.in_memory[name] if name in self.in_memory else read_table(self._file(f"{name}.parquet"))
         frame: pd.DataFrame = table.to_pandas()
         return frame
-
-
-def find_setting(config: Mapping[str, Any], key: str) -> Any:
-    """Return the value of a dotted key such as ``strategy.weighting`` in a configuration; None if there is no value."""
-    value: Any = config
-    for part in key.split("."):
-        value = value.get(part) if isinstance(value, Mapping) else None
-    return value
 
 
 def preset_values(choices: Any) -> dict[str, str]:

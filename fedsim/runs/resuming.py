@@ -12,6 +12,7 @@ from fedsim.runs.limits import check_new_limits, is_limit, load_continuable
 from fedsim.runs.parts import sections
 from fedsim.runs.recorder import CONTINUED, STARTED_IN
 from fedsim.runs.results import Run
+from fedsim.runs.settings import settings_view
 
 
 def check_resumable(
@@ -81,13 +82,14 @@ def _changes(stopped: Run, identity: Mapping[str, Any], allow_changes: bool) -> 
 
 def _warn_of_planned_length(old: Mapping[str, Any], new: Mapping[str, Any]) -> None:
     """Warn of settings that had the value of ``rounds``. With them, a continued run differs from one long run."""
-    before, now = (each.get("stop", each).get("rounds") for each in (old, new))
+    old, new = settings_view(old), settings_view(new)
+    before, now = old.get("rounds"), new.get("rounds")
     if before in (None, now):
         return
     present = dict(sections(new))
     for key, section in sections(old):
         for name in ("rounds", "merge_from"):
-            if key not in ("", "stop") and section.get(name) == before:
+            if key and not key.startswith("strategy.jobs.") and section.get(name) == before:
                 warn_once(
                     f"{key}.{name}={present.get(key, {}).get(name)}: the run has so far followed a plan for {before} "
                     "rounds, so its result differs from that of one long run"

@@ -2,19 +2,31 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import json
 import re
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeGuard
 
+from fedsim.data.dataset import Dataset
+from fedsim.problems import convex
 from fedsim.runs.added_settings import argument_defaults
+from fedsim.runs.identity import config_of
 from fedsim.runs.parts import PARTS, find
 from fedsim.runs.python_models import LAYERS, has_own_module
+from fedsim.runs.settings import ATTRIBUTES, flat_settings, is_from_python, settings_view
 from fedsim.simulation.engine import Simulation
+from fedsim.strategy import Reference
 
 
 def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return ``unused``, the settings and groups without effect, and for a module from Python a hash of its layers."""
+    """Return entries of a manifest.
+
+    They are ``unused``, the settings and groups without effect; ``method``, the name of the strategy's class;
+    ``reference``, which is ``pooled``, ``separate`` or None; ``known_solution``; ``attributes``; and for a module from
+    Python a hash of its layers.
+    """
     owners = [
         sim.system,
         *(each for name in PARTS if PARTS[name].owner in (None, "channel") for each in find(sim, name)),
@@ -22,12 +34,37 @@ def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
     unused = {key for each in owners if hasattr(each, "unused_settings") for key in each.unused_settings()}
     for name, place in PARTS.items():
         # A configuration of the command line has all groups, also those that the constructor of their owner lacks.
-        if name in config and place.owner in PARTS and "stop" not in config:
+        if name in config and place.owner in PARTS and not is_from_python(config):
             accepted = any(name in argument_defaults(type(owner)) for owner in find(sim, place.owner))
             if not accepted or place.owner in unused:
                 unused.add(name)
-    traits: dict[str, Any] = {"unused": sorted(unused)}
+    traits: dict[str, Any] = {"unused": sorted(unused), "method": type(sim.strategy).__name__, "reference": None}
+    if isinstance(sim.strategy, Reference):
+        traits["reference"] = "pooled" if sim.strategy.pools_examples else "separate"
+    traits["known_solution"] = any(each.__module__.startswith(convex.__name__) for each in type(sim.problem).__mro__)
+    if sim.clock == "virtual":  # the objects of a deployment have the secret seed of its noise
+        with contextlib.suppress(Exception):  # a user's objects may contain anything, such as each other
+            traits[ATTRIBUTES] = _attributes(sim, config)
     if has_own_module(config) and (module := sim.problem.loaded_module(sim.problem.initial())) is not None:
         layers = re.sub(r"0x[0-9a-f]+", "", repr(module))  # addresses differ between processes
         traits[LAYERS] = hashlib.sha256(layers.encode(errors="replace")).hexdigest()
     return traits
+
+
+def _attributes(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values of a run's objects that ``config`` lacks or states differently, see :mod:`~.twins`."""
+    objects = settings_view(config_of(sim, config.get("seed", 0)))
+    for name in objects.keys() & PARTS.keys():
+        for part in find(sim, name)[:1]:
+            # A configuration from Python lacks these, and cannot gain them without getting another hash.
+            for argument in ["augment"] if isinstance(part, Dataset) else argument_defaults(type(part)):
+                if _is_plain_list(value := getattr(part, "__dict__", {}).get(argument)):
+                    objects[name].setdefault(argument, list(value))
+    objects.get("model", {}).pop("weights", None)  # a hash for each tensor
+    stated = flat_settings(settings_view(config))
+    found = {key: each for key, each in flat_settings(objects).items() if key not in stated or stated[key] != each}
+    return dict(json.loads(json.dumps(found, default=str), parse_constant=str))
+
+
+def _is_plain_list(value: Any) -> TypeGuard[Sequence[Any]]:
+    return isinstance(value, (list, tuple)) and all(isinstance(each, (int, float, str)) for each in value)

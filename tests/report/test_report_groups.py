@@ -46,13 +46,13 @@ def test_new_weights_belong_to_the_seed_and_shared_ones_are_a_setting():
     assert seeds_of(fresh) == {"fedavg": [0, 1]}
     pretrained = maker(3)()
     found = seeds_of([*fresh, simulated(pretrained, 2), simulated(pretrained, 3)])
-    assert found.pop("problem.model.weights=by seed") == [0, 1]
+    assert found.pop("model.weights=by seed") == [0, 1]
     assert list(found.values()) == [[2, 3]]
 
 
 def test_functions_are_told_apart_by_their_models(tmp_path):
     runs = [simulated(maker(width), seed, tmp_path / str(seed)) for seed, width in enumerate((2, 5, 2))]
-    wanted = {"problem.model.parameters=16": [0, 2], "problem.model.parameters=37": [1]}
+    wanted = {"model.parameters=16": [0, 2], "model.parameters=37": [1]}
     assert seeds_of(runs) == seeds_of(tmp_path) == wanted
     assert sorted(seeds_of([runs[0], runs[2], simulated(maker(2, nn.Tanh), 1)]).values()) == [[0, 2], [1]]
 
