@@ -24,14 +24,15 @@ import torch
 from torch import Tensor
 
 from fedsim.core import __version__
-from fedsim.core.introspection import modules_of, signature
+from fedsim.core.introspection import is_user_code, modules_of, signature
 from fedsim.core.process import arithmetic
 from fedsim.data.dataset import Dataset
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.frozen import FROZEN_HASH, frozen_sha256, huggingface_packages
 from fedsim.runs.added_settings import changed_settings, implied_settings
+from fedsim.runs.imported_files import imported_files
 from fedsim.runs.migrations import FORMAT
-from fedsim.runs.parts import PARTS, find, objects_of, with_nested
+from fedsim.runs.parts import PARTS, find, named_code, objects_of, with_nested
 from fedsim.runs.results import EXECUTION_KEYS, Run
 from fedsim.runs.stored_names import stored_name
 from fedsim.simulation.engine import Simulation
@@ -78,7 +79,7 @@ def identify(
     """
     parts = list(parts)
     objects = with_nested(parts)
-    code = source_hashes(objects)
+    code = source_hashes([*objects, *_named_modules(config)])
     # Some parts use another library, which their attribute `package` names. Device models may read their numbers from
     # files, called traces, and have the hash of these files as `sha256`.
     packages = {str(each.package) for each in parts if isinstance(getattr(each, "package", None), str)}
@@ -320,8 +321,8 @@ def _settings(part: Any) -> dict[str, Any]:
 def source_hashes(parts: Iterable[Any]) -> dict[str, str]:
     """Return the hashes of all source files that determine the results, by names such as ``package/module.py``.
 
-    These are the files of fedsim, the files of the modules that :func:`modules_of` returns for ``parts``, and the files
-    in the attribute ``source_files`` of a part, which it loads later.
+    These are the files of fedsim, the files of the modules that :func:`modules_of` returns for ``parts``, the user's
+    files that these import, and the files in the attribute ``source_files`` of a part, which it loads later.
     """
     parts = list(parts)
     hashes = dict(_fedsim_code())
@@ -332,13 +333,25 @@ def source_hashes(parts: Iterable[Any]) -> dict[str, str]:
             continue
         if path.stem != "__init__":
             folders.pop()  # the last word is the name of the file
-        hashes["/".join([*folders, path.name])] = _file_sha256(path)
+        file = "/".join([*folders, path.name])
+        found = {file: path, **imported_files(file, path)}
+        hashes |= {each: _file_sha256(place) for each, place in found.items() if each not in hashes}
     for part in parts:
         files = getattr(part, "source_files", ())
         if files:
             root = Path(os.path.commonpath([path.parent for path in files])).parent
             hashes |= {path.relative_to(root).as_posix(): _file_sha256(path) for path in files}
     return hashes
+
+
+def _named_modules(config: Mapping[str, Any]) -> list[Any]:
+    """Return an object for each module of the user that a configuration names.
+
+    A function that returns a part, such as an ``nn.Sequential``, cannot be found from this part.
+    """
+    names = {dotted.rpartition(".")[0] for _, dotted in named_code(config)}
+    files = {name: getattr(sys.modules.get(name), "__file__", None) for name in names}
+    return [SimpleNamespace(__module__=name) for name, file in files.items() if file and is_user_code(file)]
 
 
 @lru_cache(maxsize=1)  # files may be edited during a run, which does not change the imported modules
