@@ -13,7 +13,7 @@ from pkgutil import iter_modules
 from types import ModuleType
 from typing import Any
 
-from fedsim.legacy import members
+from fedsim.legacy import defaults, members, results
 from fedsim.legacy.names import MODULES, ROWS, TODAY, todays_home, todays_module
 from fedsim.legacy.table import warn
 
@@ -21,7 +21,8 @@ OLD_MODULES = {name.rpartition(".")[0] for name in TODAY} - {"fedsim"}
 OLD_PACKAGES = {name.rpartition(".")[0] for name in OLD_MODULES} - {"fedsim"}
 _MOVES = [row for row in ROWS if not row.warns and row.old != row.new]
 _FORWARDING = {todays_module(row.old) if row.name else row.old.rpartition(".")[0] for row in _MOVES}
-CHANGED_MODULES = OLD_MODULES | OLD_PACKAGES | members.PATHS.keys() | _FORWARDING | MODULES.keys()
+_PATCHES = defaults.PATCHES | results.PATCHES
+CHANGED_MODULES = OLD_MODULES | OLD_PACKAGES | {*members.PATHS, *_PATCHES} | _FORWARDING | MODULES.keys()
 
 
 def old_name(module: str, name: str, stacklevel: int = 3) -> Any:
@@ -79,6 +80,8 @@ def _add_old_names(module: ModuleType) -> None:
             names["__all__"] = old  # for `import *`
     if name in OLD_PACKAGES:
         names.setdefault("__path__", [])  # only packages can have submodules
+    if name in _PATCHES:
+        _PATCHES[name](module)
     members.extend(module)
 
 

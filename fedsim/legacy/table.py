@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 import warnings
 from typing import Any, NamedTuple
+
+from fedsim.legacy.defaults import note_old_name
 
 _ROUND = {
     "over_selection": "round.over_selection",
@@ -249,6 +252,11 @@ ADVICE = {
     "retired.partitions.InnerDirichlet": "partition=dirichlet",
     "retired.partitions.Linear": "partition=size",
     "retired.partitions.Square": "partition=size",
+    "retired.records.Question": "fedsim.report.comparison.Target",
+    "retired.records.RunRecord": "fedsim.Run",
+    "retired.records.ask": "fedsim.report.comparison.choose_target",
+    "retired.records.best_row": "Run.summary['best']",
+    "retired.records.first_reaching": "fedsim.report.comparison.first_reaching",
     "retired.rules.ControlVariateSGD": "fedsim.strategies.scaffold.ScaffoldSteps",
     "strategies._retired.Anarchic": "fedsim.strategies.afa.AfaCd",
     **{
@@ -267,3 +275,4 @@ def warn(old: str, new: str, stacklevel: int = 2) -> None:
     """Warn that ``new`` replaces ``old``. With ``stacklevel`` 2, the warning names the line that called the caller."""
     new = ADVICE.get(new.removeprefix("fedsim."), new)
     warnings.warn(f"{old} is deprecated; use {new}", FedsimDeprecationWarning, stacklevel=stacklevel + 1)
+    note_old_name(sys._getframe(stacklevel))

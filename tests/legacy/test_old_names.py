@@ -82,7 +82,7 @@ def test_every_top_level_name_exists_and_few_have_lost_arguments() -> None:
         accepted = inspect.signature(value).parameters if arguments else {}
         if not any(each.kind is each.VAR_KEYWORD for each in accepted.values()):
             lost[name] = " ".join(each for each in arguments if each not in accepted)
-    # All but those of Run, which only fedsim constructs, are translated: see the next test.
+    # All are translated: see the next test, and for Run test_old_analysis.py.
     assert {name: each for name, each in lost.items() if each} == {
         "Compass": "least_steps most_steps",
         "Round": "selection",

@@ -8,8 +8,11 @@ Never make the files again with a later release. The script uses the old names o
 
 - ``complete/NAME`` and ``stopped/NAME``: some ``COMMANDS`` and ``PROGRAMS``. Stopped runs have received SIGTERM.
 - ``sweep``: the ``SWEEP`` with seed 0 complete, seed 1 stopped, and seed 2 not started.
+- ``report``: the report and a figure of one run.
 - ``results.json``: the last numbers of each tensor in the final models of all these runs.
 - ``names.json``: the top-level names with their arguments, and the class and the keys of every choice.
+
+``experiments`` has the two files ``summary.py`` of that commit.
 """
 
 from __future__ import annotations
@@ -129,6 +132,9 @@ def write(folder: Path) -> None:
         assert main(["run", *SWEEP.split(), "seed=1", "out=sweep/seed1"]) == 143
     multirun = Path("sweep/multirun.yaml")
     multirun.write_text(multirun.read_text().replace(os.getcwd(), "."))
+    assert main(["report", "complete/fedadam", "--out", "report"]) == 0
+    for suffix in ("png", "pdf"):
+        assert main(["plot", "time", "complete/fedadam", "--out", f"report/figures/time.{suffix}"]) == 0
     models = {}
     for path in sorted(Path("complete").iterdir()):
         models[path.name] = last_numbers(load_file(path / "model.safetensors"))
