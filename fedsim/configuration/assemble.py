@@ -16,21 +16,18 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from fedsim.aggregation import Mean, PlainStep
-from fedsim.client import LocalSGD
 from fedsim.communication import Channel
 from fedsim.communication.attacks import Attack
 from fedsim.communication.compression import Compression
 from fedsim.communication.privacy import Privacy
 from fedsim.configuration.choices import GROUPS, PROVIDED, default_name, default_settings
 from fedsim.configuration.compose import unknown_key
-from fedsim.configuration.constructors import build, check_settings, defaults, not_accepted
+from fedsim.configuration.constructors import build, check_settings, defaults, locate, not_accepted
 from fedsim.core.checks import check_bool, check_int, parse_scalar
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Randomness, seeded
 from fedsim.core.vectors import Layout
-from fedsim.devices import Availability, Compute, Faults, Network, System
-from fedsim.optimizers import Optimizer, Schedule
+from fedsim.devices import System
 from fedsim.pool import Pool
 from fedsim.problems import Problem
 from fedsim.runs import Run, preset_values
@@ -38,6 +35,7 @@ from fedsim.runs.checkpoint import CheckpointSchedule
 from fedsim.runs.directory import check_free
 from fedsim.runs.limits import LIMITS
 from fedsim.runs.migrations import OLD_BEHAVIOUR
+from fedsim.runs.parts import PARTS, owned_by
 from fedsim.runs.prepare import Setup, check_stop, load_data
 from fedsim.runs.simulate import (
     MAXIMUM_CLIENTS,
@@ -51,36 +49,13 @@ from fedsim.simulation import Stop
 from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.program import ServerProgram
 from fedsim.simulation.selection import Selection
-from fedsim.strategy import Round, Strategy
-from fedsim.topology import Topology
+from fedsim.strategy import Strategy
 
-RUN_KEYS = (
-    "seed", "clients", "cohort", "rounds", "time_limit", "updates", "bytes", "target", "patience", "eval_every",
-    "client_eval_every", "initial", "out", "overwrite",
-)  # fmt: skip
+RUN_KEYS = ("seed", "clients", "cohort", *LIMITS, "eval_every", "client_eval_every", "initial", "out", "overwrite")
 """The settings of a run that belong to no group."""
 
 BASE_CLASSES: dict[str, type] = {
-    "data": object,  # the problem checks the class of data, partition and model
-    "partition": object,
-    "model": object,
-    "optimizer": Optimizer,
-    "schedule": Schedule,
-    "local": LocalSGD,
-    "round": Round,
-    "server": PlainStep,
-    "aggregator": Mean,
-    "topology": Topology,
-    "strategy": Strategy,
-    "selection": Selection,
-    "problem": Problem,
-    "compute": Compute,
-    "network": Network,
-    "availability": Availability,
-    "faults": Faults,
-    "compression": Compression,
-    "attack": Attack,
-    "privacy": Privacy,
+    **{name: locate(f"fedsim.{place.base}", name) if place.base else object for name, place in PARTS.items()},
     "pool": Pool,
     "checkpoint": CheckpointSchedule,
     "tracker": Tracker,
@@ -138,13 +113,13 @@ class Assembly:
             return build(self.config[group], group, BASE_CLASSES[group], **objects)
 
         # First the parts that other parts need.
-        for group in (*PROVIDED["problem"], *PROVIDED["local"], "round", "server", "aggregator", "topology", "local"):
+        for group in (*PROVIDED["problem"], *PROVIDED["local"], *PROVIDED["strategy"]):
             parts[group] = build_part(group)
         self.strategy: Strategy = build_part("strategy")
         own_problem = self.strategy.own_problem() if isinstance(self.strategy, ServerProgram) else None
         self._check_groups(own_problem is not None)
         self.problem: Problem = own_problem or build_part("problem")
-        self.system = System(**{group: build_part(group) for group in ("compute", "network", "availability", "faults")})
+        self.system = System(**{group: build_part(group) for group in owned_by("system")})
         self.selection: Selection = build_part("selection")
         self.compression: Compression = build_part("compression")
         self.attack: Attack = build_part("attack")

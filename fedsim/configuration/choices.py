@@ -40,7 +40,7 @@ from fedsim.configuration.yaml_files import SUFFIXES, decode, read_settings, yam
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.legacy.table import CHOICES as OLD_CHOICES
 from fedsim.legacy.table import warn
-from fedsim.runs import print_warning
+from fedsim.runs import parts, print_warning
 from fedsim.runs.trust import check_replacement
 
 CONFIG_MODULE = "fedsim.conf"
@@ -48,11 +48,7 @@ CONFIG_NAME = "config"
 CONFIG_FOLDER = Path(str(import_module(CONFIG_MODULE).__file__)).parent
 """The folder with the yaml files of fedsim."""
 
-PARTS = (
-    "problem", "data", "partition", "model", "local", "optimizer", "schedule", "round", "server", "aggregator",
-    "topology", "strategy", "selection", "compute", "network", "availability", "faults", "compression", "attack",
-    "privacy",
-)  # fmt: skip
+PARTS = tuple(parts.PARTS)
 """Groups on which the results of a run depend."""
 
 EXECUTION = ("pool", "checkpoint", "tracker")
@@ -61,11 +57,7 @@ EXECUTION = ("pool", "checkpoint", "tracker")
 GROUPS = (*PARTS, *EXECUTION, "experiment")
 """All groups. An experiment is a file with settings of a whole run."""
 
-PROVIDED = {
-    "problem": ("data", "partition", "model"),
-    "local": ("optimizer", "schedule"),
-    "strategy": ("local", "round", "server", "aggregator", "topology"),
-}
+PROVIDED = {name: owned for name in PARTS if (owned := parts.owned_by(name))}
 """Groups whose classes receive objects built from other groups: a strategy has the parameters ``local``, ``round``, ...
 
 These parameters are not settings: the command line has ``local.lr=0.1``, not ``strategy.local.lr=0.1``.

@@ -12,15 +12,14 @@ from importlib import import_module
 from typing import Any
 
 from fedsim.core.errors import ConfigError, error_text
+from fedsim.runs.settings import settings_view
 from fedsim.runs.trust import sign
 
 
 def section_of(config: Any, group: str) -> Mapping[str, Any]:
-    """Return the settings of ``model`` or ``data``, which in a run from Python are within ``problem``."""
-    for owner in (config, config.get("problem")) if isinstance(config, Mapping) else ():
-        if isinstance(owner, Mapping) and isinstance(found := owner.get(group), Mapping):
-            return found
-    return {}
+    """Return the settings of a part, such as ``model``; empty if the run has none."""
+    found = settings_view(config).get(group) if isinstance(config, Mapping) else None
+    return found if isinstance(found, Mapping) else {}
 
 
 def model_signature(section: Mapping[str, Any]) -> str:

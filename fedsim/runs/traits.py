@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, TypeGuard
 
 from fedsim.data.dataset import Dataset
-from fedsim.problems import convex
+from fedsim.problems import Problem, convex
 from fedsim.runs.added_settings import argument_defaults
 from fedsim.runs.identity import config_of
 from fedsim.runs.parts import PARTS, find
@@ -41,7 +41,7 @@ def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
     traits: dict[str, Any] = {"unused": sorted(unused), "method": type(sim.strategy).__name__, "reference": None}
     if isinstance(sim.strategy, Reference):
         traits["reference"] = "pooled" if sim.strategy.pools_examples else "separate"
-    traits["known_solution"] = any(each.__module__.startswith(convex.__name__) for each in type(sim.problem).__mro__)
+    traits["known_solution"] = has_known_solution(sim.problem)
     if sim.clock == "virtual":  # the objects of a deployment have the secret seed of its noise
         with contextlib.suppress(Exception):  # a user's objects may contain anything, such as each other
             traits[ATTRIBUTES] = _attributes(sim, config)
@@ -49,6 +49,11 @@ def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
         layers = re.sub(r"0x[0-9a-f]+", "", repr(module))  # addresses differ between processes
         traits[LAYERS] = hashlib.sha256(layers.encode(errors="replace")).hexdigest()
     return traits
+
+
+def has_known_solution(problem: Problem) -> bool:
+    """Return whether a problem is one of fedsim's with an exact solution, or extends one."""
+    return any(each.__module__.startswith(convex.__name__) for each in type(problem).__mro__)
 
 
 def _attributes(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:

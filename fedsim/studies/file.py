@@ -19,11 +19,12 @@ from fedsim.core.errors import ConfigError
 from fedsim.plots.curves import XAxis
 from fedsim.plots.options import CurveOptions, check_options
 from fedsim.report.choice import CRITERIA
+from fedsim.runs.limits import BUDGETS
 from fedsim.studies.values import plain
 
 STUDY_KEYS = ("settings", "budget", "seeds", "tuning", "target", "metric", "better", "baseline", "figure", "methods")
 
-LIMITS = ("time_limit", "updates", "bytes", "rounds")
+LIMITS = (*BUDGETS, "rounds")
 """The settings of which one is the budget."""
 
 ELSEWHERE = {

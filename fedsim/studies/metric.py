@@ -10,6 +10,7 @@ from fedsim.core.checks import check_accuracy, suggest
 from fedsim.core.errors import ConfigError
 from fedsim.report.choice import validation_column
 from fedsim.runs import main_metric
+from fedsim.runs.traits import has_known_solution
 from fedsim.strategy import Strategy
 from fedsim.studies.file import Study
 
@@ -47,7 +48,7 @@ def check_metric(study: Study, assembly: Assembly, initial: Mapping[str, float],
             raise ConfigError(f"metric={metric}: test data must not decide; add problem.client_validation=0.1")
     elif measured is not None or OF_THE_ENGINE.fullmatch(metric):
         if is_tuned:
-            validation_column(measured or metric, initial, assembly.config)
+            validation_column(measured or metric, initial, assembly.config, has_known_solution(assembly.problem))
     elif type(assembly.strategy).metrics is Strategy.metrics:
         raise ConfigError(f"metric={metric}: is not measured, {suggest(metric, initial)}")
     if measured is not None and measured.endswith("accuracy") and initial[measured] <= 1:  # else it is in per cent

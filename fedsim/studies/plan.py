@@ -13,7 +13,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.plots.names import METHOD_NAMES
 from fedsim.runs import print_warning
 from fedsim.runs.progress import LiveProgress
-from fedsim.runs.reference import is_reference
+from fedsim.strategy import Reference
 from fedsim.studies.file import LIMITS, Method, Study
 from fedsim.studies.metric import check_metric
 from fedsim.studies.references import OF_CLIENT_MODELS, ONE_EPOCH, is_of_federations, without_federation
@@ -124,11 +124,12 @@ class Plan:
     def _check(self, method: Method, point: Mapping[str, Any]) -> None:
         is_tuned = len(method.points) > 1
         (run,) = self.runs(method, point, (self.study.tuning_seeds if is_tuned else self.study.seeds)[:1])
-        if is_reference(run.config) and not method.epochs:
-            raise ConfigError("is a reference line, which has a budget of its own; add epochs: 20 or similar")
-        if method.epochs and not is_reference(run.config):
-            raise ConfigError(f"epochs={method.epochs}: is for centralized and local; did you mean local.epochs?")
         assembly = Assembly({**run.config, "out": None}, run.choices)
+        is_reference = isinstance(assembly.strategy, Reference)
+        if is_reference and not method.epochs:
+            raise ConfigError("is a reference line, which has a budget of its own; add epochs: 20 or similar")
+        if method.epochs and not is_reference:
+            raise ConfigError(f"epochs={method.epochs}: is for centralized and local; did you mean local.epochs?")
         self.has_workers |= run.choices["pool"] != "inline"
         if not assembly.eval_every:
             raise ConfigError("eval_every=0: a study needs evaluations; take 1 or more")
