@@ -30,6 +30,7 @@ from fedsim.data.partitions import LabelTable, Partition
 from fedsim.data.partitions.base import Indices
 from fedsim.flower.messages import (
     CONFIG_KEY,
+    HUB_COMMIT,
     LOADER_KEY,
     DataEncoding,
     DeploymentConfig,
@@ -37,6 +38,7 @@ from fedsim.flower.messages import (
 )
 from fedsim.flower.node_data import read_node_data
 from fedsim.problems import Problem
+from fedsim.problems.huggingface import at_commit
 from fedsim.problems.labelled import LabelledProblem
 from fedsim.problems.supervised import Supervised
 from fedsim.runs.noise_level import choose_noise
@@ -113,7 +115,9 @@ def _build_learner(
     elif encoding and config.config["initial"] is not None and isinstance(problem, LabelledProblem):
         problem.given_encoding = _parse_encoding(encoding)  # that of the run from whose model this one starts
     torch.set_num_threads(1)  # several threads would add numbers in another order, and are slower for small models
-    load_data(problem, assembly.clients, assembly.seed)
+    model, commit = getattr(problem, "model", None), _parse_json(encoding or "{}").get(HUB_COMMIT, "")
+    with at_commit(model, str(config.config["model"].get("name")), commit):
+        load_data(problem, assembly.clients, assembly.seed)
     if data_owner is not None and problem.samples[client] != problem.samples.sum():
         raise ConfigError(f"loader={config.loader}: all examples of its Problem must belong to client {client}")
     jobs = copy.deepcopy(dict(assembly.strategy.jobs))
@@ -141,9 +145,14 @@ def _assembly_for_node(config: DeploymentConfig, has_own_data: bool) -> Assembly
 
 
 def _parse_encoding(text: str) -> Encoding:
+    content = {key: value for key, value in _parse_json(text).items() if key != HUB_COMMIT}
+    return Encoding.from_json(content, "the server's encoding")
+
+
+def _parse_json(text: str) -> dict[str, Any]:
     try:
-        return Encoding.from_json(json.loads(text), "the server's encoding")
-    except (ValueError, RecursionError):
+        return dict(json.loads(text))
+    except (TypeError, ValueError, RecursionError):
         raise MessageError("'encoding.json' is no JSON") from None
 
 

@@ -56,6 +56,9 @@ PING = "query.ping"
 TENSOR_FORMAT = "fedsim.tensor"
 """Flower's field for the serialisation of an array. This value means: the bytes of a contiguous tensor."""
 
+HUB_COMMIT = "hub_commit"
+"""Key in :class:`DataEncoding`: the commit of the server's model on the hub, which nodes load, too."""
+
 DTYPES = {
     np.dtype(name).str: getattr(torch, name)
     for name in ("float16", "float32", "float64", "int8", "int16", "int32", "int64", "uint8")
@@ -237,7 +240,7 @@ class DataEncoding(PlainRecord):
     """How the server has made inputs and classes of its data. A node does the same with its own files."""
 
     json: str
-    """The result of :meth:`fedsim.data.encoding.Encoding.to_json` as a JSON string."""
+    """The result of :meth:`fedsim.data.encoding.Encoding.to_json` as a JSON string, with ``HUB_COMMIT`` if any."""
 
 
 @dataclass(frozen=True)

@@ -56,6 +56,7 @@ from fedsim.flower.backlog import Backlog
 from fedsim.flower.internals import ErrorCode
 from fedsim.flower.messages import (
     DESCRIBE,
+    HUB_COMMIT,
     MIRRORED,
     PING,
     TRAIN,
@@ -222,7 +223,9 @@ class NodePool(Pool):
         self._samples: dict[int, int] = {}
         """How many examples the node of each client has reported when it was registered, by client id."""
         encoding = getattr(problem, "encoding", None)
-        self._encoding = None if encoding is None else DataEncoding(json.dumps(encoding.to_json()))
+        commit = getattr(getattr(problem, "interface", None), "hub_commit", "")
+        pinned = {HUB_COMMIT: commit} if commit else {}
+        self._encoding = None if encoding is None else DataEncoding(json.dumps(encoding.to_json() | pinned))
 
     @override
     def description(self) -> dict[str, Any]:

@@ -6,7 +6,8 @@ transformers loads the model and peft adds the adapters. Both are imported when 
 from __future__ import annotations
 
 import gc
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -22,7 +23,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset
 from fedsim.data.examples import Examples
 from fedsim.problems.frozen import align_weights
-from fedsim.problems.hub import check_installed, image_settings, load, quietly
+from fedsim.problems.hub import check_installed, commit_of, image_settings, is_commit, load, optional_file, quietly
 from fedsim.problems.huggingface_inputs import FitImages, Tokenize, input_kind
 from fedsim.problems.models import Model
 
@@ -55,7 +56,8 @@ class HuggingFace(Model):
         alpha: adapters are multiplied by ``alpha / lora``. Default: ``2 * lora``.
         length: number of tokens after which a text is cut off, if the model takes so many.
         size: height and width to which images are resized. Default: the size that the model requires, if any.
-        revision: a branch, tag or commit on the hub. Default: the main branch.
+        revision: a branch, tag or commit on the hub. Default: the main branch. A run records the commit, and uses it
+            again.
         trust_remote_code: whether to run code from the model's repository.
 
     Raises:
@@ -65,6 +67,9 @@ class HuggingFace(Model):
 
     package = "transformers"
     """The package that loads the model; runs record its version."""
+
+    _commit: str | None = None
+    _pinned: str | None = None
 
     def __init__(
         self,
@@ -117,6 +122,11 @@ class HuggingFace(Model):
             return {"local.lr": 0.1 if is_small else 0.01, **own}
         return {"local.lr": 0.003 if has_lora else 0.001 if is_small else 0.00005, **own}
 
+    @property
+    def commit(self) -> str | None:
+        """The commit on the hub that is loaded, after :meth:`configure`; None for a folder."""
+        return self._commit
+
     def adapt(self, data: Dataset) -> Dataset:
         """Determine the task, and return the data with a ``collate`` that tokenizes texts."""
         kind = input_kind(data)
@@ -143,6 +153,8 @@ class HuggingFace(Model):
         """Load the configuration and the tokenizer for inputs of one ``kind``: texts, tokens or images."""
         self._task = CAUSAL if targets == "sequence" else IMAGES if kind == "images" else TEXTS
         self._targets, self._label_names = targets, label_names
+        # Resolved once, so that all files are of one commit even if the branch moves.
+        self._commit = commit_of(self.name, self._pinned or self.revision)
         self._config = self._load("AutoConfig")
         self._tokenizer = self._load_tokenizer() if kind == "texts" else None
 
@@ -157,7 +169,7 @@ class HuggingFace(Model):
         """Standardise images as in the model's training, unless the user has chosen their scaling."""
         if "scaling" not in data.pooled_statistics or data.moments is None:
             return data
-        settings = image_settings(self.name, self.revision)
+        settings = image_settings(self.name, self._commit or self.revision)
         moments: list[Any] = [settings.get(key) for key in ("image_mean", "image_std")]
         if None in moments or not settings.get("do_normalize", True):
             return data
@@ -166,9 +178,13 @@ class HuggingFace(Model):
         )
 
     def _load(self, auto_class: str, **options: Any) -> Any:
-        return load(auto_class, self.name, revision=self.revision, trust_remote_code=self.trust_remote_code, **options)
+        revision = self._commit or self.revision
+        return load(auto_class, self.name, revision=revision, trust_remote_code=self.trust_remote_code, **options)
 
     def _load_tokenizer(self) -> Any:
+        optional_file(
+            self.name, self._commit or self.revision, "tokenizer_config.json", "the tokenizer has its defaults"
+        )
         # With padding on the left, the positions of a text's tokens would depend on the other texts of its batch.
         tokenizer = self._load("AutoTokenizer", padding_side="right")
         if len(tokenizer) <= len(set(tokenizer.all_special_ids)):  # transformers makes an empty one without files
@@ -224,7 +240,7 @@ class HuggingFace(Model):
                 fan_in_fan_out=type(model.get_submodule(layers[0])).__name__ == "Conv1D",
                 modules_to_save=None if self._task == CAUSAL else head,
                 task_type={CAUSAL: "CAUSAL_LM", TEXTS: "SEQ_CLS"}.get(self._task),
-                revision=self.revision,
+                revision=self._commit or self.revision,
             )
             return peft.get_peft_model(model, config)
         if self.train in ("head", "layers"):
@@ -254,6 +270,19 @@ class HuggingFace(Model):
         if self._tokenizer is not None:
             with quietly():
                 self._tokenizer.save_pretrained(folder)
+
+
+@contextmanager
+def at_commit(model: Any, name: str, commit: str) -> Iterator[None]:
+    """A context in which ``model`` loads a commit that a run has recorded, if it is the model ``name`` of the hub."""
+    if not (isinstance(model, HuggingFace) and model.name == name and is_commit(commit)):
+        yield
+        return
+    model._pinned = commit
+    try:
+        yield
+    finally:
+        model._pinned = None  # the object may be used for another run
 
 
 def _is_linear(part: nn.Module) -> bool:

@@ -29,6 +29,9 @@ class ModelInterface:
         pretrained_on: ``texts``, ``tokens`` or ``images`` for a model of ``model=huggingface``; otherwise empty.
         texts: number of texts in an example of such a model.
         is_parity: whether the model is that of ``problem=logistic``, which tells odd classes from even ones.
+        hub_name, hub_commit: the model on the hub and its commit; empty for other models.
+        absent_clients: with ``partition=natural``, the numbers that are both the id of a client in the run and the name
+            of a client in the data who is not in the run. None if they are unknown.
     """
 
     outputs: int = 1
@@ -47,6 +50,9 @@ class ModelInterface:
     pretrained_on: str = ""
     texts: int = 0
     is_parity: bool = False
+    hub_name: str = ""
+    hub_commit: str = ""
+    absent_clients: tuple[int, ...] | None = None
 
     @classmethod
     def from_json(cls, content: Any, where: str) -> ModelInterface:
@@ -74,6 +80,7 @@ def interface_of(problem: Any, data: Dataset, outputs: int, batch: int, is_perso
     lazy = train if isinstance(train, Examples) else None
     kind = input_kind(data) if hasattr(problem.model, "tokenized") else ""
     first = lazy.first_batch()[0] if lazy is not None and kind == "texts" else None
+    commit = getattr(problem.model, "commit", None) if kind else None
     return ModelInterface(
         outputs=outputs,
         batch=batch,
@@ -90,4 +97,6 @@ def interface_of(problem: Any, data: Dataset, outputs: int, batch: int, is_perso
         features=None if lazy is None else lazy.features,
         pretrained_on=kind,
         texts=0 if first is None else len(first.args) + len(first.kwargs),
+        hub_name=problem.model.name if commit else "",
+        hub_commit=commit or "",
     )

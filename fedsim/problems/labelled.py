@@ -51,6 +51,7 @@ class LabelledProblem(Problem):
     _encoding: Encoding | None = None
     _label_names: tuple[Any, ...] | None = None
     _natural_clients: NDArray[Any] | None = None
+    _absent_clients: tuple[int, ...] | None = None
     labels: NDArray[np.int64]
     outputs: int
     spread: Spread
@@ -141,6 +142,9 @@ class LabelledProblem(Problem):
             ids = natural_ids[[examples[0] for examples in spread.each(np.arange(self.clients))]]
             names = data.client_names
             self._natural_clients = ids if names is None else np.array([names[each] for each in ids.tolist()])
+            others = np.setdiff1d(np.asarray(data.train_ids), ids).tolist()
+            numbers = {client_number(each if names is None else names[each]) for each in others}
+            self._absent_clients = tuple(sorted(each for each in numbers if each is not None and each < self.clients))
         return spread
 
     @override
@@ -182,3 +186,9 @@ class LabelledProblem(Problem):
         if counts is not None:
             columns |= {f"class_{label}": each for label, each in enumerate(counts.T)}
         return columns
+
+
+def client_number(name: Any) -> int | None:
+    """Return the whole number that the name of a client reads as, such as 7 for ``007`` or ``7.0``; None if none."""
+    digits = str(name).strip().removesuffix(".0")
+    return int(digits) if digits.isdecimal() else None

@@ -301,6 +301,7 @@ class Supervised(LabelledProblem):
         self._prepare_model(data, randomness)
         self._interface = interface_of(self, as_read, self._outputs(data), self._at_once(), self._has_personal_models)
         self._prepare_examples(data, randomness)
+        self._interface = replace(self._interface, absent_clients=self._absent_clients)
         self._backend = self._choose_backend()
         self._try_user_metrics()
         has_labels = not data.is_lazy or data.targets == "classes"

@@ -19,6 +19,7 @@ from fedsim.data.encoding import Encoding
 from fedsim.problems.calls import ModuleCall, described, part_of
 from fedsim.problems.huggingface import HuggingFace
 from fedsim.problems.interface import ModelInterface
+from fedsim.problems.labelled import client_number
 from fedsim.problems.modules import evaluation_mode
 from fedsim.problems.trial_batch import floating_dtype
 from fedsim.runs.model_files import read_model_file
@@ -130,7 +131,7 @@ def _tensors(run: TrainedRun, interface: ModelInterface, best: bool, client: Any
                 f"--client={client}: {where} has no folder {folder.name}; runs with personal models or peers write it "
                 "with checkpoint.own_models=true"
             )
-        number = _client_number(run.clients, client)
+        number = _client_number(run.clients, client, interface.absent_clients)
         if not (path := folder / f"{number}.safetensors").exists():
             raise ConfigError(f"--client={client}: has no model in {folder}, because it has not trained one")
         return read_model_file(path)
@@ -138,15 +139,27 @@ def _tensors(run: TrainedRun, interface: ModelInterface, best: bool, client: Any
         raise ConfigError(str(error)) from None
 
 
-def _client_number(clients: pd.DataFrame, client: Any) -> int:
-    """Return the number of a client, given its name in the data, or else its number."""
+def _client_number(clients: pd.DataFrame, client: Any, absent: tuple[int, ...] | None) -> int:
+    """Return the number of a client, given its name in the data, or else a number that is no name in the data."""
     names = [str(each) for each in clients.get("natural_client", ())]
     if str(client) in names:
         return names.index(str(client))
-    if str(client).isdecimal() and int(client) < len(clients):
-        return int(client)
-    known = f"one of {', '.join(names[:8])}{' ..' * (len(names) > 8)}, or " if names else ""
-    raise ConfigError(f"--client={client}: must be {known}a number from 0 to {len(clients) - 1}")
+    number, numbers = client_number(client), [client_number(each) for each in names]
+    if number is not None and numbers.count(number) == 1:
+        return numbers.index(number)
+    are_numbers = any(each is not None for each in numbers)
+    # Runs of earlier releases have not recorded which names were left out.
+    may_be_name = number in numbers or (are_numbers if absent is None else number in absent)
+    known = f"one of {', '.join(names[:8])}{' ..' * (len(names) > 8)}"
+    if number is not None and number < len(clients) and not may_be_name:
+        if are_numbers:
+            warn_once(f"--client={client}: is no name in the data, so it is taken as the id of client {names[number]}")
+        return number
+    if are_numbers or (number is not None and may_be_name):
+        raise ConfigError(f"--client={client}: was not in the run, so it has no model; must be {known}")
+    raise ConfigError(
+        f"--client={client}: must be {f'{known}, or ' * bool(names)}a number from 0 to {len(clients) - 1}"
+    )
 
 
 def _outputs(module: nn.Module, inputs: Any, encoding: Encoding, interface: ModelInterface) -> Tensor:

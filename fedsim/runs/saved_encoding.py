@@ -6,6 +6,7 @@ import inspect
 import json
 import os
 from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -16,6 +17,7 @@ from fedsim.core.randomness import Randomness
 from fedsim.data.encoding import EARLIER, Encoding
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.convex import LogisticRegression
+from fedsim.problems.huggingface import HuggingFace, at_commit
 from fedsim.problems.interface import ModelInterface
 from fedsim.runs.stored_parts import is_foreign, model_signature, section_of
 
@@ -96,6 +98,11 @@ def prepare_encoded(
             that run is used. Data that do not fit it get their own encoding, with a warning.
         resumed: the directory of the run if it is resumed, otherwise None.
     """
+    with recorded_commit(problem, initial, resumed):
+        _prepare_encoded(problem, clients, randomness, initial, resumed)
+
+
+def _prepare_encoded(problem: Problem, clients: int, randomness: Randomness, initial: Any, resumed: Any) -> None:
     if not isinstance(problem, LabelledProblem) or problem.given_encoding is not None:
         problem.prepare(clients, randomness)
     elif isinstance(resumed, Path) and (resumed / "config.yaml").exists():
@@ -119,6 +126,20 @@ def prepare_encoded(
         for each in warnings:
             warn_once(each)
         problem.remarks = (*problem.remarks, *warnings)  # for run.log, which is not open yet
+
+
+def recorded_commit(problem: Problem, initial: Any = None, resumed: Any = None) -> AbstractContextManager[None]:
+    """Context in which a model of the hub has the commit of the resumed run, or else of the run of ``initial``.
+
+    A new run with ``model.revision`` takes this revision. Arguments are those of :func:`prepare_encoded`.
+    """
+    model, directory = getattr(problem, "model", None), None
+    if isinstance(model, HuggingFace):
+        is_resumed = isinstance(resumed, Path) and (resumed / "config.yaml").exists()
+        directory = resumed if is_resumed else _run_of(initial) if model.revision is None else None
+    saved = None if directory is None else read_saved(directory)
+    interface = (saved and saved.interface) or ModelInterface()
+    return at_commit(model, interface.hub_name, interface.hub_commit)
 
 
 def _prepare_with(problem: LabelledProblem, clients: int, randomness: Randomness, given: Encoding | None) -> None:

@@ -20,7 +20,7 @@ from fedsim.problems import Problem
 from fedsim.problems.classification import Classification, Regression
 from fedsim.problems.convex import LogisticRegression
 from fedsim.problems.frozen import FROZEN_HASH, frozen_sha256, is_huggingface, saved_state, tied_names
-from fedsim.problems.huggingface import HuggingFace
+from fedsim.problems.huggingface import HuggingFace, at_commit
 from fedsim.problems.interface import ModelInterface
 from fedsim.problems.models import Model
 from fedsim.problems.modules import copy_module
@@ -168,7 +168,8 @@ def build_module(model: Any, encoding: Encoding, interface: ModelInterface, conf
     if isinstance(model, nn.Module):
         return copy_module(model, share_frozen=True)
     if isinstance(model, HuggingFace):
-        model.configure(interface.pretrained_on, encoding.targets, encoding.label_names)
+        with at_commit(model, interface.hub_name, interface.hub_commit):
+            model.configure(interface.pretrained_on, encoding.targets, encoding.label_names)
     # With the run's seed, because weights and buffers that are not saved may be random.
     with seeded(randomness("global generators: prepare").torch_seed()), torch_seeded(randomness("model").torch_seed()):
         try:

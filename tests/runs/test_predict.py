@@ -28,6 +28,7 @@ from fedsim.data import Dataset, Iid, NpzFile
 from fedsim.data.arrays import fixed_split
 from fedsim.data.packaged import BreastCancer
 from fedsim.data.packaged.reading import read_csv
+from fedsim.data.partitions import Natural
 from fedsim.problems.models import Logistic
 from fedsim.strategies.fedavg import FedAvg
 
@@ -140,6 +141,27 @@ def test_personal_models_are_chosen_by_client() -> None:
     west = run.clients["natural_client"].tolist().index("west")
     assert run.predict(TEST, client="west").equals(run.predict(TEST, client=west))
     assert not run.predict(TEST, client="west").equals(run.predict(TEST, client="east"))
+
+
+@pytest.mark.parametrize("names", [range(6), [f"{each:02}" for each in range(6)], range(100, 106)])
+def test_a_name_that_is_a_number_never_gets_the_model_of_another_client(names: Any) -> None:
+    table = TRAIN.assign(site=np.resize(list(names), len(TRAIN)))
+    problem = fedsim.Classification(Dataset.from_frame(table, "label", client="site"), Logistic(), Natural())
+    saved = fedsim.CheckpointSchedule(own_models=True)
+    own = FedAvg(fedsim.LocalSGD(keep_model=True))
+    fedsim.simulate(own, problem, stop=fedsim.Stop(rounds=1), clients=3, cohort=3, out="run", checkpoint=saved)
+    run = fedsim.load("run")
+    drawn = [int(each) for each in run.clients["natural_client"]]
+    assert drawn != [0, 1, 2]
+    for name in map(int, names):
+        if name in drawn:
+            shutil.copy(f"run/own_models/{drawn.index(name)}.safetensors", "run/model.safetensors")
+            assert run.predict(TEST, client=name).equals(fedsim.load("run").predict(TEST))
+        else:
+            with pytest.raises(ConfigError, match="was not in the run"):
+                run.predict(TEST, client=name)
+    if min(drawn) >= 100:  # an id that is no name is still taken
+        assert run.predict(TEST, client=1).equals(run.predict(TEST, client=drawn[1]))
 
 
 def test_initial_reuses_the_encoding(caplog: pytest.LogCaptureFixture) -> None:
