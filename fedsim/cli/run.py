@@ -20,10 +20,11 @@ from fedsim.core.checks import check_int, parse_scalar, suggest
 from fedsim.core.errors import ConfigError, FedsimError, error_text
 from fedsim.runs import Run, check_format, find_setting, is_complete, load, print_warning
 from fedsim.runs.identity import config_sha256, stored_sha256
-from fedsim.runs.limits import LIMITS, load_continuable
+from fedsim.runs.limits import LIMITS, check_new_limits, load_continuable
 from fedsim.runs.progress import LiveProgress
 from fedsim.runs.recompute import follow
 from fedsim.runs.recorder import STARTED_IN
+from fedsim.runs.stored_parts import section_of
 from fedsim.runs.trust import distrusting, is_trusted
 from fedsim.sweeps import sweep
 
@@ -31,9 +32,11 @@ FLAGS = ("-m", "--multirun", "-j", "--jobs", "--allow-changes", "--cfg", "--help
 """The flags of ``fedsim run``, to suggest one for a flag that does not exist."""
 
 CANNOT_CHANGE = (
-    f"cannot change in a run that is resumed; only {', '.join(EXECUTION)} can, and with checkpoint.keep_final=true the "
-    "budget"
+    f"cannot change in a run that is resumed; only {', '.join(EXECUTION)} and privacy.budget can, and with "
+    "checkpoint.keep_final=true the budget"
 )
+
+BUDGET = "privacy.budget"
 
 
 def main(options: argparse.Namespace, words: Sequence[str]) -> int:
@@ -99,7 +102,7 @@ def resume(directory: str, overrides: Sequence[str], allow_changes: bool, trust:
     """
     path = follow(Path(directory))
     check_format(path)
-    limits = [each for each in overrides if each.partition("=")[0] in LIMITS]
+    limits = [each for each in overrides if each.partition("=")[0] in (*LIMITS, BUDGET)]
     overrides = [each for each in overrides if each not in limits]
     for each in overrides:
         if re.split(r"[.=]", each)[0] not in EXECUTION:
@@ -116,11 +119,14 @@ def resume(directory: str, overrides: Sequence[str], allow_changes: bool, trust:
     if config_sha256(config) != stored_sha256(stopped):
         raise ConfigError(f"{path / 'config.yaml'}: has changed since the run was started")
     if limits and (limited := _with_limits(config, limits)) != config:
-        if not (stopped.setting("checkpoint.keep_final") or "checkpoint.keep_final=true" in overrides):
+        limits = [each for each in limits if not each.startswith(f"{BUDGET}=")]
+        may_change = stopped.setting("checkpoint.keep_final") or "checkpoint.keep_final=true" in overrides
+        if not may_change and _with_limits(config, limits) != config:
             raise ConfigError(f"{limits[0]}: {CANNOT_CHANGE}")
+        check_new_limits(stopped, limited)
         config = limited
     if stopped.manifest.get("clock") == "wall":
-        if config != stopped.config:
+        if any(config.get(key) != stopped.config.get(key) for key in LIMITS):
             raise ConfigError(f"{limits[0]}: the budget of a deployment cannot change; start another one with initial=")
         from fedsim.cli.resume import resume_deployment  # late, because it imports Flower
         from fedsim.flower.restarts import read_start
@@ -130,6 +136,8 @@ def resume(directory: str, overrides: Sequence[str], allow_changes: bool, trust:
             "." if trust else started_in
         ):  # the signature only vouches for the choices of this folder
             execution = _execution_settings(overrides, choices)
+        if config != stopped.config:
+            execution = {**execution, "privacy": config["privacy"]}
         return resume_deployment(path, execution, allow_changes, trust)
     trusted = trust or is_trusted(path)
     try:
@@ -144,9 +152,17 @@ def resume(directory: str, overrides: Sequence[str], allow_changes: bool, trust:
 
 def _with_limits(config: Mapping[str, Any], overrides: Sequence[str]) -> dict[str, Any]:
     """Return a configuration with other limits. A schedule of rates that was as long as the run stays so."""
-    composed, _ = compose_command(overrides, "and fedsim resume continues one run")
-    given = {key: parse_scalar(composed[key]) for key in (each.partition("=")[0] for each in overrides)}
+    keys = [each.partition("=")[0] for each in overrides]
+    private = ["privacy=gaussian"] if BUDGET in keys else []
+    composed, _ = compose_command([*private, *overrides], "and fedsim resume continues one run")
+    given = {key: parse_scalar(composed[key]) for key in keys if key != BUDGET}
     changed = {**config, **{key: value for key, value in given.items() if value != config.get(key)}}
+    if private:
+        budget, privacy = parse_scalar(composed["privacy"]["budget"]), section_of(config, "privacy")
+        if "budget" not in privacy:
+            raise ConfigError(f"{BUDGET}={budget}: has no effect, the run was not started with privacy=gaussian")
+        if budget != privacy["budget"]:
+            changed["privacy"] = {**privacy, "budget": budget}
     if given.get("rounds") and config.get("rounds") and find_setting(config, "schedule.rounds") == config["rounds"]:
         changed["schedule"] = {**config["schedule"], "rounds": given["rounds"]}
     return changed

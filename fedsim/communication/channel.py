@@ -14,7 +14,7 @@ from torch import Tensor
 from fedsim.client import TensorSpec
 from fedsim.communication.attacks import Attack, Seen
 from fedsim.communication.compression import Compression, Message
-from fedsim.communication.privacy import Accountant, GaussianNoise, Privacy
+from fedsim.communication.privacy import Accountant, GaussianNoise, Inherited, Privacy
 from fedsim.communication.sizes import tensor_bytes
 from fedsim.core.budget import MemoryBudget, tensor_of
 from fedsim.core.errors import ConfigError, SimulationError
@@ -99,6 +99,8 @@ class Channel:
         """Ids of the malicious clients."""
         self.clients_add_noise = isinstance(self.privacy, GaussianNoise) and self.privacy.noise_by == "client"
         self.accountant = Accountant(self.privacy, clients) if isinstance(self.privacy, GaussianNoise) else None
+        self.inherited = Inherited()
+        """What the privacy of the run inherits with its initial model."""
         self.noise_source = randomness
         """Source of the noise of ``privacy``. It must be secret, because the noise can be computed from it."""
         self.listener: Callable[[int, dict[str, Tensor], Tensor], None] | None = None
@@ -459,7 +461,7 @@ class Channel:
 
     def metrics(self) -> dict[str, float]:
         """Return the column ``epsilon`` of an evaluation; nothing without privacy."""
-        return {} if self.accountant is None else {"epsilon": self.accountant.epsilon()}
+        return {} if self.accountant is None else {"epsilon": self.accountant.epsilon(self.inherited.releases)}
 
     # ---- checkpoints -------------------------------------------------------------------------------
 
@@ -470,3 +472,5 @@ class Channel:
     def restore(self, snapshot: dict[str, Any]) -> None:
         """Load a state returned by :meth:`snapshot`."""
         vars(self).update(snapshot)
+        if self.accountant is not None and isinstance(self.privacy, GaussianNoise):
+            self.accountant.set_budget(self.privacy.budget)

@@ -40,7 +40,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -78,12 +79,38 @@ def epsilon(releases: float, noise_multiplier: float, delta: float, sampling_rat
         delta: the delta of the guarantee.
         sampling_rate: probability with which each client takes part in a release, independently of all others.
     """
-    if releases == 0:
+    return composed_epsilon([Releases(releases, noise_multiplier, sampling_rate)], delta)
+
+
+class Releases(NamedTuple):
+    """The releases of one run, as the arguments of :func:`epsilon` describe them."""
+
+    number: float
+    noise_multiplier: float
+    sampling_rate: float
+
+
+class Inherited(NamedTuple):
+    """The runs that have trained the initial model of a private run, as far as its guarantee depends on them."""
+
+    releases: tuple[Releases, ...] = ()
+    """What each private run on the same clients has released, the oldest first."""
+    seeds: tuple[int, ...] = ()
+    """The seeds of those runs whose noise follows from their seed."""
+    not_covered: tuple[str, ...] = ()
+    """What has gone into the model besides these releases."""
+
+
+def composed_epsilon(runs: Sequence[Releases], delta: float) -> float:
+    """Return the epsilon of the releases of several runs together, whose noise is independent."""
+    runs = [each for each in runs if each.number]
+    if not runs:
         return 0.0
-    if noise_multiplier < NOISE_RANGE[0]:
+    if any(each.noise_multiplier < NOISE_RANGE[0] for each in runs):
         return math.inf
+    total = sum(each.number * divergences(each.sampling_rate, each.noise_multiplier) for each in runs)
     conversion = np.log1p(-1 / ORDERS) - np.log(delta * ORDERS) / (ORDERS - 1)
-    return max(0.0, float((releases * divergences(sampling_rate, noise_multiplier) + conversion).min()))
+    return max(0.0, float((total + conversion).min()))
 
 
 @dataclass(frozen=True)
@@ -107,7 +134,8 @@ class GaussianNoise(Privacy):
         quantile: adapt S during the run, so that this share of the updates is shorter than S; None keeps S constant.
             Has no effect with ``noise_by="client"``.
         delta: the delta of the guarantee. It should be smaller than 1 / clients.
-        budget: largest epsilon. The run ends before a release could exceed it; None for no limit.
+        budget: largest epsilon. The run ends before a release could exceed it; None for no limit. Like ``epsilon``, it
+            limits this run alone, without the run of ``initial``.
         neighbours: the runs that epsilon compares. ``"add_remove"``: with a client and without it; in a cohort or
             buffer of fixed size, and with ``noise_by="client"``, another client takes its place. ``"zero_out"``: with a
             client's updates and with zeros in their place, which is a weaker guarantee.
@@ -314,14 +342,26 @@ class Accountant:
         ids, updates = np.unique(np.asarray(clients, dtype=np.int64), return_counts=True)
         self.costs[ids] += updates**2
 
-    def epsilon(self) -> float:
-        """Return the epsilon of the run so far."""
-        return self._epsilon_after(float(self.costs.max()) if self.sampling_rate is None else self.releases)
+    def epsilon(self, earlier: Sequence[Releases] = ()) -> float:
+        """Return the epsilon of the run so far, together with the releases of ``earlier`` runs on the same clients."""
+        return composed_epsilon([*earlier, self.so_far()], self.privacy.delta)
 
-    def _epsilon_after(self, releases: float, noise_multiplier: float | None = None) -> float:
+    def so_far(self) -> Releases:
+        """Return the releases of the client with the largest epsilon."""
+        return self._described(float(self.costs.max()) if self.sampling_rate is None else self.releases)
+
+    def _described(self, releases: float, noise_multiplier: float | None = None) -> Releases:
         noise = self.privacy.noise_multiplier if noise_multiplier is None else noise_multiplier
         sensitivity = 2 if self.neighbours == "replace" else 1
-        return epsilon(releases, noise / sensitivity, self.privacy.delta, self.sampling_rate or 1.0)
+        return Releases(releases, noise / sensitivity, self.sampling_rate or 1.0)
+
+    def _epsilon_after(self, releases: float, noise_multiplier: float | None = None) -> float:
+        return composed_epsilon([self._described(releases, noise_multiplier)], self.privacy.delta)
+
+    def set_budget(self, budget: float | None) -> None:
+        """Give a restored accountant the present ``privacy.budget``, unless ``privacy.epsilon`` limits the run."""
+        if self.privacy.budget != self.privacy.epsilon or self.privacy.epsilon is None:
+            self.privacy = replace(self.privacy, budget=budget)
 
     def noise_for(self, releases: int, target: float) -> float:
         """Return the smallest noise multiplier, to 4 digits, with which the epsilon of ``releases`` is <= ``target``.

@@ -20,8 +20,10 @@ from fedsim.flower.messages import DeploymentConfig
 from fedsim.flower.restarts import DeploymentRecorder
 from fedsim.runs import Run
 from fedsim.runs.prepare import complete, load_data
+from fedsim.runs.privacy import inherit_privacy
 from fedsim.runs.progress import LiveProgress
 from fedsim.runs.resuming import check_resumable
+from fedsim.runs.saved_encoding import recorded_commit
 from fedsim.runs.simulate import (
     Observer,
     identity_of,
@@ -80,10 +82,12 @@ def deploy(
     with one_thread():
         # The encoding of the run of `initial` may have changed since the start.
         resumed = assembly.out if config.resume and assembly.initial is not None else None
-        load_data(assembly.problem, assembly.clients, assembly.seed, assembly.initial, resumed)
+        with recorded_commit(assembly.problem, resumed=assembly.out if config.resume else None):
+            load_data(assembly.problem, assembly.clients, assembly.seed, assembly.initial, resumed)
         check_deployable(assembly)
         deployment = Deployment(grid, assembly, config, read_clock, sleep)
         complete(deployment)
+        inherit_privacy(deployment, assembly.initial, resumed)
         identity = identity_of(deployment, assembly.config, assembly.choices, assembly.initial)
         identity["versions"]["flwr"] = metadata.version("flwr")
         identity["clock"] = deployment.clock

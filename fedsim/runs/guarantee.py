@@ -34,6 +34,8 @@ class Guarantee:
     """The noise multiplier that was used. With ``privacy.epsilon`` it differs from the one in the configuration."""
     not_covered: tuple[str, ...] = ()
     """Results of the run that depend on the clients' data and have no noise, such as ``pooled scaling``."""
+    earlier_runs: int = 0
+    """Number of the runs behind the initial model whose releases ``epsilon`` includes."""
 
     @property
     def caveat(self) -> str | None:
@@ -46,12 +48,15 @@ class Guarantee:
         """Return a text such as ``epsilon 8 (delta 1e-05, noise multiplier 1.2, a client is added or removed)``."""
         terms = [f"delta {self.delta:g}", f"noise multiplier {self.noise_multiplier:.4g}"]
         terms += [NEIGHBOURS[self.neighbours]] if self.neighbours else []
+        if self.earlier_runs:
+            terms.append(f"with {self.earlier_runs} earlier run{'s' * (self.earlier_runs > 1)}")
         return f"epsilon {self.epsilon:.4g} ({', '.join(terms)}{f'; {self.caveat}' if self.caveat else ''})"
 
     def as_json(self) -> dict[str, Any]:
         """Return the entry ``privacy`` of ``summary.json``, in which None stands for an infinite epsilon."""
         finite = self.epsilon if math.isfinite(self.epsilon) else None
-        return {**asdict(self), "epsilon": finite, "not_covered": list(self.not_covered)}
+        entry = {**asdict(self), "epsilon": finite, "not_covered": list(self.not_covered)}
+        return {key: value for key, value in entry.items() if key != "earlier_runs" or value}
 
 
 def guarantee_of(config: Mapping[str, Any], summary: Mapping[str, Any]) -> Guarantee | None:
@@ -61,8 +66,11 @@ def guarantee_of(config: Mapping[str, Any], summary: Mapping[str, Any]) -> Guara
         epsilon = math.inf if entry["epsilon"] is None else float(entry["epsilon"])
         neighbours = entry["neighbours"] if entry["neighbours"] in NEIGHBOURS else None
         not_covered = tuple(map(str, entry.get("not_covered", ())))
-        return Guarantee(epsilon, float(entry["delta"]), neighbours, float(entry["noise_multiplier"]), not_covered)
-    except (LookupError, TypeError, ValueError, AttributeError):  # also for files of other persons, with any content
+        if config.get("initial") is not None and "releases" not in summary:  # fedsim 0.2 has not counted its run
+            not_covered += ("the initial model",)
+        noise, earlier_runs = float(entry["noise_multiplier"]), int(entry.get("earlier_runs", 0))
+        return Guarantee(epsilon, float(entry["delta"]), neighbours, noise, not_covered, earlier_runs)
+    except (LookupError, TypeError, ValueError, AttributeError, OverflowError):  # files may have any content
         return None
 
 

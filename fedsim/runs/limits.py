@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -46,7 +47,12 @@ def cut_short(config: Mapping[str, Any], choices: Any, stopped: Any) -> str | No
 
 def is_limit(key: str) -> bool:
     """Return whether a dotted key may change in a continued run: a limit, or the length of a schedule of rates."""
-    return command_line_key(key) in LIMITS or f".{key}".endswith(".schedule.rounds")
+    return command_line_key(key) in LIMITS or f".{key}".endswith(".schedule.rounds") or is_privacy_budget(key)
+
+
+def is_privacy_budget(key: str) -> bool:
+    """Return whether a dotted key is ``privacy.budget``, of which a run from Python has a copy in its aggregator."""
+    return f".{key}".endswith(".privacy.budget")
 
 
 def has_final_state(run: Run) -> bool:
@@ -81,6 +87,10 @@ def check_new_limits(run: Run, config: Mapping[str, Any]) -> None:
     Raises:
         ConfigError: naming the setting.
     """
+    before, now = (find_setting(each, "privacy.budget") for each in (run.config, config))
+    if now is not None and (not isinstance(now, (int, float)) or now < (before or math.inf)):
+        allowed = "null, as before" if before is None else f"at least {before}, or null"
+        raise ConfigError(f"privacy.budget={now}: a resumed run can only raise its budget; must be {allowed}")
     old, new = settings_view(run.config), settings_view(config)
     epsilon = find_setting(config, "privacy.epsilon")
     if epsilon is not None and old.get("rounds") != new.get("rounds"):

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+from typing import Any
+
 import numpy as np
 
-from fedsim.communication.privacy import Accountant, GaussianNoise, PrivateMean
+from fedsim.communication.privacy import Accountant, GaussianNoise, PrivateMean, composed_epsilon
 from fedsim.core.errors import ConfigError
 from fedsim.devices.availability import Always
 from fedsim.runs.guarantee import NEIGHBOURS, Guarantee
+from fedsim.runs.initial_privacy import CHOICE, INITIAL_MODEL, OTHER_NEIGHBOURS, RELEASES, inherited_by
 from fedsim.runs.noise_level import choose_noise, warn_of_spare_noise
 from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.engine import Simulation
@@ -23,6 +27,12 @@ REMEDIES = {
     "the losses that select clients": "they are sent without noise; set selection=random",
     "colluding attackers": "they see honest updates without noise; set privacy.noise_by=client",
     "early stopping": "it reads validation examples of clients without noise; leave out patience",
+    INITIAL_MODEL: (
+        "it is not known to come from private runs with these data and clients, so epsilon holds only if it does not "
+        "depend on them; to count such a run, give the model.safetensors in its directory"
+    ),
+    OTHER_NEIGHBOURS: "its epsilon is counted, but holds for other pairs of runs; sample and add noise in the same way",
+    CHOICE: "the best model was chosen by validation examples of clients; start from model.safetensors",
 }
 """What an epsilon may not cover, with the reason and the remedy."""
 
@@ -52,6 +62,28 @@ def prepare_privacy(sim: Simulation) -> None:
             f"privacy.budget={privacy.budget}: the first update would exceed it; it needs privacy.noise_multiplier="
             f"{least:g}, and k updates of one client need about sqrt(k) times as much"
         )
+
+
+def inherit_privacy(sim: Simulation, initial: str | Path | None, resumed: Any = None) -> None:
+    """Let the epsilon of a prepared run count the runs behind its ``initial`` model; ``resumed`` is its directory."""
+    if initial is not None and (accountant := _accountant(sim)) is not None:
+        sim.channel.inherited = inherited_by(sim, accountant.neighbours, initial, resumed)
+
+
+def privacy_summary(sim: Simulation) -> dict[str, Any]:
+    """Return the entries of ``summary.json`` about privacy; none for a run without it."""
+    accountant, guarantee = _accountant(sim), guarantee_so_far(sim)
+    if accountant is None or guarantee is None:
+        return {}
+    entry = guarantee.as_json()
+    if earlier := sim.channel.inherited.releases:
+        own = accountant.epsilon()
+        entry |= {
+            "initial_epsilon": composed_epsilon(earlier, guarantee.delta),
+            "own_epsilon": own if np.isfinite(own) else None,
+            "budget_includes_initial": False,
+        }
+    return {"privacy": entry, RELEASES: accountant.so_far()._asdict()}
 
 
 def _sampling_rate(sim: Simulation) -> float | None:
@@ -87,8 +119,10 @@ def guarantee_so_far(sim: Simulation) -> Guarantee | None:
         # Only before a checkpoint of fedsim 0.1.
         "rounds without noise": sim.strategy.publishes_noise_alone and sim.version < sim.round,
     }
+    leaks |= dict.fromkeys(channel.inherited.not_covered, True)
     privacy, not_covered = accountant.privacy, tuple(name for name, leaks_data in leaks.items() if leaks_data)
-    return Guarantee(accountant.epsilon(), privacy.delta, accountant.neighbours, privacy.noise_multiplier, not_covered)
+    total, earlier_runs = accountant.epsilon(channel.inherited.releases), len(channel.inherited.releases)
+    return Guarantee(total, privacy.delta, accountant.neighbours, privacy.noise_multiplier, not_covered, earlier_runs)
 
 
 def _validates_on_clients(sim: Simulation) -> bool:
@@ -111,6 +145,8 @@ def announce_privacy(sim: Simulation) -> None:
     if not guarantee.noise_multiplier:  # epsilon is infinite, and promises nothing
         return
     warn_of_spare_noise(sim)
+    if accountant is not None and sim.channel.inherited.releases:
+        _announce_chain(sim, accountant.privacy)
     for name in guarantee.not_covered:
         logger.warning("privacy: epsilon does not cover %s%s", name, f": {REMEDIES[name]}" if name in REMEDIES else "")
     if sim.evaluation.every and _validates_on_clients(sim):
@@ -123,6 +159,23 @@ def announce_privacy(sim: Simulation) -> None:
             "privacy: the noise of a simulation follows from its seed and can be subtracted, so do not publish its "
             "models as private; `fedsim deploy` with privacy=gaussian draws secret noise"
         )
+
+
+def _announce_chain(sim: Simulation, privacy: GaussianNoise) -> None:
+    """Log that epsilon counts the runs behind the initial model, and warn of limits and noise that ignore them."""
+    before = composed_epsilon(sim.channel.inherited.releases, privacy.delta)
+    logger.info("privacy: epsilon includes the training of the initial model, which alone has epsilon %.4g", before)
+    for name, limit in (("budget", privacy.budget), ("epsilon", privacy.epsilon)):
+        if limit is not None:
+            logger.warning(
+                "privacy.%s=%g: limits this run alone, and does not include the epsilon %.4g of the initial model; the "
+                "reported epsilon includes both, and may be larger", name, limit, before,
+            )  # fmt: skip
+    if sim.channel.noise_source is sim.randomness and sim.randomness.seed in sim.channel.inherited.seeds:
+        logger.warning(
+            "privacy: the initial model was trained with the same seed, %d, so this run repeats its noise, while "
+            "epsilon assumes new noise; set another seed", sim.randomness.seed,
+        )  # fmt: skip
 
 
 def _correct_old_accountant(sim: Simulation, accountant: Accountant) -> None:

@@ -156,6 +156,9 @@ class Recorder:
                 if has_new_settings or self.identity.get("changed_on_resume"):
                     complete_state(state, sim.snapshot(), self._checkpoints.shared.values())
                 sim.restore(state, events, links)
+                accountant = sim.channel.accountant
+                if sim.stopped == "privacy budget" and accountant and not accountant.is_spent(sim._waiting_clients):
+                    sim.stopped = None  # the budget was raised
                 if has_new_limits:
                     _check_not_over(sim)
                 (self.directory.path / "manifest.json").unlink(missing_ok=True)  # before the run loses its last rows
@@ -457,5 +460,8 @@ def _check_not_over(sim: Simulation) -> None:
     if why in LIMITS:
         value = str(getattr(sim.limits, why)).removesuffix(".0")
         raise ConfigError(f"{why}={value}: the run has reached this limit already; raise it, or give {why}=null")
+    if why == "privacy budget":
+        budget = getattr(sim.channel.privacy, "budget", None)
+        raise ConfigError(f"privacy.budget={budget}: the next update of the run could exceed it; raise privacy.budget")
     if why is not None:
         raise ConfigError(f"the run was stopped by '{why}', which a larger budget does not change; start a new run")

@@ -8,7 +8,7 @@ from typing import Any
 
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.runs.identity import differences, same_data, setting_changes, stored_sha256
-from fedsim.runs.limits import check_new_limits, is_limit, load_continuable
+from fedsim.runs.limits import check_new_limits, is_limit, is_privacy_budget, load_continuable
 from fedsim.runs.parts import sections
 from fedsim.runs.recorder import CONTINUED, STARTED_IN
 from fedsim.runs.results import Run
@@ -37,7 +37,8 @@ def check_resumable(
     if old_identity.get("clock") == "wall" and identity.get("clock") != "wall":
         raise ConfigError(f"out={out}: contains a deployment; continue it with fedsim resume")
     settings = setting_changes(stopped, config, identity)
-    if settings and not (only_limits(settings) and (stopped.finished or keep_final)):
+    only_privacy = all(is_privacy_budget(each.partition("=")[0]) for each in settings)
+    if not only_privacy and not (only_limits(settings) and (stopped.finished or keep_final)):
         setting = next((each for each in settings if not only_limits([each])), settings[0])
         raise ConfigError(f"out={out}: contains a run with another configuration, see its config.yaml ({setting})")
     if stopped.finished and not settings:

@@ -24,6 +24,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fedsim.communication.privacy import Accountant
 from fedsim.core.directions import assume_direction, direction, has_known_word, is_error
 from fedsim.core.errors import SimulationError, warn_once
 from fedsim.core.log import METRIC_COLUMNS, Log
@@ -256,6 +257,9 @@ class Evaluation:
         self._evaluated_at = self._moment()
         other_metrics = sim.channel.metrics()
         _add_metrics(other_metrics, sim.strategy.metrics(sim), f"{type(sim.strategy).__name__}.metrics()")
+        earlier, accountant = sim.channel.inherited.releases, getattr(sim.strategy, "accountant", None)
+        if earlier and isinstance(accountant, Accountant):  # a strategy with its own noise reports its run alone
+            other_metrics["epsilon"] = accountant.epsilon(earlier)
         if (
             sim.pool.trains_in_background
             and sim.limits.target is None

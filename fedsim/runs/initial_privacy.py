@@ -1,0 +1,124 @@
+"""Finds what the privacy of a run inherits from the run whose model it starts from."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedsim.communication.privacy import Inherited, Releases, composed_epsilon, epsilon
+from fedsim.core.errors import FedsimError
+from fedsim.runs.guarantee import Guarantee
+from fedsim.runs.identity import vector_sha256
+from fedsim.runs.loading import load
+from fedsim.runs.results import Run
+from fedsim.runs.stored_parts import section_of
+from fedsim.simulation.engine import Simulation
+
+INHERITED = "initial_privacy"
+"""Key of an identity: what the run has :class:`~fedsim.communication.privacy.Inherited`."""
+
+RELEASES = "releases"
+"""Key of a summary: the run's own :class:`~fedsim.communication.privacy.Releases`."""
+
+INITIAL_MODEL = "the initial model"
+OTHER_NEIGHBOURS = "the other neighbours of the initial model's run"
+CHOICE = "the choice of the initial model"
+
+
+def inherited_by(sim: Simulation, neighbours: str, initial: str | Path, resumed: Any = None) -> Inherited:
+    """Return what a private run inherits with its initial model.
+
+    Args:
+        sim: the run before its start.
+        neighbours: the runs that its epsilon compares.
+        initial: the file of its initial model.
+        resumed: its directory if it is resumed. The run of ``initial`` may have changed since, or have been deleted.
+    """
+    try:
+        is_resumed = isinstance(resumed, Path) and (resumed / "config.yaml").exists()
+        if is_resumed and INHERITED in (manifest := load(resumed).manifest):
+            return _stored(manifest[INHERITED])
+        return _from_run(sim, neighbours, Path(initial).expanduser().resolve())
+    except (FedsimError, OSError, LookupError, TypeError, ValueError, ArithmeticError, AttributeError):  # any content
+        return Inherited(not_covered=(INITIAL_MODEL,))
+
+
+def _from_run(sim: Simulation, neighbours: str, file: Path) -> Inherited:
+    """Return what is inherited from the run in the folder of ``file``; raise an error if it cannot be read."""
+    run = load(file.parent.parent if file.parent.name.endswith("own_models") else file.parent)
+    guarantee = run.guarantee
+    if guarantee is None or guarantee.neighbours is None or not math.isfinite(guarantee.epsilon):
+        return Inherited(not_covered=(INITIAL_MODEL,))
+    if not _has_same_clients(run, sim):
+        return Inherited(not_covered=(INITIAL_MODEL,))
+    if INHERITED in run.manifest:
+        before = _stored(run.manifest[INHERITED])
+    else:
+        before = Inherited(not_covered=() if run.config.get("initial") is None else (INITIAL_MODEL,))
+    own = _checked(run.summary[RELEASES]) if RELEASES in run.summary else _recomputed(run, guarantee)
+    gaps = {
+        INITIAL_MODEL: not _is_released_model(file, run, sim),
+        OTHER_NEIGHBOURS: neighbours not in (guarantee.neighbours, "zero_out"),  # the others imply zero_out
+        CHOICE: file.name.startswith("best_") and "validation_samples" in run.clients,
+    }
+    not_covered = (*before.not_covered, *guarantee.not_covered, *(name for name, is_gap in gaps.items() if is_gap))
+    seeds = before.seeds if run.manifest.get("clock") == "wall" else (*before.seeds, int(run.config["seed"]))
+    return Inherited((*before.releases, own), seeds, tuple(dict.fromkeys(not_covered)))
+
+
+def _has_same_clients(run: Run, sim: Simulation) -> bool:
+    """Return whether a stored run has the data of a new one, as many clients, and the same kind of partition."""
+    partition = getattr(sim.problem, "partition", None)
+    kind = type(partition).__name__
+    stored = str(section_of(run.config, "partition").get("_target_", kind)).rpartition(".")[2]
+    same_data = run.manifest.get("data_sha256") == sim.problem.data_sha256()
+    return same_data and run.config.get("clients") == sim.clients and (partition is None or stored == kind)
+
+
+def _is_released_model(file: Path, run: Run, sim: Simulation) -> bool:
+    """Return whether a file has a model of the server of ``run``. Personal models have no noise."""
+    if file.parent != Path(run.path or "").resolve():
+        return False
+    if file.name == "model.safetensors" and run.finished:
+        sharing = sim.problem.sharing
+        models = (sim.current,) if sharing is None else (sim.current, sharing.initial)
+        return run.manifest.get("model_sha256") in map(vector_sha256, models)
+    return file.name in ("model.safetensors", "best_model.safetensors")
+
+
+def as_identity(inherited: Inherited) -> dict[str, Any]:
+    """Return the entry ``INHERITED`` of an identity; nothing for a run without privacy or without an initial model."""
+    releases, seeds, not_covered = inherited
+    entry = {"releases": [each._asdict() for each in releases], "seeds": [*seeds], "not_covered": [*not_covered]}
+    return {INHERITED: entry} if any(inherited) else {}
+
+
+def _stored(entry: Mapping[str, Any]) -> Inherited:
+    releases = tuple(map(_checked, entry["releases"]))
+    return Inherited(releases, tuple(map(int, entry["seeds"])), tuple(map(str, entry["not_covered"])))
+
+
+def _checked(numbers: Mapping[str, Any]) -> Releases:
+    count, noise, rate = (float(numbers[name]) for name in Releases._fields)
+    if not (0 <= count < math.inf and 0 < noise < math.inf and 0 < rate <= 1):
+        raise ValueError(f"{numbers} are no releases")
+    return Releases(count, noise, rate)
+
+
+def _recomputed(run: Run, guarantee: Guarantee) -> Releases:
+    """Return the releases that give the epsilon of a run of fedsim 0.2, which has not recorded them."""
+    noise = guarantee.noise_multiplier / (2 if guarantee.neighbours == "replace" else 1)
+    low, high = 0, 2**40
+    while low < high:
+        middle = (low + high) // 2
+        is_less = epsilon(middle, noise, guarantee.delta) < guarantee.epsilon * (1 - 1e-9)
+        low, high = (middle + 1, high) if is_less else (low, middle)
+    rate = min(1.0, run.config["cohort"] / max(1, int(np.count_nonzero(run.clients["samples"]))))
+    for releases in (Releases(low, noise, 1.0), Releases(run.summary["version"], noise, rate)):
+        if math.isclose(composed_epsilon([releases], guarantee.delta), guarantee.epsilon, rel_tol=1e-9):
+            return _checked(releases._asdict())
+    raise ValueError("no releases give this epsilon")
