@@ -30,8 +30,6 @@ def extend(module: ModuleType) -> None:
         if path in ARGUMENTS.keys() - {"local_rules.SAM"} or path in POSITIONS:  # SAM: see _extend_rules
             if isinstance(value, type):
                 value.__init__ = _with_old_arguments(value.__init__, path)  # type: ignore[misc]
-            elif name == "dispatch":
-                owner.dispatch = _dispatch_with_old_keywords(value, path)
             else:
                 setattr(owner, name, _with_old_arguments(value, path))
         for old, new in MEMBERS.get(path, {}).items():
@@ -76,18 +74,6 @@ def _with_old_arguments(function: Function, path: str, own_fields: tuple[str, ..
         return function(*args, **kwargs)
 
     return call
-
-
-def _dispatch_with_old_keywords(function: Function, path: str) -> Function:
-    """As :func:`_with_old_arguments`, for ``dispatch``. It runs for each task, and calls with ``*args`` are slow."""
-
-    @functools.wraps(function)
-    def dispatch(self: Any, clients: Any, start: Any = None, steps: Any = None, **kwargs: Any) -> Any:
-        if not kwargs:
-            return function(self, clients, start, steps)
-        return function(self, clients, start, steps, **_todays_keywords(kwargs, ARGUMENTS[path], "dispatch", self))
-
-    return dispatch
 
 
 def _todays_keywords(given: dict[str, Any], renamed: Mapping[str, str], title: str, first: Any) -> dict[str, Any]:
