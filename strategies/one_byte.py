@@ -120,6 +120,7 @@ class OneByte(Strategy):
     """
 
     all_clients_participate = clients_compute_model = True
+    has_server = False
     no_server_reason = "has no server"
 
     def __init__(

@@ -70,6 +70,7 @@ class SelfRepellentWalk(Strategy):
     """
 
     sends_to_peers = True
+    has_server = False
     no_server_reason = "has no server"
 
     def __init__(

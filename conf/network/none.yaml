@@ -1,2 +1,2 @@
-# Messages take no time.
+# Messages take no time, unless the link of the server is limited.
 _target_: fedsim.devices.network.NoNetwork

@@ -42,6 +42,9 @@ EVENT_COLUMNS = {
     "up_bytes": "int64",
     "group": "int64",
     "outcome": "string",
+    "down_seconds": "float64",
+    "train_seconds": "float64",
+    "up_seconds": "float64",
 }
 """Columns of ``events``, one row per task.
 
@@ -65,6 +68,8 @@ Times are virtual seconds. They are missing for steps that the task did not reac
 - ``up_bytes``: bytes sent by the client
 - ``group``: the number of tasks that were trained together; depends on the machine
 - ``outcome``: how the task ended, see ``docs/reference/files.md``
+- ``down_seconds``, ``train_seconds``, ``up_seconds``: how long the client downloaded, trained and uploaded, without
+  pauses, and also if the task was lost; a deployment has 0 for a task whose update did not arrive
 """
 
 LINK_COLUMNS = {
@@ -123,8 +128,11 @@ One float64 column per metric follows. Strategies may add others, see :meth:`fed
 Row = tuple[Any, ...]
 """The values of a row in the order of the columns; None for a missing value."""
 
-NOT_HASHED = ("group",)
-"""Columns that depend on the machine, and not only on the settings of the run."""
+LATER_COLUMNS = ("down_seconds", "train_seconds", "up_seconds")
+"""Columns of ``events`` that runs before fedsim 0.3.0 lack."""
+
+NOT_HASHED = ("group", *LATER_COLUMNS)
+"""Columns that no hash covers: ``group`` depends on the machine, and the others would change the hashes of old runs."""
 
 BLOCK = 1024
 """Number of rows per block of a log. A block fits into the processor's cache while it is converted to columns."""

@@ -1,8 +1,11 @@
 """Network models: how long transfers take between the server and its clients, or between two clients.
 
 A transfer takes ``latency + bytes / bandwidth`` seconds. Each client has a bandwidth for downloads (``down``: from the
-server to the client) and a bandwidth for uploads (``up``). The bandwidth of the server is unlimited. Settings are in
-megabits (10^6 bits) per second, and arrays of bandwidths in bytes per second.
+server to the client) and a bandwidth for uploads (``up``). Settings are in megabits (10^6 bits) per second, and arrays
+of bandwidths in bytes per second.
+
+These are the durations of a transfer that is alone. The simulator makes them longer where transfers share a link: that
+of a peer, or that of the server if ``server_in`` or ``server_out`` limits it.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.checks import check_number, check_seconds
+from fedsim.core.checks import check_number, check_optional_number, check_seconds
 from fedsim.core.event_queue import Nanoseconds, nanoseconds, to_ns
 from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import MAXIMUM_SIGMA, Draw, Ids, Randomness
@@ -36,7 +39,12 @@ class Network(Overridable, ABC):
 
     Args:
         latency: seconds before the first byte arrives.
+        server_in: Mbit/s that all uploads to the server share; None for no limit.
+        server_out: Mbit/s that all downloads from the server share; None for no limit.
     """
+
+    server_in: float | None = None
+    server_out: float | None = None
 
     down_bytes_per_second: NDArray[np.float64]
     """Each client's bandwidth for downloads, ``[clients]``; set by :meth:`prepare`."""
@@ -44,8 +52,12 @@ class Network(Overridable, ABC):
     up_bytes_per_second: NDArray[np.float64]
     """Each client's bandwidth for uploads, ``[clients]``; set by :meth:`prepare`."""
 
-    def __init__(self, latency: float = 0.0) -> None:
+    def __init__(
+        self, latency: float = 0.0, *, server_in: float | None = None, server_out: float | None = None
+    ) -> None:
         self.latency = check_seconds("latency", latency, minimum=0)
+        self.server_in = check_optional_number("server_in", server_in, above=0)
+        self.server_out = check_optional_number("server_out", server_out, above=0)
         self._latency_ns = to_ns(self.latency)
 
     @abstractmethod
@@ -96,10 +108,10 @@ class Network(Overridable, ABC):
 
 
 class NoNetwork(Network):
-    """Transfers take no time."""
+    """Transfers take no time, unless the link of the server is limited."""
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, *, server_in: float | None = None, server_out: float | None = None) -> None:
+        super().__init__(server_in=server_in, server_out=server_out)
 
     @override
     def bandwidths(self, clients: int, randomness: Randomness) -> Bandwidths:
@@ -114,8 +126,11 @@ class ConstantNetwork(Network):
         up: Mbit/s of uploads, from a client to the server.
     """
 
-    def __init__(self, down: float = 20.0, up: float = 5.0, latency: float = 0.05) -> None:
-        super().__init__(latency)
+    def __init__(
+        self, down: float = 20.0, up: float = 5.0, latency: float = 0.05,
+        *, server_in: float | None = None, server_out: float | None = None,
+    ) -> None:  # fmt: skip
+        super().__init__(latency, server_in=server_in, server_out=server_out)
         self.down_mbps = check_number("down", down, above=0)
         self.up_mbps = check_number("up", up, above=0)
 
@@ -136,8 +151,11 @@ class LognormalNetwork(Network):
         sigma: standard deviation of the logarithm; with 0, all clients are equally fast.
     """
 
-    def __init__(self, down: float = 20.0, up: float = 5.0, sigma: float = 1.0, latency: float = 0.05) -> None:
-        super().__init__(latency)
+    def __init__(
+        self, down: float = 20.0, up: float = 5.0, sigma: float = 1.0, latency: float = 0.05,
+        *, server_in: float | None = None, server_out: float | None = None,
+    ) -> None:  # fmt: skip
+        super().__init__(latency, server_in=server_in, server_out=server_out)
         self.down_mbps = check_number("down", down, above=0)
         self.up_mbps = check_number("up", up, above=0)
         self.sigma = check_number("sigma", sigma, minimum=0, maximum=MAXIMUM_SIGMA)
@@ -174,8 +192,11 @@ class MobileNetwork(Network):
         latency: seconds before the first byte arrives; not part of the data.
     """
 
-    def __init__(self, scale: float = 1.0, latency: float = 0.05) -> None:
-        super().__init__(latency)
+    def __init__(
+        self, scale: float = 1.0, latency: float = 0.05,
+        *, server_in: float | None = None, server_out: float | None = None,
+    ) -> None:  # fmt: skip
+        super().__init__(latency, server_in=server_in, server_out=server_out)
         self.scale = check_number("scale", scale, above=0)
 
     @override

@@ -27,7 +27,7 @@ from fedsim.core.files import (
     write_draft,
     write_new,
 )
-from fedsim.core.log import EVENT_COLUMNS, LINK_COLUMNS, PART, PART_NAME, Log, parquet_bytes, read_part
+from fedsim.core.log import EVENT_COLUMNS, LATER_COLUMNS, LINK_COLUMNS, PART, PART_NAME, Log, parquet_bytes, read_part
 from fedsim.core.outputs import is_output
 from fedsim.runs.loading import MARKER
 
@@ -204,7 +204,8 @@ class RunDirectory:
         """
         folder, schema = self.path / f"{name}.parquet", Log(APPENDED_TABLES[name]).table().schema
         tables = [read_part(folder / PART_NAME.format(number)) for number in range(part_count)]
-        if any(table.schema != schema for table in tables):  # checksums in parquet files do not cover names and types
+        allowed = list(schema), [column for column in schema if column.name not in LATER_COLUMNS]
+        if any(list(table.schema) not in allowed for table in tables):  # checksums do not cover names and types
             raise FedsimError(f"{folder}: is damaged, its columns have other names or types")
         rows_on_disk = sum(len(table) for table in tables)
         if rows_on_disk != row_count:

@@ -18,6 +18,7 @@ these steps:
 from __future__ import annotations
 
 import copy
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -54,7 +55,7 @@ from fedsim.simulation.selection import Selection
 from fedsim.simulation.state import RunState, logger
 from fedsim.simulation.statistics import RunningStatistics
 from fedsim.simulation.stop import Stop
-from fedsim.simulation.tasks import whole_numbers
+from fedsim.simulation.tasks import LiveTask, whole_numbers
 from fedsim.strategy import Peers, Strategy, Synchronous
 
 if TYPE_CHECKING:
@@ -121,7 +122,7 @@ class Simulation(RunState):
         check(Combination.of(self), "attacks", "noise", "compression")  # a prepared rule states what it sends
         self.evaluation = Evaluation(self, eval_every, client_eval_every)
         self.tasks = Lifecycle(self, self.evaluation.finish_deferred)
-        self.links = Links(self)
+        self.links = Links(self, self.tasks.server_link)
         self._statistics = RunningStatistics(self.layout, strategy.aggregator)
         self._started = False
         self._scheduled = True
@@ -202,7 +203,7 @@ class Simulation(RunState):
         chosen = np.sort(self.selection.choose(self, idle, k))
         if self._reporters:
             reporters, self._reporters = np.concatenate(self._reporters), []
-            last_report = self.links.send_losses(reporters, chosen)
+            last_report = self.links.send_losses(reporters, chosen, self.tasks.server_queue.step_ends_at)
             self.trains_from |= dict.fromkeys(chosen.tolist(), last_report)
         return chosen
 
@@ -240,7 +241,7 @@ class Simulation(RunState):
 
     @override
     def timer(self, at: float, tag: Any = None) -> None:
-        if at < self.now:
+        if at < self.now and not self.tasks.server_queue.takes_time:  # a busy server may get its timers late
             raise ValueError(f"timer at {at} s: it is already {self.now} s")
         # After months of virtual time, floats of seconds are coarser than nanoseconds, and `at` could be in the past.
         self.queue.add(max(to_ns(at), self.queue.now), Phase.TIMER, ("timer", Timer(at, tag)))
@@ -264,6 +265,8 @@ class Simulation(RunState):
         self.channel.model_published(self.current, model, self._version + 1, clients)
         self.current = model
         self._version += 1
+        if self.tasks.server_queue.takes_time:
+            self.tasks.server_queue.step(self.queue)
         if self._selects:
             self.selection.on_used(self, replies)
 
@@ -311,7 +314,7 @@ class Simulation(RunState):
 
     @override
     def send(self, src: int, dst: int, tag: Any = None, **tensors: Tensor) -> None:
-        self.links.send(src, dst, tag, tensors)
+        self.links.send(src, dst, tag, tensors, self.tasks.server_queue.step_ends_at)
 
     @override
     def exchange(self, vectors: Tensor, mixing_matrix: Tensor, tag: Any = None, *, keep_variance: bool = False) -> None:
@@ -367,8 +370,6 @@ class Simulation(RunState):
 
         for observer in observers:
             getattr(observer, "begin", lambda sim: None)(self)
-        devices = self.system, self.system.compute, self.system.network, self.system.availability, self.system.faults
-        _speed_up_attributes(self.queue, self.limits, self.strategy, *self.strategy.jobs.values(), *devices)
         with rare_garbage_collection():
             if not self._started:
                 with self._seeded("start"):
@@ -417,9 +418,33 @@ class Simulation(RunState):
         self._report_online(np.flatnonzero(self.system.availability.online))
         self.queue.add(self.queue.now, Phase.SCHEDULE, ("start", None))  # so that `schedule` is called at time 0
 
+    def next_instant(self, until: int | None = None) -> int | None:
+        """Return the time of the next instant (ns); None if nothing is left to happen.
+
+        Transfers on the server's link advance until then, but not beyond ``until`` or the time limit. A result after
+        one of these only says that there is no instant before. No event may be added before the earliest of the three.
+        """
+        link, limit = self.tasks.server_link, self.limits.time_limit
+        if not link.is_limited:
+            return self.queue.next_time()
+        last = min(math.inf if until is None else until, math.inf if limit is None else to_ns(limit))
+        while True:
+            due, now = self.queue.next_time(), link.next_time()
+            if now is None or (due is not None and due < now):
+                return due
+            if now > last:
+                return now
+            for flow in link.advance(now):
+                if isinstance(flow.owner, LiveTask):
+                    link.end_flow(flow.owner, now)
+                    self.tasks.carry_on(flow.owner, now)
+                else:
+                    for task in self.links.end_flow(flow, now):
+                        self.tasks.carry_on(task, now)
+
     def _run_next_instant(self) -> None:
         """Handle the next instant, or end the run if the instant is after the time limit."""
-        due, limit = self.queue.next_time(), self.limits.time_limit
+        due, limit = self.next_instant(), self.limits.time_limit
         if due is None:
             raise SimulationError(self._stuck_message("nothing is left to happen"))
         if limit is not None and due > to_ns(limit):
@@ -445,8 +470,15 @@ class Simulation(RunState):
         kind, subject = event
         self._scheduled = False
         self._idle_changes = self._idle_changes + 1 if kind == "availability" else 0
+        server = self.tasks.server_queue
         if kind == "arrive":
-            self.tasks.arrive(subject)
+            if server.takes_time and subject.arguments.transfer:
+                self.tasks.wait_at_server(subject)
+            else:
+                self.tasks.arrive(subject)
+        elif kind == "processed":
+            item = server.take(self.queue)
+            self.tasks.arrive(item) if isinstance(item, LiveTask) else self.strategy.on_timer(self, item)
         elif kind == "lose":
             self.tasks.lose(subject)
         elif kind == "expire":
@@ -454,7 +486,7 @@ class Simulation(RunState):
         elif kind == "message":
             self.links.deliver(subject)
         elif kind == "timer":
-            self.strategy.on_timer(self, subject)
+            server.add(subject, self.queue) if server.waiting else self.strategy.on_timer(self, subject)
         elif kind == "availability":
             self._change_availability()
 
@@ -482,7 +514,8 @@ class Simulation(RunState):
         self._report_online(came_online)
         self._schedule_availability()
         # The queue always has the next change of availability. Any other event or task might let the run go on.
-        if self._idle_changes > MAXIMUM_IDLE_CHANGES and not self.in_flight and len(self.queue) <= 1:
+        is_idle = not self.in_flight and len(self.queue) <= 1
+        if self._idle_changes > MAXIMUM_IDLE_CHANGES and is_idle and self.tasks.server_link.next_time() is None:
             raise SimulationError(
                 self._stuck_message(f"the last {MAXIMUM_IDLE_CHANGES} events only changed which clients are online")
             )
@@ -627,16 +660,6 @@ class Simulation(RunState):
                 f"problem.private=head: the clients of this run have kept {', '.join(stored)}, but the model's output "
                 f"is made by {', '.join(self._private_names())}; it cannot be resumed, start again with overwrite=true"
             )
-
-
-def _speed_up_attributes(*parts: Any) -> None:
-    """Replace the ``__dict__`` of each part by a copy, which saves 4 % of a schedule of FedBuff.
-
-    The result of ``vars()`` shares its keys with the class, and Python 3.11 then misses its cache for each attribute.
-    """
-    for part in parts:
-        if type(getattr(part, "__dict__", None)) is dict:
-            object.__setattr__(part, "__dict__", dict(vars(part)))
 
 
 def _read_only(array: NDArray[np.bool_]) -> NDArray[np.bool_]:

@@ -26,6 +26,8 @@ any but closed       the run ends                                             cl
 
 **Start.** All tasks that are dispatched at the same virtual time start together, after all other events of that time.
 Their inputs are copied then, and the device models give the times at which their updates will arrive.
+A limited link of the server makes them later (:mod:`fedsim.simulation.transfers`). If the server takes time itself, an
+update that has arrived first waits in a queue, and its task is still running (:mod:`fedsim.simulation.server_queue`).
 
 **Training** is deferred until the first update is due. Then all tasks that are not trained yet go to the worker pool,
 which trains them together. The real duration of training has no effect on virtual time. Tasks of large models go to
@@ -61,6 +63,7 @@ from fedsim.core.log import EVENT_COLUMNS, Log
 from fedsim.core.vectors import RunningSum, all_finite, widened
 from fedsim.federation import Clients, Reply
 from fedsim.simulation.large_models import large_bytes
+from fedsim.simulation.server_queue import ServerQueue
 from fedsim.simulation.state import ClientStates, RunState
 from fedsim.simulation.tasks import (
     ARRIVED,
@@ -76,6 +79,7 @@ from fedsim.simulation.tasks import (
     untrained_payload,
     whole_numbers,
 )
+from fedsim.simulation.transfers import ServerLink
 from fedsim.training import TaskInput, TaskResult
 
 if TYPE_CHECKING:
@@ -135,6 +139,9 @@ class Lifecycle:
         slotted = sim.system.availability.slotted
         self._on_offline = sim.system.faults.on_offline or ("finish" if slotted else "lose")
         """What happens to the task of a client that goes offline: ``finish``, ``lose`` or ``pause``."""
+        self.server_link = ServerLink(sim.system.network)
+        own_times = sim.system.compute.server_update, sim.system.compute.server_step
+        self.server_queue = ServerQueue(*(own_times if sim.strategy.has_server else (0, 0)))
         self._while_training = while_training
         self._large_bytes = large_bytes(sim.layout)
         self.sums: dict[str, RunningSum] | None = None
@@ -213,7 +220,14 @@ class Lifecycle:
     def _start(self, tasks: Sequence[LiveTask]) -> None:
         """Start tasks whose clients are online."""
         self.preparation.prepare(tasks, self._train_now)
-        plan_times(tasks, self.sim.system, self.sim.queue.now)
+        now = self.sim.queue.now
+        plan_times(tasks, self.sim.system, now)
+        if self.server_link.is_limited:
+            for task in tasks:
+                self.server_link.begin(task)
+        if self.server_queue.step_ends_at > now:
+            for task in tasks:
+                task.postpone(now - 1, self.server_queue.step_ends_at - now)
         if self.sim.trains_from:
             self._wait_for_reports(tasks)
         for task in tasks:
@@ -245,7 +259,19 @@ class Lifecycle:
             task.samples = rule.examples(np.array([task.steps]), samples).item()
 
     def _schedule_end(self, task: LiveTask) -> None:
-        """Add the event that ends a running task: its update arrives, or the server notices that the task is lost."""
+        """Let a running task go on from now until its end or its deadline."""
+        self.carry_on(task, self.sim.queue.now)
+        if task.arguments.deadline is not None:
+            self._schedule_deadline(task)
+
+    def carry_on(self, task: LiveTask, now: int) -> None:
+        """Add the event that ends a running task: its update arrives, or the server notices that the task is lost.
+
+        If this time depends on the server's link, put the next transfer on the link instead, and call this method again
+        when it has ended. ``now`` may then be after the present instant.
+        """
+        if self.server_link.is_limited and self.server_link.carry(task, now):
+            return
         queue = self.sim.queue
         if task.stops_at is None:
             task.end_event = queue.add(task.arrives_at, ARRIVAL, ("arrive", task), task.client, task.id)
@@ -254,8 +280,6 @@ class Lifecycle:
             delay = 0 if task.why_lost == "offline" else self.sim.system.faults.detect_ns
             noticed_at = max(task.stops_at, queue.now) + delay
             task.end_event = queue.add(noticed_at, Phase.TASK_LOST, ("lose", task), task.client, task.id)
-        if task.arguments.deadline is not None:
-            self._schedule_deadline(task)
 
     def _schedule_deadline(self, task: LiveTask) -> None:
         """Add the event for the deadline of a running task, unless there is no deadline or the event exists already."""
@@ -323,6 +347,12 @@ class Lifecycle:
         return untrained_payload(self.sim.strategy.jobs[task.job], task, self.sim.randomness)
 
     # ---- arrival ---------------------------------------------------------------------------------------
+
+    def wait_at_server(self, task: LiveTask) -> None:
+        """Put an update that arrives now into the server's queue. It is in time, and its client may go offline."""
+        task.end_event, task.at_server = None, True
+        self._remove_deadline(task)
+        self.server_queue.add(task, self.sim.queue)
 
     def arrive(self, task: LiveTask) -> None:
         """Check the update of a task that arrives now, and pass it to the strategy."""
@@ -452,6 +482,7 @@ class Lifecycle:
             self._stop(task, "cancelled")
         self._release_client(task)
         self._close(task, "cancelled")
+        self.server_queue.skip(task, self.sim.queue)
         self._count_lost_task(task)
 
     def _count_lost_task(self, task: LiveTask) -> None:
@@ -476,23 +507,33 @@ class Lifecycle:
     def _stop(self, task: LiveTask, why: str) -> None:
         """Stop the client of a running task now, and discard its training. The caller must close the task."""
         now = self.sim.queue.now
-        if task.end_event is not None:
-            self.sim.queue.cancel(task.end_event)
-            task.end_event = None
-        if task.stops_at is None or task.stops_at > now:  # otherwise the client has stopped before, for another reason
+        self._halt(task)
+        # Otherwise the client has finished, or has stopped before for another reason.
+        if not task.at_server and (task.stops_at is None or task.stops_at > now):
             task.stops_at, task.why_lost = task.active_until(now), why
         if self._in_training(task):
             self.sim.pool.forget(task.id)
         self._to_train.pop(task.id, None)
         task.input = task.result = None
 
+    def _halt(self, task: LiveTask) -> bool:
+        """Undo :meth:`carry_on`; return False if the task was halted already."""
+        if task.end_event is None:
+            return self.server_link.release(task, self.sim.queue.now)
+        self.sim.queue.cancel(task.end_event)
+        task.end_event = None
+        return True
+
     def _release_client(self, task: LiveTask) -> None:
         """Make the client of a task idle, and remove the event at the task's deadline."""
+        self._remove_deadline(task)
+        if self.of_client.get(task.client) is task:
+            del self.of_client[task.client]
+
+    def _remove_deadline(self, task: LiveTask) -> None:
         if task.deadline_event is not None:
             self.sim.queue.cancel(task.deadline_event)
             task.deadline_event = None
-        if self.of_client.get(task.client) is task:
-            del self.of_client[task.client]
 
     # ---- availability ----------------------------------------------------------------------------------
 
@@ -503,13 +544,14 @@ class Lifecycle:
         now = self.sim.queue.now
         for client in clients.tolist():
             task = self.of_client.get(client)
-            if task is None or task.status != RUNNING or (task.stops_at is not None and task.stops_at <= now):
+            if task is None or task.status != RUNNING or task.at_server:
+                continue
+            self.server_link.update_plan(task, now)
+            if task.stops_at is not None and task.stops_at <= now:
                 continue
             if self._on_offline == "lose":
                 self._stop_and_schedule_loss(task, "interrupted")
-            elif task.end_event is not None:  # on_offline=pause: `came_online` adds the event again, at a later time
-                self.sim.queue.cancel(task.end_event)
-                task.end_event = None
+            elif self._halt(task):  # on_offline=pause: `came_online` lets it go on
                 task.paused_at = now
 
     def came_online(self, clients: NDArray[np.int64]) -> None:
@@ -617,14 +659,21 @@ class Lifecycle:
             failed: id of the task whose error ended the run; this task gets the outcome ``failed``. None if the run
                 ended without such an error.
         """
-        for task in list(self._open.values()):
+        for task in list(self.open_tasks()):
             self._close(task, "failed" if task.id == failed else "pending")
+
+    def open_tasks(self) -> Iterable[LiveTask]:
+        """Return the tasks that are not closed. Their times include the delays on the server's link until now."""
+        if self.server_link.is_limited:
+            for task in self.of_client.values():
+                self.server_link.update_plan(task, self.sim.queue.now)
+        return self._open.values()
 
     def bytes_moved(self) -> tuple[int, int]:
         """Return the bytes that all tasks have sent down and up so far, including parts of unfinished transfers."""
         down, up = self._closed_bytes
         if self._open:
-            open_bytes = transferred_bytes(self._open.values(), self.sim.queue.now, self.sim.system.network)
+            open_bytes = transferred_bytes(self.open_tasks(), self.sim.queue.now, self.sim.system.network)
             open_down, open_up = open_bytes.sum(axis=0).tolist()
             down, up = down + open_down, up + open_up
         return down, up
@@ -650,6 +699,8 @@ class Lifecycle:
             "client_states": self.client_states.stored,
             "waiting_states": self.client_states.waiting.snapshot(),
             "lost_in_a_row": self._lost_in_a_row,
+            "server_link": vars(self.server_link),
+            "server_queue": vars(self.server_queue),
             "rows": rows_on_disk,
             "later_rows": self.log.rows(rows_on_disk),
         }
@@ -672,6 +723,8 @@ class Lifecycle:
                 if task.status == ARRIVED:
                     self.client_states.add_waiting(task.client, task.id, task.result.state)
         self._lost_in_a_row = snapshot["lost_in_a_row"]
+        vars(self.server_link).update(snapshot.get("server_link", {}))
+        vars(self.server_queue).update(snapshot.get("server_queue", {}))
         self.log.load(rows, snapshot["later_rows"])
 
 

@@ -4,7 +4,8 @@ A **message** (``fed.send``) goes from one client to another, or between a clien
 (``fed.exchange``) all clients send their vectors to their neighbours, and each client computes a weighted mean of the
 vectors that it gets. A **transfer** is a single message or all messages of a gossip step. The network model gives each
 message a duration. When the last message of a transfer is due, the strategy gets the content, and each message becomes
-a row of the table.
+a row of the table. Messages between clients share the links of these clients (:mod:`~fedsim.simulation.peer_links`),
+and the others share the link of the server (:mod:`~fedsim.simulation.transfers`).
 
 If clients are selected by their losses, the models and the losses that are sent for this purpose are transfers, too.
 The strategy does not get them. The downloads and uploads of tasks are handled in ``lifecycle``, not here.
@@ -23,10 +24,14 @@ from torch import Tensor
 
 from fedsim.client import TensorSpec
 from fedsim.communication import message_bytes
-from fedsim.core.event_queue import NS, Phase
+from fedsim.core.event_queue import LONGEST, NS, Phase
 from fedsim.core.log import LINK_COLUMNS, Log
 from fedsim.federation import SERVER
+from fedsim.simulation.peer_links import PeerLinks
+from fedsim.simulation.shared_link import Flow
 from fedsim.simulation.state import RunState
+from fedsim.simulation.tasks import LiveTask
+from fedsim.simulation.transfers import Awaited, ServerLink
 from fedsim.topology import mix, mix_with_variance
 
 if TYPE_CHECKING:
@@ -59,6 +64,16 @@ class Transfer:
     """Time at which each message is sent (ns), one number or ``[k]``."""
     duration: NDArray[np.int64]
     """Time that each message takes (ns), ``[k]``."""
+    late: Any = 0
+    """Time that each message loses to other transfers (ns), one number or ``[k]``."""
+    flows: dict[int, Flow | None] | None = None
+    """The messages whose ends depend on the server's link, by position, with their flows if they have any yet."""
+    reports: tuple[Transfer, NDArray[np.int64]] | None = None
+    """For models that clients download to compute their losses: the reports, and the position of each client's."""
+    awaited: list[Awaited] | None = None
+    """What tasks wait for: each of these models, or the last of these reports."""
+    number: int = -1
+    """Orders the events of transfers that have no single receiver; -1 for the order in which they are added."""
 
 
 class Links:
@@ -66,10 +81,14 @@ class Links:
 
     Args:
         sim: state of the run, such as its clock and devices.
+        server_link: the link that messages share with tasks.
     """
 
-    def __init__(self, sim: RunState) -> None:
+    def __init__(self, sim: RunState, server_link: ServerLink | None = None) -> None:
         self.sim = sim
+        self._server_link = server_link or ServerLink(sim.system.network)
+        self._peer_links: PeerLinks | None = PeerLinks(sim.clients)
+        """None in a run that began before fedsim 0.3.0, where each message between clients had the whole bandwidth."""
         self.log = Log(LINK_COLUMNS)
         """The table ``links``, with all messages that have ended."""
         self._logged_bytes = 0, 0
@@ -78,8 +97,8 @@ class Links:
         """Transfers that have not ended, in the order in which they were sent. The keys of a dict are used as a set,
         because sets have no order."""
 
-    def send(self, src: int, dst: int, tag: Any, tensors: dict[str, Tensor]) -> None:
-        """Send a message; see :meth:`fedsim.Federation.send`."""
+    def send(self, src: int, dst: int, tag: Any, tensors: dict[str, Tensor], server_ready: int = 0) -> None:
+        """Send a message; see :meth:`fedsim.Federation.send`. The server sends at ``server_ready`` (ns) or later."""
         sim, network = self.sim, self.sim.system.network
         for end in (src, dst):
             if end != SERVER and not 0 <= end < sim.clients:
@@ -89,17 +108,28 @@ class Links:
         payload = {name: tensor.detach().clone() for name, tensor in tensors.items()}
         nbytes = message_bytes([TensorSpec(tuple(x.shape), x.dtype) for x in payload.values()], sim.layout)
         sender, receiver = np.array([src]), np.array([dst])
+        late: Any = 0
         if src == SERVER:
-            duration = network.down(receiver, nbytes)
+            late, duration = max(0, server_ready - sim.queue.now), network.down(receiver, nbytes)
         elif dst == SERVER:
             duration = network.up(sender, nbytes)
         else:
-            duration = network.link(sender, receiver, nbytes)
+            late, duration = self._between_clients(sender, receiver, nbytes)
         transfer = Transfer(
             payload, gossip=False, tag=tag, src=sender, dst=receiver, nbytes=nbytes, sent_at=sim.queue.now,
-            duration=duration,
+            duration=duration, late=late,
         )  # fmt: skip
-        self._start(transfer)
+        if self._server_link.is_limited and SERVER in (src, dst):
+            self._transfers[transfer] = None
+            self._share(transfer)
+        else:
+            self._start(transfer)
+
+    def _between_clients(self, src: NDArray[np.int64], dst: NDArray[np.int64], nbytes: int) -> tuple[Any, Any]:
+        """Return how long messages between clients wait, and how long they then take (ns)."""
+        if self._peer_links is None:
+            return 0, self.sim.system.network.link(src, dst, nbytes)
+        return self._peer_links.send(self.sim.system.network, src, dst, nbytes, self.sim.queue.now)
 
     def exchange(self, vectors: Tensor, mixing_matrix: Tensor, tag: Any, keep_variance: bool) -> None:
         """Start a gossip step; see :meth:`fedsim.Federation.exchange`. Clients that are offline keep their vectors."""
@@ -127,40 +157,123 @@ class Links:
             # The other rows are 0. With them, many exchanges between pairs of peers would fill the memory.
             tensors = {"mixed": mixed[rows], "rows": rows}
         nbytes = sim.channel.vector_bytes
+        late, duration = self._between_clients(src, dst, nbytes)
         transfer = Transfer(
             tensors, gossip=True, tag=tag, src=src, dst=dst, nbytes=nbytes, sent_at=sim.queue.now,
-            duration=sim.system.network.link(src, dst, nbytes),
+            duration=duration, late=late,
         )  # fmt: skip
         self._start(transfer)
 
-    def send_losses(self, clients: NDArray[np.int64], chosen: NDArray[np.int64]) -> int:
-        """Let clients download the model and report their losses. Return when the last report will arrive (ns).
+    def send_losses(self, clients: NDArray[np.int64], chosen: NDArray[np.int64], server_ready: int = 0) -> int:
+        """Let clients download the model and report their losses. Return when the last report can arrive (ns).
 
         Args:
             clients: ids of the clients, ``[k]``.
             chosen: clients that get a task now. They only download the model once, which is part of their tasks.
+            server_ready: the time before which the server sends nothing (ns).
         """
         sim, network, compute = self.sim, self.sim.system.network, self.sim.system.compute
-        now, server, tag = sim.queue.now, np.full(len(clients), SERVER), "loss"
+        now, server, tag = max(sim.queue.now, server_ready), np.full(len(clients), SERVER), "loss"
         model_bytes = np.array([sim.channel.download(each, sim.current, sim.version)[1] for each in clients.tolist()])
         batches = sim.strategy.jobs["train"].batches_per_epoch(sim.samples[clients])
         download, upload = network.down(clients, model_bytes), network.up(clients, LOSS_BYTES)
-        sent_at = now + download + compute.loss_durations(clients, batches, sim.samples[clients])
+        computing = compute.loss_durations(clients, batches, sim.samples[clients])
+        sent_at = now + download + computing
         others = ~np.isin(clients, chosen)
         sim.channel.client_versions[clients[others]] = sim.version
-        self._start(
-            Transfer(None, False, tag, server[others], clients[others], model_bytes[others], now, download[others])
+        to_others, to_chosen = (
+            Transfer(None, False, tag, server[each], clients[each], model_bytes[each], now, download[each])
+            for each in (others, ~others)
         )
-        self._start(Transfer(None, False, tag, clients, server, LOSS_BYTES, sent_at, upload))
+        reports = Transfer(None, False, tag, clients, server, LOSS_BYTES, sent_at, upload)
+        if not self._server_link.is_limited:
+            self._start(to_others)
+            self._start(reports)
+            return int((sent_at + upload).max())
+        # The bytes of `to_chosen` use the link now. They count as a part of the tasks, so the table leaves them out.
+        self._transfers |= dict.fromkeys((to_others, reports))
+        to_others.number = reports.number = sim.picks
+        reports.sent_at = LONGEST + computing  # until the download has ended
+        reports.awaited, to_chosen.awaited = [Awaited()], [Awaited() for _ in to_chosen.dst]
+        self._plan_on_link(reports)
+        for client, model, nbytes in zip(to_chosen.dst, to_chosen.awaited, model_bytes[~others], strict=True):
+            self._server_link.polled[int(client)] = (model, reports.awaited[0]), int(nbytes)
+        for downloads, positions in ((to_others, others), (to_chosen, ~others)):
+            downloads.reports = reports, np.flatnonzero(positions)
+            self._share(downloads)
         return int((sent_at + upload).max())
 
     def _start(self, transfer: Transfer) -> None:
         """Add the event that ends a transfer when its slowest message is due, at least one nanosecond from now."""
         self._transfers[transfer] = None
-        due = int((transfer.sent_at + transfer.duration).max(initial=self.sim.queue.now + 1))
+        due = int((transfer.sent_at + transfer.late + transfer.duration).max(initial=self.sim.queue.now + 1))
         # Single messages with the same time are ordered by receiver, and then by sender.
-        order = () if transfer.gossip or transfer.tensors is None else (transfer.dst.item(), transfer.src.item())
+        is_single = not transfer.gossip and transfer.tensors is not None
+        order = (transfer.dst.item(), transfer.src.item()) if is_single else (-1, transfer.number)
         self.sim.queue.add(due, Phase.MESSAGE, ("message", transfer), *order)
+
+    # ---- messages on the server's link ---------------------------------------------------------------
+
+    def _plan_on_link(self, transfer: Transfer) -> None:
+        """Mark the ends of all messages as uncertain. No message is faster than the whole link."""
+        count, server = len(transfer.duration), self._server_link
+        link = server.down if SERVER in transfer.src[:1] else server.up
+        transfer.nbytes, transfer.sent_at, transfer.late = (
+            np.full(count, each, dtype=np.int64) for each in (transfer.nbytes, transfer.sent_at, transfer.late)
+        )
+        sizes = zip(transfer.nbytes.tolist(), transfer.duration.tolist(), strict=True)
+        transfer.duration = transfer.duration + np.array([server.shortfall(link, *each) for each in sizes], np.int64)
+        transfer.flows = dict.fromkeys(range(count))
+
+    def _share(self, transfer: Transfer) -> None:
+        """Put all messages of a transfer on the server's link."""
+        self._plan_on_link(transfer)
+        for position in range(len(transfer.duration)):
+            self._enter(transfer, position, self.sim.queue.now)
+        if not len(transfer.duration) and transfer in self._transfers:
+            self._start(transfer)
+
+    def _enter(self, transfer: Any, position: int, now: int) -> list[LiveTask]:
+        """Put a message on the server's link; the result is that of :meth:`end_flow`."""
+        server, duration = self._server_link, transfer.duration.item(position)
+        link = server.down if transfer.src[position] == SERVER else server.up
+        end = transfer.sent_at.item(position) + transfer.late.item(position) + duration
+        flow = server.enter(link, (transfer, position), transfer.nbytes.item(position), duration, end, now)
+        transfer.flows[position] = flow
+        if transfer.awaited and transfer.reports:
+            transfer.awaited[position].flow = flow
+        return self._settle(transfer, position, end, now) if flow is None else []
+
+    def end_flow(self, flow: Flow, now: int) -> list[LiveTask]:
+        """End a message on the server's link. Return the tasks that no longer wait for it."""
+        transfer, position = flow.owner
+        return self._settle(transfer, position, now, now)
+
+    def _settle(self, transfer: Any, position: int, end: int, now: int) -> list[LiveTask]:
+        """Fix the end of a message (ns); the result is that of :meth:`end_flow`."""
+        transfer.late[position] = end - transfer.sent_at[position] - transfer.duration[position]
+        del transfer.flows[position]
+        if not transfer.flows and transfer in self._transfers:
+            self._start(transfer)
+        released: list[LiveTask] = []
+        if transfer.reports is not None:
+            reports, positions = transfer.reports
+            reports.sent_at[positions[position]] += end - LONGEST
+            released = self._enter(reports, positions.item(position), now)
+            if transfer.awaited:
+                released = transfer.awaited[position].settle(end) + released
+        elif transfer.awaited and not transfer.flows:
+            released = transfer.awaited[0].settle(int((transfer.sent_at + transfer.late + transfer.duration).max()))
+        return released
+
+    def _update_plan(self, transfer: Any) -> None:
+        """Add the delay that messages on the server's link have had so far."""
+        for position, flow in transfer.flows.items():
+            if flow is not None:
+                end = flow.link.earliest_end(flow, self.sim.queue.now)
+                transfer.late[position] = end - transfer.sent_at[position] - transfer.duration[position]
+
+    # ---- arrival -------------------------------------------------------------------------------------
 
     def deliver(self, transfer: Transfer) -> None:
         """End a transfer, and pass its content to the strategy.
@@ -191,7 +304,7 @@ class Links:
         now = self.sim.queue.now
         arrived_bytes = self._arrived_bytes(transfer)
         self._logged_bytes = _add_bytes(self._logged_bytes, transfer, arrived_bytes)
-        due = transfer.sent_at + np.maximum(1, transfer.duration)
+        due = transfer.sent_at + np.maximum(1, transfer.late + transfer.duration)
         tag = "" if transfer.tag is None else str(transfer.tag)
         columns = np.broadcast_arrays(transfer.src, transfer.dst, transfer.sent_at, due, arrived_bytes)
         for src, dst, sent_at, due_at, nbytes in np.stack(columns, axis=1).tolist():
@@ -202,10 +315,12 @@ class Links:
 
     def _arrived_bytes(self, transfer: Transfer) -> NDArray[np.int64]:
         """Return how many bytes of each message have arrived until now, ``[k]``."""
+        if transfer.flows:
+            self._update_plan(transfer)
         elapsed = self.sim.queue.now - transfer.sent_at
         # Every message takes at least one nanosecond, even if the network model returns a duration of 0.
         nbytes = np.where(np.greater(elapsed, 0), transfer.nbytes, 0)
-        return self.sim.system.network.arrived_bytes(nbytes, elapsed, transfer.duration)
+        return self.sim.system.network.arrived_bytes(nbytes, elapsed - transfer.late, transfer.duration)
 
     def bytes_moved(self) -> tuple[int, int]:
         """Return the bytes that have arrived so far: those from the server and all others.
@@ -224,12 +339,18 @@ class Links:
 
     def snapshot(self) -> dict[str, Any]:
         """Return the state for :meth:`restore`. Its objects are shared with the run, not copied."""
-        return {"logged_bytes": self._logged_bytes, "rows": len(self.log), "transfers": list(self._transfers)}
+        return {
+            "logged_bytes": self._logged_bytes,
+            "rows": len(self.log),
+            "transfers": list(self._transfers),
+            "peer_links": self._peer_links,
+        }
 
     def restore(self, snapshot: dict[str, Any], rows: list[pa.Table]) -> None:
         """Load a state returned by :meth:`snapshot`; ``rows`` are the table ``links``, read from disk."""
         self._logged_bytes = snapshot["logged_bytes"]
         self._transfers = dict.fromkeys(snapshot["transfers"])
+        self._peer_links = snapshot.get("peer_links")
         self.log.load(rows)
 
 

@@ -31,6 +31,7 @@ from fedsim.core.randomness import Randomness
 from fedsim.devices import Network, System
 from fedsim.devices.system import Durations
 from fedsim.federation import Task
+from fedsim.simulation.shared_link import Flow
 from fedsim.simulation.state import ClientStates, RunState
 from fedsim.strategy import Strategy
 from fedsim.training import TaskInput, TaskResult
@@ -84,7 +85,8 @@ class LiveTask:
         dispatched_at          trains_at          uploads_at          arrives_at
               |---- download ----|---- training ----|----- upload -----|
 
-    If the client stops before its update arrives, ``stops_at`` is this time, and ``why_lost`` the reason.
+    If the client stops before its update arrives, ``stops_at`` is this time, and ``why_lost`` the reason. Pauses and a
+    shared link move the times that are not reached yet.
     """
 
     id: int
@@ -140,6 +142,16 @@ class LiveTask:
     lost."""
     deadline_event: int | None = None
     """Number of the queued event for the task's deadline."""
+    idle: tuple[int, int, int] = (0, 0, 0)
+    """Time for which the client pauses or waits, before ``trains_at``, ``uploads_at`` and ``arrives_at``."""
+    flow: Flow | None = None
+    """The present or next transfer, if it shares the server's link. ``ServerLink.update_plan`` moves the times."""
+    carried_bytes: int = 0
+    """Bytes of the download that the server's link has carried."""
+    awaited: tuple[Any, ...] = ()
+    """On a shared link, the ``Awaited`` messages that must arrive before the training starts."""
+    at_server: bool = False
+    """True if the update has arrived, and waits in the ``ServerQueue``."""
 
     def view(self) -> Task:
         """Return the task in the form that strategies get."""
@@ -181,7 +193,21 @@ class LiveTask:
             self.why_lost = "dropped"
 
     def postpone(self, since: int, by: int) -> None:
-        """Move all planned times after ``since`` by ``by`` nanoseconds."""
+        """Let the client be idle for ``by`` nanoseconds from ``since`` on, which moves all later times."""
+        down, training, up = self.idle
+        if since < self.trains_at:
+            self.idle = down + by, training, up
+        elif since < self.uploads_at:
+            self.idle = down, training + by, up
+        elif since < self.arrives_at:
+            self.idle = down, training, up + by
+        self._move(since, by)
+
+    def move_training(self, to: int) -> None:
+        """Let the training start at another time, which moves all later times."""
+        self._move(self.trains_at - 1, to - self.trains_at)
+
+    def _move(self, since: int, by: int) -> None:
         for name in ("trains_at", "uploads_at", "arrives_at", "stops_at"):
             planned = getattr(self, name)
             if planned is not None and planned > since:
@@ -194,6 +220,18 @@ class LiveTask:
         if self.stops_at is not None:
             now = min(now, self.stops_at)
         return now if self.paused_at is None else min(now, self.paused_at)
+
+    def worked(self, now: int) -> tuple[int, int, int]:
+        """Return how long the client has downloaded, trained and uploaded until ``now`` (ns), without pauses."""
+        last = self.active_until(now)
+        if last < 0 or self.trains_at >= 2 * LONGEST:  # a deployment measures the times when the update arrives
+            return 0, 0, 0
+        down, training, up = self.idle
+        return (
+            max(0, min(last, self.trains_at) - self.arguments.dispatched_at - down),
+            max(0, min(last, self.uploads_at) - self.trains_at - training),
+            max(0, min(last, self.arrives_at) - self.uploads_at - up) if self.arguments.transfer else 0,
+        )
 
     def transferred(self, now: int, network: Network) -> tuple[int, int]:
         """Return :func:`transferred_bytes` of this task alone; arrays are slow for one task."""
@@ -219,6 +257,7 @@ class LiveTask:
         """
         arguments, last = self.arguments, now if self.status == ARRIVED else self.active_until(now)
         computed = self.uploads_at / NS if self.uploads_at <= last else None
+        down, training, up = self.worked(now)
         return (
             self.id,
             self.client,
@@ -239,6 +278,9 @@ class LiveTask:
             transferred[1],
             self.group_size,
             outcome,
+            down / NS,
+            training / NS,
+            up / NS,
         )
 
 

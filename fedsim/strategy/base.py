@@ -62,6 +62,8 @@ class Strategy(Overridable):
     """True if the server itself adds noise for privacy. The noise follows from the run's seed."""
     not_private: ClassVar[tuple[str, ...]] = ()
     """Data that reach the model without the noise of ``privacy``, for the message "epsilon does not cover ..."."""
+    has_server: ClassVar[bool] = True
+    """False if no server takes part, so that its link and its time do not count."""
     no_server_reason: ClassVar[str] = "adds no step to its model that an optimizer could change"
     """Why a server optimizer cannot be used: the end of a message that begins with the strategy's name."""
     no_aggregator_reason: ClassVar[str] = "needs the weighted mean of all updates"
@@ -151,6 +153,9 @@ class Strategy(Overridable):
         found = {} if self.redefines(Strategy, "on_exchange") else {"compression.consensus": "without gossip steps"}
         if self.all_clients_participate:  # `selection` may still count: RERCE-CLU selects which clients upload
             found["cohort"] = "because all clients take part in every round"
+        if not self.has_server:
+            of_server = "network.server_in", "network.server_out", "compute.server_update", "compute.server_step"
+            found |= dict.fromkeys(of_server, "without a server")
         for rule in self.jobs.values():
             found |= rule.unused_settings()
         return found | self.server.unused_settings()

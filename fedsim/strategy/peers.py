@@ -43,6 +43,7 @@ class Peers(Strategy):
     """
 
     all_clients_participate = True
+    has_server = False
     no_server_reason = "has no server"
 
     def __init__(

@@ -49,6 +49,7 @@ class Reference(Strategy, ABC):
     pools_examples: ClassVar[bool] = False
     """True if client 0 gets the training examples of all clients."""
     all_clients_participate = True
+    has_server = False
     no_server_reason = no_aggregator_reason = "combines no updates"
 
     def __init__(self, local: LocalSGD | None = None) -> None:

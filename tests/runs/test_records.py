@@ -16,7 +16,7 @@ from safetensors.torch import load_file
 from support import Hooks, plain_system
 
 import fedsim
-from fedsim.core.log import EVENT_COLUMNS, LINK_COLUMNS, METRIC_COLUMNS
+from fedsim.core.log import EVENT_COLUMNS, LINK_COLUMNS, METRIC_COLUMNS, NOT_HASHED
 from fedsim.data import Dataset
 from fedsim.devices import Faults, availability, compute, network
 from fedsim.pool import InlinePool
@@ -267,9 +267,9 @@ def hash_of_table(table, columns, left_out=()):
 def test_hashes_can_be_computed_from_the_files(tmp_path, name):
     run = run_to(tmp_path / "run", name)
     events = pd.read_parquet(tmp_path / "run" / "events.parquet")
-    assert hash_of_table(events, EVENT_COLUMNS, {"group"}) == run.manifest["events_sha256"]
+    assert hash_of_table(events, EVENT_COLUMNS, NOT_HASHED) == run.manifest["events_sha256"]
     changed = events.assign(up_bytes=events.up_bytes + (events.task == 7))
-    assert hash_of_table(changed, EVENT_COLUMNS, {"group"}) != run.manifest["events_sha256"]
+    assert hash_of_table(changed, EVENT_COLUMNS, NOT_HASHED) != run.manifest["events_sha256"]
     model = load_file(tmp_path / "run" / "model.safetensors")
     assert list(model) == ["x"]
     total = hashlib.sha256(b"torch.float64:10\n" + model["x"].numpy().tobytes())

@@ -102,10 +102,10 @@ def test_between_peers_the_slower_of_up_and_down_decides():
     x = torch.zeros(5, dtype=torch.float64)  # 40 bytes
     strategy = Postman((0, 1, {"x": x}), (1, 0, {"x": x}), (2, 1, {"x": x}), (1, 2, {"x": x}))
     post(strategy, net, clients=3)
-    # 0 to 1: 20 up, 40 down; 1 to 0: 80 and 10; 2 to 1: 30 and 40; 1 to 2: 80 and 5.
+    # 0 to 1: 20 up, 40 down; 1 to 0: 80 and 10; 2 to 1: 30, and 40 for both messages; 1 to 2: 80 and 5.
     assert [(at, src, dst) for at, src, dst, *_ in strategy.got] == [
-        (round(40 / 30 * NS) / NS, 2, 1),
         (2.0, 0, 1),
+        (2.0, 2, 1),
         (4.0, 1, 0),
         (8.0, 1, 2),
     ]
@@ -224,13 +224,13 @@ def test_a_row_stochastic_matrix_is_used_as_it_is_and_not_transposed():
 
 
 def test_a_gossip_step_lasts_as_long_as_its_slowest_link_and_has_a_row_per_directed_edge():
-    # 24 bytes each; ring 0-1-2-3. Rates of the slower end, bytes a second:
+    # 24 bytes each, two on each link; ring 0-1-2-3. Rates of the slower end, bytes a second:
     down, up = [4.0, 8.0, 24.0, 12.0], [24.0, 6.0, 24.0, 3.0]
     strategy = Mixer(random_vectors(4, 3), ring(4), steps=2)
     run = mix(strategy, Bandwidths(down, up, latency=0.25))
-    took = {(i, j): 0.25 + 24 / min(up[i], down[j]) for i in range(4) for j in ((i + 1) % 4, (i - 1) % 4)}
+    took = {(i, j): 0.25 + 2 * 24 / min(up[i], down[j]) for i in range(4) for j in ((i + 1) % 4, (i - 1) % 4)}
     slowest = max(took.values())
-    assert slowest == 8.25  # from 3
+    assert slowest == 16.25  # from 3
     assert [(at, tag) for at, tag, _ in strategy.seen] == [(slowest, "step 1"), (2 * slowest, "step 2")]
     rows = run.links
     assert len(rows) == 16
@@ -368,7 +368,7 @@ def test_peers_settle_as_close_to_consensus_as_the_rate_allows(lr, rounds):
 
 def test_a_peers_round_lasts_its_work_and_its_exchange_and_only_the_exchange_moves_bytes():
     run, _, _ = peers(lr=0.1, rounds=5)
-    exchange = 0.5 + 4 * 8 / 500
+    exchange = 0.5 + 2 * 4 * 8 / 500  # to two neighbours
     assert run.metrics.time.tolist() == pytest.approx(
         [0.0, *(2.0 * k + exchange * (k - 1) for k in range(1, 6))], abs=1e-8
     )

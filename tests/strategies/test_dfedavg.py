@@ -168,7 +168,7 @@ def test_a_link_runs_at_the_slower_of_its_ends() -> None:
     network.prepare(6, Randomness(0))
     for edge in run.links.itertuples():
         pace = min(network.up_bytes_per_second[edge.src], network.down_bytes_per_second[edge.dst])
-        assert edge.arrived - edge.sent == pytest.approx(0.05 + 40 / pace, abs=2e-9)
+        assert edge.arrived - edge.sent == pytest.approx(0.05 + 5 * 40 / pace, abs=2e-9)  # five messages on each link
 
 
 def test_the_cohort_of_peers_is_everybody(tmp_path: Any) -> None:

@@ -172,7 +172,7 @@ class VirtualGrid(Grid, Timeline):
         ids = frozenset(self.push_messages(messages))
         until = None if timeout is None else self.sim.queue.now + to_ns(timeout)
         while missing := ids & self._unanswered:
-            due = self.sim.queue.next_time()
+            due = self.sim.next_instant(until)
             if until is not None and (due is None or due > until):
                 self._wait_until(until)
                 self._abandoned |= missing
@@ -219,7 +219,7 @@ class VirtualGrid(Grid, Timeline):
         self._begin_call()
         self._equal_polls.clear()
         self._idle_polls = 0  # the caller has its own limit
-        due = self.sim.queue.next_time()
+        due = self.sim.next_instant(until)
         self._run_instant() if due is not None and due <= until else self._wait_until(until)
 
     def wait_for_nodes(self, seconds: float) -> None:
