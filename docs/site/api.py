@@ -19,6 +19,7 @@ from docs.site.docstrings import escaped
 from docs.site.markup import block, join, prose, table
 from docs.site.settings import choices, target
 from fedsim.configuration.choices import GROUPS
+from fedsim.legacy.names import todays_module
 
 IN_THE_MANUAL = (
     "fedsim.inversion.Inversion",
@@ -43,7 +44,9 @@ def _public() -> dict[str, Any]:
     """Return all objects of the reference by their full names, but for strategies, which have their own pages."""
     found = exported()
     targets = {target(path) for group in GROUPS for path in choices(group).values()}
-    found |= {name: pkgutil.resolve_name(name) for name in (*sorted(filter(None, targets)), *IN_THE_MANUAL)}
+    for stored in (*sorted(filter(None, targets)), *IN_THE_MANUAL):
+        module, _, name = stored.rpartition(".")  # a choice keeps its path when its module moves
+        found[f"{todays_module(module)}.{name}"] = pkgutil.resolve_name(stored)
     for each in list(found.values()):
         for base in getattr(each, "__mro__", ()):
             if base.__module__.startswith("fedsim.") and base.__name__[0] != "_" and not _is_in(base, found):

@@ -34,11 +34,11 @@ def old_name(module: str, name: str, stacklevel: int = 3) -> Any:
     today = TODAY.get(f"{module}.{name}")
     if today is None:
         raise AttributeError(f"module '{module}' has no attribute '{name}'")
+    home, _, new = today.rpartition(".")
     # `from package import name` first checks within importlib that the name exists, and then reads it.
     if not sys._getframe(stacklevel - 1).f_code.co_filename.startswith("<frozen importlib"):
-        warn(f"{module}.{name}", today, stacklevel)
-    home, _, name = today.rpartition(".")
-    return getattr(import_module(home), name)
+        warn(f"{module}.{name}", f"{todays_module(home)}.{new}", stacklevel)
+    return getattr(import_module(home), new)
 
 
 def forward_names(module: ModuleType) -> None:

@@ -17,9 +17,6 @@ from matplotlib.lines import Line2D
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
 from fedsim.plots.bands import Band, band_name, common_points, evaluations, mean_and_band
-from fedsim.plots.distributions import MAXIMUM_BINS as MAXIMUM_BINS
-from fedsim.plots.distributions import client_accuracy as client_accuracy
-from fedsim.plots.distributions import staleness as staleness
 from fedsim.plots.lines import group_lines
 from fedsim.plots.options import CurveOptions, check_options, set_limits
 from fedsim.plots.style import (

@@ -13,11 +13,8 @@ from fedsim.report.comparison import (
     Target,
 )
 from fedsim.runs import Run
-from fedsim.runs.groups import (
-    Interval,
-    distinctions,
-    strategy_name,
-)
+from fedsim.runs.groups import Interval, distinctions
+from fedsim.runs.labels import strategy_name
 from fedsim.runs.reference import is_reference
 
 NONE = "-"

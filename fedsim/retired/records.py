@@ -13,7 +13,8 @@ import pyarrow as pa
 from fedsim.legacy.names import ROWS
 from fedsim.legacy.settings import todays_key
 from fedsim.legacy.table import ARGUMENTS, PRESETS
-from fedsim.runs.results import Floats, Run, find_setting
+from fedsim.runs.results import Floats, Run
+from fedsim.runs.settings import find_setting
 
 _OLD_CLASSES = {f"{row.new}.{row.new_name}": f"{row.old}.{row.name}" for row in ROWS if row.name != row.new_name}
 

@@ -15,7 +15,8 @@ The files are written by :mod:`fedsim.runs.recorder`:
 """
 
 from fedsim.runs.loading import check_format, is_complete, load, load_all, load_unfinished, print_warning, readable
-from fedsim.runs.results import Run, find_setting, format_seconds, main_metric, preset_values
+from fedsim.runs.results import Run, format_seconds, main_metric, preset_values
+from fedsim.runs.settings import find_setting
 
 __all__ = [
     "Run",

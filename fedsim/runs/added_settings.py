@@ -16,11 +16,11 @@ import json
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from fedsim.legacy.names import find_stored, is_fedsim, stored_name
 from fedsim.runs.migrations import OLD_BEHAVIOUR, Stored
 from fedsim.runs.parts import sections
 from fedsim.runs.results import EXECUTION_KEYS
 from fedsim.runs.settings import is_from_python
-from fedsim.runs.stored_names import find_stored, is_fedsim, stored_name
 
 
 def old_behaviour(target: Any) -> dict[str, Any]:

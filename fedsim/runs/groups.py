@@ -20,15 +20,19 @@ import numpy.typing as npt
 from scipy.special import stdtrit
 
 from fedsim.core.errors import ConfigError
-from fedsim.runs.compared_settings import DATA_HASH as DATA_HASH
-from fedsim.runs.compared_settings import DATA_PATHS as DATA_PATHS
-from fedsim.runs.compared_settings import DEVICE_MODELS as DEVICE_MODELS
-from fedsim.runs.compared_settings import RANDOMNESS as RANDOMNESS
-from fedsim.runs.compared_settings import UNSET as UNSET
-from fedsim.runs.compared_settings import ComparedSettings, comparable_settings
+from fedsim.runs.compared_settings import (
+    DATA_HASH,
+    ComparedSettings,
+    comparable_settings,
+)
 from fedsim.runs.group_list import listed_groups
-from fedsim.runs.labels import automatic_labels, distinguishing_settings, new_labels, parse_labels, sort_key
-from fedsim.runs.labels import strategy_name as strategy_name
+from fedsim.runs.labels import (
+    automatic_labels,
+    distinguishing_settings,
+    new_labels,
+    parse_labels,
+    sort_key,
+)
 from fedsim.runs.loading import Warn, load_all, print_warning, readable
 from fedsim.runs.origins import origin_warnings
 from fedsim.runs.reference import is_reference

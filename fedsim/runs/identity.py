@@ -23,10 +23,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedsim import core
 from fedsim.core import __version__
 from fedsim.core.introspection import is_user_code, modules_of, signature
 from fedsim.core.process import arithmetic
 from fedsim.data.dataset import Dataset
+from fedsim.legacy.names import stored_name
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.frozen import FROZEN_HASH, frozen_sha256, huggingface_packages
 from fedsim.runs.added_settings import changed_settings, implied_settings
@@ -34,7 +36,6 @@ from fedsim.runs.imported_files import imported_files
 from fedsim.runs.migrations import FORMAT
 from fedsim.runs.parts import PARTS, find, named_code, objects_of, with_nested
 from fedsim.runs.results import EXECUTION_KEYS, Run
-from fedsim.runs.stored_names import stored_name
 from fedsim.simulation.engine import Simulation
 
 VERSIONS = ("torch", "numpy", "pandas", "pyarrow", "hydra-core", "omegaconf", "safetensors", "scipy", "matplotlib")
@@ -357,7 +358,7 @@ def _named_modules(config: Mapping[str, Any]) -> list[Any]:
 @lru_cache(maxsize=1)  # files may be edited during a run, which does not change the imported modules
 def _fedsim_code() -> dict[str, str]:
     """Return the hashes of fedsim's source files, by the names that they have in an installed package."""
-    package = Path(__file__).parents[1]
+    package = Path(core.__file__).parents[1]
     # In a checkout, the strategies are beside the package. In an installed package, they are inside.
     strategies = package / "strategies" if (package / "strategies").is_dir() else package.parent / "strategies"
     files = {path.relative_to(package).as_posix(): path for path in package.rglob("*.py") if path.parent.name != "conf"}

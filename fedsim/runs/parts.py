@@ -15,7 +15,7 @@ from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
 from fedsim.core.introspection import attributes_of, is_user_code
-from fedsim.runs.stored_names import is_fedsim
+from fedsim.legacy.names import is_fedsim
 
 
 class PartPlace(NamedTuple):

@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from fedsim.core.errors import warn_once
-from fedsim.runs.results import Run, find_setting
+from fedsim.runs.results import Run
+from fedsim.runs.settings import find_setting
 
 if TYPE_CHECKING:
     from fedsim.problems import Problem

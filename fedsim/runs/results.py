@@ -16,8 +16,7 @@ from fedsim.core.errors import FedsimError, error_text
 from fedsim.core.files import read_json, shown
 from fedsim.core.log import LINK_COLUMNS, METRIC_COLUMNS, read_table
 from fedsim.runs.guarantee import Guarantee, guarantee_of
-from fedsim.runs.settings import find_setting as find_setting
-from fedsim.runs.settings import is_from_python, settings_view
+from fedsim.runs.settings import find_setting, is_from_python, settings_view
 
 if TYPE_CHECKING:
     import pandas as pd

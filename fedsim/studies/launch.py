@@ -15,8 +15,9 @@ from hydra.types import HydraContext, RunMode
 from omegaconf import open_dict
 
 from fedsim.configuration.assemble import Assembly
-from fedsim.configuration.compose import compose, initialized_hydra, quoted
+from fedsim.configuration.compose import compose, initialized_hydra
 from fedsim.core.errors import error_text
+from fedsim.core.shell import quoted
 from fedsim.runs import Run, is_complete, load, print_warning
 from fedsim.studies.plan import PlannedRun
 from fedsim.sweeps.checks import MemberChecks

@@ -23,12 +23,12 @@ from fedsim.configuration.compose import (
     initialized_hydra,
     out_path,
     parse,
-    quoted,
     read_words,
     swept_values,
 )
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
+from fedsim.core.shell import quoted
 from fedsim.runs import print_warning
 from fedsim.sweeps.index import check_folder
 from fedsim.sweeps.loader import MemberLoader
