@@ -126,6 +126,12 @@ class MemoryBudget:
         self.limit = limit
         self.used = 0
         """Bytes of the tensors in memory."""
+        self.added = 0
+        """Bytes of all tensors that were ever added."""
+        self.has_files = False
+        """Whether a tensor has not fitted into memory."""
+        self.make_room: Callable[[OSError], bool] = lambda error: False
+        """Called if a file cannot be written; returns whether to try again."""
         self._is_temporary = folder is None
         self._folder = tempfile.mkdtemp(prefix="fedsim-state-") if folder is None else str(folder)
 
@@ -141,17 +147,22 @@ class MemoryBudget:
         # A random name is never that of a file of an earlier checkpoint, or of an earlier run in the same folder.
         kept = KeptTensor(self._folder, f"state-{secrets.token_hex(16)}", tuple(tensor.shape), tensor.dtype)
         kept.tensor, kept.has_file = tensor, False
+        self.added += tensor.nbytes
         if self.used + tensor.nbytes <= self.limit:
             self._count(tensor.nbytes)
             weakref.finalize(kept, self._count, -tensor.nbytes)
             return kept
-        try:
-            kept.write()
-        except OSError as error:
-            raise SimulationError(
-                f"{shown(kept.path.parent)}: the state of a client cannot be written "
-                f"({error.strerror or error_text(error)}); make room there, or raise checkpoint.client_gigabytes"
-            ) from error
+        self.has_files = True
+        while not kept.has_file:
+            try:
+                kept.write()
+            except OSError as error:
+                if not self.make_room(error):
+                    raise SimulationError(
+                        f"{shown(kept.path.parent)}: the state of a client cannot be written "
+                        f"({error.strerror or error_text(error)}); make room there, or raise "
+                        "checkpoint.client_gigabytes"
+                    ) from error
         kept.tensor, kept.deletion = None, weakref.finalize(kept, _delete, kept.path, os.getpid())
         return kept
 

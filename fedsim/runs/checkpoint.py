@@ -187,8 +187,19 @@ class CheckpointFolder:
     def reserve(self, size: int) -> None:
         """Reserve ``size`` bytes on the disk for the last rows and the last checkpoint, if there is enough space."""
         with contextlib.suppress(OSError):
-            # Random, because some file systems use no space for zeros.
-            write(self.path / RESERVE, (os.urandom(min(size - at, 2**20)) for at in range(0, size, 2**20)))
+            write(self.path / RESERVE, _random_bytes(size))
+
+    def enlarge_reserve(self, size: int) -> None:
+        """Let the reserve of :meth:`reserve` grow to ``size`` bytes, if it exists and there is enough space."""
+        with contextlib.suppress(OSError):
+            descriptor = os.open(self.path / RESERVE, os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW | os.O_NONBLOCK)
+            with open(descriptor, "wb", buffering=0) as file:
+                before = os.fstat(descriptor)
+                if before.st_nlink == 1:  # otherwise this run has not written it
+                    with contextlib.suppress(OSError):
+                        file.writelines(_random_bytes(size - before.st_size))
+                    if os.fstat(descriptor).st_size < size:
+                        file.truncate(before.st_size)  # a full disk would stop the run at once
 
     def make_room(self) -> bool:
         """Delete the reserve, or if there is none, the older of two checkpoints. Return whether a file was deleted."""
@@ -259,6 +270,11 @@ class _Pieces:
 
     def flush(self) -> None:
         pass
+
+
+def _random_bytes(size: int) -> Iterable[bytes]:
+    """Return so many bytes in pieces. They are random, because some file systems use no space for zeros."""
+    return (os.urandom(min(size - at, 2**20)) for at in range(0, size, 2**20))
 
 
 def _number(path: Path) -> int:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core import __version__
+from fedsim.core.budget import MemoryBudget
 from fedsim.core.errors import ConfigError, FedsimError, SimulationError, error_text
 from fedsim.core.files import (
     DISK_FULL_ERRORS,
@@ -29,7 +30,7 @@ from fedsim.core.process import peak_memory
 from fedsim.legacy.names import is_fedsim
 from fedsim.problems.frozen import FROZEN_HASH
 from fedsim.runs.added_state import complete_state
-from fedsim.runs.checkpoint import CheckpointFolder, CheckpointSchedule
+from fedsim.runs.checkpoint import RESERVE, CheckpointFolder, CheckpointSchedule
 from fedsim.runs.directory import RunDirectory
 from fedsim.runs.identity import NEXT_CONFIG, config_sha256, stored_sha256, vector_sha256
 from fedsim.runs.limits import FINAL_STATE, LIMITS, cut_short
@@ -98,6 +99,10 @@ class Recorder:
         """False if the state cannot be saved, so that the run cannot be resumed."""
         self._models: SavedModels
         self._has_final_state = False
+        self._full_disk: OSError | None = None
+        """The error for which the reserve was freed within an instant. The run is saved and ends after the instant."""
+        self._reserved = self._reserved_for_state = self._state_added = 0
+        """Bytes reserved for rows and a checkpoint, and for files of client state; the budget's last ``added``."""
         if directory is not None:
             self.config["out"] = shown(directory.path)
 
@@ -133,6 +138,8 @@ class Recorder:
             FedsimError: if there are checkpoints but none can be read, or tables are damaged.
         """
         assert self.directory is not None
+        with contextlib.suppress(OSError):  # the following files may need its space; it is made again later
+            (self.directory.path / "checkpoint" / RESERVE).unlink()
         log = self.directory.path / "run.log"
         if log.exists():
             write(log, open_plain(log))  # replace the file by a copy, because it may be a hard link to another file
@@ -212,6 +219,11 @@ class Recorder:
             return
         if not self._checked_state:
             self._check_state(sim)
+        if self._full_disk is not None and sim.stopped is None:
+            with self._disk_errors(sim):
+                raise self._full_disk
+        if (budget := sim.tasks.client_states.budget) is not None and budget.added != self._state_added:
+            self._reserve_for_state(budget)
         now = time.monotonic()
         is_due = now >= self._next_checkpoint.seconds or sim.queue.handled >= self._next_checkpoint.events
         is_final = sim.stopped is not None and self.schedule.keep_final  # the end of the run closes the open tasks
@@ -238,7 +250,24 @@ class Recorder:
         except CheckpointError as error:
             self._disable_resume(f"its state {error}")
         else:
-            self._checkpoints.reserve(RESERVED_FOR_ROWS + 2 * size)  # the state may grow to twice its size
+            self._reserved = RESERVED_FOR_ROWS + 2 * size  # the state may grow to twice its size
+            self._checkpoints.reserve(self._reserved)
+            if (budget := sim.tasks.client_states.budget) is not None:
+                budget.make_room, self._state_added = self._make_room, budget.added
+
+    def _reserve_for_state(self, budget: MemoryBudget) -> None:
+        """Once client state is written to files, also reserve space for the state in memory and that of an instant."""
+        needed, self._state_added = budget.used + budget.added - self._state_added, budget.added
+        if budget.has_files and needed > self._reserved_for_state and self._can_resume:
+            self._reserved_for_state = needed
+            self._checkpoints.enlarge_reserve(self._reserved + needed)
+
+    def _make_room(self, error: OSError) -> bool:
+        """Free space on a full disk within an instant, when no checkpoint can be saved; return whether some is free."""
+        if error.errno not in DISK_FULL_ERRORS or not self._checkpoints.make_room():
+            return False
+        self._full_disk = error
+        return True
 
     def _disable_resume(self, why: str) -> None:
         self._can_resume = False
@@ -313,7 +342,9 @@ class Recorder:
             assert self.directory is not None
             is_saved = False
             if error.errno in DISK_FULL_ERRORS and self._can_resume:
-                while not is_saved and self._checkpoints.make_room():
+                has_room = self._full_disk is not None
+                while not is_saved and (has_room or self._checkpoints.make_room()):
+                    has_room = False
                     with contextlib.suppress(OSError):  # still not enough space
                         self._try_to_save(self.directory, sim)
                         is_saved = True

@@ -20,7 +20,7 @@ from fedsim.aggregation.robust import Median
 from fedsim.cli.main import main
 from fedsim.communication.compression import TopK
 from fedsim.communication.privacy import GaussianNoise
-from fedsim.core import budget
+from fedsim.core import budget, files
 from fedsim.core.process import resources
 from fedsim.data.partitions import Iid
 from fedsim.optimizers import AdamW
@@ -211,3 +211,33 @@ def test_the_memory_of_a_container_counts(tmp_path: Path, monkeypatch: pytest.Mo
     monkeypatch.setattr(resources, "PROCESS_GROUPS", tmp_path / "cgroup")
     monkeypatch.setattr(resources, "GROUPS", tmp_path)
     assert resources.usable_memory() == 1000
+
+
+@pytest.mark.parametrize("in_memory", [0, 3, 40])
+def test_a_disk_that_client_state_fills_still_takes_a_checkpoint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_memory: int
+) -> None:
+    """The disk is full from the moment at which a tenth file of state is on it, except for what the run deletes."""
+    capacity, write_new = [], files.write_new
+
+    def used() -> int:
+        return sum(each.stat().st_size for each in tmp_path.rglob("*") if each.is_file())
+
+    def limited(path: Path, *arguments: Any) -> None:
+        write_new(path, *arguments)
+        if not capacity and len(list(tmp_path.rglob("state-*"))) == 10:
+            capacity.append(used())
+        if capacity and used() > capacity[0]:
+            path.unlink()
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    def run(**more: Any) -> fedsim.Run:
+        return quadratic(Scaffold(), in_memory * VECTOR / 1e9, clients=100, stop=fedsim.Stop(rounds=25), **more)
+
+    with monkeypatch.context() as patch:
+        for module in (budget, files):
+            patch.setattr(module, "write_new", limited)
+        with pytest.raises(fedsim.SimulationError, match=r"a checkpoint was saved nevertheless; .* continue with"):
+            run(out=tmp_path / "run")
+    assert hashes(run(out=tmp_path / "run", resume=True)) == hashes(run())
+    assert "run resumed at" in (tmp_path / "run/run.log").read_text()
