@@ -53,13 +53,23 @@ def import_ray() -> Any:
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
     # Otherwise Ray empties CUDA_VISIBLE_DEVICES in workers that reserve no GPU.
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
+    # If its node fails, Ray ends this process unless the process in this variable lives. Without the variable, it does
+    # so if the parent is process 1, as under nohup or in a container. Ray reads it once, and children must not get it.
+    is_worker = "RAY_RAYLET_PID" in os.environ
+    os.environ.setdefault("RAY_RAYLET_PID", str(os.getpid()))
     try:
         import ray
+
+        if not ray.is_initialized():
+            import_module("ray._raylet").Config.initialize("")
     except ImportError as error:
         raise ConfigError(
             f"pool=ray: the package ray cannot be imported ({error_text(error)}): pip install 'ray>=2.52', or take "
             "pool=inline"
         ) from None
+    finally:
+        if not is_worker:
+            del os.environ["RAY_RAYLET_PID"]
     return ray
 
 
@@ -96,9 +106,6 @@ def connect(ray: Any, address: str | None, workers: int | None) -> ExitStack:
         else:
             settings["address"] = find_head(address)
             stack.enter_context(_ray_environment(CONTINUE_WITHOUT_HEAD))
-        # If its node fails, Ray ends this process unless the process of this variable lives. Without the variable, it
-        # does so if the parent is process 1, as under nohup or in a container. Workers get their node's id instead.
-        stack.enter_context(_ray_environment({"RAY_RAYLET_PID": str(os.getpid())}))
         stack.callback(ray.shutdown)
         job = ray.job_config.JobConfig()
         # By default, Ray's workers search the current folder for modules first, and would import a numpy.py from there.
