@@ -41,7 +41,7 @@ from fedsim.simulation.engine import Simulation
 VERSIONS = ("torch", "numpy", "pandas", "pyarrow", "hydra-core", "omegaconf", "safetensors", "scipy", "matplotlib")
 """Distributions whose versions are part of the identity."""
 
-OF_MODULE = ("the frozen weights", "transformers", "peft", "tokenizers")
+OF_MODULE = ("the frozen weights", "the hub's commit", "transformers", "peft", "tokenizers")
 """Entries that are only compared if both identities have them. Runs of earlier releases lack them, and so do the
 members of a sweep before their modules are built."""
 
@@ -168,6 +168,8 @@ def _compared_entries(identity: Mapping[str, Any]) -> dict[str, Any]:
     traces = {name: sha256[:8] for name, sha256 in identity.get("traces", {}).items()}
     if FROZEN_HASH in identity:
         entries["the frozen weights"] = identity[FROZEN_HASH][:8]
+    if "hub_commit" in identity:
+        entries["the hub's commit"] = str(identity["hub_commit"])[:8]
     return {**entries, **identity.get("execution", {}), **identity["versions"], **traces}
 
 

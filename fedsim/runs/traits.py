@@ -13,6 +13,7 @@ from fedsim.data.dataset import Dataset
 from fedsim.problems import Problem, convex
 from fedsim.runs.added_settings import argument_defaults
 from fedsim.runs.identity import config_of
+from fedsim.runs.initial_privacy import as_identity
 from fedsim.runs.parts import PARTS, find
 from fedsim.runs.python_models import LAYERS, has_own_module
 from fedsim.runs.settings import ATTRIBUTES, flat_settings, is_from_python, settings_view
@@ -24,8 +25,8 @@ def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
     """Return entries of a manifest.
 
     They are ``unused``, the settings and groups without effect; ``method``, the name of the strategy's class;
-    ``reference``, which is ``pooled``, ``separate`` or None; ``known_solution``; ``attributes``; and for a module from
-    Python a hash of its layers.
+    ``reference``, which is ``pooled``, ``separate`` or None; ``known_solution``; ``attributes``; ``hub_commit``;
+    ``initial_privacy``; and for a module from Python a hash of its layers.
     """
     owners = [
         sim.system,
@@ -45,6 +46,9 @@ def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
     if sim.clock == "virtual":  # the objects of a deployment have the secret seed of its noise
         with contextlib.suppress(Exception):  # a user's objects may contain anything, such as each other
             traits[ATTRIBUTES] = _attributes(sim, config)
+    traits |= as_identity(sim.channel.inherited)
+    if commit := getattr(getattr(sim.problem, "interface", None), "hub_commit", ""):
+        traits["hub_commit"] = commit
     if has_own_module(config) and (module := sim.problem.loaded_module(sim.problem.initial())) is not None:
         layers = re.sub(r"0x[0-9a-f]+", "", repr(module))  # addresses differ between processes
         traits[LAYERS] = hashlib.sha256(layers.encode(errors="replace")).hexdigest()
