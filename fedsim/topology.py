@@ -134,6 +134,22 @@ class Ring(Topology):
         return _circulant(peers, [1])
 
 
+class Line(Topology):
+    """A line: peer ``i`` has the neighbours ``i - 1`` and ``i + 1``, as far as they exist."""
+
+    @override
+    def adjacency(self, peers: int, draw: Draw) -> Adjacency:
+        return _graph(peers, np.arange(peers - 1), np.arange(1, peers))
+
+
+class Star(Topology):
+    """A star: peer 0 is the only neighbour of all other peers."""
+
+    @override
+    def adjacency(self, peers: int, draw: Draw) -> Adjacency:
+        return _graph(peers, np.zeros(peers - 1, dtype=np.int64), np.arange(1, peers))
+
+
 class Grid(Topology):
     """A grid with ``ceil(sqrt(n))`` columns. Each peer has up to four neighbours, and the last row may be shorter."""
 

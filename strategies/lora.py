@@ -173,6 +173,12 @@ class LowRankSteps(LocalSGD):
             if value not in allowed:
                 raise ConfigError(f"strategy.{key}={value}: has no effect, the model has its own adapters; {remedy}")
 
+    def low_rank_adapters(self, layout: Layout) -> tuple[list[str], list[str], int, bool]:
+        """Return what a device would train, to count its FLOPs: weights with adapters, head, rank, and whether A."""
+        by_end = dict(zip(accumulate(prod(shape) for shape in layout.shapes), layout.names, strict=True))
+        weights, head = ([by_end[place.stop] for place in places] for places in (self.places, self.head_places))
+        return weights, head, self.rank, self.merge != "frozen_a"
+
     def new_adapters(self, draw: Draw) -> Tensor:
         """Return adapters for each key of ``draw``: B is 0, and A uniform up to +- 1 / sqrt(in)."""
         limits = np.repeat([(self.rank / size) ** 0.5 for size in self.a_sizes], self.a_sizes)

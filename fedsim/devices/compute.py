@@ -44,9 +44,6 @@ class Compute(Overridable, ABC):
     server_update = 0.0
     server_step = 0.0
 
-    counts_flops = False
-    """Whether the duration of a step follows from the model and the batch; see :mod:`fedsim.devices.flop_compute`."""
-
     _startup: float | NDArray[np.float64] = 0.0
     """The fixed seconds of a task, one number or ``[clients]``. A subclass may use the name ``startup`` for a time that
     it adds itself."""
@@ -105,6 +102,11 @@ class Compute(Overridable, ABC):
         """Return the mean duration of ``steps`` local steps, without jitter, in ns, ``[k]``."""
         return nanoseconds(self._startup_of(clients) + self.seconds_per_step[clients] * steps)
 
+    @property
+    def counts_flops(self) -> bool:
+        """Whether the duration of a step follows from the FLOPs of the model and the batch."""
+        return False
+
     def mean_steps(self, client: int, steps: int, examples: int) -> Any:
         """Return how many of a client's mean steps take as long as ``steps`` steps over ``examples`` examples."""
         return steps
@@ -127,6 +129,14 @@ class Compute(Overridable, ABC):
         Unknown values are NaN. The result is None if the model has no powers.
         """
         return None
+
+    def device_names(self) -> NDArray[Any] | None:
+        """Return the name of each client's device or class of device, ``[clients]``; None if devices have no names."""
+        return None
+
+    def caveat(self) -> str:
+        """Return a warning about the model's times, which runs and reports show; empty for none."""
+        return ""
 
     def _startup_of(self, clients: Ids) -> Any:
         return self._startup[clients] if isinstance(self._startup, np.ndarray) else self._startup

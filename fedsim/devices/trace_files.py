@@ -4,7 +4,9 @@ A trace is a folder with one or two tables:
 
 * ``devices.parquet`` has one row per device, sorted by the column ``device``, which is any whole number. The other
   columns are ``seconds_per_step`` (mean duration of a local step), ``down`` and ``up`` (bandwidths for downloads and
-  uploads in Mbit/s) and ``period`` (s). Columns may be missing if the values were not measured.
+  uploads in Mbit/s), ``period`` (s), ``startup`` (fixed seconds per task), ``gflops`` (10^9 FLOP/s, in place of
+  ``seconds_per_step``), ``train_watts`` and ``idle_watts``. Columns may be missing if the values were not measured, and
+  those of watts may have gaps.
 * ``presence.parquet`` must exist if there is a column ``period``. It has one row ``device, online, offline`` for each
   *span* of time online: the device comes online at ``online`` and goes offline at ``offline`` (s). Rows are sorted by
   device and time. Spans of a device do not overlap, and lie within ``[0, period]``. After its period, a device starts
@@ -14,7 +16,8 @@ Other columns are ignored. A parquet table may be a folder of parts. ``fedsim tr
 FedScale and FLASH.
 
 The tables may also be CSV or Excel files, such as ``devices.csv``. There, devices may have any names, and rows any
-order. Without presence, the column ``device`` is optional, and the trace may be the file itself.
+order; so they may in parquet files whose devices are texts. Without presence, the column ``device`` is optional, and
+the trace may be the file itself.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.event_queue import SHORTEST, Nanoseconds, nanoseconds
 from fedsim.core.files import open_plain
 from fedsim.core.randomness import Randomness
-from fedsim.devices.written_traces import Place, read_written_tables
+from fedsim.devices.written_traces import WATTS, Place, read_written_tables, used_columns
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -45,7 +48,8 @@ DEVICES, PRESENCE = "devices.parquet", "presence.parquet"
 SUFFIXES = (".parquet", ".csv", ".tsv", ".txt", ".xlsx")
 """The kinds of tables, the preferred one first."""
 
-MINIMUM = {"seconds_per_step": SHORTEST, "down": 1e-9, "up": 1e-9, "period": SHORTEST}
+MINIMUM = {"seconds_per_step": SHORTEST, "down": 1e-9, "up": 1e-9, "period": SHORTEST, "startup": 0.0, "gflops": 1e-9}
+MINIMUM |= dict.fromkeys(WATTS, 0.0)
 """The optional columns of ``devices.parquet`` with their minimum values. All have the maximum ``LONGEST_SECONDS``."""
 
 
@@ -86,6 +90,10 @@ class Trace:
     """When devices are online; None if this was not measured."""
     sha256: str
     """Hash of the files."""
+    names: Sequence[str] | None = None
+    """The column ``device`` as texts; None if there is none."""
+    numbers: Sequence[int] = ()
+    """The number of each device's row in the file."""
 
     def draw_devices(self, clients: int, randomness: Randomness) -> NDArray[np.int64]:
         """Draw a device for each client, and return its index in the arrays, ``[clients]``."""
@@ -114,7 +122,11 @@ def load_version(path: str, sha256: str) -> Trace:
     tables = _find_tables(path)
     places = [f"path={path}" if each == Path(path) else f"path={path}: {each.name}" for each in tables]
     if tables[0].suffix == ".parquet":
-        return parse_trace([read_parquet(where, parts) for where, parts in zip(places, files, strict=True)], sha256)
+        read = [read_parquet(where, parts) for where, parts in zip(places, files, strict=True)]
+        if tables[0].is_dir() or not any(
+            each.name == "device" and "string" in str(each.type) for each in read[0][1].schema
+        ):
+            return parse_trace(read, sha256)
     return parse_trace(read_written_tables(places, tables, MINIMUM), sha256)
 
 
@@ -165,14 +177,17 @@ def parse_trace(tables: Sequence[tuple[Place, pa.Table]], sha256: str) -> Trace:
     if not len(ids):
         raise ConfigError(f"{where}: holds no device")
     _check_rows(where, "device", ids, np.append(False, ids[1:] <= ids[:-1]), "ascending numbers")
-    columns = {name: _read_column(where, table, name) for name in MINIMUM if name in table.column_names}
+    found = used_columns(where.name, [name for name in MINIMUM if name in table.column_names])
+    columns = {name: _read_column(where, table, name) for name in found}
     for name, values in columns.items():
         wrong = (values < MINIMUM[name]) | (values > LONGEST_SECONDS)
         _check_rows(where, name, values, wrong, f">= {MINIMUM[name]:g} and <= {LONGEST_SECONDS:g}")
     if ("period" in columns) != bool(presence):
         raise ConfigError(f"{where}: the column period and the table presence must both exist, or both be missing")
     switches = _parse_presence(*presence[0], ids, columns["period"]) if presence else None
-    return Trace(len(ids), columns, switches, sha256)
+    if where.rows is None:
+        return Trace(len(ids), columns, switches, sha256, tuple(map(str, ids.tolist())), range(len(ids)))
+    return Trace(len(ids), columns, switches, sha256, where.names, where.rows.tolist())
 
 
 def read_parquet(where: str, parts: Sequence[bytes]) -> tuple[Place, pa.Table]:
@@ -194,14 +209,14 @@ def _read_column(where: Place, table: pa.Table, name: str, whole: bool = False) 
         raise ConfigError(f"{where}: has no column {name} (it has {', '.join(table.column_names) or 'none'})")
     column = table.column(name)
     integer = pa.types.is_integer(column.type)
-    if not (integer or (pa.types.is_floating(column.type) and not whole)) or column.null_count:
+    if not (integer or (pa.types.is_floating(column.type) and not whole)) or (column.null_count and name not in WATTS):
         got = f"{column.type} with {column.null_count} missing"
         raise ConfigError(f"{where}: {name} must be {'whole ' if whole else ''}numbers, none missing; got {got}")
     read: NDArray[Any] = column.to_numpy()
     if whole:
         _check_rows(where, name, read, read > np.iinfo(np.int64).max, "whole numbers below 2^63")
     values: NDArray[Any] = np.asarray(read, dtype=np.int64 if whole else np.float64)
-    _check_rows(where, name, values, ~np.isfinite(values), "finite numbers")
+    _check_rows(where, name, values, np.isinf(values) if name in WATTS else ~np.isfinite(values), "finite numbers")
     return values
 
 

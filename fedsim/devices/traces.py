@@ -1,65 +1,164 @@
 """The device models that use a trace of real devices (:mod:`fedsim.devices.trace_files`).
 
-For each client, a random device is drawn, uniformly with replacement. The client has the speed, the bandwidths and the
-availability of this device.
+For each client, a random device is drawn, uniformly with replacement. With the setting ``match``, each client has its
+own row instead. The client has the speed, the bandwidths and the availability of this device.
 """
 
 from __future__ import annotations
+
+from collections import Counter
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
 from fedsim.core.checks import check_bool, check_path
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.event_queue import Nanoseconds
 from fedsim.core.randomness import Draw, Ids, Randomness
 from fedsim.devices.availability import Switching
 from fedsim.devices.availability.base import States
-from fedsim.devices.compute import Compute
+from fedsim.devices.flop_compute import FlopCompute
+from fedsim.devices.names import ClientNames, positions_of
 from fedsim.devices.network import BYTES_PER_MEGABIT, Bandwidths, Network
-from fedsim.devices.trace_files import Switches, Trace, load_trace, load_version
+from fedsim.devices.trace_files import WATTS, Switches, Trace, load_trace, load_version
 
 
-class TraceCompute(Compute):
-    """Clients have the speeds of devices in a trace.
+class _Matching:
+    """Gives each client a row of a trace, according to the setting ``match``."""
+
+    path: str
+    match: bool | str = False
+    _client_names: tuple[str, ...] | None = None
+
+    def use_client_names(self, names: ClientNames) -> None:
+        """Store the names that clients have in the data, if rows may be found by them; called before ``prepare``."""
+        if self.match in (True, "name"):
+            self._client_names = names()
+
+    def _rows(self, group: str, trace: Trace, clients: int, randomness: Randomness) -> NDArray[np.int64]:
+        """Return the position of each client's row, ``[clients]``; ``group`` is for messages."""
+        from fedsim.data.summary import shown
+
+        if not self.match:
+            return trace.draw_devices(clients, randomness)
+        where, names = f"{group}.path={self.path}", self._client_names
+        if self.match == "position" or (self.match is True and (names is None or trace.names is None)):
+            line = f"{where}: has {trace.devices} rows for {clients} clients"
+            if trace.devices < clients:
+                raise ConfigError(f"{line}; add rows, or set clients={trace.devices}")
+            if trace.devices > clients:
+                warn_once(f"{line}; only the first {clients} are used")
+            return np.arange(clients)
+        remedy = f"or set {group}.match=position"
+        if trace.names is None:
+            raise ConfigError(f"{where}: has no column device with the names of the clients; add it, {remedy}")
+        wanted = names or tuple(map(str, range(clients)))
+        rows = np.array(positions_of(wanted, trace.names))
+        if rows.min() < 0:
+            name = shown(wanted[rows.argmin()])
+            why = "" if names else " (clients only have names with partition=natural)"
+            raise ConfigError(f"{where}: no row has the client '{name}' in the column device{why}; add one, {remedy}")
+        counts = Counter(trace.names)
+        if repeated := [row for row in rows.tolist() if counts[trace.names[row]] > 1]:
+            name = trace.names[repeated[0]]
+            first, last = trace.numbers[trace.names.index(name)], trace.numbers[repeated[0]]
+            raise ConfigError(f"{where}: rows {first} and {last} have '{shown(name)}' as device; give each one row")
+        return rows
+
+
+class TraceCompute(_Matching, FlopCompute):
+    """Clients have the speeds of devices in a trace: seconds per step, or GFLOP/s.
 
     Args:
-        path: folder of the trace.
+        path: table of the devices, or folder of the trace.
+        match: which row a client gets: False for a random one; ``position`` for row i of client i; ``name`` for the row
+            whose column ``device`` has the client's name; True for ``name`` if both have names, otherwise ``position``.
     """
 
     def __init__(
-        self, path: str | None = None, jitter: float = 0.0, jitter_law: str = "lognormal", **more: float
+        self,
+        path: str | None = None,
+        jitter: float = 0.0,
+        jitter_law: str = "lognormal",
+        *,
+        match: bool | str = False,
+        **more: Any,
     ) -> None:
         super().__init__(jitter, jitter_law, **more)
-        self.path, self._trace = _configured_trace(path, "seconds_per_step")
-        self.sha256 = self._trace.sha256
+        self.path, self._trace = _configured_trace(path)
+        if not self.counts_flops:
+            _require(self.path, self._trace, "seconds_per_step")
+        self.sha256, self.match = self._trace.sha256, _check_match(match)
+
+    @property
+    @override
+    def counts_flops(self) -> bool:
+        return "gflops" in self._trace.columns
+
+    @override
+    def unused_settings(self) -> dict[str, str]:
+        unused = () if self.counts_flops else ("compute.flops", "compute.overhead")
+        return super().unused_settings() | dict.fromkeys(unused, "with a table of seconds_per_step")
+
+    @override
+    def prepare(self, clients: int, randomness: Randomness) -> None:
+        super().prepare(clients, randomness)
+        if "startup" in self._trace.columns:
+            self._startup = self.startup + self._column("startup", clients)
+
+    def _column(self, name: str, clients: int) -> NDArray[np.float64]:
+        if name not in self._trace.columns:
+            return np.full(clients, np.nan)
+        return self._trace.columns[name][self._rows("compute", self._trace, clients, self._randomness)]
 
     @override
     def draw_seconds_per_step(self, clients: int, draw: Draw) -> NDArray[np.float64]:
-        return self._trace.columns["seconds_per_step"][self._trace.draw_devices(clients, self._randomness)]
+        if self.counts_flops:
+            return super().draw_seconds_per_step(clients, draw)
+        return self._column("seconds_per_step", clients)
+
+    @override
+    def draw_gflops(self, clients: int, draw: Draw) -> NDArray[np.float64]:
+        return self._column("gflops", clients)
+
+    @override
+    def watts(self) -> tuple[NDArray[np.float64], NDArray[np.float64]] | None:
+        if self._trace.columns.keys().isdisjoint(WATTS):
+            return None
+        training, idle = (self._column(name, len(self.seconds_per_step)) for name in WATTS)
+        return training, idle
+
+    @override
+    def device_names(self) -> NDArray[Any] | None:
+        if not self.match or self._trace.names is None:
+            return None
+        rows = self._rows("compute", self._trace, len(self.seconds_per_step), self._randomness)
+        return np.array(self._trace.names, dtype=object)[rows]
 
 
-class TraceNetwork(Network):
+class TraceNetwork(_Matching, Network):
     """Clients have the bandwidths of devices in a trace.
 
     Args:
-        path: folder of the trace.
+        path: table of the devices, or folder of the trace.
         latency: seconds before the first byte arrives; not part of the trace.
+        match: which row a client gets: False for a random one, ``position``, ``name`` or True, as in ``compute=trace``.
     """
 
-    def __init__(self, path: str | None = None, latency: float = 0.05) -> None:
+    def __init__(self, path: str | None = None, latency: float = 0.05, *, match: bool | str = False) -> None:
         super().__init__(latency)
         self.path, self._trace = _configured_trace(path, "down", "up")
-        self.sha256 = self._trace.sha256
+        self.sha256, self.match = self._trace.sha256, _check_match(match)
 
     @override
     def bandwidths(self, clients: int, randomness: Randomness) -> Bandwidths:
-        devices, columns = self._trace.draw_devices(clients, randomness), self._trace.columns
+        devices, columns = self._rows("network", self._trace, clients, randomness), self._trace.columns
         return columns["down"][devices] * BYTES_PER_MEGABIT, columns["up"][devices] * BYTES_PER_MEGABIT
 
 
-class TraceAvailability(Switching):
+class TraceAvailability(_Matching, Switching):
     """Clients are online at the same times as devices in a trace, which are repeated after the device's period.
 
     The trace is not an attribute of the object, so that checkpoints do not contain it.
@@ -68,11 +167,12 @@ class TraceAvailability(Switching):
         path: folder of the trace.
         shift: whether each client starts at a random point of its device's period. Otherwise all clients start at the
             beginning, so that they have the same time of day.
+        match: which row a client gets: False for a random one, ``position``, ``name`` or True, as in ``compute=trace``.
     """
 
-    def __init__(self, path: str | None = None, shift: bool = False) -> None:
+    def __init__(self, path: str | None = None, shift: bool = False, *, match: bool | str = False) -> None:
         self.path, trace = _configured_trace(path, "period")
-        self.sha256 = trace.sha256
+        self.sha256, self.match = trace.sha256, _check_match(match)
         self.shift = check_bool("shift", shift)
 
     def _reload(self) -> tuple[Trace, Switches]:
@@ -91,7 +191,7 @@ class TraceAvailability(Switching):
     @override
     def first_switches(self, ids: Ids) -> tuple[States, Nanoseconds]:
         trace, switches = self._reload()
-        self._devices = trace.draw_devices(len(ids), self._randomness)
+        self._devices = self._rows("availability", trace, len(ids), self._randomness)
         period = switches.period[self._devices]
         start = np.zeros(len(ids), dtype=np.int64)  # the point of its device's period at which each client starts
         if self.shift:
@@ -147,8 +247,18 @@ def _configured_trace(path: str | None, *needed: str) -> tuple[str, Trace]:
         raise ConfigError("path=null: give the folder of a trace; `fedsim traces --help` says how to make one")
     path = str(check_path("path", path))
     trace = load_trace(path)
+    _require(path, trace, *needed)
+    return path, trace
+
+
+def _require(path: str, trace: Trace, *needed: str) -> None:
     missing = [name for name in needed if name not in trace.columns]
     if missing:
         name = "presence" if missing == ["period"] else " or ".join(missing)
         raise ConfigError(f"path={path}: this trace has no {name}, only {', '.join(trace.columns) or 'device'}")
-    return path, trace
+
+
+def _check_match(match: Any) -> bool | str:
+    if not isinstance(match, (bool, str)) or match not in (False, True, "position", "name"):
+        raise ConfigError(f"match={match}: must be false for random rows, position, name, or true for either")
+    return match

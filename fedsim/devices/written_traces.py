@@ -9,12 +9,15 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, warn_once
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
     from fedsim.data.tables.table import Table
+
+WATTS = ("train_watts", "idle_watts")
+"""The columns that may have gaps."""
 
 
 class Place(NamedTuple):
@@ -23,6 +26,8 @@ class Place(NamedTuple):
     name: str
     rows: NDArray[np.int64] | None = None
     """The number that each row has in the file; None if it is the row's position."""
+    names: tuple[str, ...] | None = None
+    """The name of each row's device; None if the file has none."""
 
     def __str__(self) -> str:
         return self.name
@@ -49,8 +54,12 @@ def read_written_tables(
 
     devices = read_file(paths[0], verbatim=["device"], where=places[0], expected=optional)
     check_rows(devices)
-    columns = {name: _numbers(devices, name) for name in optional if devices.find(name)}
-    tables = [(Place(places[0], devices.frame.index.to_numpy()), pa.table({"device": range(len(devices)), **columns}))]
+    found = [name for name in optional if devices.find(name)]
+    columns = {name: _numbers(devices, name) for name in used_columns(places[0], found)}
+    _warn_of_other_numbers(devices, optional)
+    labels = None if devices.find("device") is None else tuple(map(str, devices.column("device")))
+    place = Place(places[0], devices.frame.index.to_numpy(), labels)
+    tables = [(place, pa.table({"device": range(len(devices)), **columns}))]
     if len(paths) == 1:
         return tables
     presence = read_file(paths[1], verbatim=["device"], where=places[1], expected=["online", "offline"])
@@ -65,6 +74,24 @@ def read_written_tables(
     _reject_first(presence, overlaps, "overlaps another span of its device; join them")
     spans = pa.table({"device": device[order], "online": online[order], "offline": offline[order]})
     return [*tables, (Place(places[1], presence.frame.index.to_numpy()[order]), spans)]
+
+
+def used_columns(where: str, found: list[str]) -> list[str]:
+    """Return the columns that are read, of those that a table has. Measured times are preferred to ``gflops``."""
+    if "seconds_per_step" not in found or "gflops" not in found:
+        return found
+    warn_once(f"{where}: the column gflops is not used, because there is a column seconds_per_step")
+    return [name for name in found if name != "gflops"]
+
+
+def _warn_of_other_numbers(table: Table, known: Collection[str]) -> None:
+    """Warn of columns of numbers that are not read, which may be misspelt."""
+    from fedsim.data.summary import listed, shown
+
+    read = {table.find(name) for name in ("device", *known)}
+    others = [shown(name) for name, kind in table.frame.dtypes.items() if name not in read and kind.kind in "fiu"]
+    if others:
+        warn_once(f"{table.where}: columns that are not used: {listed(others)}; known are {', '.join(known)}")
 
 
 def _numbers(table: Table, name: str) -> NDArray[np.float64]:
@@ -85,7 +112,8 @@ def _numbers(table: Table, name: str) -> NDArray[np.float64]:
             f"{table.where}: {table.place(codes == at)} has '{shown(cells[at])}' as {name}; write a plain number, "
             "such as 1500 or 0.8"
         ) from None
-    _reject_first(table, np.isnan(values), f"has no {name}; fill it in, or delete the row")
+    if name not in WATTS:
+        _reject_first(table, np.isnan(values), f"has no {name}; fill it in, or delete the row")
     return values
 
 

@@ -23,6 +23,7 @@ from fedsim.core.randomness import Randomness, seeded
 from fedsim.devices import System
 from fedsim.pool import Pool
 from fedsim.problems import Problem
+from fedsim.runs.devices import name_clients, prepare_flops
 from fedsim.runs.privacy import prepare_privacy
 from fedsim.runs.saved_encoding import prepare_encoded
 from fedsim.runs.target import check_patience, check_target
@@ -68,6 +69,7 @@ def prepare(setup: Setup) -> Simulation:
     """
     sim = Simulation(**connect(setup))
     sim.current = starting_model(setup.initial, setup.problem)
+    prepare_flops(sim, setup.resumed)
     complete(sim)
     return sim
 
@@ -85,6 +87,7 @@ def connect(setup: Setup) -> dict[str, Any]:
     with _seeded_for_preparation(randomness):
         if not setup.is_loaded:
             prepare_encoded(problem, clients, randomness, setup.initial, setup.resumed)
+        name_clients(problem, setup.system, strategy)
         setup.system.prepare(clients, randomness, problem.class_counts)
         strategy.check(clients)
     check_stop(problem, setup.stop, setup.eval_every)

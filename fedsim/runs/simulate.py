@@ -26,6 +26,7 @@ from fedsim.devices import System
 from fedsim.pool import InlinePool, Pool
 from fedsim.problems import Problem
 from fedsim.runs.checkpoint import CheckpointSchedule
+from fedsim.runs.devices import device_traits
 from fedsim.runs.directory import RunDirectory, check_free
 from fedsim.runs.identity import config_of, identify, initial_identity
 from fedsim.runs.limits import DEFAULT_ROUNDS, load_continuable
@@ -333,6 +334,7 @@ def identity_of(
     With ``initial``, it includes the hash of the initial model.
     """
     identity = identify(config, choices, objects_of(sim), sim.pool.identity(), sim.problem) | traits_of(sim, config)
+    identity |= device_traits(sim.system)
     return identity if initial is None else identity | initial_identity(sim.problem, sim.current)
 
 

@@ -65,6 +65,7 @@ def client_table(sim: Simulation) -> pa.Table:
     - ``test_samples``, ``validation_samples``: the examples that it holds out, if clients do
     - ``natural_client``: its id in the data, with ``partition=natural``
     - ``class_0``, ``class_1``: its training examples of each class, unless clients draw their examples on each use
+    - ``device``: its class with ``compute=devices``, or the name of its row with ``compute.match``
     - ``seconds_per_step``: the time of a local step on its device
     - ``down_bytes_per_second``, ``up_bytes_per_second``: its bandwidths; inf for unlimited
     - ``tasks``: its rows in ``events``
@@ -81,6 +82,7 @@ def client_table(sim: Simulation) -> pa.Table:
     columns = {
         "client": np.arange(sim.clients),
         **sim.client_data(),
+        **({} if (names := sim.system.compute.device_names()) is None else {"device": names}),
         "seconds_per_step": sim.system.compute.seconds_per_step,
         "down_bytes_per_second": sim.system.network.down_bytes_per_second,
         "up_bytes_per_second": sim.system.network.up_bytes_per_second,

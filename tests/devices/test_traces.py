@@ -218,7 +218,7 @@ SPANS = {"device": [3, 3, 8], "online": [0.0, 4.0, 1.0], "offline": [2.0, 10.0, 
 BAD = {
     "no device": ({"device": None}, {}, "devices.parquet: has no column device"),
     "device twice": ({"device": [3, 3]}, {}, "device is 3 in row 1; allowed: ascending"),
-    "device is text": ({"device": ["a", "b"]}, {}, "device must be whole numbers"),
+    "device is a fraction": ({"device": [0.5, 1.5]}, {}, "device must be whole numbers"),
     "broken device": ({"device": [3.5, 4.0]}, {}, "device must be whole numbers"),
     "negative speed": ({"seconds_per_step": [1.0, -1.0]}, {}, "seconds_per_step is -1.0 in row 1; allowed: >= 1e-09"),
     "missing speed": ({"seconds_per_step": [1.0, None]}, {}, "none missing"),

@@ -1,0 +1,2 @@
+# The graph in a file with one edge per line
+_target_: fedsim.devices.edges.EdgeFile

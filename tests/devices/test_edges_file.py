@@ -1,0 +1,72 @@
+"""Stars, lines and graphs from files."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+
+import fedsim
+from fedsim.data.partitions import Natural
+from fedsim.devices.edges import EdgeFile
+from fedsim.problems import models
+from fedsim.strategies.dfedavg import DFedAvg
+from fedsim.topology import Line, Star
+
+
+def edges(topology, peers):
+    return np.argwhere(np.triu(topology.adjacency(peers, fedsim.Draw(0)))).tolist()
+
+
+def graph(folder, text):
+    (folder / "edges.txt").write_bytes(text.encode())
+    return EdgeFile(str(folder / "edges.txt"))
+
+
+@pytest.mark.parametrize("peers", [1, 2, 5])
+def test_star_and_line(peers):
+    assert edges(Star(), peers) == [[0, i] for i in range(1, peers)]
+    assert edges(Line(), peers) == [[i - 1, i] for i in range(1, peers)]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "0,2\n2,1\n",
+        "\ufeffsource;target\r\n2;0\r\n\r\n1;2\r\n0;2",
+        "# a, b\n0  2 {}\n1 2 {'w': 1, 'v': 2}\n",
+        '"0"\t"2"\n1\t2 # far\n',
+    ],
+)
+def test_files_as_people_and_libraries_write_them(tmp_path, text):
+    assert edges(graph(tmp_path, text), 3) == [[0, 2], [1, 2]]
+
+
+def test_peers_send_along_edges_between_their_names_also_after_a_resume(tmp_path):
+    def run(rounds, **more):
+        x, y = torch.ones(6, 3), torch.arange(6) % 2
+        data = fedsim.Dataset.from_arrays(x, y, x, y, clients=np.repeat(["Oslo", "New York", "Rome"], 2))
+        problem = fedsim.Classification(data, models.Logistic(), Natural(), validation=0)
+        strategy = DFedAvg(topology=graph(tmp_path, "from,to\nRome,new york\nRome,Oslo\n"))
+        more |= {"out": tmp_path / "run", "checkpoint": fedsim.CheckpointSchedule(keep_final=True)}
+        return fedsim.simulate(strategy, problem, stop=fedsim.Stop(rounds=rounds), clients=3, **more)
+
+    run(1)
+    found = run(2, resume=True)
+    names = found.clients.natural_client
+    pairs = {frozenset((names[src], names[dst])) for src, dst in zip(found.links.src, found.links.dst, strict=True)}
+    assert pairs == {frozenset(("Rome", "New York")), frozenset(("Rome", "Oslo"))}
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("0,1\n1,3\n", "row 2 has '3' in column 2, which is no peer; with clients=3, peers are 0 to 2"),
+        ("0,1\n2\n", "row 2 must have two peers"),
+        ("0,1\n", "peer 2 has no neighbour; add an edge, or set clients=2"),
+        ("# nothing\n", "has no edge"),
+    ],
+)
+def test_a_wrong_file_gets_one_line(tmp_path, text, message):
+    with pytest.raises(fedsim.ConfigError, match=f"edges.txt: {message}"):
+        graph(tmp_path, text).check(3)

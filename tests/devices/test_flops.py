@@ -1,0 +1,194 @@
+"""Time from FLOPs: counts against products counted by hand, and the clock against its formula."""
+
+from __future__ import annotations
+
+import json
+import logging
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import fedsim
+from fedsim.core.randomness import Randomness
+from fedsim.data.partitions import Iid
+from fedsim.devices.device_classes import DeviceCompute
+from fedsim.devices.network import NoNetwork
+from fedsim.problems import ScheduleOnly, models
+from fedsim.problems.flops import count_flops
+from fedsim.simulation.selection import PowerOfChoice
+from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.lora import LoRA
+
+
+def classification(model, shape=(1, 28, 28), n=10):
+    x = torch.rand(n, *shape, generator=torch.Generator().manual_seed(0))
+    y = torch.arange(n) % 10
+    return fedsim.Classification(
+        fedsim.Dataset.from_arrays(x, y, x[:10], y[:10]), model, Iid(), validation=0
+    )
+
+
+def prepared(problem):
+    problem.prepare(1, Randomness(0))
+    return problem
+
+
+def mlp(hidden=32, frozen=False, between=nn.ReLU):
+    first = nn.Linear(784, hidden).requires_grad_(not frozen)
+    return nn.Sequential(nn.Flatten(), first, between(), nn.Linear(hidden, 10))
+
+
+def run(problem, compute, local, strategy=FedAvg, clients=2, rounds=1, **more):
+    system = fedsim.System(compute, NoNetwork())
+    more = {"cohort": clients, "eval_every": 0, **more}
+    return fedsim.simulate(strategy(local), problem, system, stop=fedsim.Stop(rounds=rounds), clients=clients, **more)
+
+
+@pytest.mark.parametrize(
+    ("model", "expected"),
+    [
+        (models.Logistic, 31_360),
+        (mlp, 102_272),
+        (lambda: mlp(200), 639_200),
+        (lambda: mlp(200, frozen=True), 321_600),
+        (models.LeNet, 1_517_040),
+        (models.Cnn, 72_384_512),
+    ],
+)
+def test_counts_are_those_of_the_matrix_products(model, expected):
+    assert count_flops(prepared(classification(model()))).training == expected
+
+
+def test_a_depthwise_convolution_costs_as_much_for_its_gradient_as_forwards():
+    model = nn.Sequential(nn.Conv2d(10, 10, 5, groups=10), nn.Flatten())
+    assert count_flops(prepared(classification(model, (10, 5, 5)))) == (2 * 2 * 250, 2 * 250)
+
+
+class Last(nn.Module):
+    """Ten outputs of a layer for sequences, at the last position."""
+
+    def __init__(self, layer):
+        super().__init__()
+        self.layer = layer
+
+    def forward(self, x):
+        x = x.flatten(1, -2)  # arrays have a dimension for channels
+        arguments = (x, x, x) if isinstance(self.layer, nn.MultiheadAttention) else (x,)
+        keywords = {"need_weights": False} if len(arguments) > 1 else {}
+        output = self.layer(*arguments, **keywords)
+        return (output[0] if isinstance(output, tuple) else output)[:, -1, :10]
+
+
+def test_lstms_and_attention_are_counted():
+    lstm = classification(Last(nn.LSTM(8, 256, 2, batch_first=True)), (80, 8))
+    assert count_flops(prepared(lstm)).forward == 127_139_840
+    attention = classification(Last(nn.MultiheadAttention(16, 2, batch_first=True)), (5, 16))
+    assert count_flops(prepared(attention)).forward == 2 * 5 * 4 * 16 * 16 + 2 * 2 * 5 * 5 * 16
+    assert torch.backends.mkldnn.enabled
+    assert torch.backends.mha.get_fastpath_enabled()
+
+
+def test_examples_of_different_lengths_count_with_their_mean_length():
+    lengths = [2, 3, 4, 20] * 5
+    examples = [(torch.ones(length, 4), at % 10) for at, length in enumerate(lengths)]
+    data = fedsim.Dataset.from_examples(examples, examples)
+    problem = fedsim.Classification(data, Last(nn.Linear(4, 10)), Iid(), validation=0)
+    assert count_flops(prepared(problem)).training == np.mean(lengths) * 2 * 2 * 4 * 10
+
+
+@pytest.mark.parametrize("merge", ["naive", "frozen_a"])
+def test_lora_is_counted_with_separate_adapters(merge):
+    found = run(classification(mlp()), DeviceCompute(), None, lambda _: LoRA(merge=merge, rank=2)).manifest["flops"]
+    forward = 2 * (784 * 32 + 32 * 10) + 2 * 2 * (784 + 32) + 2 * 2 * (32 + 10)
+    of_b, through_second = 2 * 2 * (32 + 10), 2 * 32 * 10 + 2 * 2 * (10 + 32)
+    of_a = 2 * 2 * (32 + 784 + 32) if merge == "naive" else 0
+    assert found == {"training": forward + of_b + through_second + of_a, "forward": forward}
+
+
+def test_adapters_of_attention_are_counted():
+    problem = prepared(classification(Last(nn.MultiheadAttention(16, 2, batch_first=True)), (5, 16)))
+    adapters = ["layer.in_proj_weight", "layer.out_proj.weight"], [], 2, True
+    plain, adapted = count_flops(problem), count_flops(problem, adapters)
+    first, second = 2 * 5 * 2 * (16 + 48), 2 * 5 * 2 * (16 + 16)
+    assert adapted.forward == plain.forward + first + second
+    of_weights, to_inputs = 2 * 5 * 4 * 16 * 16, 2 * 5 * 2 * 16
+    assert adapted.training == plain.training - of_weights + 3 * (first + second) - to_inputs
+
+
+def test_counting_changes_neither_statistics_nor_random_numbers():
+    def final(compute):
+        torch.manual_seed(0)
+        model = mlp(between=lambda: nn.Sequential(nn.BatchNorm1d(32), nn.Dropout()))
+        return run(classification(model), compute, fedsim.LocalSGD(steps=2)).manifest["model_sha256"], torch.rand(1)
+
+    assert final(DeviceCompute("middle_phone")) == final(DeviceCompute("middle_phone", flops=1))
+
+
+@pytest.mark.parametrize("clients", [2, 30])
+@pytest.mark.parametrize(
+    ("local", "steps", "examples"),
+    [
+        (lambda: fedsim.LocalSGD(steps=4, batch_size=20), 4, 70),
+        (lambda: fedsim.LocalSGD(steps=3, batch_size=None), 3, 150),
+        (lambda: fedsim.SAM(steps=1, batch_size=20), 2, 40),
+    ],
+)
+def test_tasks_and_expected_times_follow_the_formula(clients, local, steps, examples):
+    compute, seen = DeviceCompute("middle_phone", flops=72_384_512, overhead=0.01, startup=2), []
+
+    def observer(sim):
+        seen.extend(sim.expected_seconds(np.arange(clients), steps))
+
+    events = run(ScheduleOnly(samples=50), compute, local(), clients=clients, observer=observer).events
+    seconds = 2 + steps * 0.01 + examples * 72_384_512 / 1.7e9
+    assert [*events.arrived.dropna(), *seen] == pytest.approx([seconds] * (clients + len(seen)), abs=2e-9)
+
+
+def test_a_report_of_losses_takes_the_forward_passes():
+    compute, local = DeviceCompute("slow_phone"), fedsim.LocalSGD(steps=1)
+    links = run(classification(mlp()), compute, local, cohort=1, selection=PowerOfChoice(2)).links
+    assert links[links.dst == fedsim.SERVER].sent.tolist() == pytest.approx([5 * 50_816 / 0.62e9] * 2, abs=1e-9)
+
+
+def test_a_resumed_run_keeps_its_count(tmp_path, monkeypatch):
+    def start(rounds, **more):
+        more |= {"out": tmp_path / "run", "checkpoint": fedsim.CheckpointSchedule(keep_final=True)}
+        return run(classification(models.Logistic()), DeviceCompute(), fedsim.LocalSGD(steps=1), rounds=rounds, **more)
+
+    first = start(1).summary["time"]
+    monkeypatch.setattr("fedsim.runs.devices.count_flops", None)
+    assert start(2, resume=True).summary["time"] == pytest.approx(2 * first)
+    assert json.loads((tmp_path / "run" / "manifest.json").read_text())["flops"]["training"] == 31_360
+
+
+def test_classes_are_drawn_by_their_weights_and_have_only_measured_watts():
+    one, other = DeviceCompute({"pi4": 3, "slow_phone": 1}), DeviceCompute({"slow_phone": 25, "pi4": 75})
+    one.prepare(20_000, Randomness(0))
+    other.prepare(100, Randomness(0))
+    is_pi = one.device_names() == "pi4"
+    assert is_pi.mean() == pytest.approx(0.75, abs=0.01)
+    assert one.device_names()[:100].tolist() == other.device_names().tolist()
+    assert np.array_equal(one.watts()[0], np.where(is_pi, 7.2, np.nan), equal_nan=True)
+
+
+def test_peaks_of_benchmarks_are_labelled(caplog):
+    with caplog.at_level(logging.WARNING, "fedsim"):
+        found = run(ScheduleOnly(), DeviceCompute(["fast_phone", "pi5"], flops=1e6), None)
+    assert "the speed of pi5 is an upper bound" in found.manifest["compute_caveat"]
+    assert not DeviceCompute().caveat()
+
+
+@pytest.mark.parametrize(
+    ("make", "message"),
+    [
+        (lambda: DeviceCompute("labtop"), "mix=labtop.*laptop"),
+        (lambda: DeviceCompute({"pi4": -1}), "mix.pi4=-1"),
+        (lambda: DeviceCompute([]), "needs a class"),
+        (lambda: run(ScheduleOnly(), DeviceCompute(), None), "no matrix product.*compute.flops=1e8"),
+    ],
+)
+def test_mistakes_name_the_setting(make, message):
+    with pytest.raises(fedsim.ConfigError, match=message):
+        make()
