@@ -122,6 +122,12 @@ class DADAO(Peers):
 
     @override
     def check_federation(self, fed: Federation) -> None:
+        from scipy.sparse.csgraph import connected_components
+
+        if connected_components(self.topology.adjacency(fed.clients, fed.rng("topology")))[0] > 1:
+            raise ConfigError(
+                "topology: must be a connected graph with DADAO, or peers exchange without end; add edges"
+            )
         if not fed.samples.all():
             raise ConfigError("clients: each needs examples with DADAO, or its loss is not strongly convex")
         if fed.layout.statistics:

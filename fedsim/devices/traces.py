@@ -147,8 +147,16 @@ class TraceNetwork(_Matching, Network):
         match: which row a client gets: False for a random one, ``position``, ``name`` or True, as in ``compute=trace``.
     """
 
-    def __init__(self, path: str | None = None, latency: float = 0.05, *, match: bool | str = False) -> None:
-        super().__init__(latency)
+    def __init__(
+        self,
+        path: str | None = None,
+        latency: float = 0.05,
+        *,
+        match: bool | str = False,
+        server_in: float | None = None,
+        server_out: float | None = None,
+    ) -> None:
+        super().__init__(latency, server_in=server_in, server_out=server_out)
         self.path, self._trace = _configured_trace(path, "down", "up")
         self.sha256, self.match = self._trace.sha256, _check_match(match)
 

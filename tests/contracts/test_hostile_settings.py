@@ -46,12 +46,14 @@ def required(tmp_path_factory: pytest.TempPathFactory) -> dict[tuple[str, str], 
         (data / name).touch()
     presence = {"device": np.array([0]), "online": np.zeros(1), "offline": np.ones(1)}
     write_trace(trace, dict.fromkeys(("seconds_per_step", "down", "up", "period"), np.full(1, 2.0)), presence)
+    (data / "edges.txt").write_text("0,1\n")
     images = ("cifar10", "cifar100", "emnist", "fashion_mnist", "fashion_mnist_rgb", "mnist")
     return {
         **{("data", name): {"path": str(data)} for name in (*images, "femnist", "image_folder", "leaf")},
         ("data", "npz"): {"path": str(data / "rows.npz")},
         ("data", "table"): {"path": str(data / "rows.csv")},
         ("model", "huggingface"): {"name": "a/model"},
+        ("topology", "file"): {"path": str(data / "edges.txt")},
         ("partition", "size"): {"sizes": [1, 2]},
         ("schedule", "refined"): {"norms": [3.0, 2.0, 1.0]},
         **{(group, "trace"): {"path": str(trace)} for group in ("compute", "network", "availability")},

@@ -25,9 +25,7 @@ from fedsim.strategies.lora import LoRA
 def classification(model, shape=(1, 28, 28), n=10):
     x = torch.rand(n, *shape, generator=torch.Generator().manual_seed(0))
     y = torch.arange(n) % 10
-    return fedsim.Classification(
-        fedsim.Dataset.from_arrays(x, y, x[:10], y[:10]), model, Iid(), validation=0
-    )
+    return fedsim.Classification(fedsim.Dataset.from_arrays(x, y, x[:10], y[:10]), model, Iid(), validation=0)
 
 
 def prepared(problem):
