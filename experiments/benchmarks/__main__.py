@@ -23,9 +23,9 @@ from experiments.benchmarks.gpu import measure_gpu
 from experiments.benchmarks.tables import Report
 from experiments.benchmarks.workloads import ASYNCHRONOUS, IN_FLIGHT, WORKLOADS, Workload
 
-PARTS = (*WORKLOADS, "async", "schedule", "million", "start", "resnet", "distilgpt2", "folders")
+PARTS = (*WORKLOADS, "async", "schedule", "link", "million", "start", "resnet", "distilgpt2", "folders")
 
-LONG_ONLY = ("resnet", "distilgpt2", "folders")
+LONG_ONLY = ("link", "resnet", "distilgpt2", "folders")
 """Parts that the short form measures only if ``--only`` names them."""
 
 EXAMPLES = """examples:
@@ -156,18 +156,25 @@ def measure_asynchronous(report: Report, effort: Effort, folder: Path) -> None:
 
 def measure_schedules(report: Report, effort: Effort, folder: Path) -> None:
     """Measure runs without training, in turns."""
-    found: dict[tuple[str, int], list[tuple[float, float, float]]] = {each: [] for each in effort.schedules}
+    found: dict[tuple[str, int], list[tuple[float, float]]] = {each: [] for each in effort.schedules}
     for repeat in range(effort.schedule_repeats):
         for method, in_flight in effort.schedules:
             out = folder / f"{method}-{in_flight}-{repeat}"
             rates = whole_runs.in_new_process("schedule", method, in_flight, max(effort.seconds, 0.3), out)
-            found[method, in_flight].append((rates["cpu"], rates["wall"], rates["cpu"] / rates["bare"]))
+            found[method, in_flight].append((rates["cpu"], rates["wall"]))
     medians = {key: [statistics.median(each) for each in zip(*rates, strict=True)] for key, rates in found.items()}
     report.add(f"## Schedule only: {whole_runs.CLIENTS:,} clients, without training", tables.schedule_table(medians))
-    for (method, in_flight), (cpu, _, share) in medians.items():
-        report.results[f"{method} {in_flight}"] = cpu
-        if f"{method} {in_flight} bare" in targets.KEYS:
-            report.results[f"{method} {in_flight} bare"] = share
+
+
+def measure_link(report: Report) -> None:
+    """Measure a round through a limited link of the server, and how its time grows with the number of devices."""
+    few, many = (whole_runs.in_new_process("link", factor * whole_runs.CLIENTS) for factor in (1, 10))
+    report.add(
+        "## A shared link: one round, without training",
+        f"{whole_runs.CLIENTS:,} devices take {few['cpu']:.2f} CPU seconds, and ten times as many {many['cpu']:.1f}. "
+        f"The link slows down {few['delayed']:.0%} of the uploads.",
+    )
+    report.results |= {"link": few["cpu"], "link growth": many["cpu"] / few["cpu"]}
 
 
 def measure_million(report: Report, effort: Effort, folder: Path) -> None:
@@ -266,6 +273,8 @@ def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mappin
         measure_asynchronous(report, effort, folder)
     if "schedule" in parts:
         measure_schedules(report, effort, folder)
+    if "link" in parts:
+        measure_link(report)
     if "million" in parts:
         measure_million(report, effort, folder)
     if "start" in parts:

@@ -126,12 +126,11 @@ def workers_line(workload: Workload, one: Measured, two: Measured) -> str:
 
 
 def schedule_table(rates: Mapping[tuple[str, int], Sequence[float]]) -> str:
-    """Return a table with the client tasks per second of runs without training, also relative to a bare loop."""
+    """Return a table with the client tasks per second of runs without training."""
     rows = [
-        [method, f"{in_flight:,}", f"{cpu:,.0f}", f"{wall:,.0f}", f"{share:.3f}"]
-        for (method, in_flight), (cpu, wall, share) in rates.items()
+        [method, f"{in_flight:,}", f"{cpu:,.0f}", f"{wall:,.0f}"] for (method, in_flight), (cpu, wall) in rates.items()
     ]
-    return markdown(["", "in flight", "tasks / CPU s", "tasks / wall s", "share of bare loop"], rows)
+    return markdown(["", "in flight", "tasks / CPU s", "tasks / wall s"], rows)
 
 
 def machine() -> str:

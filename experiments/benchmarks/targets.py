@@ -19,8 +19,6 @@ class Target:
         value: the target.
         unit: of the value, for tables.
         maximum: True if the result must be at most the target, False if at least.
-        gated: True if the long benchmark fails below ``GATE``. False for tasks per second, which depend on the machine;
-            their ratio to a bare loop is gated instead.
     """
 
     key: str
@@ -28,18 +26,11 @@ class Target:
     value: float
     unit: str = ""
     maximum: bool = False
-    gated: bool = True
 
     def share(self, result: float) -> float:
         """Return how much of the target a result reaches; 1 or more if it meets the target."""
         return self.value / result if self.maximum else result / self.value
 
-
-TASKS_PER_SECOND = 50_000.0
-"""Client tasks per processor second in a run without training."""
-
-SHARE_OF_BARE_LOOP, FEDBUFF_SHARE = 0.05, 0.04
-"""The same for FedAvg and FedBuff, relative to a bare event loop in Python (``whole_runs.BareLoop``)."""
 
 SPEEDS = {
     "W1a": 4.5, "W1c": 2.3, "W1b": 1.8, "W2a": 1.35, "W2b": 1.2, "W3": 4.0, "momentum": 2.2, "scaffold": 2.0,
@@ -54,16 +45,8 @@ TARGETS = (
     Target("W2b ray", "W2b, Ray with 2 workers against 1, wall", 1.7, "x"),
     Target("W3 ray memory", "W3, memory of two Ray workers beyond one process", 1.5, "GB", maximum=True),
     Target("asynchronous", "FedBuff's samples per second against FedAvg's, W1a, 50 in flight", 0.8, "x"),
-    Target("fedavg 10", "schedule only, FedAvg, 10 in flight", TASKS_PER_SECOND, "tasks/s", gated=False),
-    Target("fedavg 100", "schedule only, FedAvg, 100 in flight", TASKS_PER_SECOND, "tasks/s", gated=False),
-    Target("fedavg 1000", "schedule only, FedAvg, 1,000 in flight", TASKS_PER_SECOND, "tasks/s", gated=False),
-    Target("fedbuff 10", "schedule only, FedBuff, 10 in flight", TASKS_PER_SECOND, "tasks/s", gated=False),
-    Target("fedbuff 50", "schedule only, FedBuff, 50 in flight", TASKS_PER_SECOND, "tasks/s", gated=False),
-    Target("fedbuff 1000", "schedule only, FedBuff, 1,000 in flight", TASKS_PER_SECOND, "tasks/s", gated=False),
-    Target("fedavg 100 bare", "schedule only, FedAvg, 100 in flight, against a bare loop", SHARE_OF_BARE_LOOP, "x"),
-    Target("fedavg 1000 bare", "schedule only, FedAvg, 1,000 in flight, against a bare loop", SHARE_OF_BARE_LOOP, "x"),
-    Target("fedbuff 50 bare", "schedule only, FedBuff, 50 in flight, against a bare loop", FEDBUFF_SHARE, "x"),
-    Target("fedbuff 1000 bare", "schedule only, FedBuff, 1,000 in flight, against a bare loop", FEDBUFF_SHARE, "x"),
+    Target("link", "a round of 10,000 devices through a shared link", 5.0, "CPU s", maximum=True),
+    Target("link growth", "the same with ten times the devices", 10.0, "x", maximum=True),
     Target("million", "a million clients, peak memory", 2.0, "GB", maximum=True),
     Target("start", "`fedsim run rounds=1`, the whole command", 6.0, "s", maximum=True),
     Target("resnet fedavg", "ResNet-18, FedAvg, cohorts of 10 and 40", 10.0, "copies", maximum=True),
@@ -79,7 +62,7 @@ KEYS = {target.key for target in TARGETS}
 
 
 def missed(results: Mapping[str, float], share: float = GATE) -> list[str]:
-    """Return a line for each gated target of which less than ``share`` was reached.
+    """Return a line for each target of which less than ``share`` was reached.
 
     Args:
         results: measured values by key.
@@ -92,7 +75,7 @@ def missed(results: Mapping[str, float], share: float = GATE) -> list[str]:
     lines = []
     for key, result in results.items():
         target = known[key]
-        if target.gated and not target.share(result) >= share:  # written like this, because NaN must fail, too
+        if not target.share(result) >= share:  # written like this, because NaN must fail, too
             reached = f"{target.share(result):.0%} of the target {target.value:g}"
             lines.append(f"{target.what}: {result:.4g} {target.unit} is {reached}")
     return lines

@@ -2,15 +2,14 @@
 
 A run without training shows the speed of the event queue and the records. Each measurement is made in a new process,
 which runs this module:
-``python -m experiments.benchmarks.whole_runs schedule METHOD IN_FLIGHT SECONDS OUT`` or ``... million ROUNDS OUT``.
+``python -m experiments.benchmarks.whole_runs schedule METHOD IN_FLIGHT SECONDS OUT``, ``... link DEVICES`` or
+``... million ROUNDS OUT``.
 """
 
 from __future__ import annotations
 
-import heapq
 import json
 import os
-import random
 import statistics
 import subprocess
 import sys
@@ -32,73 +31,26 @@ SCHEDULES = (("fedavg", 10), ("fedavg", 100), ("fedavg", 1000), ("fedbuff", 10),
 WARM_UP_COHORTS = 5
 """Number of cohorts of updates before the measurement starts."""
 
-SLICE_TASKS = 5000
-"""Number of tasks that the bare loop simulates at a time."""
-
-SLICE_INTERVAL = 0.05
-"""Seconds of the measured run between two slices of the bare loop."""
-
-
-class BareLoop:
-    """The simplest simulation in plain Python: a heap, a random client, and a row of two numbers for each task.
-
-    Its speed shows how fast the machine is at the moment. It runs in short slices between the parts of another
-    measurement, because the speed of a shared machine can change within seconds.
-    """
-
-    def __init__(self, in_flight: int) -> None:
-        self._generator = random.Random(0)
-        self._durations = [self._generator.lognormvariate(0.0, 1.0) for _ in range(CLIENTS)]
-        self._heap = [(duration, client) for client, duration in enumerate(self._durations[:in_flight])]
-        heapq.heapify(self._heap)
-        self._rows = [(0, 0.0)] * SLICE_TASKS
-        self.tasks = 0
-        self.wall = self.cpu = 0.0
-
-    def run_slice(self) -> None:
-        """Simulate the next ``SLICE_TASKS`` tasks, and measure the time."""
-        wall, cpu = time.perf_counter(), time.process_time()
-        heap, durations, rows, random_below = self._heap, self._durations, self._rows, self._generator.randrange
-        for row in range(SLICE_TASKS):
-            now, finished = heapq.heappop(heap)
-            rows[row] = finished, now
-            started = random_below(CLIENTS)
-            heapq.heappush(heap, (now + durations[started], started))
-        self.tasks += SLICE_TASKS
-        self.wall += time.perf_counter() - wall
-        self.cpu += time.process_time() - cpu
-
-    def rate(self) -> float:
-        """Return the client tasks per processor second."""
-        return self.tasks / self.cpu
-
 
 class Stopwatch:
-    """An observer that measures the speed of a run, and of a bare loop at the same time.
+    """An observer that measures the speed of a run.
 
     Args:
-        bare: the bare loop.
         warm_up: number of updates before the measurement starts.
         seconds: duration of the measurement, after which the run is stopped.
     """
 
-    def __init__(self, bare: BareLoop, warm_up: int, seconds: float) -> None:
-        self.bare, self._warm_up, self._seconds = bare, warm_up, seconds
-        self._wall = self._cpu = self._next_slice = 0.0
+    def __init__(self, warm_up: int, seconds: float) -> None:
+        self._warm_up, self._seconds = warm_up, seconds
+        self._wall = self._cpu = 0.0
         self._updates = 0
 
     def __call__(self, sim: Simulation) -> None:
-        """Start, continue or end the measurement, after an instant of the run."""
+        """Start or end the measurement, after an instant of the run."""
         if not self._wall:
             if sim.updates >= self._warm_up:
                 self._updates, self._wall, self._cpu = sim.updates, time.perf_counter(), time.process_time()
-                self._next_slice = self._wall
-            return
-        now = time.perf_counter()
-        if now >= self._next_slice:
-            self.bare.run_slice()
-            self._next_slice = time.perf_counter() + SLICE_INTERVAL
-        if now - self._wall > self._seconds:
+        elif time.perf_counter() - self._wall > self._seconds:
             sim.stop("measured")
 
     def rates(self, updates: int) -> dict[str, float]:
@@ -108,12 +60,10 @@ class Stopwatch:
             updates: number of updates of the whole run.
 
         Returns:
-            ``wall`` by elapsed time, ``cpu`` by processor time, and ``bare`` for the bare loop, by processor time.
+            ``wall`` by elapsed time, and ``cpu`` by processor time.
         """
-        wall = time.perf_counter() - self._wall - self.bare.wall
-        cpu = time.process_time() - self._cpu - self.bare.cpu
         tasks = updates - self._updates
-        return {"wall": tasks / wall, "cpu": tasks / cpu, "bare": self.bare.rate()}
+        return {"wall": tasks / (time.perf_counter() - self._wall), "cpu": tasks / (time.process_time() - self._cpu)}
 
 
 def schedule(method: str, in_flight: int, seconds: float, out: str) -> dict[str, float]:
@@ -131,7 +81,7 @@ def schedule(method: str, in_flight: int, seconds: float, out: str) -> dict[str,
 
     strategy = FedAvg() if method == "fedavg" else FedBuff(concurrency=in_flight)
     cohort = in_flight if method == "fedavg" else 10
-    watch = Stopwatch(BareLoop(in_flight), WARM_UP_COHORTS * cohort, seconds)
+    watch = Stopwatch(WARM_UP_COHORTS * cohort, seconds)
     run = fedsim.simulate(
         strategy,
         fedsim.ScheduleOnly(),
@@ -146,6 +96,36 @@ def schedule(method: str, in_flight: int, seconds: float, out: str) -> dict[str,
     return watch.rates(run.summary["updates"])
 
 
+def shared_link(devices: int) -> dict[str, float]:
+    """Simulate one round of all devices through a limited link of the server, without training.
+
+    The link has 1 Mbit/s for each device in each direction, so the level is among the devices' log-normal bandwidths.
+
+    Returns:
+        ``cpu``: processor seconds; ``delayed``: the share of the uploads that the link has made slower.
+    """
+    import pandas  # noqa: F401 - imported before the measurement
+
+    import fedsim
+    from fedsim.devices import compute, network
+    from fedsim.strategies.fedavg import FedAvg
+
+    links = network.LognormalNetwork(server_in=devices, server_out=devices)
+    began = time.process_time()
+    run = fedsim.simulate(
+        FedAvg(),
+        fedsim.ScheduleOnly(),
+        fedsim.System(compute.LognormalCompute(sigma=1.0), links),
+        stop=fedsim.Stop(rounds=1),
+        clients=devices,
+        cohort=devices,
+    )
+    seconds = time.process_time() - began
+    tasks = run.events[run.events["outcome"] == "applied"]
+    alone = links.latency + tasks["up_bytes"] / run.clients["up_bytes_per_second"].to_numpy()[tasks["client"]]
+    return {"cpu": seconds, "delayed": float((tasks["up_seconds"] > alone + 1e-6).mean())}
+
+
 def million(rounds: int, out: str) -> dict[str, float]:
     """Run ``experiment=million``, and return the peak memory (bytes) and the client tasks per second."""
     from fedsim.cli.main import main as fedsim_main
@@ -158,7 +138,7 @@ def million(rounds: int, out: str) -> dict[str, float]:
 
 
 def in_new_process(*arguments: Any) -> dict[str, float]:
-    """Call :func:`schedule` or :func:`million` in a new process, and return the result.
+    """Call :func:`schedule`, :func:`shared_link` or :func:`million` in a new process, and return the result.
 
     Raises:
         RuntimeError: with the end of its output, if the process fails.
@@ -192,6 +172,8 @@ def main(kind: str, *arguments: str) -> None:
     if kind == "schedule":
         method, in_flight, seconds, out = arguments
         numbers = schedule(method, int(in_flight), float(seconds), out)
+    elif kind == "link":
+        numbers = shared_link(int(arguments[0]))
     else:
         rounds, out = arguments
         numbers = million(int(rounds), out)

@@ -289,7 +289,6 @@ def test_schedules_are_timed_from_a_warm_start_to_the_last_table(tmp_path: Path)
     rates = whole_runs.schedule("fedbuff", 10, 0.2, str(tmp_path / "out"))
     assert 100 < rates["wall"] < 10**6
     assert 100 < rates["cpu"] < 10**6
-    assert rates["cpu"] < rates["bare"] < 10**8
     assert (tmp_path / "out" / "manifest.json").exists()
 
 
