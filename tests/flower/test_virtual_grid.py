@@ -48,6 +48,22 @@ def test_a_message_takes_download_steps_and_upload():
     assert run.summary["down_bytes"] + run.summary["up_bytes"] == 96 + 88
 
 
+def test_replies_share_the_link_of_the_server_while_the_app_waits_and_sends():
+    seen = []
+
+    def main(grid):
+        began = time.time()
+        assert not grid.send_and_receive(messages=[to(0), to(1)], timeout=16)  # half of each download is done
+        seen.append(time.time() - began)
+        assert len(grid.send_and_receive(messages=[to(2)])) == 1
+        seen.append(time.time() - began)
+
+    link = network.NoNetwork(server_out=16e-6)  # 2 bytes a second, and a message has 32
+    run = flower(main, answering(), system={"network": link}, costs={"local_steps": 1})
+    assert moments(run) == {0: 41.0, 1: 41.0, 2: 49.0}
+    assert seen == pytest.approx([16, 49], abs=1e-3)
+
+
 def test_given_local_steps_count_whatever_the_client_reports():
     client = ClientApp()
 

@@ -16,6 +16,7 @@ from fedsim.devices.compute import ConstantCompute, LognormalCompute
 from fedsim.devices.faults import Faults
 from fedsim.devices.network import ConstantNetwork, LognormalNetwork, NoNetwork
 from fedsim.federation import SERVER
+from fedsim.pool import InlinePool, RayPool
 from fedsim.simulation.selection import PowerOfChoice
 from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.strategies.fedavg import FedAvg
@@ -173,6 +174,15 @@ def test_a_resume_in_the_middle_of_transfers_gives_the_same_bits(name, tmp_path)
     assert hashes(resumed) == hashes(whole)
     assert resumed.events.drop(columns="group").equals(whole.events.drop(columns="group"))
     assert resumed.links.equals(whole.links)
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("ray")
+@pytest.mark.usefixtures("cluster")
+@pytest.mark.parametrize("name", ["pauses", "losses"])
+def test_the_pool_has_no_effect(name):
+    runs = [mixture(name, 1.5 * SLOW, 0.3, pool=pool) for pool in (InlinePool(group=1), RayPool(workers=2))]
+    assert hashes(runs[0]) == hashes(runs[1])
 
 
 # ---- the server's own time -----------------------------------------------------------------------------
