@@ -24,7 +24,7 @@ from fedsim.devices import System
 from fedsim.pool import Pool
 from fedsim.problems import Problem
 from fedsim.runs.devices import name_clients, prepare_flops
-from fedsim.runs.privacy import prepare_privacy
+from fedsim.runs.privacy import inherit_privacy, prepare_privacy
 from fedsim.runs.saved_encoding import prepare_encoded
 from fedsim.runs.target import check_patience, check_target
 from fedsim.simulation import Stop
@@ -71,6 +71,7 @@ def prepare(setup: Setup) -> Simulation:
     sim.current = starting_model(setup.initial, setup.problem)
     prepare_flops(sim, setup.resumed)
     complete(sim)
+    inherit_privacy(sim, setup.initial, setup.resumed)
     return sim
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.core.log import METRIC_COLUMNS
-from fedsim.runs.privacy import guarantee_so_far
+from fedsim.runs.privacy import privacy_summary
 from fedsim.simulation.engine import Simulation
 
 if TYPE_CHECKING:
@@ -21,7 +21,6 @@ def summarise(sim: Simulation) -> dict[str, Any]:
     applied = sim.tasks.outcomes["applied"]
     sharing = sim.problem.sharing
     private_names = [] if sharing is None else list(sharing.private_names)
-    guarantee = guarantee_so_far(sim)
     return {
         "stopped": sim.stopped,
         "time": sim.now,
@@ -36,7 +35,7 @@ def summarise(sim: Simulation) -> dict[str, Any]:
         # Clients do not send these parameters, so the saved model has their initial values.
         **({"initial_in_model": private_names} if private_names else {}),
         **({"diverged": True} if sim.warnings["divergence"] else {}),
-        **({"privacy": guarantee.as_json()} if guarantee else {}),
+        **privacy_summary(sim),
         **({"better": directions} if (directions := sim.problem.metric_directions) else {}),
         **({"best": best} if (best := _best(sim)) else {}),
         "metrics": _finite(sim.evaluation.latest),

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 import torch
 from support.deployed import difference, simulated
-from support.grids import IMAGES, deployed, grid_of
+from support.grids import IMAGES, deployed, grid_of, killed
 
 from fedsim.communication.privacy import epsilon
-from fedsim.flower.messages import TRAIN
+from fedsim.flower.messages import TRAIN, DeploymentConfig
 
 PRIVATE = ("privacy=gaussian", "strategy.weighting=uniform")
 AT_NODES = (*PRIVATE, "privacy.noise_by=client")
@@ -40,6 +41,21 @@ def test_every_task_that_a_node_gets_is_a_release(tmp_path, overrides):
     tasks = Counter(each.metadata.dst_node_id for each in grid.pushed if each.metadata.message_type == TRAIN)
     assert run.guarantee.epsilon == epsilon(max(tasks.values()), 0.5, 1e-5)
     assert run.guarantee.epsilon <= (run.setting("privacy.budget") or float("inf"))
+
+
+def test_a_deployment_counts_the_run_of_its_initial_model_and_may_get_a_larger_budget(tmp_path, caplog):
+    first = deployed(grid_of(tmp_path / "first", *AT_NODES, "rounds=2"))
+    three, five = (epsilon(releases + 0.5, 0.5, 1e-5) for releases in (3, 5))
+    settings = (f"initial={first.path}/model.safetensors", f"privacy.budget={three}", "rounds=50")
+    grid = grid_of(tmp_path, *AT_NODES, *settings)
+    killed(grid, lambda deployment: deployment.version == 1)
+    started = DeploymentConfig.parse(grid.run_config)
+    raised = {**started.config, "privacy": {**started.config["privacy"], "budget": five}}
+    grid.run_config = replace(started, config=raised).run_config()
+    run = deployed(grid)
+    assert (run.summary["stopped"], run.guarantee.not_covered) == ("privacy budget", ())
+    assert run.guarantee.epsilon == pytest.approx(epsilon(2 + 5, 0.5, 1e-5))
+    assert "same seed" not in caplog.text  # the noise of deployments is secret
 
 
 def test_nodes_clip_the_change_of_their_adapters(tmp_path):
