@@ -36,6 +36,7 @@ TEXT_COLUMNS = (
     "weighting",
     "neighbours",
     "epsilon_caveat",
+    "warnings",
 )
 
 
@@ -71,11 +72,11 @@ def _markdown_line(text: str) -> str:
     return re.sub(r"^(\d+(?=[.)]\s)|(?=[#>+*\[-]))", r"\1\\", _markdown_text(text.lstrip()))
 
 
-def as_csv(comparison: Comparison, for_spreadsheets: bool = True) -> str:
+def as_csv(comparison: Comparison, for_spreadsheets: bool = True, warnings: Sequence[str] = ()) -> str:
     """Return the numbers of a report as CSV, in seconds and bytes, with a row for each target and group.
 
     Fields are empty for numbers that do not exist. With ``for_spreadsheets``, a text that would be read as a formula
-    gets an apostrophe in front.
+    gets an apostrophe in front. If there are ``warnings``, each row has all of them in its last field.
     """
     columns = ["group", "seeds", "metric", "final", "final_half_width", "best", "best_half_width", "best_selected_by"]
     columns += ["target", "target_judged_on", "target_chosen_from_data", "reached"]
@@ -89,6 +90,8 @@ def as_csv(comparison: Comparison, for_spreadsheets: bool = True) -> str:
         columns += ["epsilon", "delta", "neighbours", "epsilon_caveat"]
     if comparison.diverged:
         columns.append("diverged")
+    if warnings:
+        columns.append("warnings")
     stream = io.StringIO()
     writer = csv.DictWriter(stream, columns, lineterminator="\n")
     writer.writeheader()
@@ -103,6 +106,8 @@ def as_csv(comparison: Comparison, for_spreadsheets: bool = True) -> str:
                     row[f"{name}_difference"] = _raw(value.mean)
                     row[f"{name}_difference_half_width"] = _raw(value.half)
                     row[f"{name}_pairs"] = value.n
+            if warnings:
+                row["warnings"] = " | ".join(map(one_line, warnings))
             for name in TEXT_COLUMNS:
                 if for_spreadsheets and str(row.get(name)).lstrip(" ").startswith(FORMULA_STARTS):
                     row[name] = f"'{row[name]}"

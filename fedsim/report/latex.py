@@ -39,9 +39,10 @@ GREEK = re.compile(
 """Unicode names of the Greek letters that have a command."""
 
 
-def as_latex(tables: Sequence[TextTable]) -> str:
-    """Return a ``table*`` for each table, with its heading and notes as the caption."""
+def as_latex(tables: Sequence[TextTable], warnings: Sequence[str] = ()) -> str:
+    """Return a ``table*`` for each table, with its heading and notes as the caption. Warnings are comments."""
     lines = [r"% Needs \usepackage{booktabs}."]
+    lines += [f"% Warning: {one_line(line).encode('ascii', 'backslashreplace').decode()}" for line in warnings]
     for table in tables:
         caption = ". ".join(latex_text(text) for text in (table.heading, *table.notes))
         lines += [r"\begin{table*}", r"\centering", rf"\caption{{{caption}.}}"]

@@ -30,6 +30,7 @@ from fedsim.report.tables import TextTable, text_tables
 from fedsim.report.terminal import as_text, print_rich, printable
 from fedsim.runs.groups import Labels, Runs, as_groups, prefer_evaluated, prefer_finished, relabelled
 from fedsim.runs.loading import Warn, print_warning
+from fedsim.runs.origins import origin_warnings
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -55,11 +56,18 @@ class Report:
         return [*text_tables(self.comparison), *self.extra_tables]
 
     @property
+    def tables_with_warnings(self) -> list[TextTable]:
+        """The tables, with the warnings below the first one."""
+        first, *others = self.tables
+        return [replace(first, notes=[*first.notes, *(f"Warning: {line}" for line in self.warnings)]), *others]
+
+    @property
     def frame(self) -> pd.DataFrame:
         """The numbers with the columns of ``report.csv``."""
         import pandas as pd
 
-        table = pd.DataFrame(csv.DictReader(io.StringIO(as_csv(self.comparison, for_spreadsheets=False))))
+        text = as_csv(self.comparison, for_spreadsheets=False, warnings=self.warnings)
+        table = pd.DataFrame(csv.DictReader(io.StringIO(text)))
         for name in table.columns.difference([*TEXT_COLUMNS, "target_chosen_from_data"]):
             # Python reads every digit of a number, unlike the parser of pandas.
             table[name] = [int(text) if text.isdigit() else float(text or "nan") for text in table[name]]
@@ -78,19 +86,19 @@ class Report:
         )
 
     def text(self, format: str = "rich") -> str:
-        """Return the tables as ``rich`` for a terminal, ``markdown``, ``csv`` or ``latex``."""
+        """Return tables and warnings as ``rich`` for a terminal, ``markdown``, ``csv`` or ``latex``."""
         check_choice("format", format, FORMATS)
         if format == "csv":
-            return as_csv(self.comparison)
+            return as_csv(self.comparison, warnings=self.warnings)
         if format == "latex":
             names = {label: shown_label(label, runs) for label, runs in self.comparison.groups.items()}
-            return as_latex([_renamed(table, names) for table in self.tables])
-        return as_text(self.tables) if format == "rich" else as_markdown(self.tables)
+            return as_latex([_renamed(table, names) for table in self.tables], self.warnings)
+        return as_text(self.tables_with_warnings) if format == "rich" else as_markdown(self.tables_with_warnings)
 
     def print(self, format: str = "rich") -> None:
         """Print the tables in one of the formats of :meth:`text`."""
         if format == "rich":
-            print_rich(self.tables)
+            print_rich(self.tables if sys.stdout.isatty() else self.tables_with_warnings)  # a terminal has shown them
         else:
             sys.stdout.write(printable(self.text(format)))
 
@@ -129,7 +137,7 @@ class Report:
         return "\n".join([*self.notes, self.text()]).rstrip()
 
     def _repr_html_(self) -> str:
-        return as_cell(self.tables, self.notes, self.figure())
+        return as_cell(self.tables_with_warnings, self.notes, self.figure())
 
 
 def _renamed(table: TextTable, names: Mapping[str, str]) -> TextTable:
@@ -167,7 +175,7 @@ def make_report(
         better: ``larger`` or ``smaller``, the better values of the metric; default: see :func:`choose_target`.
         labels: new labels, by the label of a group or the name of a strategy.
         warn: receives each warning.
-        warnings: earlier warnings for the page, which ``warn`` does not receive.
+        warnings: earlier warnings for the report, which ``warn`` does not receive.
         notes: see :class:`Report`.
         extra_tables: see :class:`Report`.
 
@@ -177,8 +185,9 @@ def make_report(
     lines = list(warnings)
 
     def note(line: str) -> None:
-        lines.append(line)
-        warn(line)
+        if line not in lines:
+            lines.append(line)
+            warn(line)
 
     found = as_groups(runs, note)
     groups = relabelled(found, labels)
@@ -188,7 +197,8 @@ def make_report(
     levels = target if isinstance(target, Sequence) else [] if target is None else [target]
     first = choose_target(complete, metric=metric, level=levels[0] if levels else None, better=better, warn=note)
     targets = [first, *(replace(first, level=check_level(complete, first.metric, level)) for level in levels[1:])]
-    for line in (*unequal_conditions(complete), *run_warnings(groups)):
+    # Groups that a study or the user has set were not compared by `as_groups`.
+    for line in (*origin_warnings(found), *unequal_conditions(complete), *run_warnings(groups)):
         note(line)
     comparison = compare(groups, targets, {} if baseline is None else find_baselines(complete, baseline, note))
     for line in divergence_warnings(comparison):

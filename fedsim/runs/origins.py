@@ -21,6 +21,7 @@ def named_groups(labels: Sequence[str]) -> str:
 def origin_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
     """Return a warning for each version or processor in which runs differ; only one if they differ in fedsim's code."""
     warnings: list[str] = []
+    groups = dict(sorted(groups.items()))  # the same lines for any order, so that a report has each once
     within: dict[str, list[str]] = {}  # the groups whose runs differ, by the name of the entry
     for label, runs in groups.items():
         known = [str(run.manifest[DATA_HASH])[:8] for run in runs if DATA_HASH in run.manifest]
@@ -36,6 +37,8 @@ def origin_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
         del texts["code"]
         fedsim_runs = filter(_has_only_fedsim_classes, (runs[0] for runs in groups.values()))
         texts |= _differences([{"code": _origin(run).get("code")} for run in fedsim_runs])
+    if files := sorted({name for runs in groups.values() for name in _changed_own_files(runs)}):
+        texts["code"] = f"{texts.get('code', 'code')} of {', '.join(files)}"
     # Another release comes with other code, formats and often other libraries, which is one fact for the reader.
     releases = [len({str(each[key]) for each in origins if key in each}) for key in ("fedsim", "code") if key in texts]
     for names in [list(texts)] if max(releases, default=1) > 1 else [[name] for name in texts]:
@@ -48,6 +51,13 @@ def origin_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
             "the server's rounds; for equal work, set updates= instead of rounds="
         )
     return warnings
+
+
+def _changed_own_files(runs: Sequence[Run]) -> list[str]:
+    """Return the names of the user's files of which runs have used several versions."""
+    known = [each for run in runs if isinstance(each := run.manifest.get("own_code"), Mapping)]
+    names = {name for each in known for name in each}
+    return [name for name in names if len({str(each[name]) for each in known if name in each}) > 1]
 
 
 def _mixes_kinds_of_rounds(runs: Sequence[Run]) -> bool:

@@ -1,31 +1,43 @@
 """Runs the planned runs of a study on a Ray cluster, each on one core of any node.
 
 The nodes need no common file system: a run is written to a temporary folder of its node, and returned when it is
-complete. A run that is interrupted therefore starts again.
+complete. A run that is interrupted therefore starts again. A run is rejected if its node had other code of the user, or
+other data.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import shutil
 import tempfile
+import time
 from collections import deque
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from fedsim.configuration.assemble import Assembly
-from fedsim.core.errors import ConfigError, FedsimError, error_text
+from fedsim.core.errors import ConfigError, FedsimError, PoolLostError, error_text
 from fedsim.core.files import read_yaml, shown, yaml_text
-from fedsim.pool.connection import connect, import_ray
+from fedsim.pool.connection import connect, endpoints, head_answers, import_ray, is_reachable
 from fedsim.runs import load, print_warning
-from fedsim.runs.identity import data_identity
+from fedsim.runs.identity import PROCESSOR, data_identity, identify, initial_identity
+from fedsim.runs.parts import named_code, objects_of
+from fedsim.runs.prepare import starting_model
 from fedsim.studies.launch import folders_of
+from fedsim.studies.outdated import changed_files
 from fedsim.studies.plan import PlannedRun
 from fedsim.sweeps.index import Index
 from fedsim.sweeps.members import Action, data_key, next_action
+
+CHECK_SECONDS = 5.0
+"""Time between two checks of the cluster's head."""
+
+CHECKS = 3
+"""Number of failed checks in a row after which the head counts as gone."""
 
 
 @dataclass(frozen=True)
@@ -39,52 +51,100 @@ class ClusterLaunch:
 
     address: str
     jobs: int | None
+    _joined: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
+    """Has the address once it has worked. A later failure is then no mistake of the user."""
 
     def __call__(self, runs: Sequence[PlannedRun], folder: Path, columns: Sequence[str]) -> None:
-        """Run what is not complete in ``folder``. ``columns`` are the settings for its ``index.csv``."""
-        paths, index = folders_of(runs, folder), Index(folder, columns)
-        waiting = deque(_incomplete(runs, paths))
+        """Run what is not complete in ``folder``. ``columns`` are the settings for its ``index.csv``.
+
+        Raises:
+            PoolLostError: if the cluster's head is gone.
+        """
+        paths, index, inputs = folders_of(runs, folder), Index(folder, columns), _Inputs()
+        waiting = deque(_incomplete(runs, paths, inputs))
         if not waiting:
             return
         ray = import_ray()
         try:
             connection = connect(ray, self.address, None)
         except ConfigError as error:
-            raise ConfigError(str(error).removeprefix("pool.").removeprefix("pool=ray: ")) from None
+            kind = PoolLostError if self._joined else ConfigError
+            raise kind(str(error).removeprefix("pool.").removeprefix("pool=ray: ")) from None
+        self._joined.add(self.address)
         for run in waiting:
             index.add(paths[run.name].name, run.config, run.choices, "waiting")
-        task = ray.remote(num_cpus=1)(_run_on_node)
+        # A worker that is used again keeps the user's modules, although their files may have changed.
+        tasks = {own: ray.remote(num_cpus=1, max_calls=int(own))(_run_on_node) for own in (False, True)}
         running: dict[Any, PlannedRun] = {}
         with connection:
+            head, (_, this_node) = ray.get_runtime_context().gcs_address, endpoints(ray)
             try:
                 while waiting or running:
                     while waiting and (self.jobs is None or len(running) < self.jobs):
                         run = waiting.popleft()
+                        task = tasks[any(not name.startswith("fedsim.") for _, name in named_code(run.config))]
                         running[task.remote(run.config, run.choices, os.getcwd())] = run
                     index.write()
-                    (done,), _ = ray.wait(list(running), num_returns=1)
-                    path = paths[running.pop(done).name]
-                    index.set(path.name, status="complete" if _receive(ray, done, path) else "failed")
+                    while not (done := ray.wait(list(running), num_returns=1, timeout=CHECK_SECONDS)[0]):
+                        _check_head(head, this_node)
+                    result = _result(ray, done[0], head, this_node)
+                    run = running.pop(done[0])
+                    status = "complete" if _receive(result, run, paths[run.name], inputs) else "failed"
+                    index.set(paths[run.name].name, status=status)
             finally:
+                index.write()
                 for each in running:
                     ray.cancel(each, force=True)
-                index.write()
 
 
-def _incomplete(runs: Sequence[PlannedRun], paths: Mapping[str, Path]) -> list[PlannedRun]:
+def _check_head(head: str, this_node: tuple[str, int]) -> None:
+    """Raise a :class:`PoolLostError` if the cluster does not answer. Ray itself would wait for it forever."""
+    for attempt in range(CHECKS):
+        time.sleep(CHECK_SECONDS if attempt else 0)
+        if head_answers(head) and is_reachable(this_node):
+            return
+    raise PoolLostError(f"the Ray cluster at {head} is gone")
+
+
+class _Inputs:
+    """The hashes of what runs read on this machine. Equal data are loaded once."""
+
+    def __init__(self) -> None:
+        self._known: dict[tuple[str, int | None], dict[str, Any]] = {}
+
+    def of(self, assembly: Assembly, for_its_seed: bool = False) -> dict[str, Any]:
+        """Return the entries of an identity for the data and ``initial``; by default those of any seed."""
+        key = data_key(assembly), assembly.seed if for_its_seed else None
+        if key not in self._known:
+            assembly.prepare()
+            problem, initial = assembly.problem, assembly.initial
+            of_model = {} if initial is None else initial_identity(problem, starting_model(initial, problem))
+            self._known[key] = data_identity(problem) | of_model
+        return self._known[key]
+
+    def differences(self, run: PlannedRun, manifest: Mapping[str, Any]) -> list[str]:
+        """Return what was different on the node that has made a run, given its manifest."""
+        assembly = Assembly({**run.config, "out": None}, run.choices)
+        here = identify(assembly.config, assembly.choices, objects_of(assembly)) | self.of(assembly)
+        if here["data_depends_on_seed"]:
+            # Data that are computed may have other last bits on another processor.
+            is_alike = all(here[key] == manifest.get(key) for key in PROCESSOR)
+            here["data_sha256"] = (self.of(assembly, for_its_seed=True) if is_alike else manifest)["data_sha256"]
+        names = {"data_sha256": "the data", "traces": "the traces", "initial_sha256": "the initial model"}
+        others = [name for key, name in names.items() if here.get(key) != manifest.get(key)]
+        return [*changed_files(run, manifest), *others]
+
+
+def _incomplete(runs: Sequence[PlannedRun], paths: Mapping[str, Path], inputs: _Inputs) -> list[PlannedRun]:
     """Return the runs that must be made.
 
     Raises:
         ConfigError: if a folder has a run on other data, or one that another process is writing.
     """
-    data: dict[str, dict[str, Any]] = {}
     incomplete = []
     for run in runs:
         assembly, path = Assembly({**run.config, "out": None}, run.choices), paths[run.name]
-        if (key := data_key(assembly)) not in data:
-            assembly.prepare()
-            data[key] = data_identity(assembly.problem)
-        action = next_action(assembly, path, allow_changes=True, data=data[key], warn=print_warning)
+        action = next_action(assembly, path, allow_changes=True, data=inputs.of(assembly), warn=print_warning)
         if action is Action.WAIT:
             raise ConfigError(f"{path}: is being run by another process; wait for it, or give another out")
         if action is not Action.SKIP:
@@ -105,12 +165,23 @@ def _run_on_node(config: Mapping[str, Any], choices: Mapping[str, str], start_fo
         return {str(path.relative_to(out)): path.read_bytes() for path in out.rglob("*") if path.is_file()}
 
 
-def _receive(ray: Any, task: Any, path: Path) -> bool:
-    """Write the files of a task that has ended to ``path``, all or none, and return whether its run is complete."""
-    try:
-        files = ray.get(task)
-    except ray.exceptions.RayError as error:
-        files = error_text(getattr(error, "cause", error))
+def _result(ray: Any, task: Any, head: str, this_node: tuple[str, int]) -> dict[str, bytes] | str:
+    """Return the result of :func:`_run_on_node` for a task that has ended; other arguments as for ``_check_head``."""
+    while True:
+        try:
+            files: dict[str, bytes] | str = ray.get(task, timeout=CHECK_SECONDS)
+        except ray.exceptions.RayError as error:
+            _check_head(head, this_node)  # without a head, all tasks fail
+            if not isinstance(error, ray.exceptions.GetTimeoutError):  # large files take time to arrive
+                return error_text(getattr(error, "cause", error))
+        else:
+            return files
+
+
+def _receive(files: Mapping[str, bytes] | str, run: PlannedRun, path: Path, inputs: _Inputs) -> bool:
+    """Write the result of :func:`_run_on_node` to ``path``, all files or none; return whether the run is complete."""
+    if not isinstance(files, str) and (others := inputs.differences(run, json.loads(files["manifest.json"]))):
+        files = f"is rejected, because its node has another version of {', '.join(others)}; copy yours to all nodes"
     if isinstance(files, str):
         print_warning(f"{path.name}: {files}")
         return False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -13,7 +14,7 @@ from fedsim.configuration.assemble import new_folder
 from fedsim.configuration.compose import Composer, parse, read_words, resolved, swept_values
 from fedsim.configuration.yaml_files import SUFFIXES, read_settings
 from fedsim.core.checks import check_bool, check_choice, check_optional_int, check_path, parse_scalar
-from fedsim.core.errors import ConfigError, Interrupted
+from fedsim.core.errors import ConfigError, Interrupted, PoolLostError
 from fedsim.core.shell import override
 from fedsim.report import printable
 from fedsim.report.result import FORMATS
@@ -42,7 +43,8 @@ def compare(
 ) -> StudyResult:
     """Tune the methods of a study, run them on new seeds, and write the tables and the figure.
 
-    Runs that are complete in ``out`` are kept, and stopped ones continue.
+    Runs that are complete in ``out`` are kept, and stopped ones continue. Runs for which your own files have changed
+    since are set aside and made again.
 
     Args:
         study: a study file, a mapping with the content of one, or ``methods`` for the study of the README.
@@ -52,13 +54,14 @@ def compare(
         jobs: number of runs at a time; default: one per core.
         address: a Ray cluster that makes the runs, ``host:port`` or ``auto``.
         trust: run the code that a file names, such as your own strategy. A mapping is always trusted.
-        allow_changes: continue stopped runs although code or versions have changed.
+        allow_changes: keep runs although your files have changed, and continue stopped runs although code or versions
+            have changed.
         html: also write ``report.html``.
         overwrite: also replace tables and figures that fedsim has not written.
 
     Raises:
         ConfigError: before any run starts, if the study is wrong.
-        FedsimError: if no method has a complete run.
+        FedsimError: if no method has a complete run, or the cluster is gone.
         Interrupted: after a signal, when all runs have saved their state.
     """
     changes, hydra_overrides = _read_overrides(overrides)
@@ -83,10 +86,18 @@ def compare(
         raise ConfigError(f"address={address}: gives each run one core of the cluster; leave out pool=ray or address")
     folder = folder or new_folder()
     try:
-        result = Stages(plan, folder, launch).run()
+        result = Stages(plan, folder, launch, allow_changes).run()
     except Interrupted as interruption:
         how = f"run the same command again with {override('out', folder)}"
         raise Interrupted(f"interrupted; to continue, {how}", interruption.signal) from None
+    except PoolLostError as error:
+        how = f"fedsim.compare(..., out={str(folder)!r}) and the same other arguments"
+        if not isinstance(study, Mapping):
+            flags = {"--trust": trust, "--allow-changes": allow_changes, "--html": html, "--overwrite": overwrite}
+            words = [os.fspath(study), *(each for each in overrides if not each.startswith("out="))]
+            words += [f"--out={folder}", f"--address={address}", *([f"--jobs={jobs}"] if jobs else [])]
+            how = shlex.join(["fedsim", "compare", *words, *(flag for flag, is_set in flags.items() if is_set)])
+        raise PoolLostError(f"{error}; complete runs are kept; once Ray runs again, continue with: {how}") from None
     result.write(html, overwrite)
     return result
 

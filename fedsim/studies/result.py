@@ -110,4 +110,4 @@ class StudyResult:
         return repr(self.report)
 
     def _repr_html_(self) -> str:
-        return as_cell(self.report.tables, self.report.notes, self.figure())
+        return as_cell(self.report.tables_with_warnings, self.report.notes, self.figure())

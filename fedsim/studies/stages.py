@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +12,7 @@ from fedsim.report.choice import Candidate, Choice, choose, criterion_for, value
 from fedsim.runs import Run, print_warning
 from fedsim.studies.file import LIMITS
 from fedsim.studies.launch import complete_runs
+from fedsim.studies.outdated import has_other_fedsim, outdated_runs, set_aside
 from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.result import FINAL, TUNING, StudyResult
 from fedsim.sweeps.naming import member_key
@@ -21,9 +22,13 @@ Launcher = Callable[[Sequence[PlannedRun], Path, Sequence[str]], None]
 
 
 class Stages:
-    """Runs the two sweeps of a study, and collects their warnings and failures."""
+    """Runs the two sweeps of a study, and collects their warnings and failures.
 
-    def __init__(self, plan: Plan, folder: Path, launch: Launcher) -> None:
+    Runs are made again if the user's files have changed since. With ``allow_changes`` they are kept, with a warning.
+    """
+
+    def __init__(self, plan: Plan, folder: Path, launch: Launcher, allow_changes: bool = False) -> None:
+        self.allow_changes = allow_changes
         self.plan, self.study, self.folder, self.launch = plan, plan.study, folder, launch
         self.warnings: list[str] = []
         self.failed: list[str] = []
@@ -47,7 +52,7 @@ class Stages:
         chosen = {each.label: chosen[each.label] for each in study.methods if each.label in chosen}
         groups = self._final_runs(chosen)
         if not groups:
-            raise FedsimError(f"{self.folder}: no method has a complete run")
+            raise FedsimError(f"{self.folder}: no method has a complete run, because all have failed")
         seeds = f"seed{'s' if len(study.tuning_seeds) > 1 else ''} {', '.join(map(str, study.tuning_seeds))}"
         report = make_report(
             groups,
@@ -108,9 +113,41 @@ class Stages:
         """Make runs in a subfolder, and return the complete ones by name."""
         # Two methods may have equal runs, with different names.
         distinct = list({member_key(each.config, each.choices): each for each in runs}.values())
+        kept = self._handle_outdated(distinct, stage)
         if distinct:
             keys = {key.lstrip("+"): None for each in self.study.methods for key in (*each.settings, *each.grid)}
             self.launch(distinct, self.folder / stage, list(keys))
         complete = complete_runs(runs, self.folder / stage)
         self.failed += [f"{stage}/{each.name}" for each in distinct if each.name not in complete]
+        if late := {
+            path: files for path, files in outdated_runs(distinct, self.folder / stage).items() if path not in kept
+        }:
+            self._warn(
+                f"{stage}: {_describe(late)}, which changed during the study or differs on another machine; run the "
+                "study again"
+            )
+        if older := [run for run in complete.values() if has_other_fedsim(run)]:
+            versions = ", ".join(sorted({str(run.manifest.get("fedsim")) for run in older}))
+            unknown = any("own_code" not in run.manifest for run in older)
+            self._warn(
+                f"{stage}: {len(older)} of {len(complete)} runs were made with other code of fedsim ({versions})"
+                f"{', and changes to your files cannot be detected' if unknown else ''}; overwrite=true makes all again"
+            )
         return complete
+
+    def _handle_outdated(self, runs: Sequence[PlannedRun], stage: str) -> Collection[Path]:
+        """Set aside the runs of a stage whose files have changed, or with ``allow_changes`` warn and return them."""
+        outdated = outdated_runs([each for each in runs if not each.config["overwrite"]], self.folder / stage)
+        if outdated and self.allow_changes:
+            self._warn(f"{stage}: {_describe(outdated)}; without --allow-changes, the study runs the present code")
+            return outdated
+        if outdated:
+            place = set_aside(list(outdated), self.folder / stage)
+            print_warning(f"{stage}: {_describe(outdated)}; moved to {place}, and made again with the present code")
+        return ()
+
+
+def _describe(outdated: Mapping[Path, Sequence[str]]) -> str:
+    """Return a text about some runs, given the changed files of each."""
+    files = sorted({name for names in outdated.values() for name in names})
+    return f"{len(outdated)} run{'s' if len(outdated) > 1 else ''} used another version of {', '.join(files)}"

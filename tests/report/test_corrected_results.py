@@ -1,0 +1,83 @@
+"""A report says when its runs lie on both sides of a corrected result, and has every warning in each format."""
+
+from __future__ import annotations
+
+import csv
+import io
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.written_runs import write_run
+
+import fedsim
+from fedsim.report import make_report
+from fedsim.runs.corrections import correction_warnings
+from fedsim.strategies.fedasync import FedAsync
+from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.fedbuff import FedBuff
+
+STORED = Path(__file__).parents[1] / "releases"
+
+
+def of(release: str, run: fedsim.Run, **more: Any) -> fedsim.Run:
+    return replace(run, manifest={**run.manifest, "fedsim": release, **more})
+
+
+def across(run: fedsim.Run, old: str = "0.2.0", new: str = "0.3.0") -> str:
+    return "\n".join(correction_warnings({"A": [of(old, run), of(new, run)]}))
+
+
+@pytest.mark.parametrize(("strategy", "waits"), [(FedBuff, True), (FedAsync, False), (FedAvg, False)])
+@pytest.mark.parametrize("keeps", [True, False])
+def test_client_state_was_only_lost_under_a_buffer(strategy: Any, waits: bool, keeps: bool) -> None:
+    rule = fedsim.LocalSGD(steps=1, optimizer=fedsim.optimizers.AdamW(), keep_optimizer=keeps)
+    run = fedsim.simulate(strategy(rule), fedsim.Quadratic(), stop=fedsim.Stop(updates=24), clients=4, cohort=4)
+    assert ("waited in a buffer" in across(run)) == (waits and keeps)
+
+
+@pytest.mark.parametrize("name", ["peers", "python_peers"])
+def test_the_release_that_began_a_run_counts(name: str) -> None:
+    run = fedsim.load(STORED / "0.1.0/complete" / name)
+    resumed = of("0.3.0", run, changed_on_resume=["torch 1 -> 2", "fedsim 0.2.0 -> 0.3.0"])
+    (line,) = correction_warnings({"old": [resumed], "new": [of("0.10.0", run)]})
+    assert line.startswith("group old: runs lie on both sides of a corrected result: before fedsim 0.3.0, the messages")
+    assert not correction_warnings({"old": [resumed, of("0.2.0", run)]})
+    assert not across(run, "0.3.0", "0.4.0")
+
+
+@pytest.mark.parametrize(
+    ("name", "settings", "old", "expected"),
+    [
+        ("fedadam", {}, "0.1.0", []),
+        ("python_table", {}, "0.1.0", []),
+        ("private", {}, "0.2.0", []),
+        ("private", {}, "0.1.0", ["epsilon was computed"]),
+        ("private", {"initial": "model.safetensors"}, "0.2.0", ["the initial model"]),
+        ("table", {"patience": 3}, "0.2.0", ["patience"]),
+        ("fedadam", {"model": {"_target_": "mine.Net"}}, "0.2.0", ["if it assigns weight.data"]),
+        ("fedadam", {"attack": {"_target_": "fedsim.communication.attacks.Backdoor"}}, "0.1.0", ["backdoor"]),
+    ],
+)
+def test_only_the_corrections_of_a_run_are_named(
+    name: str, settings: dict[str, Any], old: str, expected: list[str]
+) -> None:
+    run = fedsim.load(STORED / "0.1.0/complete" / name)
+    lines = across(replace(run, config={**run.config, **settings}), old).splitlines()
+    assert all(words in line for words, line in zip(expected, lines, strict=True))
+
+
+def test_every_warning_is_in_each_format(tmp_path: Path) -> None:
+    for seed, release in enumerate(["0.2.0", "0.3.0"]):
+        manifest = {"fedsim": release, "code_sha256": release, "own_code": {"my_rule.py": release}}
+        write_run(tmp_path / str(seed), seed=seed, manifest=manifest, patience=2)
+    report = make_report({"Ours": tmp_path}, warnings=["=first\n\\input{x} <b>"], warn=lambda _: None)
+    _, *lines = report.warnings
+    assert ["my_rule.py" in lines[0], "patience" in lines[1]] == [True, True]
+    (row,) = csv.DictReader(io.StringIO(report.text("csv")))
+    texts = [row["warnings"], report._repr_html_(), repr(report), *map(report.text, ("rich", "markdown", "latex"))]
+    assert all(line in " ".join(text.split()) for line in lines for text in texts)
+    assert row["warnings"].startswith("'=first")
+    assert [line[0] for line in report.text("latex").splitlines() if "\\input" in line] == ["%"]
+    assert "<b>" not in report.text("markdown") + report._repr_html_()
