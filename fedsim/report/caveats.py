@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 from fedsim.report.comparison import Comparison, reversed_metrics
+from fedsim.report.unpriced import unpriced_work
 from fedsim.runs.corrections import correction_warnings
 from fedsim.runs.groups import Groups
 from fedsim.runs.limits import cut_short
@@ -18,6 +19,8 @@ def run_warnings(groups: Groups) -> list[str]:
         for run in runs:
             if line := cut_short(run.config, run.manifest.get("choices"), run.summary.get("stopped")):
                 affected[line][label] = None
+            if isinstance(caveat := run.manifest.get("compute_caveat"), str):
+                affected[caveat][label] = None
             # Later formats store the directions that a problem has stated.
             if run.manifest.get("format", 1) in (0, 1) and (names := reversed_metrics(run)):
                 line = (
@@ -26,7 +29,7 @@ def run_warnings(groups: Groups) -> list[str]:
                 )
                 affected[line][label] = None
     lines = [f"{named_groups(list(labels))}: {line}" for line, labels in affected.items()]
-    return [*lines, *correction_warnings(groups)]
+    return [*lines, *unpriced_work(list(groups.values())), *correction_warnings(groups)]
 
 
 def divergence_warnings(comparison: Comparison) -> list[str]:

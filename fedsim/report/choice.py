@@ -19,6 +19,7 @@ from fedsim.core.explosion import explosion
 from fedsim.core.log import METRIC_COLUMNS
 from fedsim.report.comparison import choose_target
 from fedsim.report.tables import NONE, TextTable
+from fedsim.report.unpriced import unpriced_work
 from fedsim.runs import Run
 from fedsim.runs.loading import Warn
 from fedsim.runs.reference import is_reference
@@ -189,6 +190,10 @@ def choose(label: str, candidates: Sequence[Candidate], criterion: Criterion, wa
 
     if failed := [values_text(each.values) for each in candidates if each.failed]:
         warn(f"{label}: not all runs are complete, so these cannot be chosen: {'; '.join(failed)}")
+    stops = {run.summary.get("stopped") for each in candidates for run in each.runs}
+    if criterion.by in ("time", "mean") or "time_limit" in stops:
+        for line in unpriced_work([each.runs for each in candidates]):
+            warn(f"{label}: {line}")
     best = min((each for each in candidates if not each.failed), key=rank, default=None)
     if best is not None and rank(best)[0]:
         warn(f"{label}: all tried settings have diverged; try smaller rates")

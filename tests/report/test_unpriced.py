@@ -1,0 +1,53 @@
+"""Comparisons by time get a warning if the clock ignores a difference in the batch or the model."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+import fedsim
+from fedsim.data.partitions import Iid
+from fedsim.devices.compute import ConstantCompute
+from fedsim.devices.device_classes import DeviceCompute
+from fedsim.problems.models import Logistic, Mlp
+from fedsim.report.caveats import run_warnings
+from fedsim.report.choice import Candidate, Criterion, choose
+from fedsim.strategies.fedavg import FedAvg
+
+
+def run(batch=2, model=Logistic, compute=ConstantCompute, lr=0.1, **limits):
+    x, y = torch.arange(60.0).reshape(20, 3) / 60, torch.arange(20) % 2
+    problem = fedsim.Classification(fedsim.Dataset.from_arrays(x, y, x, y), model(), Iid())
+    strategy = FedAvg(fedsim.LocalSGD(lr=lr, steps=1, batch_size=batch))
+    stop = fedsim.Stop(**limits or {"rounds": 1})
+    return fedsim.simulate(strategy, problem, fedsim.System(compute()), stop=stop, clients=2, cohort=2)
+
+
+@pytest.mark.parametrize(
+    ("other", "unlike"),
+    [
+        ({"batch": 4}, "batch size"),
+        ({"model": Mlp}, "model"),
+        ({"lr": 0.2}, None),
+        ({"batch": 4, "compute": lambda: ConstantCompute(0.2)}, None),
+    ],
+)
+def test_a_report_names_what_the_clock_ignores(other, unlike):
+    lines = run_warnings({"a": [run()], "b": [run(**other)]})
+    assert [f"same time with every {unlike}," in each for each in lines] == [True] * (unlike is not None)
+
+
+def test_a_report_with_flops_only_labels_upper_bounds():
+    groups = {str(size): [run(size, compute=lambda: DeviceCompute("a100", flops=1e9))] for size in (2, 4)}
+    (line,) = run_warnings(groups)
+    assert "a100 is an upper bound" in line
+
+
+@pytest.mark.parametrize(
+    ("by", "limits", "warns"), [("final", {}, False), ("mean", {}, True), ("final", {"time_limit": 0.3}, True)]
+)
+def test_tuning_warns_if_time_decides(by, limits, warns):
+    lines = []
+    candidates = [Candidate({"local.batch_size": size}, [run(size, **limits)]) for size in (2, 4)]
+    choose("fedavg", candidates, Criterion("val_loss", False, by), lines.append)
+    assert any("compute=devices" in each for each in lines) == warns
