@@ -53,7 +53,7 @@ RUN_FOLDERS = ("metrics.parquet", "events.parquet", "clients.parquet", "links.pa
 RUN_FILES = re.compile(
     rf"{re.escape(MARKER)}|config\.yaml|encoding\.json|run\.log|{'|'.join(map(re.escape, LAST_FILES))}"
     rf"|(metrics|events|clients|links)\.parquet/{PART.pattern}"
-    r"|checkpoint/(identity\.json|signature|reserve|checkpoint-\d{6,}|state-[0-9a-f]{32})"
+    r"|checkpoint/(identity\.json|signature|reserve|tracked|checkpoint-\d{6,}|state-[0-9a-f]{32})"
     r"|logs/[^/]+\.log|tensorboard/events\.out\.tfevents\.[^/]+|(best_)?own_models/\d+\.safetensors"
     r"|checkpoint/(deployment\.json|releases\.json|node-[0-9a-f]{32}-\d+\.safetensors)"
     r"|best_model\.safetensors"

@@ -49,7 +49,8 @@ class WeightsAndBiases(Tracker):
             id=_run_id(folder),
             name=None if folder is None else folder.name,
             group=None if folder is None else folder.parent.name,
-            resume="allow" if first_round else None,
+            # A killed run sends all rounds again. Offline, the library only warns of this argument.
+            resume="allow" if first_round or os.environ.get("WANDB_MODE") != "offline" else None,
             reinit="create_new",  # leaves a run that the user's program has started as it is
             settings=wandb.Settings(console="off", quiet=True),  # capturing the console would break the progress line
         )
@@ -79,6 +80,8 @@ class MlFlow(Tracker):
         self.experiment, self.uri = experiment, uri
         self._client: Any = None
         self._id = ""
+        self._stored: set[tuple[int, float]] = set()
+        """Round and time of the rows that a resumed run may send again. MLflow would show them twice."""
 
     @override
     def check(self, folder: Path | None) -> None:
@@ -95,6 +98,8 @@ class MlFlow(Tracker):
             experiment = self._experiment_id()
         if earlier := client.search_runs([experiment], f"tags.fedsim_id = '{run_id}'", max_results=1):
             self._id = earlier[0].info.run_id
+            self._stored = {(each.step, each.value) for each in client.get_metric_history(self._id, "time")}
+            self._stored = {each for each in self._stored if each[0] >= first_round}
             client.update_run(self._id, status="RUNNING")
             return
         name = None if folder is None else folder.name
@@ -115,7 +120,11 @@ class MlFlow(Tracker):
 
     @override
     def evaluated(self, row: Mapping[str, float]) -> None:
-        self._log(_flat(row), int(row["round"]))
+        moment = int(row["round"]), row["time"]
+        if moment in self._stored:
+            self._stored.remove(moment)  # the last row may come once more, with more metrics
+        else:
+            self._log(_flat(row), int(row["round"]))
 
     @override
     def end(self, summary: Mapping[str, Any] | None) -> None:

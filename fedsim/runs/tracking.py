@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import itertools
+import os
 from collections.abc import Callable, Mapping
 from importlib.util import find_spec
 from pathlib import Path
@@ -12,12 +15,19 @@ from typing_extensions import override
 
 from fedsim.core.checks import check_path
 from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.files import open_plain, write, write_new
 from fedsim.core.log import METRIC_COLUMNS
 
 if TYPE_CHECKING:
     from torch.utils.tensorboard import SummaryWriter
 
     from fedsim.simulation.engine import Simulation
+
+_RECEIVED_FILE = "checkpoint/tracked"
+"""The file in a run directory with the class of the tracker and the number of rows that it has stored for certain."""
+
+_OWNER_FILE = ".fedsim-board"
+"""The file in a subfolder of :class:`TensorBoard` with the path of the run whose metrics are there."""
 
 
 class Tracker:
@@ -43,7 +53,8 @@ class Tracker:
             folder: the run directory; None if no files are written.
             config: the settings of the run in plain values.
             first_round: the first round whose metrics will be sent, 0 for a new run. If the run was resumed, the
-                tracker may have received metrics of this and later rounds before.
+                tracker may have received metrics of this and later rounds before. After a kill, it gets all rounds
+                since its last call of :meth:`end` again, because it may have lost what it had buffered.
         """
 
     def evaluated(self, row: Mapping[str, float]) -> None:
@@ -73,14 +84,19 @@ class TrackerObserver:
         """The last of these rows."""
         self._failed = False
         self._sim: Simulation
+        self._file: Path | None = None
 
     def begin(self, sim: Simulation, folder: Path | None, config: Mapping[str, Any]) -> None:
         """Start tracking a new run, or a run that was restored from a checkpoint."""
         self._sim = sim
         log = sim.evaluation.log
-        self._sent = len(log)  # a restored run has sent these rows before
+        if folder is not None and type(self.tracker) is not Tracker:
+            self._file = folder / _RECEIVED_FILE
+        self._sent = min(len(log), self._read_received())
+        self._write_received()
         column = list(log.columns).index("round")
         rounds = [row[column] for row in log.rows() if row is not None]  # for mypy: no row of this table is None
+        del rounds[self._sent :]
         self._call(lambda: self.tracker.begin(folder, config, max(rounds, default=-1) + 1))
 
     def on_instant(self, sim: Simulation) -> None:
@@ -102,6 +118,21 @@ class TrackerObserver:
             self._sent -= 1
         self.on_instant(sim)
         self._call(lambda: self.tracker.end(summary))
+        if not self._failed:
+            self._write_received()
+
+    def _read_received(self) -> int:
+        """Return how many rows the tracker had when it last ended in order."""
+        if self._file is not None:
+            with contextlib.suppress(OSError, ValueError), open_plain(self._file) as file:
+                name, count = file.read(1000).decode().split()
+                return max(int(count), 0) if name == type(self.tracker).__name__ else 0
+        return 0
+
+    def _write_received(self) -> None:
+        if self._file is not None:
+            with contextlib.suppress(OSError):  # a complete run has no folder of checkpoints
+                write(self._file, [f"{type(self.tracker).__name__} {self._sent}".encode()])
 
     def _call(self, method: Callable[[], None]) -> None:
         if self._failed:
@@ -121,6 +152,7 @@ class TensorBoard(Tracker):
 
     Args:
         folder: folder in which each run gets a subfolder with its name; None for ``tensorboard`` in the run directory.
+            If another run has this name, the subfolder's name includes the folders above the run directory.
     """
 
     def __init__(self, folder: str | None = None) -> None:
@@ -136,14 +168,39 @@ class TensorBoard(Tracker):
     def begin(self, folder: Path | None, config: Mapping[str, Any], first_round: int) -> None:
         from torch.utils.tensorboard import SummaryWriter
 
-        if self.folder is None:
-            target = Path("tensorboard") if folder is None else folder / "tensorboard"
+        if self.folder is None and folder is not None:
+            target = folder / "tensorboard"
         else:
-            target = self.folder / ("run" if folder is None else folder.name)
-        self._writer = SummaryWriter(str(target), purge_step=first_round or None)  # hides rows that are sent again
+            target = self._subfolder(folder, is_continued=first_round > 0)
+        self._writer = SummaryWriter(str(target), purge_step=first_round)  # hides rows that are sent again
         if not first_round:
             text = yaml.safe_dump(dict(config), sort_keys=False)
             self._writer.add_text("configuration", f"```\n{text}```", 0, walltime=0.0)
+
+    def _subfolder(self, run: Path | None, is_continued: bool) -> Path:
+        """Return the first subfolder that is new or belongs to this run. TensorBoard shows each as one curve."""
+        board = self.folder or Path("tensorboard")
+        if run is None:
+            owner, names = b"", ["run" if self.folder else "."]
+        else:
+            owner, above = os.fsencode(run.resolve()), run.resolve().parent.parts[1:]
+            names = ["-".join((*above[len(above) - count :], run.name)) for count in range(len(above) + 1)]
+        numbered = (f"{'run' if run is None else run.name}-{number}" for number in itertools.count(2))
+        for name in itertools.chain(names, numbered):
+            target = board / name
+            target.mkdir(parents=True, exist_ok=True)
+            if not any(target.glob("events.out.tfevents.*")):
+                with contextlib.suppress(FileExistsError):  # members of a sweep start at the same time
+                    write_new(target / _OWNER_FILE, [owner])
+                    break
+            with contextlib.suppress(OSError), open_plain(target / _OWNER_FILE) as file:
+                other = file.read(10_000)
+                if owner and owner == other:
+                    break
+                if is_continued and other and not os.path.exists(other):  # the run directory was moved
+                    write(target / _OWNER_FILE, [owner])
+                    break
+        return target
 
     @override
     def evaluated(self, row: Mapping[str, float]) -> None:

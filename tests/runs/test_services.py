@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.trackers import killed_and_resumed
 
 import fedsim
 from fedsim.cli.main import main
@@ -78,6 +79,19 @@ def test_mlflow_has_one_entry_for_a_run_that_is_continued(tmp_path: Path) -> Non
         "mine", "FINISHED", str(fedsim.load("mine").setting("local.steps")),
     )  # fmt: skip
     assert entry.data.metrics["summary.updates"] == 8
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:::mlflow", "ignore:::sqlalchemy")
+def test_mlflow_has_every_round_once_after_a_kill(tmp_path: Path) -> None:
+    import mlflow
+
+    uri = f"sqlite:///{tmp_path}/mlflow.db"
+    run = killed_and_resumed(services.MlFlow(uri=uri), services.MlFlow(uri=uri), tmp_path / "run")
+    client = mlflow.MlflowClient(uri)
+    (entry,) = client.search_runs([client.get_experiment_by_name("fedsim").experiment_id])
+    history = sorted((each.step, each.value) for each in client.get_metric_history(entry.info.run_id, "distance"))
+    assert history == list(enumerate(run.metrics["distance"]))
 
 
 @pytest.mark.parametrize("name", ["wandb", "mlflow"])

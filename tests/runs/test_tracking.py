@@ -9,6 +9,7 @@ from typing import Any
 
 import pandas as pd
 import pytest
+from support.trackers import killed_and_resumed
 
 import fedsim
 from fedsim.cli.main import main
@@ -110,6 +111,14 @@ def test_a_resumed_run_sends_the_metrics_after_its_checkpoint(folder: Path) -> N
     pd.testing.assert_frame_equal(last_rows([*kept, *second.rows]), result.metrics, check_dtype=False, check_like=True)
 
 
+def test_after_a_kill_a_tracker_gets_what_it_may_have_buffered(folder: Path) -> None:
+    second = StoringTracker()
+    result = killed_and_resumed(StoringTracker(), second, folder / "run")
+    assert second.starts == [(folder / "run", 0)]
+    pd.testing.assert_frame_equal(last_rows(second.rows), result.metrics, check_dtype=False, check_like=True)
+    assert not (folder / "run/checkpoint").exists()
+
+
 # ---- TensorBoard -----------------------------------------------------------------------------------
 
 
@@ -145,3 +154,15 @@ def test_tensorboard_missing_is_one_line_before_anything_is_written(
         said = "fedsim: tracker=tensorboard: needs an extra: pip install -c constraints.txt '.[tensorboard]'\n"
         assert capsys.readouterr().err == said
     assert list(folder.iterdir()) == []
+
+
+def test_runs_of_one_name_are_separate_curves_and_a_replaced_run_is_one(folder: Path) -> None:
+    for out, rounds in (("fast/seed0", 4), ("slow/seed0", 3), (None, 2), (None, 1), ("fast/seed0", 2)):
+        run(tensorboard.TensorBoard("board"), out=out, overwrite=True, stop=fedsim.Stop(rounds=rounds))
+    steps = {each.name: [step for step, *_ in scalars(each)["loss"]] for each in (folder / "board").iterdir()}
+    assert steps == {"seed0": [0, 1, 2], "slow-seed0": [0, 1, 2, 3], "run": [0, 1, 2], "run-2": [0, 1]}
+
+
+def test_tensorboard_has_every_round_once_after_a_kill(folder: Path) -> None:
+    killed_and_resumed(tensorboard.TensorBoard(), tensorboard.TensorBoard(), folder / "run")
+    assert [step for step, *_ in scalars(folder / "run/tensorboard")["loss"]] == [0, 1, 2, 3, 4]
