@@ -89,7 +89,8 @@ CORRECTIONS = (
     Correction(
         "0.3.0",
         lambda run: _has_foreign_module(run) or (_has_own_code(run) and _uses(run, "Classification", "Regression")),
-        "a module was trained wrongly if it assigns weight.data or has global hooks, which a run does not record",
+        "a module was trained wrongly if it assigns weight.data, replaces buffers or has global hooks, which a run "
+        "does not record",
     ),
     Correction("0.3.0", lambda run: bool(_values(run, "patience")), "patience also counted an unchanged model"),
     Correction(
