@@ -15,7 +15,7 @@ _FIGURES = re.compile(
 _CONTENTS = {
     ".csv": rb"group,seeds,metric,final,final_half_width,best,best_half_width,best_selected_by,target,target_judged_on,"
     rb"target_chosen_from_data,reached,time,time_half_width,rounds,rounds_half_width,bytes,bytes_half_width(,.*)?\n"
-    rb"([^\n\r]*,(true|false|),\d*,[^\n\r]*\n)+",
+    rb"(?>[^\n\r]*,(true|false|),\d*,[^\n\r]*\n)+",
     ".md": rb"(?=.*half-width of the 95 % t-interval over seeds; )(\n?[^\n|]+\n\n(\| .* \|\n){3,})+",
     ".html": rb'(?s)<!DOCTYPE html>\n<html lang="en">\n<head><meta charset="utf-8"><title>fedsim report: '
     rb".*; fedsim 0\.1\.0</p>.*</body>\n</html>\n",

@@ -58,9 +58,9 @@ def forward_names(module: ModuleType) -> None:
         # `from package import module` first looks for an attribute, also while a successor is being imported.
         is_submodule = "__path__" in vars(module) and name in {each.name for each in iter_modules(module.__path__)}
         for successor in () if name.startswith("_") or is_submodule else successors:
-            names = vars(import_module(todays_home(successor, name)))
-            if name in names:
-                return names[name]
+            values = vars(import_module(todays_home(successor, name)))
+            if name in values:
+                return values[name]
         if own is not None:
             return own(name)
         raise AttributeError(f"module '{old}' has no attribute '{name}'")
