@@ -18,6 +18,7 @@ defaults:
   - network: constant
   - availability: always
   - faults: none
+  - costs: none
   - compression: none
   - attack: none
   - privacy: none
@@ -37,6 +38,7 @@ rounds: 100  # stop after this many rounds (asynchronous: of `cohort` updates); 
 time_limit: null  # stop after this many virtual seconds
 updates: null  # stop after this many updates received from clients
 bytes: null  # stop after this many bytes sent, up and down together
+joules: null  # stop when all clients together have used this energy; needs costs=energy
 target: null  # stop when the validation metric reaches this: accuracy in (0, 1], or distance from above
 patience: null  # stop after this many evaluations in a row without a better validation metric
 eval_every: 1  # rounds between evaluations; 0 never evaluates

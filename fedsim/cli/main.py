@@ -39,7 +39,7 @@ examples:
 COMPARE_EPILOG = """\
 a study:
   settings: {clients: 20, compute: exponential}  # shared by all methods; keys as for fedsim run
-  budget: {time_limit: 60}                       # or updates, bytes, rounds; there is no other limit
+  budget: {time_limit: 60}                       # or updates, bytes, joules, rounds; no other limit
   seeds: [0, 1, 2]                               # of the final runs
   tuning: {seeds: [100], by: final}              # by: final, late, best, mean, or time to the target
   target: 0.7                                    # also optional: metric, better, baseline, figure

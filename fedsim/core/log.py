@@ -114,6 +114,7 @@ METRIC_COLUMNS = {
 
 One float64 column per metric follows. Strategies may add others, see :meth:`fedsim.Strategy.metrics`.
 
+- ``joules``: the energy that all clients have used so far, with ``costs=energy``
 - ``loss``, ``accuracy``: on the test examples, as are the other metrics of the problem (``problem.metrics``)
 - ``distance``: squared distance from the optimum, if the problem has a known one
 - ``val_NAME``: a metric on the validation examples
@@ -124,6 +125,9 @@ One float64 column per metric follows. Strategies may add others, see :meth:`fed
 - ``consensus``: mean squared distance of the peers' models from their mean
 - ``epsilon``: the privacy spent so far, with ``privacy``
 """
+
+JOULES = "joules"
+"""The column of ``metrics`` that follows ``METRIC_COLUMNS`` in a run that counts energy."""
 
 Row = tuple[Any, ...]
 """The values of a row in the order of the columns; None for a missing value."""

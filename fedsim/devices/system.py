@@ -1,4 +1,4 @@
-"""The four device models of a run together, and the durations of tasks."""
+"""The device models of a run together, and the durations of tasks."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from fedsim.core.randomness import Randomness
 from fedsim.devices.availability import Always, Availability
 from fedsim.devices.availability.base import ClassCounts
 from fedsim.devices.compute import Compute, LognormalCompute
+from fedsim.devices.costs import Costs
 from fedsim.devices.faults import Faults
 from fedsim.devices.network import ConstantNetwork, Network
 
@@ -40,7 +41,10 @@ class System:
         network: duration of transfers; default: 20 Mbit/s for downloads, 5 Mbit/s for uploads, and a latency of 0.05 s.
         availability: which clients are online; default: all clients, always.
         faults: which tasks are lost; default: none.
+        costs: :class:`~fedsim.devices.costs.Energy` to count joules; default: they are not counted.
     """
+
+    costs: Costs = Costs()  # for subclasses with a constructor of their own
 
     def __init__(
         self,
@@ -48,11 +52,15 @@ class System:
         network: Network | None = None,
         availability: Availability | None = None,
         faults: Faults | None = None,
+        costs: Costs | None = None,
     ) -> None:
         self.compute = LognormalCompute() if compute is None else compute
         self.network = ConstantNetwork() if network is None else network
         self.availability = Always() if availability is None else availability
         self.faults = Faults() if faults is None else faults
+        self.costs = Costs() if costs is None else costs
+        if not isinstance(self.costs, Costs):
+            raise ConfigError(f"costs={costs!r}: must be an object such as fedsim.devices.Energy(train_watts=5)")
         examples = {"compute": LognormalCompute, "network": ConstantNetwork, "availability": Always, "faults": Faults}
         for name, example in examples.items():
             model = getattr(self, name)
@@ -85,6 +93,7 @@ class System:
         self.availability.use_class_counts(class_counts)
         for model in (self.compute, self.network, self.availability, self.faults):
             model.prepare(clients, randomness)
+        self.costs.prepare(self.compute, clients)
         self._check_pace()
         overridden = (
             self.network.redefines(Network, "down", "up")

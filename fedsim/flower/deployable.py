@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from fedsim.configuration.assemble import Assembly
 from fedsim.core.errors import ConfigError, warn_once
+from fedsim.devices import Energy
 from fedsim.flower.messages import MessageError, check_dtype
 from fedsim.runs.unused import CHANNEL_PARTS
 from fedsim.simulation.compatibility import Combination, check
@@ -20,6 +21,10 @@ def check_deployable(assembly: Assembly) -> None:
     check(Combination(**parts, saves_personal_models=saves, choices=assembly.choices), "deployments")
     if assembly.checkpoint.client_gigabytes is not None:
         warn_once("checkpoint.client_gigabytes has no effect in a deployment, where each node keeps its client's state")
+    if isinstance(assembly.system.costs, Energy):
+        raise ConfigError(f"costs={assembly.choices.get('costs')}: a deployment measures no energy; set costs=none")
+    if assembly.stop.joules is not None:
+        raise ConfigError(f"joules={assembly.stop.joules:g}: a deployment measures no energy; set another limit")
     if assembly.checkpoint.keep_final:
         raise ConfigError("checkpoint.keep_final=true: must be false; start the next deployment with initial=FILE")
     try:

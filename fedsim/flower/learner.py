@@ -42,11 +42,12 @@ from fedsim.problems.huggingface import at_commit
 from fedsim.problems.labelled import LabelledProblem
 from fedsim.problems.supervised import Supervised
 from fedsim.runs.noise_level import choose_noise
+from fedsim.runs.parts import owned_by
 from fedsim.runs.prepare import load_data
 from fedsim.training import TaskInput, Trainer
 from fedsim.training.backend import trainer_for
 
-SERVER_GROUPS = ("compute", "network", "availability", "faults", "pool", "checkpoint", "tracker")
+SERVER_GROUPS = (*owned_by("system"), "pool", "checkpoint", "tracker")
 """The groups of a configuration that have no effect at a node."""
 
 

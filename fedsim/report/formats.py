@@ -15,6 +15,7 @@ from fedsim.report.comparison import (
     Summary,
     Target,
 )
+from fedsim.report.energy import ENERGY_FIELDS, energy_of, has_energy
 from fedsim.report.tables import TextTable
 from fedsim.runs.reference import is_reference
 
@@ -90,6 +91,8 @@ def as_csv(comparison: Comparison, for_spreadsheets: bool = True, warnings: Sequ
         columns += ["epsilon", "delta", "neighbours", "epsilon_caveat"]
     if comparison.diverged:
         columns.append("diverged")
+    energy = ENERGY_FIELDS[: None if comparison.baselines else -1] if has_energy(comparison) else ()
+    columns += [column for name in energy for column in (name, f"{name}_half_width")]
     if warnings:
         columns.append("warnings")
     stream = io.StringIO()
@@ -100,6 +103,8 @@ def as_csv(comparison: Comparison, for_spreadsheets: bool = True, warnings: Sequ
     ):
         for label, summary in summaries.items():
             row = _csv_row(comparison, label, target, summary)
+            for name, value in zip(energy, energy_of(comparison, label, target).values(), strict=False):
+                row |= {name: _raw(value.mean), f"{name}_half_width": _raw(value.half)}
             if label in comparison.baselines:
                 row["baseline"] = comparison.baselines[label]
                 for name, value in differences[label]._asdict().items():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import compress
 
 from fedsim.plots.style import MEGABYTE
 from fedsim.report.comparison import (
@@ -12,6 +13,7 @@ from fedsim.report.comparison import (
     Summary,
     Target,
 )
+from fedsim.report.energy import energy_of, has_energy
 from fedsim.runs import Run
 from fedsim.runs.groups import Interval, distinctions
 from fedsim.runs.labels import strategy_name
@@ -35,7 +37,8 @@ class TextTable:
 def text_tables(comparison: Comparison) -> list[TextTable]:
     """Return the tables of a report: results, totals of whole runs, and, with a baseline, differences from it."""
     differences = [_difference_table(comparison)] if comparison.baselines else []
-    tables = [*_result_tables(comparison), _totals_table(comparison), *differences]
+    energy = [_energy_table(comparison)] if has_energy(comparison) else []
+    tables = [*_result_tables(comparison), _totals_table(comparison), *differences, *energy]
     return [_with_caveats(tables[0], comparison), *tables[1:]]
 
 
@@ -137,6 +140,30 @@ def _difference_table(comparison: Comparison) -> TextTable:
             rows.append(row)
     caption = "difference from the baseline, paired by seed: mean ± half-width of the 95 % t-interval (pairs)"
     return TextTable(caption, columns, rows)
+
+
+def _energy_table(comparison: Comparison) -> TextTable:
+    """Return the table of the clients' energy, with a row for each group and target."""
+    has_target = comparison.target.level is not None
+    shown = {
+        "group": True,
+        "target": len(comparison.targets) > 1,
+        "energy to target [J]": has_target,
+        "reached": has_target,
+        "difference from the baseline [J]": has_target and bool(comparison.baselines),
+        **dict.fromkeys(("whole run [J]", "wasted [%]", "largest use of a client [J]"), True),
+    }
+    rows = []
+    for label, runs in comparison.groups.items():
+        for target in comparison.targets:
+            joules, total, wasted, largest, difference = energy_of(comparison, label, target).values()
+            reached = f"{joules.n}/{len(runs)}" if total.n else NONE
+            row = [label, f"{target.level or 0:g}", _seconds(joules), reached, _difference(difference)]
+            row += [_seconds(total), _interval(wasted, 1, 0.01), _seconds(largest)]
+            rows.append(list(compress(row, shown.values())))
+    caption = "energy of the clients, mean ± half-width of the 95 % t-interval over seeds"
+    note = "Servers, the network between, and idle power are left out. Wasted: tasks whose updates were not applied."
+    return TextTable(caption, list(compress(shown, shown.values())), rows, [note])
 
 
 def heading(comparison: Comparison) -> str:

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 from fedsim.core.checks import parse_scalar
 from fedsim.legacy.stored import with_file_hashes
 from fedsim.runs.added_settings import Completer
-from fedsim.runs.parts import PARTS, sections
+from fedsim.runs.migrations import UNHASHED_DEFAULTS
+from fedsim.runs.parts import PARTS, owned_by, sections
 from fedsim.runs.python_models import WEIGHTS, model_settings
 from fedsim.runs.results import EXECUTION_KEYS, Run, preset_values
 from fedsim.runs.settings import (
@@ -172,6 +173,7 @@ def settings_of(run: Run, config: Mapping[str, Any] | None = None) -> ComparedSe
     """Return the settings of a run, from its manifest and its own or another configuration."""
     manifest = run.manifest
     view = settings_view(config or run.config)
+    view |= {key: value for key, value in UNHASHED_DEFAULTS.items() if key not in view}
     values = flat_settings({key: value for key, value in view.items() if key not in ("seed", *EXECUTION_KEYS)})
     if is_from_python(run.config):
         values = (recorded_attributes(manifest) or {}) | values
@@ -216,4 +218,6 @@ def short_name(part: str, settings: ComparedSettings, run: Run) -> str:
     if name is not None:
         return name.lower()
     class_name = str(settings.values.get(f"{part}._target_", "none")).rpartition(".")[2].lower()
+    if class_name == part and part in ("costs", *owned_by("channel")):  # these base classes do nothing
+        return "none"
     return class_name.removesuffix(part.rpartition(".")[2]) or class_name  # "constant" for the network ConstantNetwork

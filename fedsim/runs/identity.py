@@ -33,9 +33,10 @@ from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.frozen import FROZEN_HASH, frozen_sha256, huggingface_packages
 from fedsim.runs.added_settings import changed_settings, implied_settings
 from fedsim.runs.imported_files import imported_files
-from fedsim.runs.migrations import FORMAT
+from fedsim.runs.migrations import FORMAT, UNHASHED_DEFAULTS
 from fedsim.runs.parts import PARTS, find, named_code, objects_of, with_nested
 from fedsim.runs.results import EXECUTION_KEYS, Run
+from fedsim.runs.settings import find_setting, settings_view
 from fedsim.simulation.engine import Simulation
 
 VERSIONS = ("torch", "numpy", "pandas", "pyarrow", "hydra-core", "omegaconf", "safetensors", "scipy", "matplotlib")
@@ -234,7 +235,13 @@ def _hashed(config: Mapping[str, Any]) -> Any:
     """Return the settings that :func:`config_sha256` covers."""
     # The path is `data.path`, or `problem.data.path` for runs that were started in Python.
     sections = {key: _without_data_path(value) for key, value in config.items() if key not in EXECUTION_KEYS}
-    return _without_data_path(sections)
+    if isinstance(sections.get("stop"), Mapping):
+        sections["stop"] = _without_later_defaults(sections["stop"])
+    return _without_data_path(_without_later_defaults(sections))
+
+
+def _without_later_defaults(section: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in section.items() if (key, value) not in UNHASHED_DEFAULTS.items()}
 
 
 def _without_data_path(section: Any) -> Any:
@@ -247,9 +254,7 @@ def _without_data_path(section: Any) -> Any:
 
 def data_path(config: Mapping[str, Any]) -> str | None:
     """Return the path of the data in a configuration; None if the data are not read from a path."""
-    section = config if "data" in config else config.get("problem")
-    data = section.get("data") if isinstance(section, Mapping) else None
-    path = data.get("path") if isinstance(data, Mapping) else None
+    path = find_setting(settings_view(config), "data.path")
     return None if path is None else str(path)
 
 

@@ -17,7 +17,7 @@ from fedsim.runs.settings import command_line_key, find_setting, settings_view
 DEFAULT_ROUNDS = 100
 """The default of the setting ``rounds``."""
 
-BUDGETS = ("time_limit", "updates", "bytes")
+BUDGETS = ("time_limit", "updates", "bytes", "joules")
 """The limits besides ``rounds`` that a run reaches sooner or later."""
 
 LIMITS = ("rounds", *BUDGETS, "target", "patience")

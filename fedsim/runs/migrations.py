@@ -30,7 +30,10 @@ STEPS: dict[int, Callable[[Mapping[str, Any], Mapping[str, Any]], Stored]] = {0:
 A step must accept its own results, because a resumed run keeps its ``config.yaml``. New settings need no step.
 """
 
-OLD_BEHAVIOUR: dict[str, dict[str, Any]] = {"": {"patience": None}}
+UNHASHED_DEFAULTS: dict[str, Any] = {"joules": None, "costs": {"_target_": "fedsim.devices.costs.Costs"}}
+"""Limits and groups that were added after 0.2.0, with their defaults. At these values they change no hash."""
+
+OLD_BEHAVIOUR: dict[str, dict[str, Any]] = {"": {"patience": None, **UNHASHED_DEFAULTS}}
 """Values of new settings for stored runs that lack them, where the default of the constructor changes the behaviour.
 
 Keys are stored names of classes, whose entries hold for subclasses, too. The key ``""`` is for the top level of a

@@ -47,6 +47,7 @@ PARTS = {
     "network": PartPlace("system", saved=False, base="devices.Network"),
     "availability": PartPlace("system", base="devices.Availability"),
     "faults": PartPlace("system", saved=False, base="devices.Faults"),
+    "costs": PartPlace("system", saved=False, base="devices.Costs"),
     "compression": PartPlace("channel", base="communication.compression.Compression"),
     "attack": PartPlace("channel", base="communication.attacks.Attack"),
     "privacy": PartPlace("channel", base="communication.privacy.Privacy"),

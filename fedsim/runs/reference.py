@@ -50,7 +50,7 @@ def prepare_training(sim: Simulation) -> Problem:
     # Only a warning, so that the settings of an experiment can serve all its methods.
     if not isinstance(system.availability, Always) or system.faults.dropout:
         warn_once(f"availability and faults.dropout have no effect on {type(sim.strategy).__name__}, a reference")
-    sim.system = System(system.compute, system.network)
+    sim.system = System(system.compute, system.network, costs=system.costs)
     sim.system.faults.on_error = system.faults.on_error
     sim.system.prepare(sim.clients, sim.randomness)
     return problem

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from fedsim.core.errors import FedsimError, error_text
 from fedsim.core.files import read_json, shown
-from fedsim.core.log import LINK_COLUMNS, METRIC_COLUMNS, read_table
+from fedsim.core.log import JOULES, LINK_COLUMNS, METRIC_COLUMNS, read_table
 from fedsim.runs.guarantee import Guarantee, guarantee_of
 from fedsim.runs.settings import find_setting, is_from_python, settings_view
 
@@ -26,6 +26,8 @@ Floats = NDArray[np.floating[Any]]
 
 EXECUTION_KEYS = ("out", "overwrite", "pool", "checkpoint", "tracker")
 """Configuration keys that do not affect the results, but only how a run is executed and where it is written."""
+
+_ENERGY = (JOULES, "wasted_joules", "largest_client_joules")
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -177,7 +179,7 @@ class Run:
         if table.empty and self.totals:
             import pandas as pd
 
-            table = pd.DataFrame([self.totals])
+            table = pd.DataFrame([self.totals]).drop(columns=list(_ENERGY[1:]), errors="ignore")
         missing = [name for name in ("round", "time", "up_bytes", "down_bytes") if name not in table.columns]
         if missing or table.empty:
             what = f"lacks the columns {', '.join(missing)}" if missing else "has no rows"
@@ -200,13 +202,17 @@ class Run:
     @property
     def evaluated(self) -> bool:
         """Whether the run has at least one metric."""
-        return any(self.has_metric(str(name)) for name in self.history.columns if name not in METRIC_COLUMNS)
+        totals = {*METRIC_COLUMNS, *self.summary.keys() & {JOULES}}
+        return any(self.has_metric(str(name)) for name in self.history.columns if name not in totals)
 
     @property
     def totals(self) -> dict[str, float]:
-        """The numbers ``version, round, time, updates, samples, up_bytes, down_bytes`` from the summary."""
+        """The numbers ``version, round, time, updates, samples, up_bytes, down_bytes`` from the summary.
+
+        With ``costs=energy`` there are also ``joules, wasted_joules, largest_client_joules``.
+        """
         numbers = _numbers(self.summary)
-        return {name: numbers[name] for name in METRIC_COLUMNS if name in numbers}
+        return {name: numbers[name] for name in (*METRIC_COLUMNS, *_ENERGY) if name in numbers}
 
     @property
     def outcomes(self) -> dict[str, float]:
@@ -227,6 +233,8 @@ class Run:
             f"{summary['updates']} updates",
             _megabytes(summary["down_bytes"] + summary["up_bytes"]),
         ]
+        if JOULES in summary:
+            parts.append(f"{summary[JOULES]:,.1f} J")
         name = main_metric(summary["metrics"])
         if name is not None:
             value = summary["metrics"][name]
@@ -298,7 +306,7 @@ def main_metric(columns: Iterable[Any]) -> str | None:
         of_others = {name for name in names if f"{name.partition('_')[0]}_loss" in names}
         # An app's clients need not report a loss, and a strategy's rates say nothing about the model.
         of_others |= {name for name in names if name.startswith(("client_", "train_", "server_rate", "local_rate"))}
-        candidates += [name for name in names if name not in {*of_others, "loss", "epsilon", "consensus"}]
+        candidates += [name for name in names if name not in {*of_others, "loss", "epsilon", "consensus", JOULES}]
         candidates.append("loss")
     return candidates[0] if candidates else _metric_of_app(names)
 

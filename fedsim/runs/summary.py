@@ -30,6 +30,7 @@ def summarise(sim: Simulation) -> dict[str, Any]:
         "samples": sim.samples_done,
         "down_bytes": down,
         "up_bytes": up,
+        **_energy(sim),
         "mean_staleness": sim.staleness_sum / applied if applied else None,
         "outcomes": dict(sorted(sim.tasks.outcomes.items())),
         # Clients do not send these parameters, so the saved model has their initial values.
@@ -40,6 +41,15 @@ def summarise(sim: Simulation) -> dict[str, Any]:
         **({"best": best} if (best := _best(sim)) else {}),
         "metrics": _finite(sim.evaluation.latest),
     }
+
+
+def _energy(sim: Simulation) -> dict[str, float]:
+    """Return the joules of all clients together, and those of the client that has used most."""
+    if sim.meter is None:
+        return {}
+    columns = sim.meter.per_client()
+    totals = {name: float(values.sum()) for name, values in columns.items()}
+    return {**totals, "largest_client_joules": float(columns["joules"].max())}
 
 
 def _best(sim: Simulation) -> dict[str, Any] | None:
@@ -69,6 +79,8 @@ def client_table(sim: Simulation) -> pa.Table:
     - ``down_bytes_per_second``, ``up_bytes_per_second``: its bandwidths; inf for unlimited
     - ``tasks``: its rows in ``events``
     - ``applied``: those with the outcome ``applied``
+    - ``joules``, ``wasted_joules``: with ``costs=energy``, its energy, and the part in tasks that were not applied
+    - ``idle_joules``: its idle power times its time online, which ``joules`` leaves out
     - ``loss``, ``accuracy``: metrics of the final model on its held-out test examples; NaN if it has none
     - ``val_NAME``: the same on its validation examples
     - ``own_NAME``: the same for its personal model
@@ -87,6 +99,7 @@ def client_table(sim: Simulation) -> pa.Table:
         "up_bytes_per_second": sim.system.network.up_bytes_per_second,
         "tasks": np.bincount(clients, minlength=sim.clients),
         "applied": np.bincount(clients[applied], minlength=sim.clients),
+        **({} if sim.meter is None else sim.meter.per_client()),
         **sim.evaluation.per_client(),
     }
     return pa.table({name: np.asarray(values) for name, values in columns.items()})

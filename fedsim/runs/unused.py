@@ -14,6 +14,7 @@ from fedsim.communication.compression import Compression
 from fedsim.communication.privacy import Privacy
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.optimizers import Optimizer, Schedule
+from fedsim.runs.parts import owned_by
 from fedsim.simulation.selection import Selection
 
 logger = logging.getLogger("fedsim")
@@ -30,7 +31,7 @@ DEFAULT_PARTS = {
 }  # fmt: skip
 """The classes of parts that do nothing special, by the name of the part."""
 
-CHANNEL_PARTS = ("compression", "attack", "privacy")
+CHANNEL_PARTS = owned_by("channel")
 """The parts of a run that change messages on their way, see :class:`~fedsim.communication.Channel`."""
 
 
@@ -97,9 +98,9 @@ def _objects_by_group(parts: Mapping[str, Any]) -> dict[str, Any]:
     """Return the parts and the objects within them, by the names of their groups on the command line."""
     rule = parts["strategy"].jobs.get("train")
     inner = (
-        (parts["strategy"], ("round", "server", "aggregator", "topology")),
-        (rule, ("optimizer", "schedule")),
-        (parts.get("system"), ("compute", "network", "availability", "faults")),
+        (parts["strategy"], owned_by("strategy")),
+        (rule, owned_by("local")),
+        (parts.get("system"), owned_by("system")),
     )
     return {**{name: getattr(owner, name, None) for owner, names in inner for name in names}, "local": rule, **parts}
 

@@ -36,15 +36,18 @@ from fedsim.core.budget import MemoryBudget
 from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.core.event_queue import NS, EventQueue, Phase, to_ns
 from fedsim.core.introspection import attributes_of
+from fedsim.core.log import JOULES
 from fedsim.core.process import rare_garbage_collection
 from fedsim.core.randomness import Draw, Randomness, needs_seeding, seeded
 from fedsim.core.vectors import all_finite
 from fedsim.devices import System
+from fedsim.devices.costs import Energy
 from fedsim.federation import Clients, Reply, Timer
 from fedsim.pool import Pool
 from fedsim.problems import Problem
 from fedsim.problems.sharing import PRIVATE, private_parameters
 from fedsim.simulation.compatibility import Combination, check
+from fedsim.simulation.energy import Meter
 from fedsim.simulation.evaluation import Evaluation
 from fedsim.simulation.large_models import sums_on_arrival
 from fedsim.simulation.lifecycle import Lifecycle
@@ -123,6 +126,14 @@ class Simulation(RunState):
         self.evaluation = Evaluation(self, eval_every, client_eval_every)
         self.tasks = Lifecycle(self, self.evaluation.finish_deferred)
         self.links = Links(self, self.tasks.server_link)
+        if isinstance(system.costs, Energy):
+            self.meter = Meter(self, system.costs, self.tasks.open_tasks, self.links.open_transfers)
+            self.evaluation.log.columns[JOULES] = "float64"
+        elif stop.joules is not None:
+            raise ConfigError(
+                f"joules={stop.joules:g}: energy is not counted; set costs=energy, and costs.train_watts if the "
+                "devices have no watts"
+            )
         self._statistics = RunningStatistics(self.layout, strategy.aggregator)
         self._started = False
         self._scheduled = True
@@ -509,6 +520,8 @@ class Simulation(RunState):
 
     def _change_availability(self) -> None:
         came_online, went_offline = self.system.availability.advance(self.queue.now)
+        if self.meter is not None:
+            self.meter.availability_changes(came_online, went_offline)
         self.tasks.went_offline(went_offline)
         self.tasks.came_online(came_online)
         self._report_online(came_online)
@@ -530,6 +543,8 @@ class Simulation(RunState):
         round = self.round
         if round >= self.evaluation.due:
             self.evaluation.evaluate_round(round)
+        if self.meter is not None:
+            self.meter.instant_ends()
         self.check_limits(round)
 
     def check_limits(self, round: int) -> None:
@@ -543,6 +558,8 @@ class Simulation(RunState):
             why = "updates"
         elif limits.bytes is not None and sum(self.bytes_moved()) >= limits.bytes:
             why = "bytes"
+        elif limits.joules is not None and self.meter is not None and self.meter.joules() >= limits.joules:
+            why = "joules"
         elif limits.patience is not None and self.evaluation.is_out_of_patience(limits.patience):
             why = "patience"
         accountant = self.channel.accountant
@@ -598,6 +615,7 @@ class Simulation(RunState):
             "channel": self.channel.snapshot(),
             "evaluation": self.evaluation.snapshot(),
             "statistics": self._statistics.snapshot(),
+            **({} if self.meter is None else {"meter": self.meter.snapshot()}),
             "private_names": self._private_names(),
             "strategy": attributes_of(self.strategy),
             "selection": attributes_of(self.selection),
@@ -628,6 +646,8 @@ class Simulation(RunState):
                 for state in states.values():
                     state.update(budget.keep(state))
         self.evaluation.restore(snapshot["evaluation"])
+        if self.meter is not None:
+            self.meter.restore(snapshot["meter"])
         if "statistics" in snapshot:  # checkpoints of version 0.1 lack them
             self._statistics.restore(snapshot["statistics"])
         availability = self.system.availability

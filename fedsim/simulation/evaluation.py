@@ -27,7 +27,7 @@ from torch import Tensor
 from fedsim.communication.privacy import Accountant
 from fedsim.core.directions import assume_direction, direction, has_known_word, is_error
 from fedsim.core.errors import SimulationError, warn_once
-from fedsim.core.log import METRIC_COLUMNS, Log
+from fedsim.core.log import JOULES, METRIC_COLUMNS, Log
 from fedsim.core.randomness import needs_seeding, seeded
 from fedsim.problems import Problem
 from fedsim.problems.sharing import PRIVATE
@@ -152,16 +152,17 @@ class Evaluation:
         if self.best.metric is not None and self.latest and self.best.metric[0] not in self.latest:
             raise SimulationError(f"patience={patience}: the evaluations have no '{self.best.metric[0]}'; leave it out")
         if self.best.unchanged >= _MAXIMUM_UNCHANGED:
-            limits = self.sim.limits
-            if (limits.rounds, limits.time_limit, limits.updates, limits.bytes) == (None,) * 4:
+            limits = {name for name, limit in vars(self.sim.limits).items() if limit is not None}
+            if limits <= {"patience", "target"}:
                 return True
         return self.best.since >= patience
 
     def progress(self) -> tuple[Any, ...]:
-        """Return the values with which a row in ``metrics`` begins: time, rounds, updates and traffic up to now."""
+        """Return the values with which a row in ``metrics`` begins: time, rounds, updates, traffic, and any joules."""
         sim = self.sim
         down, up = sim.bytes_moved()
-        return sim.version, sim.round, sim.now, sim.updates, sim.samples_done, up, down
+        joules = () if sim.meter is None else (sim.meter.joules(),)
+        return sim.version, sim.round, sim.now, sim.updates, sim.samples_done, up, down, *joules
 
     def add_row(self, progress: tuple[Any, ...], metrics: Mapping[str, float]) -> None:
         """Add a row to ``metrics``.
@@ -171,9 +172,11 @@ class Evaluation:
             metrics: values by name. A new name adds a column, without values in earlier rows.
         """
         self.latest = dict(metrics)
+        if self.sim.meter is not None and JOULES in self.latest:  # the name is free in runs that count no energy
+            self.latest[f"own_{JOULES}"] = self.latest.pop(JOULES)
         for name in self.latest:
             self.log.columns.setdefault(name, "float64")
-        values = [self.latest.get(name) for name in list(self.log.columns)[len(METRIC_COLUMNS) :]]
+        values = [self.latest.get(name) for name in list(self.log.columns)[len(progress) :]]
         self.log.append((*progress, *values))
         for name in divergence.watched(self.latest):
             first, value = self._first.setdefault(name, self.latest[name]), self.latest[name]
@@ -285,7 +288,7 @@ class Evaluation:
             metrics = _view_metrics(self.sim, views)
         _add_metrics(metrics, other_metrics, "the strategy or the clients")
         self.add_row(progress, metrics)
-        self.best.offer(dict(zip(METRIC_COLUMNS, progress, strict=True)) | metrics, partial(self._kept, views))
+        self.best.offer(dict(zip(self.log.columns, progress, strict=False)) | metrics, partial(self._kept, views))
 
     def _kept(self, views: Mapping[str, Tensor]) -> Tensor:
         """Return the evaluated model ``[d]`` as a tensor that never changes, if possible without a copy."""

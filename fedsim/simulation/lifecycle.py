@@ -559,6 +559,8 @@ class Lifecycle:
         for client in clients.tolist():
             task = self.of_client.get(client)
             if task is not None and task.paused_at is not None:
+                if self.sim.meter is not None:
+                    self.sim.meter.task_resumes(task)
                 paused_at, task.paused_at = task.paused_at, None
                 task.postpone(paused_at, self.sim.queue.now - paused_at)
                 self._schedule_end(task)
@@ -643,6 +645,8 @@ class Lifecycle:
         closed_down, closed_up = self._closed_bytes
         self._closed_bytes = closed_down + down, closed_up + up
         self.log.put(task.id, task.row(now, outcome, (down, up), applied_version))
+        if self.sim.meter is not None:
+            self.sim.meter.task_closes(task, outcome == "applied")
         self.outcomes[outcome] += 1
         task.status = CLOSED
         task.result = None

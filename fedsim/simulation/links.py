@@ -74,6 +74,8 @@ class Transfer:
     """What tasks wait for: each of these models, or the last of these reports."""
     number: int = -1
     """Orders the events of transfers that have no single receiver; -1 for the order in which they are added."""
+    computing: Any = 0
+    """Time for which each sender computes its loss before it sends it (ns), one number or ``[k]``."""
 
 
 class Links:
@@ -185,7 +187,7 @@ class Links:
             Transfer(None, False, tag, server[each], clients[each], model_bytes[each], now, download[each])
             for each in (others, ~others)
         )
-        reports = Transfer(None, False, tag, clients, server, LOSS_BYTES, sent_at, upload)
+        reports = Transfer(None, False, tag, clients, server, LOSS_BYTES, sent_at, upload, computing=computing)
         if not self._server_link.is_limited:
             self._start(to_others)
             self._start(reports)
@@ -304,6 +306,8 @@ class Links:
         now = self.sim.queue.now
         arrived_bytes = self._arrived_bytes(transfer)
         self._logged_bytes = _add_bytes(self._logged_bytes, transfer, arrived_bytes)
+        if self.sim.meter is not None:
+            self.sim.meter.transfer_ends(transfer, arrived_bytes)
         due = transfer.sent_at + np.maximum(1, transfer.late + transfer.duration)
         tag = "" if transfer.tag is None else str(transfer.tag)
         columns = np.broadcast_arrays(transfer.src, transfer.dst, transfer.sent_at, due, arrived_bytes)
@@ -328,9 +332,13 @@ class Links:
         Parts of messages that are on their way are included.
         """
         total = self._logged_bytes
-        for transfer in self._transfers:
-            total = _add_bytes(total, transfer, self._arrived_bytes(transfer))
+        for each in self.open_transfers():
+            total = _add_bytes(total, *each)
         return total
+
+    def open_transfers(self) -> list[tuple[Transfer, NDArray[np.int64]]]:
+        """Return the transfers that have not ended, each with the bytes of its messages that have arrived, ``[k]``."""
+        return [(transfer, self._arrived_bytes(transfer)) for transfer in self._transfers]
 
     def finish(self) -> None:
         """Write all messages that have not arrived to the table, at the end of the run."""

@@ -24,6 +24,7 @@ class Stop:
         target: value of the problem's main metric that ends the run: for example an accuracy on validation examples, in
             (0, 1], or for problems with a known solution the ``distance`` from it, which must fall to the target.
         patience: number of evaluations in a row without a better validation value; an unchanged model does not count.
+        joules: energy that all clients have used; needs :class:`~fedsim.devices.costs.Energy` in the system.
     """
 
     rounds: int | None = None
@@ -32,6 +33,7 @@ class Stop:
     bytes: int | None = None
     target: float | None = None
     patience: int | None = None
+    joules: float | None = None
 
     def __post_init__(self) -> None:
         checked = {
@@ -41,8 +43,9 @@ class Stop:
             "bytes": check_optional_int("bytes", self.bytes, minimum=1),
             "target": check_optional_number("target", self.target, above=0),
             "patience": check_optional_int("patience", self.patience, minimum=1),
+            "joules": check_optional_number("joules", self.joules, above=0),
         }
         for name, value in checked.items():
             object.__setattr__(self, name, value)
-        if all(limit is None for limit in (self.rounds, self.time_limit, self.updates, self.bytes, self.patience)):
+        if all(limit is None for name, limit in checked.items() if name != "target"):
             raise ConfigError("rounds: give at least one of rounds, time_limit, updates, bytes")

@@ -205,7 +205,7 @@ def _budget(value: Any) -> dict[str, float]:
         raise ConfigError(f"budget: {given}must have one of {', '.join(LIMITS)}, such as budget: {{time_limit: 300}}")
     return {
         key: check_number(f"budget.{key}", each, above=0)
-        if key == "time_limit"
+        if key in ("time_limit", "joules")
         else check_int(f"budget.{key}", each, minimum=1)
         for key, each in budget.items()
     }

@@ -1,0 +1,2 @@
+# Energy is not counted.
+_target_: fedsim.devices.costs.Costs
