@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 import time
 from collections import deque
 from collections.abc import Mapping, Sequence
@@ -305,7 +306,7 @@ class RayPool(Pool):
         self._step_seconds.clear()
         self._inline.close()
 
-    def _stop_workers(self) -> None:
+    def _stop_workers(self, disconnects: bool = True) -> None:
         """Stop all workers and disconnect from Ray. A Ray that the pool has started is stopped, too."""
         for worker in self._handles:
             self._ray.kill(worker.actor)
@@ -313,7 +314,8 @@ class RayPool(Pool):
         self._queue.clear()
         self._sent.clear()
         self._stored.clear()
-        self._connection.close()
+        if disconnects:
+            self._connection.close()
 
     # ---- from submitted tasks to groups at the workers -------------------------------------------
 
@@ -452,7 +454,9 @@ class RayPool(Pool):
                 raise SimulationError(f"{error}; fedsim resume goes on from the last checkpoint") from None
             logger.warning("%s: this process trains alone from now on", error)
             self.why_no_workers = str(error)
-            self._stop_workers()
+            # If the program has imported ray itself, disconnecting ends a child of process 1 (see `import_ray`). So it
+            # is left to `close`, when the run is saved.
+            self._stop_workers(disconnects=os.getppid() != 1)
 
     def _on_trained(self, reference: Any) -> None:
         """Store the results of a group, or train it again if they were lost."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import subprocess
+import sys
 from pathlib import Path
 
 import psutil
@@ -75,3 +77,42 @@ def test_a_run_that_writes_nothing_goes_on_in_its_own_process() -> None:
         simulate(RayPool(1), observer=kill_once).manifest["model_sha256"]
         == simulate(InlinePool()).manifest["model_sha256"]
     )
+
+
+ORPHAN = """
+import contextlib, os, time, psutil, fedsim
+{first}
+from fedsim.pool.ray import RayPool
+from fedsim.strategies.fedavg import FedAvg
+
+class Slow(fedsim.LocalSGD):
+    def begin(self, ctx):
+        time.sleep(0.05)
+
+def kill_ray(sim):
+    if sim.version == 2:
+        print("parent", os.getppid(), flush=True)
+        for each in psutil.Process().children(recursive=True):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                each.kill()
+
+try:
+    fedsim.simulate(
+        FedAvg(Slow(steps=1)), fedsim.Quadratic(), pool=RayPool(1), stop=fedsim.Stop(rounds=10**4), clients=2, cohort=2,
+        out="run", observer=kill_ray,
+    )
+except fedsim.SimulationError as error:
+    print(error)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("ray")
+@pytest.mark.parametrize("first", ["", "import ray"])
+def test_a_run_whose_shell_has_exited_is_saved(first: str, tmp_path: Path) -> None:
+    command = ["sh", "-c", '"$0" -c "$1" &', sys.executable, ORPHAN.format(first=first)]
+    output = subprocess.run(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True, check=True).stdout
+    if "parent" in output and "parent 1\n" not in output:
+        pytest.skip("process 1 does not adopt processes here")
+    assert list(tmp_path.glob("run/checkpoint/checkpoint-*"))
+    assert "and saved; continue with" in ((tmp_path / "run/run.log").read_text() if first else output)
