@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.communication.privacy import Accountant
+from fedsim.core import explosion
 from fedsim.core.directions import assume_direction, direction, has_known_word, is_error
 from fedsim.core.errors import SimulationError, warn_once
 from fedsim.core.log import JOULES, METRIC_COLUMNS, Log
@@ -109,7 +110,7 @@ class Evaluation:
         sim = self.sim
         rejected = sim.warnings["rejected results"]
         outcomes = {"rejected": rejected, "applied": sim.updates - rejected}
-        if how := divergence.explosion(self._history(), outcomes, sim.problem.metric_directions):
+        if how := explosion.explosion(self._history(), outcomes, sim.problem.metric_directions):
             self._announce_divergence(how)
 
     def _evaluate_last(self) -> None:
@@ -178,14 +179,14 @@ class Evaluation:
             self.log.columns.setdefault(name, "float64")
         values = [self.latest.get(name) for name in list(self.log.columns)[len(progress) :]]
         self.log.append((*progress, *values))
-        for name in divergence.watched(self.latest):
+        for name in explosion.watched(self.latest):
             first, value = self._first.setdefault(name, self.latest[name]), self.latest[name]
-            if divergence.growth(first, value) >= divergence.CERTAIN_GROWTH:
-                self._announce_divergence(f"{divergence.describe_growth(name, first, value)} in round {progress[1]}")
+            if explosion.growth(first, value) >= explosion.CERTAIN_GROWTH:
+                self._announce_divergence(f"{explosion.describe_growth(name, first, value)} in round {progress[1]}")
 
     def _announce_divergence(self, how: str) -> None:
         remedy = divergence.remedy(self.sim.strategy, self.sim.channel)
-        if how == divergence.ALL_REJECTED:  # a wrong name or shape is no matter of the rate
+        if how == explosion.ALL_REJECTED:  # a wrong name or shape is no matter of the rate
             remedy = f"the warnings above say why; if values are not finite, {remedy}"
         self.sim.announce(f"the run diverges: {how}; {remedy}", "divergence")
 
