@@ -341,6 +341,7 @@ _THIRD = (
     ("problems.measures", "core.directions", "FALLING RISING is_rising is_unclear"),
     ("problems.metrics", "core.directions", "FALLING RISING is_rising is_unclear"),
     ("runs.groups", "runs.compared_settings", "RANDOMNESS"),
+    ("runs.results", "runs.parts", "EXECUTION_KEYS"),
     ("runs.results", "runs.settings", "find_setting"),
     ("runs.simulate", "runs.prepare", "*"),
     ("runs.stored_names", "legacy.names"),

@@ -18,8 +18,7 @@ from typing import Any, NamedTuple
 
 from fedsim.legacy.names import find_stored, is_fedsim, stored_name
 from fedsim.runs.migrations import OLD_BEHAVIOUR, Stored
-from fedsim.runs.parts import sections
-from fedsim.runs.results import EXECUTION_KEYS
+from fedsim.runs.parts import EXECUTION_KEYS, sections
 from fedsim.runs.settings import is_from_python
 
 

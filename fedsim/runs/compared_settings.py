@@ -12,9 +12,9 @@ from fedsim.core.checks import parse_scalar
 from fedsim.legacy.stored import with_file_hashes
 from fedsim.runs.added_settings import Completer
 from fedsim.runs.migrations import UNHASHED_DEFAULTS
-from fedsim.runs.parts import PARTS, owned_by, sections
+from fedsim.runs.parts import EXECUTION_KEYS, PARTS, owned_by, sections
 from fedsim.runs.python_models import WEIGHTS, model_settings
-from fedsim.runs.results import EXECUTION_KEYS, Run, preset_values
+from fedsim.runs.results import Run, preset_values
 from fedsim.runs.settings import (
     command_line_key,
     flat_settings,

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 from fedsim.core.errors import FedsimError
 from fedsim.runs.guarantee import guarantee_of
 from fedsim.runs.origins import named_groups
-from fedsim.runs.parts import sections
-from fedsim.runs.results import EXECUTION_KEYS, Run
+from fedsim.runs.parts import EXECUTION_KEYS, sections
+from fedsim.runs.results import Run
 
 
 class Correction(NamedTuple):

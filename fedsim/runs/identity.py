@@ -34,8 +34,8 @@ from fedsim.problems.frozen import FROZEN_HASH, frozen_sha256, huggingface_packa
 from fedsim.runs.added_settings import changed_settings, implied_settings
 from fedsim.runs.imported_files import imported_files
 from fedsim.runs.migrations import FORMAT, UNHASHED_DEFAULTS
-from fedsim.runs.parts import PARTS, find, named_code, objects_of, with_nested
-from fedsim.runs.results import EXECUTION_KEYS, Run
+from fedsim.runs.parts import EXECUTION_KEYS, PARTS, find, named_code, objects_of, with_nested
+from fedsim.runs.results import Run
 from fedsim.runs.settings import find_setting, settings_view
 from fedsim.simulation.engine import Simulation
 

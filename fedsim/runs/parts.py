@@ -17,6 +17,9 @@ from typing import Any, NamedTuple
 from fedsim.core.introspection import attributes_of, is_user_code
 from fedsim.legacy.names import is_fedsim
 
+EXECUTION_KEYS = ("out", "overwrite", "pool", "checkpoint", "tracker")
+"""Configuration keys that do not affect the results, but only how a run is executed and where it is written."""
+
 
 class PartPlace(NamedTuple):
     """Where the object of a configuration group is, and whether it has a state."""

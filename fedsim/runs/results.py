@@ -24,8 +24,6 @@ if TYPE_CHECKING:
 
 Floats = NDArray[np.floating[Any]]
 
-EXECUTION_KEYS = ("out", "overwrite", "pool", "checkpoint", "tracker")
-"""Configuration keys that do not affect the results, but only how a run is executed and where it is written."""
 
 _ENERGY = (JOULES, "wasted_joules", "largest_client_joules")
 

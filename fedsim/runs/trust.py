@@ -22,8 +22,7 @@ from typing import Any
 from fedsim.core.errors import ConfigError
 from fedsim.core.files import read_text, write_draft
 from fedsim.legacy.table import CHOICES as OLD_CHOICES
-from fedsim.runs.parts import PARTS, named_code, sections
-from fedsim.runs.results import EXECUTION_KEYS
+from fedsim.runs.parts import EXECUTION_KEYS, PARTS, named_code, sections
 
 SIGNATURE_FILE = "checkpoint/signature"
 """File by which :func:`is_trusted` recognises the user who has started the run."""

@@ -22,7 +22,7 @@ from fedsim.runs.identity import (
     config_sha256,
 )
 from fedsim.runs.loading import MARKER
-from fedsim.runs.results import EXECUTION_KEYS
+from fedsim.runs.parts import EXECUTION_KEYS
 
 if TYPE_CHECKING:
     import pyarrow as pa
