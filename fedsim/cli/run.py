@@ -131,13 +131,15 @@ def resume(directory: str, overrides: Sequence[str], allow_changes: bool, trust:
         from fedsim.cli.resume import resume_deployment  # late, because it imports Flower
         from fedsim.flower.restarts import read_start
 
-        _, started_in = read_start(path, trust)  # rejects the deployment of another user
+        started, started_in = read_start(path, trust)  # rejects the deployment of another user
         with contextlib.chdir(
             "." if trust else started_in
         ):  # the signature only vouches for the choices of this folder
             execution = _execution_settings(overrides, choices)
-        if config != stopped.config:
-            execution = {**execution, "privacy": config["privacy"]}
+        # Also without an override, because an earlier resume may have raised it. Other settings stay the signed ones.
+        privacy, budget = section_of(started.config, "privacy"), find_setting(config, BUDGET)
+        if "budget" in privacy and (budget is None or isinstance(budget, (int, float))):
+            execution = {**execution, "privacy": {**privacy, "budget": budget}}
         return resume_deployment(path, execution, allow_changes, trust)
     trusted = trust or is_trusted(path)
     try:

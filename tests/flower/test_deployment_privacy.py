@@ -10,6 +10,7 @@ import torch
 from support.deployed import difference, simulated
 from support.grids import IMAGES, deployed, grid_of, killed
 
+from fedsim.cli.main import main
 from fedsim.communication.privacy import epsilon
 from fedsim.flower.messages import TRAIN, DeploymentConfig
 
@@ -43,15 +44,23 @@ def test_every_task_that_a_node_gets_is_a_release(tmp_path, overrides):
     assert run.guarantee.epsilon <= (run.setting("privacy.budget") or float("inf"))
 
 
-def test_a_deployment_counts_the_run_of_its_initial_model_and_may_get_a_larger_budget(tmp_path, caplog):
+@pytest.mark.slow
+def test_a_deployment_counts_its_initial_model_and_may_get_a_larger_budget(tmp_path, caplog, monkeypatch):
     first = deployed(grid_of(tmp_path / "first", *AT_NODES, "rounds=2"))
     three, five = (epsilon(releases + 0.5, 0.5, 1e-5) for releases in (3, 5))
     settings = (f"initial={first.path}/model.safetensors", f"privacy.budget={three}", "rounds=50")
     grid = grid_of(tmp_path, *AT_NODES, *settings)
     killed(grid, lambda deployment: deployment.version == 1)
     started = DeploymentConfig.parse(grid.run_config)
-    raised = {**started.config, "privacy": {**started.config["privacy"], "budget": five}}
-    grid.run_config = replace(started, config=raised).run_config()
+
+    def resume(path, changed, *_):
+        grid.run_config = replace(started, config={**started.config, **changed}).run_config()
+        return 0
+
+    monkeypatch.setattr("fedsim.cli.resume.resume_deployment", resume)
+    assert main(["resume", str(tmp_path / "out"), f"privacy.budget={five}"]) == 0
+    killed(grid, lambda deployment: deployment.version == 2)
+    assert main(["resume", str(tmp_path / "out")]) == 0
     run = deployed(grid)
     assert (run.summary["stopped"], run.guarantee.not_covered) == ("privacy budget", ())
     assert run.guarantee.epsilon == pytest.approx(epsilon(2 + 5, 0.5, 1e-5))
