@@ -154,7 +154,7 @@ class FlatModule:
         torch.clear_autocast_cache()  # it holds conversions of the old values
         try:
             # Autograd would take a change of the copy for one of the values that it has saved.
-            with torch.autograd._unsafe_preserve_version_counter(tuple(self._tensors)):
+            with torch.autograd.grad_mode._unsafe_preserve_version_counter(tuple(self._tensors)):
                 yield
         finally:
             self._point_to(data)

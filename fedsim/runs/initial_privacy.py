@@ -86,7 +86,7 @@ def _is_released_model(file: Path, run: Run, sim: Simulation) -> bool:
     if file.name == "model.safetensors" and run.finished:
         sharing = sim.problem.sharing
         models = (sim.current,) if sharing is None else (sim.current, sharing.initial)
-        return run.manifest.get("model_sha256") in map(vector_sha256, models)
+        return run.manifest.get("model_sha256") in [vector_sha256(each) for each in models]
     return file.name in ("model.safetensors", "best_model.safetensors")
 
 
