@@ -34,6 +34,7 @@ from omegaconf import Container, DictConfig, OmegaConf, open_dict
 from omegaconf.errors import MissingMandatoryValue, OmegaConfBaseException
 
 from fedsim.configuration.choices import (
+    CONFIG_FOLDER,
     CONFIG_MODULE,
     CONFIG_NAME,
     GROUPS,
@@ -45,13 +46,16 @@ from fedsim.configuration.choices import (
     settings,
 )
 from fedsim.configuration.constructors import convert, parameters
+from fedsim.configuration.experiments import as_command, for_hydra
 from fedsim.configuration.own_defaults import adapter_overrides, own_default_overrides, with_experiment
+from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.checks import MAXIMUM_LISTED, check_path, suggest
 from fedsim.core.errors import ConfigError
 from fedsim.core.shell import quoted
 from fedsim.legacy.settings import OLD_KEYS, is_old_key, todays_overrides, translate
 from fedsim.legacy.table import warn
 from fedsim.runs import print_warning
+from fedsim.runs.trust import distrusting
 
 MAX_MEMBERS = 10_000
 """The largest number of members of a sweep. A member is one of its runs."""
@@ -431,12 +435,30 @@ def compose_command(words: Sequence[str], sweep_hint: str) -> tuple[dict[str, An
             raise ConfigError(f"{text}: several values are a sweep, {sweep_hint}{hint}")
         if re.match(r"hydra[./]", key) and key not in HYDRA_KEYS:
             raise ConfigError(f"{text}: has no effect in one run, {suggest(key, HYDRA_KEYS)}")
+    check_experiments(overrides)
     config = Composer()(overrides)
     values, directory = resolved(config), str(config.hydra.run.dir)
     if directory != ".":  # "." is the default
         check_same_folder("hydra.run.dir", directory, values["out"])
         values["out"] = directory
     return values, choice_names(config.hydra)
+
+
+def check_experiments(overrides: Sequence[str]) -> None:
+    """Reject a file of the current folder that replaces a choice of one of fedsim's experiments, unless it is given.
+
+    The user has not asked for this file, and the folder may be another person's.
+    """
+    given = {each.key_or_group: each for each in parse(overrides)}
+    if (chosen := given.get("experiment")) is None:
+        return
+    for name in swept_values(chosen) if chosen.is_sweep_override() else [str(chosen.value())]:
+        path = choice_file("experiment", name.removesuffix(".yaml"), Path.cwd())
+        if path is not None and path.is_relative_to(CONFIG_FOLDER):
+            for group, choice in as_command(for_hydra(read_settings(path), GROUPS, path)).items():
+                if group in GROUPS and group not in given:
+                    with distrusting(f"if you trust it, add {group}={choice}"):
+                        choice_file(group, choice, Path.cwd())
 
 
 def check_same_folder(key: str, folder: str, out: str | None) -> None:

@@ -14,7 +14,6 @@ from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.errors import ConfigError
 from fedsim.runs import preset_values
 from fedsim.runs.own_defaults import choice_class
-from fedsim.runs.trust import distrusting
 
 PRETRAINED = CONFIG_FOLDER / "model/huggingface.yaml"
 
@@ -33,10 +32,6 @@ def with_experiment(given: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     written = read_settings(path)
     experiment = for_hydra(written, (*PARTS, *EXECUTION), path)
     command = as_command(experiment) | {key: value for key, value in given.items() if key != "experiment"}
-    if path.is_relative_to(CONFIG_FOLDER):  # the user has not asked for a file that replaces one of its choices
-        for group in (command.keys() - given.keys()).intersection(GROUPS):
-            with distrusting(f"if you trust it, add {group}={command[group]}"):
-                choice_file(group, command[group], folder)
     includes = any(not isinstance(each, dict) and each != "_self_" for each in experiment.get("defaults", ()))
     is_plain = "defaults" in experiment and "defaults" not in written
     return command if is_plain or (command.get("model") == "huggingface" and not includes) else dict(given)

@@ -18,6 +18,7 @@ from fedsim.configuration.assemble import new_folder
 from fedsim.configuration.choices import CONFIG_NAME, GROUPS, choice_file, preset
 from fedsim.configuration.compose import (
     Composer,
+    check_experiments,
     check_same_folder,
     compose,
     initialized_hydra,
@@ -26,7 +27,6 @@ from fedsim.configuration.compose import (
     read_words,
     swept_values,
 )
-from fedsim.configuration.own_defaults import with_experiment
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.core.shell import quoted
@@ -139,8 +139,7 @@ def _compose_sweep(overrides: Sequence[str]) -> DictConfig:
 
     Settings of the launcher are left out. :func:`_plugin_settings` checks them, with better messages than Hydra's.
     """
-    # Rejects a file that replaces a choice of the experiment, before Hydra imports its class.
-    with_experiment({each.key_or_group: each.value() for each in parse(overrides)}, Path.cwd())
+    check_experiments(overrides)
     try:
         return compose([each for each in overrides if not each.startswith("hydra.launcher.")], RunMode.MULTIRUN)
     except ConfigError:

@@ -70,7 +70,7 @@ def test_a_study_needs_trust_for_a_file_of_the_folder(
 
 def test_so_does_a_choice_that_another_one_brings() -> None:
     Path("conf/experiment/finetune.yaml").unlink()
-    with pytest.raises(fedsim.ConfigError, match=r"huggingface\.yaml: takes the place of fedsim's model=huggingface"):
+    with pytest.raises(fedsim.ConfigError, match=r"huggingface\.yaml: takes the place of fedsim's .*--trust"):
         fedsim.compare(study(experiment="finetune"))
     assert main(["run", "experiment=finetune"]) == main(["run", "-m", "experiment=finetune", "seed=0,1"]) == 2
 
