@@ -54,20 +54,24 @@ class MemberChecks:
             self._data[key] = data_identity(self.problem_of(assembly))
         return self._data[key]
 
-    def check(self, assembly: Assembly) -> None:
+    def check(self, assembly: Assembly, resumed: Path | None = None) -> None:
         """Prepare a member as its run will. Its parts cannot be used for a run afterwards.
+
+        Args:
+            assembly: the parts of the member.
+            resumed: its folder if it is resumed, otherwise None.
 
         Raises:
             ConfigError: if a single run with these settings would be rejected.
         """
-        kind = repr([data_key(assembly), {**assembly.config, "seed": None}])
+        kind = repr([data_key(assembly), resumed is None, {**assembly.config, "seed": None}])
         if kind in self._kinds:
             return
         strategy = assembly.strategy
         check_final_state(strategy, assembly.checkpoint, out=Path())  # every member gets a folder
         if not isinstance(strategy, ServerProgram):  # it would import its app, whose modules other apps may share
             problem = copy.copy(self.problem_of(assembly))  # an attack replaces the examples
-            sim = prepare(assembly.setup(problem=problem, is_loaded=True))
+            sim = prepare(assembly.setup(problem=problem, is_loaded=True, resumed=resumed))
             check_own_models(strategy, problem, assembly.checkpoint, out=Path())
             if self._runs_here:
                 gigabytes = assembly.checkpoint.client_gigabytes
@@ -101,7 +105,7 @@ class MemberChecks:
         action = Action.START if path is None else next_action(assembly, path, runner.allow_changes, data, warn)
         if whole and action not in (Action.SKIP, Action.WAIT):
             try:
-                self.check(assembly)
+                self.check(assembly, path if action is Action.RESUME else None)
             except (ConfigError, MemoryError):
                 raise
             except Exception:  # an error in the user's code: the member fails with its traceback, and the others run
