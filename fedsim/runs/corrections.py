@@ -100,7 +100,7 @@ CORRECTIONS = (
     ),
     Correction(
         "0.3.0",
-        lambda run: not _uses(run, "NoNetwork") and len(run.links) > 0,
+        lambda run: not _uses(run, "NoNetwork") and bool((run.links[["src", "dst"]] >= 0).all(axis=1).any()),
         "the messages of a peer did not share its link, so times were too short",
     ),
 )  # fmt: skip
