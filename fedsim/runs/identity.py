@@ -33,7 +33,7 @@ from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.frozen import FROZEN_HASH, frozen_sha256, huggingface_packages
 from fedsim.runs.added_settings import changed_settings, implied_settings
 from fedsim.runs.imported_files import imported_files
-from fedsim.runs.migrations import FORMAT, UNHASHED_DEFAULTS
+from fedsim.runs.migrations import FORMAT, UNHASHED_DEFAULTS, UNHASHED_SETTINGS
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, find, named_code, objects_of, with_nested
 from fedsim.runs.results import Run
 from fedsim.runs.settings import find_setting, settings_view
@@ -200,7 +200,12 @@ def _sha256_of(values: Mapping[str, Any]) -> str:
 
 def config_sha256(config: Mapping[str, Any]) -> str:
     """Return the hash of a configuration without the keys in ``EXECUTION_KEYS`` and without the path of the data."""
-    return _sha256_of(_hashed(config))
+    hashed = dict(_hashed(config))
+    for group, later in UNHASHED_SETTINGS.items():
+        if isinstance(section := hashed.get(group), Mapping):
+            older = ("startup",) if section.get("_target_") == "fedsim.devices.compute.BurstyCompute" else ()
+            hashed[group] = {k: each for k, each in section.items() if (k, each) not in later.items() or k in older}
+    return _sha256_of(hashed)
 
 
 def implied_by(config: Mapping[str, Any], objects: Iterable[Any] = ()) -> dict[str, Any]:
@@ -227,8 +232,10 @@ def setting_changes(stored: Run, config: Mapping[str, Any], identity: Mapping[st
 
 def stored_sha256(run: Run) -> Any:
     """Return the hash of the configuration that fedsim has written for a run."""
-    upcoming = run.manifest.get(NEXT_CONFIG)
-    return upcoming if upcoming and upcoming == config_sha256(run.config) else run.manifest.get("config_sha256")
+    written, present = run.manifest.get("config_sha256"), config_sha256(run.config)
+    # A user's class may have had one of the UNHASHED_SETTINGS before fedsim had it.
+    valid = present, _sha256_of(_hashed(run.config))
+    return present if written in valid or run.manifest.get(NEXT_CONFIG) in valid else written
 
 
 def _hashed(config: Mapping[str, Any]) -> Any:

@@ -33,6 +33,13 @@ A step must accept its own results, because a resumed run keeps its ``config.yam
 UNHASHED_DEFAULTS: dict[str, Any] = {"joules": None, "costs": {"_target_": "fedsim.devices.costs.Costs"}}
 """Limits and groups that were added after 0.2.0, with their defaults. At these values they change no hash."""
 
+UNHASHED_SETTINGS: dict[str, dict[str, Any]] = {
+    "compute": {"startup": 0, "server_update": 0, "server_step": 0, "match": False, "flops": None, "overhead": 0},
+    "network": {"server_in": None, "server_out": None, "match": False},
+    "availability": {"match": False},
+}
+"""The same for the settings that the classes of a group have gained."""
+
 OLD_BEHAVIOUR: dict[str, dict[str, Any]] = {"": {"patience": None, **UNHASHED_DEFAULTS}}
 """Values of new settings for stored runs that lack them, where the default of the constructor changes the behaviour.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import re
 import shutil
@@ -17,7 +18,7 @@ from fedsim.cli.main import main
 from fedsim.configuration.stored import completed
 from fedsim.runs.added_settings import changed_settings
 from fedsim.runs.groups import as_groups
-from fedsim.runs.identity import PROCESSOR, implied_by
+from fedsim.runs.identity import PROCESSOR, config_sha256, implied_by
 
 RELEASES = sorted(path.parent for path in Path(__file__).parents[1].glob("releases/*/settings.json"))
 NAMES = [*COMMANDS, *PROGRAMS]
@@ -26,7 +27,7 @@ CORRECTED = {("0.1.0", "python_private"), ("0.2.0", "buffered_state")}
 """Runs whose models a later release has corrected, also after a resume: a round without clients gets noise, and a task
 starts from the state of its client's update in the buffer."""
 
-OLD_RULE = {"buffered_state"}
+OLD_RULE = {"buffered_state", "peers", "python_peers", "gossip", "dpsgd"}
 """Runs that began with a rule of their release that is corrected since, so that they differ from new runs."""
 
 SAME_BITS = {"0.2.0"}
@@ -111,6 +112,26 @@ def test_a_stopped_run_ends_as_a_new_one_and_groups_with_a_new_seed(release: Pat
     for old in (f"complete/{name}", f"stopped/{name}"):
         (group,) = as_groups([old, new_seed], lambda _: None).values()
         assert sorted(run.seed for run in group) == [0, 1]
+
+
+def test_new_settings_at_their_defaults_keep_the_hashes_of_configurations() -> None:
+    stored, present = json.loads((RELEASES[-1] / "settings.json").read_text()), default_settings()
+    for origin, sections in stored.items():
+        for choice, section in sections.items():
+            group = choice.partition("=")[0]
+            plain = {key: each for key, each in section.items() if (group, key) != ("data", "path")}
+            if isinstance(plain.get("data"), dict):
+                plain["data"].pop("path", None)
+            expected = hashlib.sha256(json.dumps({group: plain}, sort_keys=True).encode()).hexdigest()
+            assert config_sha256({group: present[origin][choice]}) == expected, (origin, choice)
+
+
+@pytest.mark.parametrize("release", RELEASES[-1:], indirect=True)
+@pytest.mark.parametrize("name", ["buffered", "python_fedbuff"])
+def test_a_new_run_has_the_hashes_of_the_release(release: Path, name: str) -> None:
+    run, complete = run_again(name, 0), fedsim.load(f"complete/{name}")
+    assert run.manifest["config_sha256"] == complete.manifest["config_sha256"]
+    assert_ends_as_in_its_release(run, complete)
 
 
 def test_all_runs_open_whole(release: Path) -> None:
