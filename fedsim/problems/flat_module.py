@@ -87,7 +87,8 @@ class FlatModule:
         self._batch_norms = sorted({each.rpartition(".")[0] for each in statistics})
         self._tensors = [*self.parameters, *self._statistics]
         self._places = _places_of(module, [*self._tensors, *(counter for counter, _ in self._counters)])
-        self._has_late_hooks = has_late_hooks(module)
+        self._accumulates = has_late_hooks(module)
+        """Whether gradients need :meth:`_accumulated_gradients`."""
         self._bound: Tensor | None = None
         """The vector of which the module's parameters are views."""
         self.bind(self.values)
@@ -150,13 +151,15 @@ class FlatModule:
     def holding(self, x: Tensor) -> Iterator[None]:
         """A context that gives the module a copy of ``x [p + b]``, also between a forward and a backward pass."""
         held, data = [holder[key] for holder, key, _ in self._places], [each.data for each in self._tensors]
-        self._point_to(list(self.layout.split(x.clone()).values()))
+        copies = list(self.layout.split(x.clone()).values())
+        self._point_to(copies)
         torch.clear_autocast_cache()  # it holds conversions of the old values
         try:
             # Autograd would take a change of the copy for one of the values that it has saved.
             with torch.autograd.grad_mode._unsafe_preserve_version_counter(tuple(self._tensors)):
                 yield
         finally:
+            self._accumulates |= not all(map(_is_same_memory, self._tensors, copies))
             self._point_to(data)
             for (holder, key, _), tensor in zip(self._places, held, strict=True):
                 holder[key] = tensor
@@ -209,7 +212,7 @@ class FlatModule:
         with generators, torch.enable_grad():
             with computing_in(self.precision, device):
                 loss = batch.loss(self._trained_module) if objective is None else objective(self.module, batch)
-            if self._has_late_hooks:
+            if self._accumulates or not self._is_bound():
                 gradients = self._accumulated_gradients(loss)
             else:
                 gradients = torch.autograd.grad(loss, self.parameters, materialize_grads=True)
@@ -219,9 +222,12 @@ class FlatModule:
         return gradients
 
     def _accumulated_gradients(self, loss: Tensor) -> tuple[Tensor, ...]:
-        """Compute the gradients by ``backward``, which alone calls the hooks that run after their accumulation."""
+        """Compute the gradients by ``backward``, as a plain loop does.
+
+        ``autograd.grad`` calls no hooks after the accumulation, and misses the uses of a weight before its ``set_``.
+        """
         try:
-            torch.autograd.backward(loss, inputs=self.parameters)
+            torch.autograd.backward(loss)
             return tuple(torch.zeros_like(each) if each.grad is None else each.grad for each in self.parameters)
         finally:
             for each in self.parameters:
