@@ -61,10 +61,12 @@ examples:
 
 a trace is a folder with one or two parquet tables, which you can also write yourself:
   devices.parquet    a row for each device, with its id in the column device; all other columns are optional:
-                     seconds_per_step (s), down and up (Mbit/s), period (s)
+                     seconds_per_step (s), down and up (Mbit/s), period (s), startup (s per task),
+                     gflops (in place of seconds_per_step), train_watts, idle_watts
   presence.parquet   when devices are online: device, online, offline (s); required if devices.parquet has the
                      column period, after which the times of a device repeat
-each client gets a random device of the trace, the same one for compute, network and availability
+each client gets a random device of the trace, the same one for compute, network and availability;
+with compute.match=true, network.match=true and availability.match=true it gets its own row, by name or position
 """
 
 PLOT_EPILOG = """\

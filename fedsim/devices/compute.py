@@ -138,7 +138,7 @@ class Compute(Overridable, ABC):
         """Return a warning about the model's times, which runs and reports show; empty for none."""
         return ""
 
-    def _startup_of(self, clients: Ids) -> Any:
+    def _startup_of(self, clients: Ids) -> float | NDArray[np.float64]:
         return self._startup[clients] if isinstance(self._startup, np.ndarray) else self._startup
 
     def _jitter_factors(self, draw: Draw) -> NDArray[np.float64]:

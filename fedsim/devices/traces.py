@@ -22,7 +22,8 @@ from fedsim.devices.availability.base import States
 from fedsim.devices.flop_compute import FlopCompute
 from fedsim.devices.names import ClientNames, positions_of
 from fedsim.devices.network import BYTES_PER_MEGABIT, Bandwidths, Network
-from fedsim.devices.trace_files import WATTS, Switches, Trace, load_trace, load_version
+from fedsim.devices.trace_files import Switches, Trace, load_trace, load_version
+from fedsim.devices.written_traces import WATTS
 
 
 class _Matching:
@@ -68,7 +69,7 @@ class _Matching:
         return rows
 
 
-class TraceCompute(_Matching, FlopCompute):
+class TraceCompute(FlopCompute, _Matching):
     """Clients have the speeds of devices in a trace: seconds per step, or GFLOP/s.
 
     Args:

@@ -98,13 +98,15 @@ def _counting() -> Iterator[Any]:
         aten.addmv: lambda _, a, *__, **___: 2 * math.prod(a),
         aten.convolution_backward: _convolution_backward,
     }
-    before = backends.mkldnn.set_flags(False, _fp32_precision=None)[0], backends.mha.get_fastpath_enabled()
+    mkldnn: Any = backends.mkldnn
+    before = mkldnn.enabled, backends.mha.get_fastpath_enabled()
+    mkldnn.enabled = False
     backends.mha.set_fastpath_enabled(False)
     try:
         with sdpa_kernel(SDPBackend.MATH), FlopCounterMode(display=False, custom_mapping=formulas) as counter:
             yield counter
     finally:
-        backends.mkldnn.set_flags(before[0], _fp32_precision=None)
+        mkldnn.enabled = before[0]
         backends.mha.set_fastpath_enabled(before[1])
 
 

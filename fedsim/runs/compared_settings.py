@@ -187,7 +187,7 @@ def settings_of(run: Run, config: Mapping[str, Any] | None = None) -> ComparedSe
         values[DATA_HASH] = str(manifest[DATA_HASH])
         texts[DATA_HASH] = values[DATA_HASH][:8] + ("" if path is None else f" ({path})")
     trace_hashes = dict(manifest.get("traces") or {})  # by the class name of the device model
-    for part in DEVICE_MODELS:
+    for part in (*DEVICE_MODELS, "topology"):
         class_name = str(values.get(f"{part}._target_")).rpartition(".")[2]
         trace_hash = trace_hashes.get(class_name)
         if trace_hash is not None:

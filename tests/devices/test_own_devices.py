@@ -8,6 +8,7 @@ import pytest
 import torch
 
 import fedsim
+from fedsim.cli.main import main
 from fedsim.core.event_queue import NS
 from fedsim.core.randomness import Randomness
 from fedsim.data.partitions import Natural
@@ -99,3 +100,12 @@ def test_a_table_may_have_flops_and_watts_with_gaps(tmp_path):
 def test_a_wrong_table_gets_one_line(tmp_path, text, match, message):
     with pytest.raises(fedsim.ConfigError, match=message):
         run(fedsim.System(TraceCompute(table(tmp_path, text), match=match)), named("clinic", "practice"), clients=2)
+
+
+def test_a_table_takes_the_settings_of_all_compute_models_on_the_command_line(tmp_path):
+    path = table(tmp_path, "gflops\n2\n")
+    settings = f"compute.path={path} compute.match=position compute.startup=3 compute.flops=1e9 out={tmp_path}/run"
+    assert (
+        main(f"run problem=none network=none clients=1 rounds=1 local.epochs=1 compute=trace {settings}".split()) == 0
+    )
+    assert fedsim.load(tmp_path / "run").summary["time"] == pytest.approx(3 + 60 / 2)
