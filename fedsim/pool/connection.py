@@ -17,6 +17,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from importlib import import_module
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from fedsim.core.errors import ConfigError, error_text
@@ -107,6 +108,8 @@ def connect(ray: Any, address: str | None, workers: int | None) -> ExitStack:
             settings["address"] = find_head(address)
             stack.enter_context(_ray_environment(CONTINUE_WITHOUT_HEAD))
         stack.callback(ray.shutdown)
+        if address is not None:
+            stack.callback(_forget_silent_head, settings["address"])
         job = ray.job_config.JobConfig()
         # By default, Ray's workers search the current folder for modules first, and would import a numpy.py from there.
         # They do not if the job seems to have a working folder of its own.
@@ -117,6 +120,16 @@ def connect(ray: Any, address: str | None, workers: int | None) -> ExitStack:
             what = "no Ray can be started here" if address is None else f"no Ray can be joined at address={address}"
             raise ConfigError(f"pool=ray: {what} ({error_text(error)})") from None
         return stack.pop_all()
+
+
+def _forget_silent_head(head: str) -> None:
+    """If the head does not answer, keep ``ray.shutdown`` from unsubscribing there, for which it has no time limit."""
+    if not head_answers(head):
+        state = vars(import_module("ray._private.worker").global_worker)
+        for name in state.keys() & {"gcs_error_subscriber", "gcs_log_subscriber"}:
+            state[name] = SimpleNamespace(close=lambda: None, poll=sys.exit)  # ends the thread that polls
+        for name in ("listener_thread", "logger_thread"):  # daemons
+            state.pop(name, None)
 
 
 @contextlib.contextmanager
