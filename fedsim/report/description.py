@@ -49,7 +49,8 @@ def shared_table(groups: Groups) -> TextTable:
 def _description(run: Run) -> dict[str, tuple[str, list[str]]]:
     """Return the name and the settings of each part that has an effect."""
     view, settings, unused = settings_view(run.config), comparable_settings([run])[0], unused_keys([run])
-    found = {key: (str(view[key]), list[str]()) for key in ("clients", "cohort") if key in view}
+    found: dict[str, tuple[str, list[str]]] = {}
+    found |= {key: (str(view[key]), []) for key in ("clients", "cohort") if key in view}
     for part in PARTS:
         section = view.get(part)
         if not isinstance(section, Mapping) or f"{part}._target_" not in settings.values:

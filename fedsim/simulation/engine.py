@@ -94,6 +94,7 @@ class Simulation(RunState):
 
     clock: ClassVar[str] = "virtual"
     """``"virtual"``, or ``"wall"`` for the real clock of a deployment."""
+    meter: Meter | None = None
 
     def __init__(
         self,

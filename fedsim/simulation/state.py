@@ -8,7 +8,7 @@ from abc import abstractmethod
 from collections import Counter
 from collections.abc import Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,9 +29,6 @@ from fedsim.problems import Problem
 from fedsim.simulation.stop import Stop
 from fedsim.simulation.waiting import WaitingStates, is_mirrored
 from fedsim.strategy import Strategy
-
-if TYPE_CHECKING:
-    from fedsim.simulation.energy import Meter
 
 logger = logging.getLogger("fedsim")
 
@@ -71,8 +68,8 @@ class RunState(Federation):
     trains_from: dict[int, int]
     """Earliest time at which the next task of a client can begin its training (ns), by client. It is the arrival of the
     last report for clients that were chosen by :meth:`report_losses`."""
-    meter: Meter | None = None
-    """Measures the energy of the clients; None if the run does not count it."""
+    meter: Any = None
+    """The run's :class:`~fedsim.simulation.energy.Meter`; None if it counts no energy."""
     _version = 0
 
     @property
