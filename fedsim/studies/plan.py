@@ -67,6 +67,8 @@ class Plan:
         self._checks = MemberChecks()
         self.warnings: list[str] = []
         """Doubts about the methods, which also belong on the page of the report."""
+        self.printed: list[str] = []
+        """The warnings that the constructor has printed, for the report."""
         points = [(method, point) for method in study.methods for point in method.points]
         with LiveProgress("study") as progress:
             for method, point in progress.show_each(points, "checking"):
@@ -115,11 +117,15 @@ class Plan:
             errors = {label: error for label, error in errors.items() if error is not None}
             if any(override in fitted.kept for fitted in self._fitted.values()):
                 if errors:
-                    print_warning(f"{override}: is left out for {', '.join(errors)}, where it has no effect")
+                    self._warn_now(f"{override}: is left out for {', '.join(errors)}, where it has no effect")
             elif errors:
                 raise ConfigError(str(next(iter(errors.values()))))
             else:
-                print_warning(f"{override}: has no effect, because every method has its own value; leave it out")
+                self._warn_now(f"{override}: has no effect, because every method has its own value; leave it out")
+
+    def _warn_now(self, line: str) -> None:
+        self.printed.append(line)
+        print_warning(line)
 
     def _check(self, method: Method, point: Mapping[str, Any]) -> None:
         is_tuned = len(method.points) > 1

@@ -30,7 +30,7 @@ class Stages:
     def __init__(self, plan: Plan, folder: Path, launch: Launcher, allow_changes: bool = False) -> None:
         self.allow_changes = allow_changes
         self.plan, self.study, self.folder, self.launch = plan, plan.study, folder, launch
-        self.warnings: list[str] = []
+        self.warnings = list(plan.printed)
         self.failed: list[str] = []
 
     def _warn(self, line: str) -> None:

@@ -100,9 +100,10 @@ def test_runs_are_made_again_after_an_edit(capsys: pytest.CaptureFixture[str]) -
 def test_with_allow_changes_they_are_kept_and_the_report_says_so() -> None:
     (first,) = fedsim.compare(study(), out="out").groups["Ours"]
     edit("edited_loss.py")
-    result = fedsim.compare(study(), "seed=0,1", out="out", allow_changes=True)
+    result = fedsim.compare(study(), "seed=0,1", "strategy=fedbuff", out="out", allow_changes=True)
     assert result.groups["Ours"][0].manifest == first.manifest
     assert "1 run used another version of edited_loss.py" in result.report.text("markdown")
+    assert "strategy=fedbuff: has no effect" in result.report.text("markdown")
 
 
 def test_runs_of_another_fedsim_are_kept_with_a_warning() -> None:
