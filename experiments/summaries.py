@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from fedsim.runs import Run
-from fedsim.runs.groups import Interval
+from fedsim.runs.grouping.groups import Interval
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]], numbers_from: int) -> str:

@@ -62,9 +62,9 @@ from .problems.convex import Quadratic as Quadratic
 from .problems.features import check_features as check_features
 from .runs import Run as Run
 from .runs import load as load
-from .runs.checkpoint import CheckpointSchedule as CheckpointSchedule
+from .runs.monitoring.tracking import Tracker as Tracker
 from .runs.simulate import simulate as simulate
-from .runs.tracking import Tracker as Tracker
+from .runs.storage.checkpoint import CheckpointSchedule as CheckpointSchedule
 from .simulation import Stop as Stop
 from .strategy import Asynchronous as Asynchronous
 from .strategy import Peers as Peers

@@ -10,7 +10,7 @@ from sphinx.pycode import ModuleAnalyzer
 
 from docs.site.markup import join, prose, table
 from fedsim.core import log
-from fedsim.runs.summary import client_table
+from fedsim.runs.storage.summary import client_table
 
 TABLES = {"metrics": "METRIC_COLUMNS", "events": "EVENT_COLUMNS", "links": "LINK_COLUMNS"}
 

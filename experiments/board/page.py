@@ -12,7 +12,7 @@ import yaml
 from experiments.board.results import BoardStudy
 from experiments.board.verdicts import Claim, verdict
 from experiments.summaries import interval_text, table
-from fedsim.runs.groups import Interval, over_seeds
+from fedsim.runs.grouping.groups import Interval, over_seeds
 
 HEAD = ("row", "source", "setting", "published", "ours (seeds)", "verdict", "what explains a difference")
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from statistics import fmean
 
 from experiments.board.results import Curve
-from fedsim.runs.groups import Interval
+from fedsim.runs.grouping.groups import Interval
 
 TARGET = 97.0
 """The accuracy in percent to which the measure ``rounds`` counts."""

@@ -7,7 +7,7 @@ from collections import defaultdict
 
 from experiments.summaries import interval_text, table
 from fedsim.runs import load_all
-from fedsim.runs.groups import over_seeds
+from fedsim.runs.grouping.groups import over_seeds
 
 Setting = tuple[float, str, int, int, int]
 """Seconds per step, method, W, B and the number of late workers."""

@@ -6,7 +6,7 @@ import sys
 from collections import defaultdict
 
 from fedsim.runs import load_all
-from fedsim.runs.groups import over_seeds
+from fedsim.runs.grouping.groups import over_seeds
 
 ATTACKS = ("none", "noise", "sign_flip", "alie")
 

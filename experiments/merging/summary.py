@@ -7,7 +7,7 @@ from collections import defaultdict
 
 from experiments.summaries import duration, interval_text, table
 from fedsim.runs import load_all
-from fedsim.runs.groups import over_seeds
+from fedsim.runs.grouping.groups import over_seeds
 
 MERGE = 30 / 1600
 """The rate of gossip that sends as much in 100 rounds of 16 peers as one merge: 30 models."""

@@ -11,7 +11,7 @@ import pandas as pd
 from experiments.summaries import interval_text, table
 from experiments.which.measures import Measure
 from fedsim.report.choice import values_text
-from fedsim.runs.groups import over_seeds
+from fedsim.runs.grouping.groups import over_seeds
 from fedsim.studies.result import StudyResult
 
 

@@ -32,7 +32,7 @@ from fedsim.flower.guard import STATE_VARIABLE
 from fedsim.flower.local import HOST, LocalDeployment, free_ports
 from fedsim.flower.messages import LOADER_KEY, DeploymentConfig, DeploymentSettings, largest_reply
 from fedsim.runs import load
-from fedsim.runs.prepare import starting_model
+from fedsim.runs.preparation.prepare import starting_model
 
 MAX_LOCAL_NODES = 64
 """The largest number of supernodes with ``--local``. Each needs two processes of about 150 MB, and a third one while it

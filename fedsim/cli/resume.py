@@ -23,7 +23,7 @@ from fedsim.flower.commands import read_server_commands, write_run_config
 from fedsim.flower.local import GRACE_SECONDS, LocalDeployment, is_listening
 from fedsim.flower.restarts import read_start
 from fedsim.runs import load
-from fedsim.runs.directory import in_use
+from fedsim.runs.storage.directory import in_use
 
 SERVER_PROGRAMS = {"flower-superexec", "flwr-serverapp"}
 """The programs that a superlink starts."""

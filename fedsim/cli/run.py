@@ -19,12 +19,12 @@ from fedsim.configuration.stored import completed, reject_foreign_code
 from fedsim.core.checks import check_int, parse_scalar, suggest
 from fedsim.core.errors import ConfigError, FedsimError, error_text
 from fedsim.runs import Run, check_format, find_setting, is_complete, load, print_warning
-from fedsim.runs.identity import config_sha256, stored_sha256
 from fedsim.runs.limits import LIMITS, check_new_limits, load_continuable
-from fedsim.runs.progress import LiveProgress
-from fedsim.runs.recompute import follow
-from fedsim.runs.recorder import STARTED_IN
-from fedsim.runs.stored_parts import section_of
+from fedsim.runs.monitoring.progress import LiveProgress
+from fedsim.runs.provenance.identity import config_sha256, stored_sha256
+from fedsim.runs.storage.recompute import follow
+from fedsim.runs.storage.recorder import STARTED_IN
+from fedsim.runs.trained.stored_parts import section_of
 from fedsim.runs.trust import distrusting, is_trusted
 from fedsim.sweeps import sweep
 

@@ -319,7 +319,7 @@ class Accountant:
 
     Attributes:
         sampling_rate: probability with which each client takes part in a release, if the guarantee may use it; else
-            None. :func:`fedsim.runs.privacy.prepare_privacy` sets it.
+            None. :func:`fedsim.runs.preparation.privacy.prepare_privacy` sets it.
         releases: number of releases so far.
         costs: for each client the sum of ``c^2`` over all releases, where ``c`` is the number of its updates in a
             release, ``[clients]``. Several updates of a client in one release are possible with asynchronous methods.

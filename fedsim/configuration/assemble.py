@@ -28,23 +28,23 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Randomness, seeded
 from fedsim.core.vectors import Layout
 from fedsim.devices import System
+from fedsim.legacy.migrations import OLD_BEHAVIOUR
 from fedsim.pool import Pool
 from fedsim.problems import Problem
 from fedsim.runs import Run, preset_values
-from fedsim.runs.checkpoint import CheckpointSchedule
-from fedsim.runs.directory import check_free
 from fedsim.runs.limits import LIMITS
-from fedsim.runs.migrations import OLD_BEHAVIOUR
+from fedsim.runs.monitoring.tracking import Tracker
 from fedsim.runs.parts import PARTS, owned_by
-from fedsim.runs.prepare import Setup, check_stop, load_data
+from fedsim.runs.preparation.prepare import Setup, check_stop, load_data
+from fedsim.runs.preparation.unused import CHANNEL_PARTS, UnusedSettingError, check_unused
 from fedsim.runs.simulate import (
     MAXIMUM_CLIENTS,
     Observer,
     check_client_evaluation,
     simulate,
 )
-from fedsim.runs.tracking import Tracker
-from fedsim.runs.unused import CHANNEL_PARTS, UnusedSettingError, check_unused
+from fedsim.runs.storage.checkpoint import CheckpointSchedule
+from fedsim.runs.storage.directory import check_free
 from fedsim.simulation import Stop
 from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.program import ServerProgram
@@ -202,7 +202,7 @@ class Assembly:
         load_data(self.problem, self.clients, self.seed, self.initial)
 
     def setup(self, **changes: Any) -> Setup:
-        """Return the parts for :func:`~fedsim.runs.prepare.prepare`; ``changes`` replace fields of the result."""
+        """Return the parts for :func:`prepare`; ``changes`` replace fields of the result."""
         own = {each.name: getattr(self, each.name) for each in fields(Setup) if hasattr(self, each.name)}
         return Setup(**own | changes)
 

@@ -13,7 +13,7 @@ from fedsim.configuration.experiments import as_command, for_hydra
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.errors import ConfigError
 from fedsim.runs import preset_values
-from fedsim.runs.own_defaults import choice_class
+from fedsim.runs.preparation.own_defaults import choice_class
 
 PRETRAINED = CONFIG_FOLDER / "model/huggingface.yaml"
 

@@ -14,9 +14,9 @@ from typing import Any
 from fedsim.configuration.choices import EXECUTION, PROVIDED
 from fedsim.configuration.constructors import defaults, locate, parameters
 from fedsim.core.errors import ConfigError
-from fedsim.runs.added_settings import old_behaviour
-from fedsim.runs.migrations import OLD_BEHAVIOUR
+from fedsim.legacy.migrations import OLD_BEHAVIOUR
 from fedsim.runs.parts import PARTS, sections
+from fedsim.runs.provenance.added_settings import old_behaviour
 from fedsim.runs.trust import foreign_code
 
 

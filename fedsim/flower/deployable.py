@@ -6,7 +6,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.devices import Energy
 from fedsim.flower.messages import MessageError, check_dtype
-from fedsim.runs.unused import CHANNEL_PARTS
+from fedsim.runs.preparation.unused import CHANNEL_PARTS
 from fedsim.simulation.compatibility import Combination, check
 
 

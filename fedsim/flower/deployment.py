@@ -42,7 +42,7 @@ from fedsim.flower.measured_devices import ConnectedClients, MeasuredSpeeds, Unk
 from fedsim.flower.messages import DeploymentConfig
 from fedsim.flower.node_pool import GridChanges, NodePool
 from fedsim.flower.remote_tasks import RemoteRun, RemoteTasks
-from fedsim.runs.prepare import connect, starting_model
+from fedsim.runs.preparation.prepare import connect, starting_model
 from fedsim.simulation.engine import Simulation
 from fedsim.strategy import Synchronous
 

@@ -41,9 +41,9 @@ from fedsim.problems import Problem
 from fedsim.problems.huggingface import at_commit
 from fedsim.problems.labelled import LabelledProblem
 from fedsim.problems.supervised import Supervised
-from fedsim.runs.noise_level import choose_noise
 from fedsim.runs.parts import owned_by
-from fedsim.runs.prepare import load_data
+from fedsim.runs.preparation.noise_level import choose_noise
+from fedsim.runs.preparation.prepare import load_data
 from fedsim.training import TaskInput, Trainer
 from fedsim.training.backend import trainer_for
 

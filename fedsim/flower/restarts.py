@@ -27,10 +27,10 @@ from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.core.files import read_json, sync, write
 from fedsim.flower.deployment import Deployment
 from fedsim.flower.messages import DeploymentConfig
-from fedsim.runs.checkpoint import CheckpointSchedule
-from fedsim.runs.directory import RunDirectory
 from fedsim.runs.loading import DEPLOYMENT_FILE
-from fedsim.runs.recorder import Recorder
+from fedsim.runs.storage.checkpoint import CheckpointSchedule
+from fedsim.runs.storage.directory import RunDirectory
+from fedsim.runs.storage.recorder import Recorder
 from fedsim.runs.trust import sign
 from fedsim.simulation.engine import Simulation
 

@@ -19,11 +19,9 @@ from fedsim.flower.deployment import Deployment
 from fedsim.flower.messages import DeploymentConfig
 from fedsim.flower.restarts import DeploymentRecorder
 from fedsim.runs import Run
-from fedsim.runs.prepare import complete, load_data
-from fedsim.runs.privacy import inherit_privacy
-from fedsim.runs.progress import LiveProgress
-from fedsim.runs.resuming import check_resumable
-from fedsim.runs.saved_encoding import recorded_commit
+from fedsim.runs.monitoring.progress import LiveProgress
+from fedsim.runs.preparation.prepare import complete, load_data
+from fedsim.runs.preparation.privacy import inherit_privacy
 from fedsim.runs.simulate import (
     Observer,
     identity_of,
@@ -31,6 +29,8 @@ from fedsim.runs.simulate import (
     open_directory,
     run_recorded,
 )
+from fedsim.runs.storage.resuming import check_resumable
+from fedsim.runs.trained.saved_encoding import recorded_commit
 
 logger = logging.getLogger("fedsim")
 

@@ -9,7 +9,7 @@ from typing import Literal
 import numpy as np
 
 from fedsim.runs import Run
-from fedsim.runs.groups import Groups, t_interval
+from fedsim.runs.grouping.groups import Groups, t_interval
 from fedsim.runs.results import Floats
 
 Band = Literal["range", "interval", "stderr", "seeds", "none"]

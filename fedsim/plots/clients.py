@@ -19,7 +19,7 @@ from fedsim.plots.names import shown_label
 from fedsim.plots.single_run import first_run, with_lowest_seed
 from fedsim.plots.style import COLOURS, FONT, axes_for, figure_of, format_frame, literal
 from fedsim.runs import Run
-from fedsim.runs.groups import Groups, Runs, as_groups, distinctions, without_references
+from fedsim.runs.grouping.groups import Groups, Runs, as_groups, distinctions, without_references
 from fedsim.runs.results import Floats
 
 MAXIMUM_ROWS = 500

@@ -42,7 +42,7 @@ from fedsim.plots.style import (
     wrapped,
 )
 from fedsim.plots.timeline import client_timeline, timeline_legend
-from fedsim.runs.groups import (
+from fedsim.runs.grouping.groups import (
     Groups,
     Labels,
     as_groups,

@@ -34,7 +34,7 @@ from fedsim.plots.style import (
     new_figure,
 )
 from fedsim.runs import Run, main_metric
-from fedsim.runs.groups import Groups, Runs, as_groups, prefer_evaluated, without_references
+from fedsim.runs.grouping.groups import Groups, Runs, as_groups, prefer_evaluated, without_references
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats
 

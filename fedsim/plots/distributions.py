@@ -13,7 +13,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.plots.lines import group_lines
 from fedsim.plots.style import FONT, add_group_legend, axes_for, figure_of, format_axes, literal
 from fedsim.runs import Run
-from fedsim.runs.groups import Runs, as_groups, without_references
+from fedsim.runs.grouping.groups import Runs, as_groups, without_references
 from fedsim.runs.results import Floats
 
 MAXIMUM_BINS = 40

@@ -9,7 +9,7 @@ from matplotlib.lines import Line2D
 
 from fedsim.plots.names import method_of, shown_label
 from fedsim.plots.style import COLOURS, DASHES, artist_label
-from fedsim.runs.groups import Groups
+from fedsim.runs.grouping.groups import Groups
 from fedsim.runs.reference import REFERENCES, is_reference, reference_of
 
 METHOD_STYLES = {

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fedsim.runs import Run
-from fedsim.runs.labels import strategy_name
+from fedsim.runs.grouping.labels import strategy_name
 
 METHOD_NAMES = {
     "accsvrs": "AccSVRS", "afa_cd": "AFA-CD", "afa_cs": "AFA-CS", "async_diloco": "Asynchronous DiLoCo",

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from fedsim.core.errors import ConfigError
 from fedsim.runs import Run
-from fedsim.runs.groups import Runs, as_groups
-from fedsim.runs.labels import sort_key
+from fedsim.runs.grouping.groups import Runs, as_groups
+from fedsim.runs.grouping.labels import sort_key
 
 
 def first_run(runs: Runs, figure: str) -> Run:

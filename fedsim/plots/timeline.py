@@ -17,7 +17,7 @@ from fedsim.plots.options import Limits
 from fedsim.plots.single_run import first_run
 from fedsim.plots.style import FONT, GREY, add_legend, axes_for, figure_of, format_axes, literal
 from fedsim.runs import Run
-from fedsim.runs.groups import Runs
+from fedsim.runs.grouping.groups import Runs
 from fedsim.runs.results import Floats
 
 STAGES = {"download": "#56B4E9", "compute": "#0072B2", "wait": "#CC79A7", "upload": "#E69F00"}

@@ -9,8 +9,8 @@ from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.report.choice import Candidate, Choice, Criterion, choose
 from fedsim.runs import Run
-from fedsim.runs.groups import Groups, configuration_differences
-from fedsim.runs.labels import is_within
+from fedsim.runs.grouping.groups import Groups, configuration_differences
+from fedsim.runs.grouping.labels import is_within
 from fedsim.runs.loading import Warn
 from fedsim.runs.settings import command_line_key
 

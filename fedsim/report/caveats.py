@@ -6,10 +6,10 @@ from collections import defaultdict
 
 from fedsim.report.comparison import Comparison, reversed_metrics
 from fedsim.report.unpriced import unpriced_work
-from fedsim.runs.corrections import correction_warnings
-from fedsim.runs.groups import Groups
+from fedsim.runs.grouping.corrections import correction_warnings
+from fedsim.runs.grouping.groups import Groups
+from fedsim.runs.grouping.origins import named_groups
 from fedsim.runs.limits import cut_short
-from fedsim.runs.origins import named_groups
 
 
 def run_warnings(groups: Groups) -> list[str]:

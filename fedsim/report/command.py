@@ -14,7 +14,7 @@ from fedsim.plots.options import CurveOptions, check_options
 from fedsim.report.result import FORMATS, file_names, make_report
 from fedsim.report.terminal import printable
 from fedsim.runs import print_warning
-from fedsim.runs.groups import Groups, Labels, as_groups, common_folder, prefer_finished
+from fedsim.runs.grouping.groups import Groups, Labels, as_groups, common_folder, prefer_finished
 
 
 def main(

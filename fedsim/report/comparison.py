@@ -24,10 +24,10 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.explosion import explosion
 from fedsim.core.log import METRIC_COLUMNS
 from fedsim.runs import Run, main_metric, print_warning
-from fedsim.runs.groups import Groups, Interval, distinctions, over_seeds, without_references
+from fedsim.runs.grouping.groups import Groups, Interval, distinctions, over_seeds, without_references
+from fedsim.runs.grouping.origins import named_groups
 from fedsim.runs.guarantee import Guarantee, guarantee_of
 from fedsim.runs.loading import Warn
-from fedsim.runs.origins import named_groups
 from fedsim.runs.parts import METHOD_PARTS
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats

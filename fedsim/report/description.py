@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from fedsim.plots.names import shown_label
 from fedsim.report.tables import NONE, TextTable
 from fedsim.runs import Run, parts
-from fedsim.runs.compared_settings import comparable_settings, short_name
-from fedsim.runs.groups import Groups, distinctions, without_references
-from fedsim.runs.labels import is_within, strategy_name, unused_keys
+from fedsim.runs.grouping.compared_settings import comparable_settings, short_name
+from fedsim.runs.grouping.groups import Groups, distinctions, without_references
+from fedsim.runs.grouping.labels import is_within, strategy_name, unused_keys
 from fedsim.runs.limits import LIMITS
 from fedsim.runs.settings import settings_view
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from fedsim.report.comparison import Comparison, Target, first_reaching
 from fedsim.runs import Run
-from fedsim.runs.groups import Interval, over_seeds
+from fedsim.runs.grouping.groups import Interval, over_seeds
 from fedsim.runs.reference import is_reference
 
 ENERGY_FIELDS = ("joules", "total_joules", "wasted_share", "largest_client_joules", "joules_difference")

@@ -19,7 +19,7 @@ from fedsim.report.comparison import (
 )
 from fedsim.report.description import methods_table, shared_table
 from fedsim.report.tables import TextTable
-from fedsim.runs.groups import (
+from fedsim.runs.grouping.groups import (
     Groups,
     configuration_differences,
 )

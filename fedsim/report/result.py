@@ -28,9 +28,9 @@ from fedsim.report.latex import as_latex
 from fedsim.report.page import as_cell, as_page
 from fedsim.report.tables import TextTable, text_tables
 from fedsim.report.terminal import as_text, print_rich, printable
-from fedsim.runs.groups import Labels, Runs, as_groups, prefer_evaluated, prefer_finished, relabelled
+from fedsim.runs.grouping.groups import Labels, Runs, as_groups, prefer_evaluated, prefer_finished, relabelled
+from fedsim.runs.grouping.origins import origin_warnings
 from fedsim.runs.loading import Warn, print_warning
-from fedsim.runs.origins import origin_warnings
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -15,8 +15,8 @@ from fedsim.report.comparison import (
 )
 from fedsim.report.energy import energy_of, has_energy
 from fedsim.runs import Run
-from fedsim.runs.groups import Interval, distinctions
-from fedsim.runs.labels import strategy_name
+from fedsim.runs.grouping.groups import Interval, distinctions
+from fedsim.runs.grouping.labels import strategy_name
 from fedsim.runs.reference import is_reference
 
 NONE = "-"

@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from fedsim.runs import Run
-from fedsim.runs.compared_settings import comparable_settings
-from fedsim.runs.python_models import WEIGHTS
+from fedsim.runs.grouping.compared_settings import comparable_settings
+from fedsim.runs.provenance.python_models import WEIGHTS
 from fedsim.runs.reference import is_reference
 
 __all__: list[str] = []

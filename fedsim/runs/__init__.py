@@ -3,7 +3,7 @@
 :class:`Run` has the results of one run, :func:`load` reads them from its directory, and :func:`load_all` reads all runs
 below some folders. Other packages read the files of a run only through these.
 
-The files are written by :mod:`fedsim.runs.recorder`:
+The files are written by :mod:`fedsim.runs.storage.recorder`:
 
 - ``.fedsim-run`` marks a folder as a run directory.
 - ``config.yaml`` has the settings.

@@ -10,7 +10,7 @@ from pathlib import Path
 from fedsim.core.errors import ConfigError, FedsimError, one_line
 from fedsim.core.files import read_json, read_text, read_yaml
 from fedsim.core.shell import override
-from fedsim.runs.migrations import FormatError, format_of, upgrade
+from fedsim.legacy.migrations import FormatError, format_of, upgrade
 from fedsim.runs.results import Run, read_mapping
 
 Warn = Callable[[str], None]

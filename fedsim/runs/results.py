@@ -97,7 +97,7 @@ class Run:
         """The final model as a state dict."""
         if "model" in self.in_memory:
             return dict(self.in_memory["model"])
-        from fedsim.runs.model_files import read_model_file  # imports torch, which takes seconds
+        from fedsim.runs.trained.model_files import read_model_file  # imports torch, which takes seconds
 
         if not self.finished and not self._file("model.safetensors").exists():
             raise FedsimError(f"{self._file('model.safetensors')}: does not exist, because the run is unfinished")
@@ -108,7 +108,7 @@ class Run:
         """The model with the best validation metric as a state dict; ``summary["best"]`` says which one it is."""
         if "best_model" in self.in_memory:
             return dict(self.in_memory["best_model"])
-        from fedsim.runs.model_files import read_model_file
+        from fedsim.runs.trained.model_files import read_model_file
 
         if self.path is None or not (self.path / "best_model.safetensors").exists():
             raise FedsimError(f"{self.path or 'run'}: has no best model: it needs validation data and evaluations")
@@ -138,7 +138,7 @@ class Run:
         Raises:
             ConfigError: if the examples do not fit, or the model cannot be built; the message says what to pass.
         """
-        from fedsim.runs.prediction import predict
+        from fedsim.runs.trained.prediction import predict
 
         return predict(self, inputs, best, client, module, data, trust)
 

@@ -1,7 +1,7 @@
 """The function :func:`simulate`, which runs one simulation. The command ``fedsim run`` calls it, too.
 
-:func:`simulate` checks all arguments and calls :func:`~fedsim.runs.prepare.prepare` before it writes any file. Then
-:func:`run_recorded` runs the simulation while a :class:`~fedsim.runs.recorder.Recorder` writes the results. Deployments
+:func:`simulate` checks all arguments and calls :func:`prepare` before it writes any file. Then
+:func:`run_recorded` runs the simulation while a :class:`Recorder` writes the results. Deployments
 also use :func:`run_recorded`.
 """
 
@@ -25,25 +25,25 @@ from fedsim.core.process import SignalHandler
 from fedsim.devices import System
 from fedsim.pool import InlinePool, Pool
 from fedsim.problems import Problem
-from fedsim.runs.checkpoint import CheckpointSchedule
-from fedsim.runs.devices import device_traits
-from fedsim.runs.directory import RunDirectory, check_free
-from fedsim.runs.identity import config_of, identify, initial_identity
 from fedsim.runs.limits import DEFAULT_ROUNDS, load_continuable
-from fedsim.runs.memory import check_memory
-from fedsim.runs.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
+from fedsim.runs.monitoring.progress import with_progress
+from fedsim.runs.monitoring.tracking import Tracker, TrackerObserver
 from fedsim.runs.parts import objects_of
-from fedsim.runs.prepare import Setup, prepare
-from fedsim.runs.privacy import announce_privacy
-from fedsim.runs.progress import with_progress
-from fedsim.runs.recompute import must_recompute, redirect
-from fedsim.runs.recorder import Recorder
+from fedsim.runs.preparation.devices import device_traits
+from fedsim.runs.preparation.memory import check_memory
+from fedsim.runs.preparation.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
+from fedsim.runs.preparation.prepare import Setup, prepare
+from fedsim.runs.preparation.privacy import announce_privacy
+from fedsim.runs.preparation.unused import DEFAULT_COHORT, check_unused
+from fedsim.runs.provenance.identity import config_of, identify, initial_identity
+from fedsim.runs.provenance.traits import traits_of
 from fedsim.runs.reference import prepare_training
 from fedsim.runs.results import Run
-from fedsim.runs.resuming import check_resumable
-from fedsim.runs.tracking import Tracker, TrackerObserver
-from fedsim.runs.traits import traits_of
-from fedsim.runs.unused import DEFAULT_COHORT, check_unused
+from fedsim.runs.storage.checkpoint import CheckpointSchedule
+from fedsim.runs.storage.directory import RunDirectory, check_free
+from fedsim.runs.storage.recompute import must_recompute, redirect
+from fedsim.runs.storage.recorder import Recorder
+from fedsim.runs.storage.resuming import check_resumable
 from fedsim.simulation import Stop
 from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.engine import Simulation
@@ -136,7 +136,7 @@ def simulate(
         choices: names of the parts for the manifest, such as ``{"strategy": "fedavg"}``; default: class names.
         observer: a function that is called with the simulation after each instant, which is all events of the same
             virtual time.
-        tracker: receives metrics during the run, such as :class:`~fedsim.runs.tracking.TensorBoard`.
+        tracker: receives metrics during the run, such as :class:`~fedsim.runs.monitoring.tracking.TensorBoard`.
         progress: whether to show a line with the progress; default: only in a notebook.
 
     Raises:
@@ -329,7 +329,7 @@ def run_recorded(
 def identity_of(
     sim: Simulation, config: Mapping[str, Any], choices: Mapping[str, str], initial: str | Path | None
 ) -> dict[str, Any]:
-    """Return the identity of a new run, see :func:`~fedsim.runs.identity.identify`.
+    """Return the identity of a new run, see :func:`~fedsim.runs.provenance.identity.identify`.
 
     With ``initial``, it includes the hash of the initial model.
     """

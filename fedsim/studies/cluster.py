@@ -24,9 +24,9 @@ from fedsim.core.errors import ConfigError, FedsimError, PoolLostError, error_te
 from fedsim.core.files import read_yaml, shown, yaml_text
 from fedsim.pool.connection import connect, endpoints, head_answers, import_ray, is_reachable
 from fedsim.runs import load, print_warning
-from fedsim.runs.identity import PROCESSOR, data_identity, identify, initial_identity
 from fedsim.runs.parts import named_code, objects_of
-from fedsim.runs.prepare import starting_model
+from fedsim.runs.preparation.prepare import starting_model
+from fedsim.runs.provenance.identity import PROCESSOR, data_identity, identify, initial_identity
 from fedsim.studies.launch import folders_of
 from fedsim.studies.outdated import changed_files
 from fedsim.studies.plan import PlannedRun

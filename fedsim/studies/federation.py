@@ -6,7 +6,7 @@ import copy
 
 from fedsim.configuration.assemble import Assembly
 from fedsim.problems import Problem
-from fedsim.runs.prepare import prepare
+from fedsim.runs.preparation.prepare import prepare
 from fedsim.simulation.program import ServerProgram
 
 

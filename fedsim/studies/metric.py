@@ -10,7 +10,7 @@ from fedsim.core.checks import check_accuracy, suggest
 from fedsim.core.errors import ConfigError
 from fedsim.report.choice import validation_column
 from fedsim.runs import main_metric
-from fedsim.runs.traits import has_known_solution
+from fedsim.runs.provenance.traits import has_known_solution
 from fedsim.strategy import Strategy
 from fedsim.studies.file import Study
 

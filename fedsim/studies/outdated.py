@@ -10,9 +10,9 @@ from typing import Any
 from fedsim.configuration.assemble import Assembly
 from fedsim.core.errors import FedsimError
 from fedsim.runs import Run, is_complete, load
-from fedsim.runs.directory import in_use
-from fedsim.runs.identity import identify, with_files_of
 from fedsim.runs.parts import objects_of
+from fedsim.runs.provenance.identity import identify, with_files_of
+from fedsim.runs.storage.directory import in_use
 from fedsim.studies.launch import folders_of
 from fedsim.studies.plan import PlannedRun
 

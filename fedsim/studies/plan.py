@@ -12,7 +12,7 @@ from fedsim.configuration.compose import Composer, choice_names, resolved
 from fedsim.core.errors import ConfigError
 from fedsim.plots.names import METHOD_NAMES
 from fedsim.runs import print_warning
-from fedsim.runs.progress import LiveProgress
+from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.strategy import Reference
 from fedsim.studies.file import LIMITS, Method, Study
 from fedsim.studies.metric import check_metric

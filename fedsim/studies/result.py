@@ -19,7 +19,7 @@ from fedsim.report.choice import Choice, choice_table
 from fedsim.report.page import as_cell
 from fedsim.report.result import file_names
 from fedsim.runs import Run
-from fedsim.runs.group_list import GROUP_LIST
+from fedsim.runs.grouping.group_list import GROUP_LIST
 from fedsim.runs.loading import MARKER
 from fedsim.studies.file import Study
 from fedsim.sweeps.index import check_folder

@@ -10,9 +10,9 @@ from typing import Any
 from fedsim.configuration.assemble import Assembly
 from fedsim.core.errors import ConfigError
 from fedsim.problems import Problem
-from fedsim.runs.identity import data_identity
-from fedsim.runs.memory import check_memory
-from fedsim.runs.prepare import prepare
+from fedsim.runs.preparation.memory import check_memory
+from fedsim.runs.preparation.prepare import prepare
+from fedsim.runs.provenance.identity import data_identity
 from fedsim.runs.reference import prepare_training
 from fedsim.runs.simulate import check_final_state, check_own_models
 from fedsim.simulation.program import ServerProgram
@@ -29,7 +29,7 @@ class MemberChecks:
     def __init__(self, runs_here: bool = False) -> None:
         self._runs_here = runs_here
         self._data: dict[str, dict[str, Any]] = {}
-        """Results of :func:`~fedsim.runs.identity.data_identity`, by :func:`data_key`."""
+        """Results of :func:`~fedsim.runs.provenance.identity.data_identity`, by :func:`data_key`."""
         self._latest: dict[tuple[str, int], Problem] = {}
         """The latest problem, by :func:`data_key` and seed. Others are not kept, because data may be large."""
         self._kinds: set[str] = set()

@@ -17,12 +17,12 @@ from fedsim.core.log import read_part
 from fedsim.core.outputs import is_output
 from fedsim.legacy.settings import todays_key
 from fedsim.runs import find_setting, is_complete, load, print_warning
-from fedsim.runs.directory import in_use
-from fedsim.runs.identity import (
-    config_sha256,
-)
 from fedsim.runs.loading import MARKER
 from fedsim.runs.parts import EXECUTION_KEYS
+from fedsim.runs.provenance.identity import (
+    config_sha256,
+)
+from fedsim.runs.storage.directory import in_use
 
 if TYPE_CHECKING:
     import pyarrow as pa

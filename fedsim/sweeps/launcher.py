@@ -58,8 +58,8 @@ from fedsim.core.process import cores, ending_signals, print_signal_help, releas
 from fedsim.core.process.signals import SIGNALS, WARNING_SIGNALS
 from fedsim.core.shell import override as shell_word
 from fedsim.runs import is_complete, load, print_warning
-from fedsim.runs.directory import InUseError
-from fedsim.runs.progress import LiveProgress, SweepProgress, completed_share, status_line
+from fedsim.runs.monitoring.progress import LiveProgress, SweepProgress, completed_share, status_line
+from fedsim.runs.storage.directory import InUseError
 from fedsim.sweeps.checks import MemberChecks
 from fedsim.sweeps.index import Index, check_folder
 from fedsim.sweeps.members import (

@@ -28,8 +28,11 @@ from fedsim.configuration.compose import choice_names, resolved
 from fedsim.core.errors import ConfigError
 from fedsim.problems import LabelledProblem
 from fedsim.runs import Run, check_format, is_complete, load, load_unfinished
-from fedsim.runs.directory import InUseError, check_free, in_use
-from fedsim.runs.identity import (
+from fedsim.runs.limits import has_final_state
+from fedsim.runs.loading import MARKER
+from fedsim.runs.parts import objects_of
+from fedsim.runs.preparation.prepare import starting_model
+from fedsim.runs.provenance.identity import (
     data_identity,
     differences,
     identify,
@@ -38,12 +41,9 @@ from fedsim.runs.identity import (
     setting_changes,
     with_files_of,
 )
-from fedsim.runs.limits import has_final_state
-from fedsim.runs.loading import MARKER
-from fedsim.runs.parts import objects_of
-from fedsim.runs.prepare import starting_model
-from fedsim.runs.recompute import announce, predecessor
-from fedsim.runs.resuming import only_limits
+from fedsim.runs.storage.directory import InUseError, check_free, in_use
+from fedsim.runs.storage.recompute import announce, predecessor
+from fedsim.runs.storage.resuming import only_limits
 from fedsim.sweeps.naming import MemberKey, has_default_name, method_prefix, prefixed
 from fedsim.sweeps.readings import Readings
 
@@ -62,7 +62,7 @@ def check_member(config: DictConfig, data_cache: dict[str, dict[str, Any]]) -> A
 
     Args:
         config: the configuration of the member, including the section ``hydra``.
-        data_cache: results of :func:`~fedsim.runs.identity.data_identity` by :func:`data_key`. Data that are in this
+        data_cache: results of :func:`data_identity` by :func:`data_key`. Data that are in this
             cache are not loaded again. This function adds the member's data.
 
     Raises:

@@ -12,14 +12,14 @@ from omegaconf import DictConfig, OmegaConf
 from fedsim.configuration.choices import GROUPS
 from fedsim.core.errors import FedsimError
 from fedsim.runs import load
-from fedsim.runs.added_settings import Completer
-from fedsim.runs.identity import (
+from fedsim.runs.loading import MARKER
+from fedsim.runs.provenance.added_settings import Completer
+from fedsim.runs.provenance.identity import (
     config_sha256,
     data_path,
     implied_by,
 )
-from fedsim.runs.loading import MARKER
-from fedsim.runs.recompute import must_recompute, successor
+from fedsim.runs.storage.recompute import must_recompute, successor
 
 LONGEST_NAME = 150
 """The longest name of a member's folder (characters)."""

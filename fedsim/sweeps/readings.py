@@ -19,7 +19,7 @@ from fedsim.data.encoding import EARLIER
 from fedsim.problems import LabelledProblem
 from fedsim.runs import load
 from fedsim.runs.loading import MARKER
-from fedsim.runs.saved_encoding import ENCODING_FILE
+from fedsim.runs.trained.saved_encoding import ENCODING_FILE
 
 
 @dataclass

@@ -15,8 +15,8 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import GROUPS
 from fedsim.configuration.compose import Composer, choice_names, resolved
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.runs.progress import LiveProgress
-from fedsim.runs.unused import UnusedSettingError
+from fedsim.runs.monitoring.progress import LiveProgress
+from fedsim.runs.preparation.unused import UnusedSettingError
 
 Member = Sequence[str]
 """The overrides of one run."""

@@ -238,7 +238,7 @@ def test_overwrite_deletes_nothing_but_a_run(folder: Path, capsys: pytest.Captur
 
 def test_two_runs_cannot_write_to_one_directory(folder: Path) -> None:
     from fedsim.core.errors import ConfigError
-    from fedsim.runs.directory import RunDirectory
+    from fedsim.runs.storage.directory import RunDirectory
 
     first = RunDirectory.create("same")
     with pytest.raises(ConfigError, match="is being written by another run"):
@@ -251,7 +251,7 @@ def test_two_runs_cannot_write_to_one_directory(folder: Path) -> None:
 def test_a_run_that_began_a_moment_ago_is_not_replaced(
     folder: Path, monkeypatch: pytest.MonkeyPatch, overwrite: bool
 ) -> None:
-    from fedsim.runs import directory as record
+    from fedsim.runs.storage import directory as record
 
     if overwrite:
         record.RunDirectory.create("same").close()

@@ -19,7 +19,7 @@ from fedsim.configuration.choices import choices
 from fedsim.configuration.compose import compose_run, quoted, read_words
 from fedsim.configuration.constructors import convert
 from fedsim.core.errors import ConfigError
-from fedsim.runs.identity import config_sha256
+from fedsim.runs.provenance.identity import config_sha256
 
 
 @pytest.fixture(autouse=True)

@@ -15,7 +15,7 @@ from fedsim import LocalSGD
 from fedsim.configuration.choices import choices
 from fedsim.configuration.compose import Composer, resolved
 from fedsim.configuration.own_defaults import own_default_overrides
-from fedsim.runs.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
+from fedsim.runs.preparation.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
 from fedsim.strategies.async_fedavg import AsyncFedAvg
 from fedsim.strategies.dadao import DADAO
 from fedsim.strategies.fedamd import FedAMD

@@ -25,7 +25,7 @@ from fedsim.configuration.choices import preset
 from fedsim.configuration.compose import compose_run
 from fedsim.configuration.constructors import not_accepted
 from fedsim.core.randomness import Randomness
-from fedsim.runs.groups import as_groups
+from fedsim.runs.grouping.groups import as_groups
 from fedsim.strategies.afa import AfaCd, AfaCs
 from fedsim.strategies.async_fedavg import AsyncFedAvg
 from fedsim.strategies.dylu import DyLU

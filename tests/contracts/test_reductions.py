@@ -40,7 +40,7 @@ from fedsim.devices.network import LognormalNetwork
 from fedsim.optimizers import ExponentialDecay
 from fedsim.pool import InlinePool
 from fedsim.problems.models import Mlp
-from fedsim.runs.recorder import Recorder
+from fedsim.runs.storage.recorder import Recorder
 from fedsim.simulation.engine import Simulation
 from fedsim.strategies.fedasync import FedAsync
 from fedsim.strategies.fedat import FedAT

@@ -18,7 +18,7 @@ from fedsim.core.event_queue import LONGEST, NS
 from fedsim.core.randomness import Randomness
 from fedsim.devices import availability, compute, network
 from fedsim.devices.availability import Charging, Diurnal, LabelCorrelated
-from fedsim.runs.checkpoint import CheckpointFolder
+from fedsim.runs.storage.checkpoint import CheckpointFolder
 
 MBIT = 125_000
 STANDARD = NormalDist()

@@ -156,7 +156,7 @@ def test_a_resumed_run_keeps_its_count(tmp_path, monkeypatch):
         return run(classification(models.Logistic()), DeviceCompute(), fedsim.LocalSGD(steps=1), rounds=rounds, **more)
 
     first = start(1).summary["time"]
-    monkeypatch.setattr("fedsim.runs.devices.count_flops", None)
+    monkeypatch.setattr("fedsim.runs.preparation.devices.count_flops", None)
     assert start(2, resume=True).summary["time"] == pytest.approx(2 * first)
     assert json.loads((tmp_path / "run" / "manifest.json").read_text())["flops"]["training"] == 31_360
 

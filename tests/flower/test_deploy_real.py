@@ -33,7 +33,7 @@ from fedsim.flower.commands import Command
 from fedsim.flower.local import LocalDeployment, Process, free_ports
 from fedsim.flower.messages import DeploymentConfig
 from fedsim.flower.restarts import read_start
-from fedsim.runs.directory import in_use
+from fedsim.runs.storage.directory import in_use
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("deploy")]
 

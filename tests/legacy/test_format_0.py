@@ -14,8 +14,8 @@ from support.first_release import COMMANDS, PROGRAMS, RELEASE, SWEEP, last_numbe
 import fedsim
 from fedsim.cli.main import main
 from fedsim.runs import load_all
-from fedsim.runs.groups import as_groups
-from fedsim.runs.identity import config_sha256
+from fedsim.runs.grouping.groups import as_groups
+from fedsim.runs.provenance.identity import config_sha256
 
 pytestmark = pytest.mark.filterwarnings("ignore::fedsim.legacy.table.FedsimDeprecationWarning")
 

@@ -27,7 +27,7 @@ from fedsim.devices.network import ConstantNetwork
 from fedsim.plots import clients as timeline
 from fedsim.plots.style import line_style
 from fedsim.runs import Run, load, load_all
-from fedsim.runs.groups import as_groups
+from fedsim.runs.grouping.groups import as_groups
 from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff

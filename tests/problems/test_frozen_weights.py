@@ -11,7 +11,7 @@ from torch import nn
 import fedsim
 from fedsim.core.randomness import Randomness
 from fedsim.data import Iid
-from fedsim.runs.model_files import _file_parts
+from fedsim.runs.trained.model_files import _file_parts
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.lora import LoRA
 
@@ -40,7 +40,7 @@ def test_the_problem_shares_frozen_weights_and_hands_out_copies():
 
 @pytest.mark.parametrize("copied_bytes", [0, 10**6])
 def test_a_result_keeps_its_frozen_weights_if_the_module_or_the_file_changes(copied_bytes, tmp_path, monkeypatch):
-    monkeypatch.setattr("fedsim.runs.model_files.COPIED_BYTES", copied_bytes)
+    monkeypatch.setattr("fedsim.runs.trained.model_files.COPIED_BYTES", copied_bytes)
     model = with_body()
     result = run(model, out=tmp_path / "run")
     model[0].weight.zero_()

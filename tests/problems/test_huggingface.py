@@ -132,7 +132,7 @@ def test_the_written_folder_has_the_trained_model(kind, settings, trained):
                 losses.append((loaded(input_ids=ids, labels=labels).loss, ids.shape[1] - 1 if kind == "gpt2" else 1))
     mean = sum(float(loss) * count for loss, count in losses) / sum(count for _, count in losses)
     assert run.metrics.loss.iloc[-1] == pytest.approx(mean, rel=1e-5)
-    fedsim.runs.directory.check_free(Path("run"), overwrite=True)  # all files count as the run's
+    fedsim.runs.storage.directory.check_free(Path("run"), overwrite=True)  # all files count as the run's
 
 
 @pytest.mark.parametrize(("kind", "settings"), [("bert", "model.lora=2"), ("gpt2", "strategy=fedit"), ("resnet", "")])

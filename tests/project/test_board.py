@@ -17,7 +17,7 @@ from support import ROOT
 import fedsim
 from fedsim.configuration.assemble import Assembly
 from fedsim.core.errors import ConfigError
-from fedsim.runs.groups import Interval
+from fedsim.runs.grouping.groups import Interval
 from fedsim.studies.file import read_study
 from fedsim.studies.plan import Plan
 

@@ -13,7 +13,7 @@ from support.written_runs import write_run
 
 import fedsim
 from fedsim.report import make_report
-from fedsim.runs.corrections import correction_warnings
+from fedsim.runs.grouping.corrections import correction_warnings
 from fedsim.strategies.fedasync import FedAsync
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff

@@ -24,7 +24,7 @@ from fedsim.plots.curves import curve, step_function
 from fedsim.report import heading, text_tables
 from fedsim.report.comparison import Target, choose_target, compare, first_reaching, summarise, unequal_conditions
 from fedsim.runs import Run, load_all, main_metric
-from fedsim.runs.groups import common_folder, over_seeds
+from fedsim.runs.grouping.groups import common_folder, over_seeds
 from fedsim.strategies.fedavg import FedAvg
 
 

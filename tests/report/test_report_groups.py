@@ -17,7 +17,7 @@ from fedsim.data import Dataset
 from fedsim.report import make_report
 from fedsim.report.comparison import find_baselines
 from fedsim.runs import Run
-from fedsim.runs.groups import as_groups, distinctions, group, relabelled
+from fedsim.runs.grouping.groups import as_groups, distinctions, group, relabelled
 from fedsim.strategies.fedavg import FedAvg
 
 X = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))

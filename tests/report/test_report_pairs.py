@@ -22,7 +22,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.report import parse_levels
 from fedsim.report.comparison import choose_target, difference, find_baselines
 from fedsim.runs import load_all, readable
-from fedsim.runs.groups import configuration_differences, group
+from fedsim.runs.grouping.groups import configuration_differences, group
 
 FINAL = {"fedavg": [0.70, 0.72, 0.69, 0.75], "fedbuff": [0.74, 0.73, 0.75, 0.91]}
 STRATEGY = {"fedavg": FEDAVG, "fedbuff": FEDBUFF}

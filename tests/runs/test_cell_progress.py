@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 import fedsim
-from fedsim.runs.progress import SweepProgress
+from fedsim.runs.monitoring.progress import SweepProgress
 from fedsim.strategies.fedavg import FedAvg
 
 

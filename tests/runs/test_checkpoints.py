@@ -21,8 +21,8 @@ import pytest
 import torch
 
 import fedsim
-from fedsim.runs.checkpoint import CheckpointFolder
-from fedsim.runs.serialization import KIND, CheckpointError
+from fedsim.runs.storage.checkpoint import CheckpointFolder
+from fedsim.runs.storage.serialization import KIND, CheckpointError
 from fedsim.strategies.fedbuff import FedBuff
 
 
@@ -278,5 +278,5 @@ def test_each_checkpoint_writes_the_new_rows(tmp_path: Path) -> None:
 def test_a_run_that_cannot_be_saved_writes_its_rows_by_age_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fedsim.runs.recorder.Recorder.FLUSH_SECONDS", 1e9)
+    monkeypatch.setattr("fedsim.runs.storage.recorder.Recorder.FLUSH_SECONDS", 1e9)
     assert parts_written(tmp_path, open) == 0

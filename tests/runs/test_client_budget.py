@@ -24,9 +24,9 @@ from fedsim.core import budget, files
 from fedsim.core.process import resources
 from fedsim.data.partitions import Iid
 from fedsim.optimizers import AdamW
-from fedsim.runs import memory
-from fedsim.runs.checkpoint import CheckpointFolder
-from fedsim.runs.serialization import KIND, CheckpointError
+from fedsim.runs.preparation import memory
+from fedsim.runs.storage.checkpoint import CheckpointFolder
+from fedsim.runs.storage.serialization import KIND, CheckpointError
 from fedsim.simulation import large_models
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff

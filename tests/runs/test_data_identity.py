@@ -23,7 +23,7 @@ from fedsim.data.images import Mnist
 from fedsim.devices.traces import write_trace
 from fedsim.problems.models import Logistic
 from fedsim.runs import load_all
-from fedsim.runs.groups import group
+from fedsim.runs.grouping.groups import group
 from fedsim.strategies.fedavg import FedAvg
 
 X = np.random.default_rng(0).normal(size=(60, 4)).astype(np.float32)

@@ -12,7 +12,7 @@ import torch
 
 import fedsim
 from fedsim.core import randomness
-from fedsim.runs import memory
+from fedsim.runs.preparation import memory
 from fedsim.strategies import fzoos
 from fedsim.strategies.dadao import DADAO
 from fedsim.strategies.dfedavg import DFedAvg

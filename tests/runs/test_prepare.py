@@ -8,7 +8,7 @@ import pytest
 
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
-from fedsim.runs.prepare import connect
+from fedsim.runs.preparation.prepare import connect
 
 
 @pytest.mark.parametrize(("nodes_have_data", "cohort"), [(False, 3), (True, 5)])

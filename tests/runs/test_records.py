@@ -21,7 +21,7 @@ from fedsim.data import Dataset
 from fedsim.devices import Faults, availability, compute, network
 from fedsim.pool import InlinePool
 from fedsim.problems.models import Mlp
-from fedsim.runs.checkpoint import CheckpointSchedule
+from fedsim.runs.storage.checkpoint import CheckpointSchedule
 from fedsim.strategies.fedasync import FedAsync
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
@@ -103,7 +103,7 @@ def test_a_loaded_run_equals_the_returned_one(recorded):
 
 
 def test_a_table_written_in_many_parts_reads_the_same(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedsim.runs.recorder.Recorder.FLUSH_SECONDS", 0.0)
+    monkeypatch.setattr("fedsim.runs.storage.recorder.Recorder.FLUSH_SECONDS", 0.0)
     run = run_to(tmp_path / "run")
     assert len(list((tmp_path / "run" / "events.parquet").iterdir())) > 10
     for table in ("metrics", "events"):
@@ -111,7 +111,7 @@ def test_a_table_written_in_many_parts_reads_the_same(tmp_path, monkeypatch):
 
 
 def test_rows_are_written_during_a_run_that_cannot_be_resumed(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedsim.runs.recorder.Recorder.FLUSH_SECONDS", 0.0)
+    monkeypatch.setattr("fedsim.runs.storage.recorder.Recorder.FLUSH_SECONDS", 0.0)
     strategy, parts = FedAvg(), []
     strategy.note = iter([])  # no checkpoint can contain it
     fedsim.simulate(
@@ -236,7 +236,7 @@ class Opening(FedAvg):
 
 
 def test_a_view_may_come_later(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedsim.runs.recorder.Recorder.FLUSH_SECONDS", 0.0)
+    monkeypatch.setattr("fedsim.runs.storage.recorder.Recorder.FLUSH_SECONDS", 0.0)
     run = fedsim.simulate(Opening(), fedsim.Quadratic(), stop=fedsim.Stop(rounds=4), out=tmp_path / "run")
     assert list(run.metrics)[-4:] == ["loss", "distance", "half_loss", "half_distance"]
     assert run.metrics.half_loss.isna().tolist() == [True, True, False, False, False]

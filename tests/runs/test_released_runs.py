@@ -16,9 +16,9 @@ from support.stored_runs import COMMANDS, PROGRAMS, SWEEP, default_settings, sim
 import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.stored import completed
-from fedsim.runs.added_settings import changed_settings
-from fedsim.runs.groups import as_groups
-from fedsim.runs.identity import PROCESSOR, config_sha256, implied_by
+from fedsim.runs.grouping.groups import as_groups
+from fedsim.runs.provenance.added_settings import changed_settings
+from fedsim.runs.provenance.identity import PROCESSOR, config_sha256, implied_by
 
 RELEASES = sorted(path.parent for path in Path(__file__).parents[1].glob("releases/*/settings.json"))
 NAMES = [*COMMANDS, *PROGRAMS]

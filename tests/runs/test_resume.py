@@ -25,7 +25,7 @@ from fedsim.core.process.signals import SIGNALS
 from fedsim.devices import Faults
 from fedsim.devices.compute import LognormalCompute
 from fedsim.devices.network import ConstantNetwork
-from fedsim.runs.identity import config_sha256
+from fedsim.runs.provenance.identity import config_sha256
 
 TABLES = ("metrics", "events", "clients", "links")
 
@@ -302,7 +302,7 @@ def test_another_configuration_is_rejected(tmp_path: Path) -> None:
 
 def test_a_directory_in_use_is_rejected(tmp_path: Path) -> None:
     stopped_run(tmp_path / "run")
-    from fedsim.runs.directory import RunDirectory
+    from fedsim.runs.storage.directory import RunDirectory
 
     held = RunDirectory.reopen(tmp_path / "run")
     with pytest.raises(fedsim.ConfigError, match="is being written by another run"):

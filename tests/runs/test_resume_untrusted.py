@@ -18,9 +18,9 @@ import torch
 import fedsim
 from fedsim.cli.main import main
 from fedsim.core.files import read_yaml, yaml_text
-from fedsim.runs.checkpoint import CheckpointFolder
-from fedsim.runs.identity import config_sha256
-from fedsim.runs.serialization import CheckpointError
+from fedsim.runs.provenance.identity import config_sha256
+from fedsim.runs.storage.checkpoint import CheckpointFolder
+from fedsim.runs.storage.serialization import CheckpointError
 
 STOPPED = """
 import os, signal

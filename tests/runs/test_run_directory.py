@@ -19,7 +19,7 @@ import fedsim
 from fedsim.cli.main import main
 from fedsim.core import files
 from fedsim.core.errors import warn_once
-from fedsim.runs import directory as record
+from fedsim.runs.storage import directory as record
 from fedsim.strategies.fedbuff import FedBuff
 
 
@@ -84,7 +84,7 @@ def test_a_full_disk_at_the_start_leaves_no_files_and_keeps_the_old_run(tmp_path
 def test_a_run_is_saved_completely_when_the_disk_becomes_full(
     tmp_path: Path, disk: Disk, at: int | None, flush_seconds: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fedsim.runs.recorder.Recorder.FLUSH_SECONDS", flush_seconds)
+    monkeypatch.setattr("fedsim.runs.storage.recorder.Recorder.FLUSH_SECONDS", flush_seconds)
     instants: list[list[float]] = [[], [], []]
     whole = simulate(tmp_path / "whole", observer=lambda sim: instants[0].append(sim.now))
 

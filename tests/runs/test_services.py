@@ -12,7 +12,7 @@ from support.trackers import killed_and_resumed
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.runs import services
+from fedsim.runs.monitoring import services
 
 QUICK = ["run", "problem=quadratic", "clients=4", "cohort=2", "rounds=2", "checkpoint.keep_final=true", "out=mine"]
 

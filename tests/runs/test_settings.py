@@ -13,7 +13,7 @@ import fedsim
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.report import make_report
-from fedsim.runs.groups import group
+from fedsim.runs.grouping.groups import group
 from fedsim.runs.settings import flat_settings
 from fedsim.strategies.centralized import Centralized
 from fedsim.strategies.fedavg import FedAvg

@@ -13,7 +13,7 @@ from support.trackers import killed_and_resumed
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.runs import tracking as tensorboard
+from fedsim.runs.monitoring import tracking as tensorboard
 from fedsim.strategies.fedbuff import FedBuff
 
 QUICK = ["problem=quadratic", "clients=8", "cohort=2", "rounds=4", "strategy=fedbuff"]

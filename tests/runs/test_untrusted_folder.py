@@ -17,7 +17,7 @@ import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.choices import CONFIG_FOLDER, EXECUTION, GROUPS, LATER_CHOICES
 from fedsim.core.files import read_yaml, yaml_text
-from fedsim.runs.identity import config_sha256
+from fedsim.runs.provenance.identity import config_sha256
 
 STORED = Path(__file__).parents[1] / "releases/0.1.0"
 MODULE = "open('ran', 'a').close()\nimport fedsim\nclass Thing(fedsim.Tracker): pass\n"

@@ -22,11 +22,11 @@ import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
+from fedsim.legacy import migrations
 from fedsim.legacy.names import stored_name
-from fedsim.runs import migrations
-from fedsim.runs.checkpoint import CheckpointFolder
-from fedsim.runs.groups import as_groups
-from fedsim.runs.serialization import CheckpointError
+from fedsim.runs.grouping.groups import as_groups
+from fedsim.runs.storage.checkpoint import CheckpointFolder
+from fedsim.runs.storage.serialization import CheckpointError
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.scaffold import Scaffold
 from fedsim.sweeps.members import Action, next_action

@@ -16,8 +16,8 @@ from fedsim.devices.availability import Markov
 from fedsim.devices.compute import ConstantCompute
 from fedsim.devices.network import ConstantNetwork, NoNetwork
 from fedsim.report import make_report
-from fedsim.runs.checkpoint import CheckpointSchedule
-from fedsim.runs.identity import config_sha256
+from fedsim.runs.provenance.identity import config_sha256
+from fedsim.runs.storage.checkpoint import CheckpointSchedule
 from fedsim.simulation.selection import PowerOfChoice
 from fedsim.strategies.dpsgd import DPSGD
 from fedsim.strategies.fedavg import FedAvg

@@ -20,7 +20,7 @@ import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.runs import is_complete
-from fedsim.runs.groups import as_groups
+from fedsim.runs.grouping.groups import as_groups
 from fedsim.studies.file import read_study
 from fedsim.studies.launch import Launch, folders_of
 from fedsim.studies.plan import Plan, PlannedRun

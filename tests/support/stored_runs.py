@@ -39,8 +39,8 @@ from fedsim.devices import Faults
 from fedsim.devices.availability import Markov
 from fedsim.optimizers import AdamW
 from fedsim.problems.models import Mlp
-from fedsim.runs.identity import _as_yaml
-from fedsim.runs.tracking import LiveProgress
+from fedsim.runs.monitoring.tracking import LiveProgress
+from fedsim.runs.provenance.identity import _as_yaml
 from fedsim.simulation.selection import Oort
 from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.strategies.fedavg import FedAvg

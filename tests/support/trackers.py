@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 import fedsim
-from fedsim.runs.tracking import TrackerObserver
+from fedsim.runs.monitoring.tracking import TrackerObserver
 from fedsim.strategies.fedavg import FedAvg
 
 

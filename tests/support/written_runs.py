@@ -9,7 +9,7 @@ from typing import Any
 import pandas as pd
 
 from fedsim.runs import Run, load_all, readable
-from fedsim.runs.groups import group
+from fedsim.runs.grouping.groups import group
 
 FEDAVG = {"_target_": "fedsim.strategies.fedavg.FedAvg"}
 FEDBUFF = {"_target_": "fedsim.strategies.fedbuff.FedBuff", "buffer_size": 3}

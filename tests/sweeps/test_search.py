@@ -14,7 +14,7 @@ import yaml
 from fedsim.cli.main import main
 from fedsim.configuration.compose import parse, swept_values
 from fedsim.runs import Run, load_all
-from fedsim.runs.progress import SweepProgress
+from fedsim.runs.monitoring.progress import SweepProgress
 from fedsim.sweeps.members import Objective
 
 pytest.importorskip("optuna", reason="optuna is missing; `make setup` installs it")

@@ -20,8 +20,8 @@ from fedsim.configuration import compose as config
 from fedsim.configuration.choices import GROUPS, choices
 from fedsim.configuration.compose import Composer, choice_names, compose_command, compose_run, expand, resolved
 from fedsim.core.errors import ConfigError
-from fedsim.runs.groups import as_groups
-from fedsim.runs.progress import LiveProgress
+from fedsim.runs.grouping.groups import as_groups
+from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.sweeps.launcher import ProcessLauncher
 
 MINE = "# Mine\n_target_: fedsim.strategies.fedavg.FedAvg\n"

@@ -16,7 +16,7 @@ from rich.console import Console
 
 from fedsim.cli.main import main
 from fedsim.configuration.compose import compose_run
-from fedsim.runs.progress import SweepProgress, shorten, time_left
+from fedsim.runs.monitoring.progress import SweepProgress, shorten, time_left
 from fedsim.sweeps.index import Index
 
 QUICK = ["problem=quadratic", "clients=8", "cohort=2", "rounds=2"]

@@ -25,9 +25,9 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.core.errors import ConfigError
 from fedsim.core.process.signals import SIGNALS
-from fedsim.runs.directory import RunDirectory
 from fedsim.runs.loading import MARKER
-from fedsim.runs.progress import SweepProgress
+from fedsim.runs.monitoring.progress import SweepProgress
+from fedsim.runs.storage.directory import RunDirectory
 from fedsim.sweeps import members
 from fedsim.sweeps.index import Index
 from fedsim.sweeps.launcher import ProcessLauncher, Running, process_context

@@ -26,7 +26,7 @@ from fedsim.data.partitions import Iid
 from fedsim.pool import InlinePool
 from fedsim.problems.layers import Chain, ChainLayer
 from fedsim.problems.models import Logistic, Mlp
-from fedsim.runs.identity import differences
+from fedsim.runs.provenance.identity import differences
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.training import TaskInput, batches

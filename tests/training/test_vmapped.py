@@ -21,7 +21,7 @@ from fedsim.pool.ray import RayPool
 from fedsim.problems.classification import Classification
 from fedsim.problems.convex import Quadratic
 from fedsim.problems.models import CharLstm, LeNet, Mlp, Transformer
-from fedsim.runs.identity import differences, identify
+from fedsim.runs.provenance.identity import differences, identify
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.training import TaskInput, Trainer
 from fedsim.training.backend import trainer_for

@@ -33,8 +33,8 @@ from fedsim.flower.measured_devices import ConnectedClients, MeasuredSpeeds, Unk
 from fedsim.pool import Pool
 from fedsim.pool.base import no_result
 from fedsim.problems import Problem
-from fedsim.runs.prepare import Setup, connect
-from fedsim.runs.serialization import CheckpointError
+from fedsim.runs.preparation.prepare import Setup, connect
+from fedsim.runs.storage.serialization import CheckpointError
 from fedsim.simulation import Stop
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.picking import Candidates

@@ -28,14 +28,14 @@ from fedsim.flower.dropin.rounds import EvaluateFunction
 from fedsim.flower.dropin.settings import DropInSettings
 from fedsim.flower.simulated.grid import VirtualGrid
 from fedsim.runs import Run
-from fedsim.runs.checkpoint import CheckpointSchedule
-from fedsim.runs.directory import check_free
-from fedsim.runs.identity import config_of
-from fedsim.runs.prepare import complete
-from fedsim.runs.recorder import Recorder
+from fedsim.runs.monitoring.tracking import Tracker
+from fedsim.runs.preparation.prepare import complete
+from fedsim.runs.preparation.unused import DEFAULT_COHORT, check_unused
+from fedsim.runs.provenance.identity import config_of
 from fedsim.runs.simulate import identity_of, open_directory, run_recorded
-from fedsim.runs.tracking import Tracker
-from fedsim.runs.unused import DEFAULT_COHORT, check_unused
+from fedsim.runs.storage.checkpoint import CheckpointSchedule
+from fedsim.runs.storage.directory import check_free
+from fedsim.runs.storage.recorder import Recorder
 from fedsim.strategy import Strategy
 
 logger = logging.getLogger("flwr")  # the user of a Flower app reads this log

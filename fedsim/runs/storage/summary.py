@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.core.log import METRIC_COLUMNS
-from fedsim.runs.privacy import privacy_summary
+from fedsim.runs.preparation.privacy import privacy_summary
 from fedsim.simulation.engine import Simulation
 
 if TYPE_CHECKING:

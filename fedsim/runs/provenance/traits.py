@@ -11,11 +11,11 @@ from typing import Any, TypeGuard
 
 from fedsim.data.dataset import Dataset
 from fedsim.problems import Problem, convex
-from fedsim.runs.added_settings import argument_defaults
-from fedsim.runs.identity import config_of
-from fedsim.runs.initial_privacy import as_identity
 from fedsim.runs.parts import PARTS, find
-from fedsim.runs.python_models import LAYERS, has_own_module
+from fedsim.runs.provenance.added_settings import argument_defaults
+from fedsim.runs.provenance.identity import config_of
+from fedsim.runs.provenance.initial_privacy import as_identity
+from fedsim.runs.provenance.python_models import LAYERS, has_own_module
 from fedsim.runs.settings import ATTRIBUTES, flat_settings, is_from_python, settings_view
 from fedsim.simulation.engine import Simulation
 from fedsim.strategy import Reference

@@ -11,8 +11,8 @@ from fedsim.communication.privacy import Accountant, GaussianNoise, PrivateMean,
 from fedsim.core.errors import ConfigError
 from fedsim.devices.availability import Always
 from fedsim.runs.guarantee import NEIGHBOURS, Guarantee
-from fedsim.runs.initial_privacy import CHOICE, INITIAL_MODEL, OTHER_NEIGHBOURS, RELEASES, inherited_by
-from fedsim.runs.noise_level import choose_noise, warn_of_spare_noise
+from fedsim.runs.preparation.noise_level import choose_noise, warn_of_spare_noise
+from fedsim.runs.provenance.initial_privacy import CHOICE, INITIAL_MODEL, OTHER_NEIGHBOURS, RELEASES, inherited_by
 from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.state import logger

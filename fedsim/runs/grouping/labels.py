@@ -9,7 +9,7 @@ from typing import Any
 
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError, one_line
-from fedsim.runs.compared_settings import DATA_HASH, UNSET, ComparedSettings, settings_of, short_name
+from fedsim.runs.grouping.compared_settings import DATA_HASH, UNSET, ComparedSettings, settings_of, short_name
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Run
 from fedsim.runs.settings import is_from_python

@@ -4,8 +4,8 @@ Manifests, identities and checkpoints have the number of their format. Formats 0
 have no number.
 
 Most changes need no entry here. A setting that a stored run lacks has the default of its constructor
-(:mod:`~fedsim.runs.added_settings`), an attribute that a checkpoint lacks has the value of a new run
-(:mod:`~fedsim.runs.added_state`), and a class that has moved keeps its name (:mod:`~fedsim.legacy.names`).
+(:mod:`~fedsim.runs.provenance.added_settings`), an attribute that a checkpoint lacks has the value of a new run
+(:mod:`~fedsim.runs.storage.added_state`), and a class that has moved keeps its name (:mod:`~fedsim.legacy.names`).
 """
 
 from __future__ import annotations

@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from fedsim.core.errors import FedsimError
+from fedsim.runs.grouping.origins import named_groups
 from fedsim.runs.guarantee import guarantee_of
-from fedsim.runs.origins import named_groups
 from fedsim.runs.parts import EXECUTION_KEYS, sections
 from fedsim.runs.results import Run
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from fedsim.runs.compared_settings import DATA_HASH, settings_of
+from fedsim.runs.grouping.compared_settings import DATA_HASH, settings_of
 from fedsim.runs.results import Run
 
 MAXIMUM_NAMED = 3

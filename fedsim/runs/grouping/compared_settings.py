@@ -9,11 +9,12 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from fedsim.core.checks import parse_scalar
+from fedsim.legacy.migrations import UNHASHED_DEFAULTS
 from fedsim.legacy.stored import with_file_hashes
-from fedsim.runs.added_settings import Completer
-from fedsim.runs.migrations import UNHASHED_DEFAULTS
+from fedsim.runs.grouping.twins import adopt_twins
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, owned_by, sections
-from fedsim.runs.python_models import WEIGHTS, model_settings
+from fedsim.runs.provenance.added_settings import Completer
+from fedsim.runs.provenance.python_models import WEIGHTS, model_settings
 from fedsim.runs.results import Run, preset_values
 from fedsim.runs.settings import (
     command_line_key,
@@ -23,7 +24,6 @@ from fedsim.runs.settings import (
     recorded_attributes,
     settings_view,
 )
-from fedsim.runs.twins import adopt_twins
 
 UNSET = "unset"
 """Text for a setting that a run does not have."""

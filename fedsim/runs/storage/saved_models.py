@@ -11,8 +11,8 @@ from typing import Any
 from torch import Tensor
 
 from fedsim.core.budget import tensor_of
-from fedsim.runs.directory import BEST
-from fedsim.runs.model_files import COPIED_BYTES, final_tensors, write_model, write_pretrained
+from fedsim.runs.storage.directory import BEST
+from fedsim.runs.trained.model_files import COPIED_BYTES, final_tensors, write_model, write_pretrained
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.evaluation import personal_models
 

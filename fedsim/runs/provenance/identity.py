@@ -28,13 +28,13 @@ from fedsim.core import __version__
 from fedsim.core.introspection import is_user_code, modules_of, signature
 from fedsim.core.process import arithmetic
 from fedsim.data.dataset import Dataset
+from fedsim.legacy.migrations import FORMAT, UNHASHED_DEFAULTS, UNHASHED_SETTINGS
 from fedsim.legacy.names import stored_name
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.frozen import FROZEN_HASH, frozen_sha256, huggingface_packages
-from fedsim.runs.added_settings import changed_settings, implied_settings
-from fedsim.runs.imported_files import imported_files
-from fedsim.runs.migrations import FORMAT, UNHASHED_DEFAULTS, UNHASHED_SETTINGS
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, find, named_code, objects_of, with_nested
+from fedsim.runs.provenance.added_settings import changed_settings, implied_settings
+from fedsim.runs.provenance.imported_files import imported_files
 from fedsim.runs.results import Run
 from fedsim.runs.settings import find_setting, settings_view
 from fedsim.simulation.engine import Simulation
@@ -209,7 +209,7 @@ def config_sha256(config: Mapping[str, Any]) -> str:
 
 
 def implied_by(config: Mapping[str, Any], objects: Iterable[Any] = ()) -> dict[str, Any]:
-    """Return :func:`~fedsim.runs.added_settings.implied_settings`, with defaults as :func:`config_of` writes them."""
+    """Return :func:`implied_settings`, with defaults as :func:`config_of` writes them."""
     return implied_settings(config, _as_yaml, objects)
 
 

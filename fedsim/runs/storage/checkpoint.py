@@ -4,7 +4,7 @@
 
 Files from untrusted sources are safe to load, because loading never runs code from a file. A file consists of the
 SHA-256 of its content, and of the content in the format of :func:`torch.save`. The content is ``{"format": 2, "state":
-packed state}``, see :mod:`fedsim.runs.serialization`; in format 1 it is the packed state itself.
+packed state}``, see :mod:`fedsim.runs.storage.serialization`; in format 1 it is the packed state itself.
 
 With a memory budget, the state of clients is in further files of the same folder (:mod:`fedsim.core.budget`). They are
 on the disk before the checkpoint that names them, and are deleted after the last such checkpoint.
@@ -30,9 +30,9 @@ from fedsim.core.checks import check_bool, check_optional_int, check_optional_nu
 from fedsim.core.errors import SimulationError, error_text
 from fedsim.core.files import open_plain, sync, write
 from fedsim.core.introspection import modules_of
+from fedsim.legacy.migrations import FORMAT, FormatError, format_of
 from fedsim.legacy.names import find_stored, is_fedsim, stored_module
-from fedsim.runs.migrations import FORMAT, FormatError, format_of
-from fedsim.runs.serialization import KIND, CheckpointError, Packer, Restorer
+from fedsim.runs.storage.serialization import KIND, CheckpointError, Packer, Restorer
 
 logger = logging.getLogger("fedsim")
 

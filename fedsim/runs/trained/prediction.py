@@ -22,12 +22,19 @@ from fedsim.problems.interface import ModelInterface
 from fedsim.problems.labelled import client_number
 from fedsim.problems.modules import evaluation_mode
 from fedsim.problems.trial_batch import floating_dtype
-from fedsim.runs.model_files import read_model_file
-from fedsim.runs.new_inputs import read_inputs
-from fedsim.runs.predicted_table import predicted_table
-from fedsim.runs.saved_encoding import Saved, read_saved
-from fedsim.runs.stored_parts import section_of
-from fedsim.runs.trained_model import Remembered, build_module, is_parity, load_weights, model_of, saved_from_data
+from fedsim.runs.trained.model_files import read_model_file
+from fedsim.runs.trained.new_inputs import read_inputs
+from fedsim.runs.trained.predicted_table import predicted_table
+from fedsim.runs.trained.saved_encoding import Saved, read_saved
+from fedsim.runs.trained.stored_parts import section_of
+from fedsim.runs.trained.trained_model import (
+    Remembered,
+    build_module,
+    is_parity,
+    load_weights,
+    model_of,
+    saved_from_data,
+)
 
 
 class TrainedRun(Protocol):

@@ -18,7 +18,7 @@ from typing_extensions import override
 
 from fedsim.core.errors import ConfigError
 from fedsim.runs.loading import MARKER
-from fedsim.runs.tracking import Tracker
+from fedsim.runs.monitoring.tracking import Tracker
 
 
 class WeightsAndBiases(Tracker):

@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.runs.identity import differences, same_data, setting_changes, stored_sha256
 from fedsim.runs.limits import check_new_limits, is_limit, is_privacy_budget, load_continuable
 from fedsim.runs.parts import sections
-from fedsim.runs.recorder import CONTINUED, STARTED_IN
+from fedsim.runs.provenance.identity import differences, same_data, setting_changes, stored_sha256
 from fedsim.runs.results import Run
 from fedsim.runs.settings import settings_view
+from fedsim.runs.storage.recorder import CONTINUED, STARTED_IN
 
 
 def check_resumable(
@@ -55,7 +55,7 @@ def check_resumable(
 
 
 def only_limits(changes: Sequence[str]) -> bool:
-    """Return whether all results of :func:`~fedsim.runs.identity.setting_changes` are allowed in a continued run."""
+    """Return whether all results of :func:`setting_changes` are allowed in a continued run."""
     return all(is_limit(each.partition("=")[0]) for each in changes)
 
 

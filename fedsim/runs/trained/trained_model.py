@@ -24,8 +24,8 @@ from fedsim.problems.huggingface import HuggingFace, at_commit
 from fedsim.problems.interface import ModelInterface
 from fedsim.problems.models import Model
 from fedsim.problems.modules import copy_module
-from fedsim.runs.saved_encoding import Saved, saved_of
-from fedsim.runs.stored_parts import build_part, import_named, is_signed, section_of
+from fedsim.runs.trained.saved_encoding import Saved, saved_of
+from fedsim.runs.trained.stored_parts import build_part, import_named, is_signed, section_of
 from fedsim.runs.trust import is_foreign
 
 

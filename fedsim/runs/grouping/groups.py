@@ -20,21 +20,21 @@ import numpy.typing as npt
 from scipy.special import stdtrit
 
 from fedsim.core.errors import ConfigError
-from fedsim.runs.compared_settings import (
+from fedsim.runs.grouping.compared_settings import (
     DATA_HASH,
     ComparedSettings,
     comparable_settings,
 )
-from fedsim.runs.group_list import listed_groups
-from fedsim.runs.labels import (
+from fedsim.runs.grouping.group_list import listed_groups
+from fedsim.runs.grouping.labels import (
     automatic_labels,
     distinguishing_settings,
     new_labels,
     parse_labels,
     sort_key,
 )
+from fedsim.runs.grouping.origins import origin_warnings
 from fedsim.runs.loading import Warn, load_all, print_warning, readable
-from fedsim.runs.origins import origin_warnings
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats, Run
 from fedsim.runs.settings import is_from_python
@@ -170,7 +170,7 @@ def _is_repetition(first: Run, second: Run) -> bool:
 
 
 def relabelled(groups: Groups, labels: Labels | None) -> dict[str, Sequence[Run]]:
-    """Return the groups in the same order, some with the user's labels; see :func:`~fedsim.runs.labels.new_labels`."""
+    """Return the groups in the same order, some with the user's labels; see :func:`new_labels`."""
     if not isinstance(labels, Mapping):
         labels = parse_labels([labels] if isinstance(labels, str) else labels or (), groups)
     return {text: groups[label] for label, text in new_labels(groups, labels).items()}

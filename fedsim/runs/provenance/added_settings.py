@@ -1,7 +1,7 @@
 """Compares stored runs with runs whose classes have gained settings since.
 
 A setting that a stored run lacks has its *implied* value, which gives the old behaviour: the entry in
-:data:`~fedsim.runs.migrations.OLD_BEHAVIOUR`, or else the default of the constructor. Reports must not import the
+:data:`~fedsim.legacy.migrations.OLD_BEHAVIOUR`, or else the default of the constructor. Reports must not import the
 classes that runs name. So each run records the implied values of its settings in its manifest
 (:func:`implied_settings`), and older runs are completed from these records (:class:`Completer`).
 """
@@ -16,8 +16,8 @@ import json
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from fedsim.legacy.migrations import OLD_BEHAVIOUR, Stored
 from fedsim.legacy.names import find_stored, is_fedsim, stored_name
-from fedsim.runs.migrations import OLD_BEHAVIOUR, Stored
 from fedsim.runs.parts import EXECUTION_KEYS, sections
 from fedsim.runs.settings import is_from_python
 

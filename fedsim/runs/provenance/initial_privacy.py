@@ -12,10 +12,10 @@ import numpy as np
 from fedsim.communication.privacy import Inherited, Releases, composed_epsilon, epsilon
 from fedsim.core.errors import FedsimError
 from fedsim.runs.guarantee import Guarantee
-from fedsim.runs.identity import vector_sha256
 from fedsim.runs.loading import load
+from fedsim.runs.provenance.identity import vector_sha256
 from fedsim.runs.results import Run
-from fedsim.runs.stored_parts import section_of
+from fedsim.runs.trained.stored_parts import section_of
 from fedsim.simulation.engine import Simulation
 
 INHERITED = "initial_privacy"

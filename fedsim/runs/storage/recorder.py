@@ -29,19 +29,19 @@ from fedsim.core.files import (
 from fedsim.core.process import peak_memory
 from fedsim.legacy.names import is_fedsim
 from fedsim.problems.frozen import FROZEN_HASH
-from fedsim.runs.added_state import complete_state
-from fedsim.runs.checkpoint import RESERVE, CheckpointFolder, CheckpointSchedule
-from fedsim.runs.directory import RunDirectory
-from fedsim.runs.identity import NEXT_CONFIG, config_sha256, stored_sha256, vector_sha256
 from fedsim.runs.limits import FINAL_STATE, LIMITS, cut_short
 from fedsim.runs.loading import IDENTITY_FILE, load
 from fedsim.runs.parts import objects_of, with_nested
+from fedsim.runs.provenance.identity import NEXT_CONFIG, config_sha256, stored_sha256, vector_sha256
 from fedsim.runs.results import Run, read_mapping
-from fedsim.runs.saved_encoding import encoding_files
-from fedsim.runs.saved_models import SavedModels
-from fedsim.runs.serialization import CheckpointError
-from fedsim.runs.summary import client_table, summarise
-from fedsim.runs.trained_model import remember
+from fedsim.runs.storage.added_state import complete_state
+from fedsim.runs.storage.checkpoint import RESERVE, CheckpointFolder, CheckpointSchedule
+from fedsim.runs.storage.directory import RunDirectory
+from fedsim.runs.storage.saved_models import SavedModels
+from fedsim.runs.storage.serialization import CheckpointError
+from fedsim.runs.storage.summary import client_table, summarise
+from fedsim.runs.trained.saved_encoding import encoding_files
+from fedsim.runs.trained.trained_model import remember
 from fedsim.runs.trust import SIGNATURE_FILE, is_trusted, sign
 from fedsim.simulation.engine import Simulation
 
@@ -72,7 +72,7 @@ class Recorder:
     Args:
         directory: run directory; None to keep the results in memory only.
         config: the settings in plain values, for ``config.yaml``.
-        identity: versions and hashes that identify the run, see :func:`fedsim.runs.identity.identify`.
+        identity: versions and hashes that identify the run, see :func:`fedsim.runs.provenance.identity.identify`.
         schedule: times at which checkpoints are saved.
     """
 

@@ -19,7 +19,7 @@ from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.convex import LogisticRegression
 from fedsim.problems.huggingface import HuggingFace, at_commit
 from fedsim.problems.interface import ModelInterface
-from fedsim.runs.stored_parts import model_signature, section_of
+from fedsim.runs.trained.stored_parts import model_signature, section_of
 from fedsim.runs.trust import is_foreign
 
 ENCODING_FILE = "encoding.json"

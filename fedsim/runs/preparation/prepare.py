@@ -23,10 +23,10 @@ from fedsim.core.randomness import Randomness, seeded
 from fedsim.devices import System
 from fedsim.pool import Pool
 from fedsim.problems import Problem
-from fedsim.runs.devices import name_clients, prepare_flops
-from fedsim.runs.privacy import inherit_privacy, prepare_privacy
-from fedsim.runs.saved_encoding import prepare_encoded
-from fedsim.runs.target import check_patience, check_target
+from fedsim.runs.preparation.devices import name_clients, prepare_flops
+from fedsim.runs.preparation.privacy import inherit_privacy, prepare_privacy
+from fedsim.runs.preparation.target import check_patience, check_target
+from fedsim.runs.trained.saved_encoding import prepare_encoded
 from fedsim.simulation import Stop
 from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.engine import Simulation
@@ -76,7 +76,7 @@ def prepare(setup: Setup) -> Simulation:
 
 
 def load_data(problem: Problem, clients: int, seed: int, initial: Any = None, resumed: Any = None) -> None:
-    """Load the data as :func:`connect` does; arguments as in :func:`~fedsim.runs.saved_encoding.prepare_encoded`."""
+    """Load the data as :func:`connect` does; arguments as in :func:`prepare_encoded`."""
     randomness = Randomness(seed)
     with _seeded_for_preparation(randomness):
         prepare_encoded(problem, clients, randomness, initial, resumed)

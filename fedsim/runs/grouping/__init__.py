@@ -1,0 +1,1 @@
+"""Puts runs that differ only in their seed into groups, and labels these."""

@@ -1,0 +1,1 @@
+"""Shows the progress of a run, and sends its metrics to trackers."""

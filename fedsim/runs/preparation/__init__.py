@@ -1,0 +1,1 @@
+"""Turns the parts of a run into a checked simulation, before any file is written."""

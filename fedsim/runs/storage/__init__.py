@@ -1,0 +1,1 @@
+"""Writes run directories and checkpoints, and continues runs from them."""
