@@ -7,6 +7,7 @@ gossip step, share its time and wake it once.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
@@ -71,6 +72,9 @@ class Meter:
         self._online_changes = np.zeros(sim.clients, dtype=np.int64)
         """The times at which each client went offline, minus those at which it came online."""
         self._next_fold = _FOLD_AFTER
+        self._ceiling, self._bounded = math.inf, 0
+        """An upper bound of the joules in the last reading and in the first ``_bounded`` uses, with their tails."""
+        self._largest_watts = float(self._watts.max()) + self._radio.watts
 
     # ---- events ----------------------------------------------------------------------------------------
 
@@ -136,6 +140,29 @@ class Meter:
         """Return the energy of all clients until now, with the parts of running tasks and messages."""
         return float(self._joules(self._read()).sum())
 
+    def has_used(self, joules: float) -> bool:
+        """Return whether all clients together have used this energy.
+
+        A reading takes up to a hundred times as long as an instant, so it is only made if a bound does not decide.
+        """
+        for _, start, end, training, down, up in self._uses[self._bounded :]:
+            self._ceiling += self._at_most(end - start + training, down + up, 1)
+        self._bounded, now, tasks = len(self._uses), self._sim.queue.now, list(self._open_tasks())
+        busy = sum(now - task.arguments.dispatched_at for task in tasks)
+        bound = self._at_most(busy, sum(task.down_bytes + task.up_bytes for task in tasks), 2 * len(tasks))
+        for transfer, arrived_bytes in self._open_transfers():
+            ends = 2 * len(arrived_bytes)
+            longest = int(np.max(now - transfer.sent_at + transfer.computing, initial=0))
+            bound += self._at_most(ends * longest, 2 * int(arrived_bytes.sum()), ends)
+        return (self._ceiling + bound) * (1 + 1e-6) >= joules and self.joules() >= joules
+
+    def _at_most(self, busy: int, nbytes: int, transfers: int) -> float:
+        """Return the most energy that a time (ns), a number of bytes and a number of transfers can take."""
+        radio = self._radio
+        per_byte = 8e-6 * max(radio.down_joules_per_mbit, radio.up_joules_per_mbit)
+        waking = radio.wake_joules + radio.tail_watts * radio.tail_seconds
+        return self._largest_watts * busy / NS + per_byte * nbytes + waking * transfers
+
     def per_client(self) -> dict[str, _Floats]:
         """Return ``joules``, ``wasted_joules`` and ``idle_joules`` of each client until now, ``[clients]`` each.
 
@@ -178,6 +205,8 @@ class Meter:
         sums, last_end = self._sums.copy(), self._last_end.copy()
         self._add(sums, last_end, np.concatenate([recorded[~is_final], unfinished]))
         sums[:, _TAIL] += np.where(last_end == _NEVER, 0, np.minimum(now - last_end, self._tail))
+        awake = int(np.count_nonzero(now - last_end <= self._tail))
+        self._ceiling, self._bounded = float(self._joules(sums).sum()) + self._at_most(0, 0, awake), len(self._uses)
         return sums
 
     def _add(self, sums: _Integers, last_end: _Integers, uses: _Integers) -> None:
@@ -205,3 +234,4 @@ class Meter:
         """Load a state returned by :meth:`snapshot`."""
         for name in self.snapshot():
             setattr(self, name, snapshot[name])
+        self._ceiling, self._bounded = math.inf, 0

@@ -559,7 +559,7 @@ class Simulation(RunState):
             why = "updates"
         elif limits.bytes is not None and sum(self.bytes_moved()) >= limits.bytes:
             why = "bytes"
-        elif limits.joules is not None and self.meter is not None and self.meter.joules() >= limits.joules:
+        elif limits.joules is not None and self.meter is not None and self.meter.has_used(limits.joules):
             why = "joules"
         elif limits.patience is not None and self.evaluation.is_out_of_patience(limits.patience):
             why = "patience"

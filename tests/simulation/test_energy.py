@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -10,6 +11,8 @@ import torch
 
 import fedsim
 from fedsim.cli.main import main
+from fedsim.configuration.assemble import Assembly
+from fedsim.configuration.compose import compose_run
 from fedsim.core.errors import ConfigError
 from fedsim.devices import Energy, Faults
 from fedsim.devices.availability import Markov
@@ -163,6 +166,22 @@ def test_a_budget_ends_the_run_and_a_larger_one_continues_with_the_same_bits(tmp
     assert continued.clients.equals(whole.clients)
 
 
+@pytest.mark.parametrize("radio", ["wifi", "lte"])
+@pytest.mark.parametrize("kind", ["buffer", "gossip", "losses"])
+def test_a_budget_ends_the_run_in_the_first_instant_that_reaches_it(kind, radio):
+    def run(stop, observer=None):
+        strategy = {"buffer": FedBuff(buffer_size=2), "gossip": DPSGD(), "losses": ten_steps()}[kind]
+        more = {"selection": PowerOfChoice(4), "problem": fedsim.Quadratic()} if kind == "losses" else {}
+        devices = rough_devices() if kind == "buffer" else None
+        more |= {"devices": devices, "eval_every": 0, "observer": observer}
+        return simulated(strategy, Energy(3, radio=radio), stop, 5, 5 if kind == "gossip" else 2, **more)
+
+    readings = []
+    run(fedsim.Stop(rounds=12), lambda sim: readings.append((sim.now, sim.meter.joules())))
+    for _, joules in (readings[len(readings) // 2], readings[-2]):
+        assert run(fedsim.Stop(joules=joules)).summary["time"] == next(at for at, each in readings if each >= joules)
+
+
 def test_counting_changes_nothing_else_and_its_absence_no_hash():
     plain, counted = (simulated(ten_steps(), costs, fedsim.Stop(rounds=2), 3) for costs in (None, Energy(3)))
     assert plain.manifest["events_sha256"] == counted.manifest["events_sha256"]
@@ -198,6 +217,15 @@ def test_joules_without_watts_are_refused(words, remedy, tmp_path, capsys):
     assert main(["run", "problem=none", *words.split(), f"out={tmp_path}/run"]) == 2
     assert remedy in capsys.readouterr().err
     assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.slow
+def test_a_deployment_counts_no_energy():
+    from fedsim.flower.deployable import check_deployable
+
+    assembly = Assembly(*compose_run(["problem=quadratic", "costs=energy", "costs.train_watts=2"], Path.cwd()))
+    with pytest.raises(ConfigError, match="set costs=none"):
+        check_deployable(assembly)
 
 
 def test_a_report_has_joules_to_the_target_and_the_share_wasted():
