@@ -33,6 +33,7 @@ examples:
   fedsim plot timeline runs/2026-01-31_12-00-00     one figure: what the clients did when
   fedsim predict runs/2026-01-31_12-00-00 new.csv   classes and probabilities for new rows or images
   fedsim deploy strategy=fedbuff rounds=2 --local 2  a real run on Flower, with processes on this machine
+  fedsim calibrate runs/2026-01-31_12-00-00         measure the machines of a deployment, to simulate them
   fedsim list all                                   all settings, with their choices and units
 """
 
@@ -91,7 +92,9 @@ examples:
   fedsim plot timeline runs/mine/fedbuff_seed0 --out timeline.pdf
 """
 
-COMMANDS = ("run", "compare", "resume", "deploy", "report", "plot", "predict", "list", "data", "traces", "doctor")
+COMMANDS = (
+    "run", "compare", "resume", "deploy", "calibrate", "report", "plot", "predict", "list", "data", "traces", "doctor",
+)  # fmt: skip
 """The subcommands that tab completion suggests. ``superlink`` and ``supernode`` are missing, because users copy these
 commands from the output of ``fedsim deploy``."""
 
@@ -244,6 +247,7 @@ def _parser() -> argparse.ArgumentParser:
     commands.add_parser("deploy", help="run one configuration on Flower, on this machine or on several")
     commands.add_parser("superlink", help="start the server of a deployment; fedsim deploy prints how", add_help=False)
     commands.add_parser("supernode", help="start a client of a deployment; fedsim deploy prints how", add_help=False)
+    _add_calibrate(commands)
     _add_report(commands)
     _add_plot(commands)
     _add_predict(commands)
@@ -305,6 +309,20 @@ def _add_compare(commands: argparse._SubParsersAction[_Parser]) -> None:
     compare.add_argument("--format", default="rich", help="of the printed tables, as for fedsim report")
     compare.add_argument("--html", action="store_true", help="also write report.html, a page with tables and figures")
     compare.add_argument("--overwrite", action="store_true", help="also replace files that fedsim has not written")
+
+
+def _add_calibrate(commands: argparse._SubParsersAction[_Parser]) -> None:
+    calibrate = commands.add_parser(
+        "calibrate",
+        help="measure the machines of a deployment, to simulate other methods on them",
+        description="Write a table of devices and an experiment file from the times of a deployment, and replay it.",
+        allow_abbrev=False,
+    )
+    calibrate.set_defaults(function="fedsim.cli.calibrate:main")
+    calibrate.add_argument("directory", type=_path, metavar="RUN", help="a run of fedsim deploy, or of as_strategy")
+    calibrate.add_argument("--out", type=_path, metavar="DIR", help="folder for the files; default: RUN/calibration")
+    calibrate.add_argument("--overwrite", action="store_true", help=OVERWRITE)
+    calibrate.add_argument("--simulated", action="store_true", help="accept a simulation, whose devices are known")
 
 
 def _add_report(commands: argparse._SubParsersAction[_Parser]) -> None:

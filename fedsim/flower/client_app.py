@@ -150,6 +150,7 @@ def _train_with_state(
     untrained = untrained_payload(rule, task, learner.randomness)
     if state_changes:  # the server does not have this state, and could not add these vectors again
         untrained = {name: x for name, x in untrained.items() if name not in learner.channel.origins(untrained)}
+    learner.trainer.prepare_alone(task)
     began = time.perf_counter()
     (result,) = learner.trainer.train([task])
     seconds = time.perf_counter() - began

@@ -27,9 +27,10 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.checks import check_optional_int
-from fedsim.flower import internals
+from fedsim.flower import internals, task_process
 from fedsim.flower.lost_answers import RepeatedAnswers, retrying_lost_connections
 from fedsim.flower.reply_filter import ReplyFilter
+from fedsim.flower.transfer_times import TransferClock
 
 logger = logging.getLogger("flwr")
 
@@ -81,6 +82,8 @@ def superlink(arguments: Iterable[str]) -> int:
     _install_guard("superlink_app", SUPERLINK_PATHS, max_bytes)  # imports the modules that call the handlers
     for name in internals.REPLY_HANDLERS:
         internals.require_replaceable(name)
+    # First, so that the times of a reply are written before the filter lets the server have it.
+    TransferClock(_home() / "fedsim-transfers").install(internals.fleet_handlers)
     ReplyFilter(largest_reply).install(internals.fleet_handlers, internals.runtime_handlers)
     RepeatedAnswers().install(internals.fleet_handlers)
     program()
@@ -93,10 +96,15 @@ def supernode(arguments: Iterable[str]) -> int:
     program = internals.flower_supernode
     _install_guard("supernode_app", SUPERNODE_PATHS)
     internals.wrap_here("retries_of_node", retrying_lost_connections)
-    home = Path(os.environ.get("FLWR_HOME") or "~/.flwr").expanduser()
-    os.environ.setdefault(STATE_VARIABLE, str(home.absolute() / "fedsim"))  # the processes of the tasks inherit it
+    os.environ.setdefault(STATE_VARIABLE, str(_home() / "fedsim"))  # the processes of the tasks inherit it
+    task_process.install(_home() / "fedsim-programs")
     program()
     return 0
+
+
+def _home() -> Path:
+    """Return the folder for Flower's files."""
+    return Path(os.environ.get("FLWR_HOME") or "~/.flwr").expanduser().absolute()
 
 
 def _prepare(program: str, arguments: Iterable[str]) -> None:

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from importlib import metadata
+from importlib.util import find_spec, module_from_spec
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
@@ -36,6 +37,7 @@ NAMES = {
     "PushObjectResponse": "flwr.proto.message_pb2:PushObjectResponse",
     "flower_superlink": "flwr.superlink.cli:flower_superlink",
     "flower_supernode": "flwr.supernode.cli:flower_supernode",
+    "flwr_clientapp": "flwr.supernode.cli.flwr_clientapp:flwr_clientapp",
     "fleet_handlers": "flwr.superlink.servicer.fleet.fleet_handlers",
     "runtime_handlers": "flwr.superlink.servicer.runtime.runtime_handlers",
     # The following names are replaced, by `wrap` or `replaced`.
@@ -44,9 +46,12 @@ NAMES = {
     "node_pushes_messages": "flwr.superlink.servicer.fleet.fleet_handlers:push_messages",
     "node_pushes_object": "flwr.superlink.servicer.fleet.fleet_handlers:push_object",
     "node_pulls_messages": "flwr.superlink.servicer.fleet.fleet_handlers:pull_messages",
+    "node_confirms": "flwr.superlink.servicer.fleet.fleet_handlers:confirm_message_received",
     "node_registers": "flwr.superlink.servicer.fleet.fleet_handlers:register_node",
     "node_activates": "flwr.superlink.servicer.fleet.fleet_handlers:activate_node",
     "retries_of_node": "flwr.supernode.fleet_http_connection:make_simple_http_retry_invoker",
+    "clock_of_node": "flwr.supernode.start_client_internal:time",
+    "loader_of_apps": "flwr.supernode.runtime.run_clientapp:get_load_client_app_fn",
     "server_pulls_messages": "flwr.superlink.servicer.runtime.runtime_handlers:pull_messages",
     "sleep_for_nodes": "flwr.serverapp.strategy.strategy_utils:sleep",
     "run_fl": "flwr.server.compat.app:run_fl",
@@ -66,9 +71,12 @@ NAMES = {
 
 REPLY_HANDLERS = (
     "node_pushes_messages", "node_pushes_object", "server_pulls_messages", "node_pulls_messages", "node_registers",
-    "node_activates",
+    "node_activates", "node_confirms",
 )  # fmt: skip
-"""The functions of a superlink that fedsim replaces, to filter replies and to repeat lost answers."""
+"""The functions of a superlink that fedsim replaces, to filter replies, repeat lost answers and time transfers."""
+
+TASK_PROGRAM = "flwr-clientapp"
+"""The program that a supernode looks up in ``PATH`` and starts for each message."""
 
 
 def __getattr__(name: str) -> Any:
@@ -125,6 +133,13 @@ def require_replaceable(name: str) -> None:
         is_other = module_name.startswith("flwr.") and module is not owner
         if is_other and any(each is function for each in getattr(module, "__dict__", {}).values()):
             raise changed(f"calls {NAMES[name]} from {module_name}, where fedsim cannot replace it")
+
+
+def skip_node_programs() -> None:
+    """Let ``flwr_clientapp`` be imported without the ``__init__`` of its package, which imports the whole supernode."""
+    name = NAMES["flower_supernode"].partition(":")[0]
+    if name not in sys.modules and (spec := find_spec(name)) is not None:
+        sys.modules[name] = module_from_spec(spec)
 
 
 def set_id(message: Message, id: str) -> None:

@@ -164,7 +164,9 @@ def seconds_per_gradient(learner: Learner, client: int) -> float:
     start = learner.problem.initial()
 
     def train(steps: int) -> None:
-        trainer.train([TaskInput(0, client, 0, "probe", start, {}, {}, lr=0.0, steps=steps)])
+        task = TaskInput(0, client, 0, "probe", start, {}, {}, lr=0.0, steps=steps)
+        trainer.prepare_alone(task)
+        trainer.train([task])
 
     train(steps=1)  # not measured, because the first step includes preparations
     began = time.perf_counter()

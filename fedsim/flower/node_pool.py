@@ -147,6 +147,8 @@ class TaskEnd:
     reply has arrived in time; empty if there is a result. :meth:`fedsim.Strategy.on_lost` gets the same word."""
     error_text: str = ""
     """The text of the error, if the task is lost."""
+    message_id: str = ""
+    """The id of the task's message, if there is a report."""
 
 
 @dataclass(frozen=True)
@@ -507,7 +509,7 @@ class NodePool(Pool):
         node.next_steps = report.next_steps
         # The state stays at the node. This stand-in makes the server reject the task's successors with the task.
         state = {MIRRORED: torch.empty(0)} if MIRRORED in reply.content else {}
-        return TaskEnd(task.id, TaskResult(update, state, report.steps), report)
+        return TaskEnd(task.id, TaskResult(update, state, report.steps), report, message_id=sent.message_id)
 
     def _checked_content(self, node_id: int, reply: Message) -> RecordDict:
         """Return the records of a reply, if the reply comes from the node ``node_id`` and is not too large.

@@ -14,8 +14,8 @@ from fedsim.client import TensorSpec
 from fedsim.core.event_queue import NS, Phase, to_ns
 from fedsim.federation import Clients
 from fedsim.flower.measured_devices import ConnectedClients, MeasuredSpeeds
-from fedsim.flower.messages import TaskReport
 from fedsim.flower.node_pool import InvalidResult, NodePool, TaskEnd
+from fedsim.flower.transfer_times import TransferTimes, take_times
 from fedsim.simulation import ClientStates
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.lifecycle import Lifecycle
@@ -27,12 +27,33 @@ NOT_YET = 2**62
 """The time (ns) of a task's later steps while the task is at its node. It is later than any other time."""
 
 
+def place_transfers(task: LiveTask, times: TransferTimes, training: int | None, now: int) -> None:
+    """Set the times of a task whose transfers the superlink has measured. All other time counts as idle.
+
+    Args:
+        task: the task.
+        times: its transfers, on the clock of the run.
+        training: duration of its local steps (ns), which are recorded right after the download; None if they cannot be
+            told from the rest of the node's time.
+        now: when the update arrived (ns).
+    """
+    dispatched = task.arguments.dispatched_at
+    # A reply may become complete during the poll whose beginning is `now`.
+    fetched, received, replied, complete = (min(max(each, dispatched), now) for each in times)
+    task.trains_at, task.arrives_at = received, now
+    task.uploads_at = replied if training is None else min(received + training, replied)
+    task.upload_delay = replied - task.uploads_at
+    task.idle = fetched - dispatched, 0, task.upload_delay + now - complete
+
+
 class RemoteRun(Simulation):
     """The part of a :class:`~fedsim.flower.deployment.Deployment` that its tasks use."""
 
     pool: NodePool
     connections: ConnectedClients
     speeds: MeasuredSpeeds
+    _start_time: float
+    """The reading of the real clock at which the run's time is 0 (s)."""
 
     def _update_availability(self) -> None:
         """Add an event to this instant that determines again which clients are online."""
@@ -88,21 +109,21 @@ class RemoteTasks(Lifecycle):
         self._store(task, task_end.result)
         if task_end.report is not None and task_end.report.state_changes:
             self._untrained.pop(task.id, None)
-        self._set_times(task, task_end.report, now)
+        self._set_times(task, task_end, now)
         task.end_event = sim.queue.add(now, Phase.ARRIVAL, ("arrive", task), task.client, task.id)
 
-    def _set_times(self, task: LiveTask, report: TaskReport | None, now: int) -> None:
+    def _set_times(self, task: LiveTask, task_end: TaskEnd, now: int) -> None:
         """Set the measured times of a task, and update the speed of its client.
 
-        The node reports only how long the training took, because the clocks of two machines may differ. One half of the
-        remaining time counts as download, the other half as upload.
+        The node reports only how long the training took, because the clocks of two machines may differ. If the
+        superlink has not measured the transfers, half of the remaining time counts as download, and half as upload.
 
         Args:
             task: the task.
-            report: the node's report; None if the update failed a check.
+            task_end: the node's reply, which has no report if the update failed a check.
             now: when the update arrived (ns).
         """
-        sim = self.sim
+        sim, report = self.sim, task_end.report
         total = now - task.arguments.dispatched_at
         training = 0 if report is None else min(to_ns(report.seconds), total)
         task.trains_at = task.arguments.dispatched_at + (total - training) // 2
@@ -110,6 +131,8 @@ class RemoteTasks(Lifecycle):
         task.arrives_at = now
         if report is None:
             return
+        if times := take_times(task_end.message_id, to_ns(sim._start_time)):
+            place_transfers(task, times, training, now)
         rule = sim.strategy.jobs[task.arguments.job]
         if rule.trains_at_dispatch:
             task.steps = report.steps

@@ -152,6 +152,8 @@ class LiveTask:
     """On a shared link, the ``Awaited`` messages that must arrive before the training starts."""
     at_server: bool = False
     """True if the update has arrived, and waits in the ``ServerQueue``."""
+    upload_delay: int = 0
+    """Time from ``uploads_at`` to the start of the upload, which only deployments have. It is part of ``idle``."""
 
     def view(self) -> Task:
         """Return the task in the form that strategies get."""
@@ -257,6 +259,7 @@ class LiveTask:
         """
         arguments, last = self.arguments, now if self.status == ARRIVED else self.active_until(now)
         computed = self.uploads_at / NS if self.uploads_at <= last else None
+        upload = None if computed is None else (self.uploads_at + self.upload_delay) / NS
         down, training, up = self.worked(now)
         return (
             self.id,
@@ -267,7 +270,7 @@ class LiveTask:
             self.trains_at / NS if self.trains_at <= last else None,
             computed,
             # A client that stops exactly when its training ends has not started the upload.
-            computed if self.stops_at is None or self.uploads_at < last else None,
+            upload if self.stops_at is None or self.uploads_at < last else None,
             self.arrives_at / NS if self.arrives_at <= last and self.stops_at is None else None,
             self.version,
             applied_version,

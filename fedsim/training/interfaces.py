@@ -29,6 +29,9 @@ class Trainer(ABC):
         An exception of client code is not raised, but returned as ``error`` in the result of its task.
         """
 
+    def prepare_alone(self, task: TaskInput) -> None:  # noqa: B027
+        """Prepare for a process that trains one task at a time, so that :meth:`train` only makes the task's steps."""
+
 
 class ProblemWithTrainer(Problem):
     """A problem that defines how its tasks are trained, such as the clients of a Flower app."""

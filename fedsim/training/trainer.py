@@ -142,6 +142,14 @@ class GroupTrainer(Trainer):
                     results[task.id] = result
         return [results[task.id] for task in group]
 
+    @override
+    def prepare_alone(self, task: TaskInput) -> None:
+        info = self._rules[task.job]
+        if not info.is_tried:  # the trial only decides whether tasks may share a stack
+            info.is_tried, info.mixes_rows = True, info.runs_user_code
+        if self.engines:
+            self._engine_for(self._stack_key(task)[1])
+
     def _stack_key(self, task: TaskInput) -> tuple[Any, ...]:
         """Return a key that is equal for tasks that may share a stack: job, size of batches, and shapes of tensors."""
         batch_size = self._rules[task.job].rule.batch_size

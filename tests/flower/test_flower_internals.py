@@ -56,7 +56,7 @@ def test_the_declared_releases_are_the_tested_one() -> None:
 
 
 @pytest.fixture
-def undone() -> Iterator[None]:
+def undone(tmp_path: Path) -> Iterator[None]:
     """Undoes what the guard changes in this process, and fails if a server is started."""
     internals.check_names()
     modules = [import_module(f"flwr.{name}.main") for name in ("superlink", "supernode")]
@@ -64,13 +64,14 @@ def undone() -> Iterator[None]:
         internals.fleet_handlers,
         internals.runtime_handlers,
         import_module("flwr.supernode.fleet_http_connection"),
+        import_module("flwr.supernode.start_client_internal"),
     ]
     before = [dict(vars(module)) for module in modules]
     with (
         mock.patch.object(uvicorn.Config, "__init__", uvicorn.Config.__init__),
         mock.patch.object(uvicorn.Server, "run", side_effect=AssertionError("a server was started")),
         mock.patch.object(sys, "argv", ["fedsim"]),
-        mock.patch.dict(os.environ),
+        mock.patch.dict(os.environ, FLWR_HOME=str(tmp_path)),
     ):
         yield
     for module, names in zip(modules, before, strict=True):

@@ -46,6 +46,8 @@ class AppFederation(Simulation):
     """The clients of a run on a ``ClientApp``. ``AppRun`` adds the event loop, and explains the arguments."""
 
     problem: ArrayModel
+    _origin: int
+    """The host's time at the start of the run (ns)."""
     _is_starting = False
     """True while the code that runs is the strategy's ``start``."""
 

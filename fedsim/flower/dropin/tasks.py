@@ -21,7 +21,8 @@ from fedsim.flower.dropin.replies import metrics_only, read_model, read_weight
 from fedsim.flower.dropin.settings import PROX_KEY, ROUND_KEY
 from fedsim.flower.messages import MessageError
 from fedsim.flower.node_pool import InvalidResult
-from fedsim.flower.remote_tasks import NOT_YET
+from fedsim.flower.remote_tasks import NOT_YET, place_transfers
+from fedsim.flower.transfer_times import take_times
 from fedsim.simulation.lifecycle import Lifecycle
 from fedsim.simulation.tasks import LiveTask, Status
 from fedsim.strategy import Synchronous
@@ -143,9 +144,11 @@ class AppTasks(Lifecycle):
             self._store(task, InvalidResult(payload={}, state={}, steps=0, reason=str(error)))
             self._count_failure(task.client, str(error))
         request.reply = request.subject = None
-        # Flower does not say which part of the time were transfers.
+        # Flower's own superlink does not say which part of the time were transfers.
         task.trains_at = max(now - request.duration, task.arguments.dispatched_at)
         task.uploads_at = task.arrives_at = now
+        if sim.clock == "wall" and (times := take_times(request.message_id, sim._origin)):
+            place_transfers(task, times, None, now)
         task.end_event = sim.queue.add(now, Phase.ARRIVAL, ("arrive", task), task.client, task.id)
 
     def _read_update(self, task: LiveTask, request: Request) -> dict[str, Tensor]:

@@ -6,9 +6,12 @@ import contextlib
 import hashlib
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeGuard
 
+import numpy as np
+
+from fedsim.client import LocalSGD
 from fedsim.data.dataset import Dataset
 from fedsim.problems import Problem, convex
 from fedsim.runs.parts import PARTS, find
@@ -26,7 +29,8 @@ def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
 
     They are ``unused``, the settings and groups without effect; ``method``, the name of the strategy's class;
     ``reference``, which is ``pooled``, ``separate`` or None; ``known_solution``; ``attributes``; ``hub_commit``;
-    ``initial_privacy``; and for a module from Python a hash of its layers.
+    ``initial_privacy``; ``gradients_per_step``, which is None unless it holds for all tasks; and for a module from
+    Python a hash of its layers.
     """
     owners = [
         sim.system,
@@ -43,6 +47,7 @@ def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(sim.strategy, Reference):
         traits["reference"] = "pooled" if sim.strategy.pools_examples else "separate"
     traits["known_solution"] = has_known_solution(sim.problem)
+    traits["gradients_per_step"] = _gradients_per_step(sim.strategy.jobs.values())
     if sim.clock == "virtual":  # the objects of a deployment have the secret seed of its noise
         with contextlib.suppress(Exception):  # a user's objects may contain anything, such as each other
             traits[ATTRIBUTES] = _attributes(sim, config)
@@ -53,6 +58,16 @@ def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
         layers = re.sub(r"0x[0-9a-f]+", "", repr(module))  # addresses differ between processes
         traits[LAYERS] = hashlib.sha256(layers.encode(errors="replace")).hexdigest()
     return traits
+
+
+def _gradients_per_step(rules: Iterable[LocalSGD]) -> int | None:
+    """Return how many gradients the tasks of all rules compute for each step; None if there is no such number."""
+    counts = set()
+    with contextlib.suppress(Exception):  # a user's rule may only work for the clients of its run
+        for rule in rules:
+            counts.add(0 if np.any(rule.extra_gradients(np.array([1]))) else int(rule.gradients_per_step))
+        return (counts.pop() or None) if len(counts) == 1 else None
+    return None
 
 
 def has_known_solution(problem: Problem) -> bool:

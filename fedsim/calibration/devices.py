@@ -1,0 +1,166 @@
+"""Fits each client's time per step, fixed time per task and bandwidths to the tasks of a run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+import numpy as np
+import pandas as pd
+
+from fedsim.calibration.bandwidths import MOST_CLIENTS, fit_bandwidths
+from fedsim.calibration.measured import gradients_per_step, is_dropin, measured_tasks
+from fedsim.core.checks import check_int, check_seconds
+from fedsim.core.errors import ConfigError
+from fedsim.core.event_queue import SHORTEST
+from fedsim.devices.network import BYTES_PER_MEGABIT
+from fedsim.runs import Run
+
+FEWEST_TASKS = 2
+"""More than half of the clients must have finished this many tasks."""
+
+SMALLEST_TRANSFER, SHORTEST_TRANSFER = 50_000, 0.5
+"""The time of a real transfer with fewer bytes or seconds is mostly that of Flower's requests, not of the link."""
+
+SERVER_KEYS = {"down": "server_out", "up": "server_in"}
+"""The setting of ``network`` for the server's link in each direction."""
+
+_TRANSFERS = {"down": "downloads", "up": "uploads"}
+
+
+@dataclass
+class Calibration:
+    """The devices of a run."""
+
+    tasks: pd.DataFrame
+    """The result of :func:`~fedsim.calibration.measured.measured_tasks`."""
+    devices: pd.DataFrame
+    """A row for each client: ``tasks`` that it has finished, ``seconds_per_step``, ``startup`` (s), ``down`` and ``up``
+    (Mbit/s). A bandwidth that is not measured is NaN, and the time of these transfers is part of ``startup``."""
+    latency: float = 0.0
+    """Seconds before the first byte of a transfer arrives."""
+    server: dict[str, float | None] = field(default_factory=lambda: dict.fromkeys(SERVER_KEYS))
+    """Mbit/s of the server's link for ``down`` and ``up``; None if no limit is measured."""
+    jitter: float = 0.0
+    """Standard deviation of the factor by which a task's time without transfers differs from its expected value."""
+    notes: list[str] = field(default_factory=list)
+    """Sentences about what could not be measured."""
+
+
+def calibrate(run: Run) -> Calibration:
+    """Return the devices that explain the times of a run's tasks. Its configured device models are not read.
+
+    The exception is the latency of a simulated run, which transfers of one size cannot tell from bandwidth.
+
+    Raises:
+        ConfigError: if the run is too short or damaged.
+    """
+    tasks = measured_tasks(run)
+    done = tasks[tasks["total"].notna() & (tasks["train_seconds"] > 0)]
+    configured = check_int(f"{run.path}: clients", run.setting("clients"), minimum=1)
+    clients = max(configured, int(tasks["client"].max()) + 1) if len(tasks) else configured  # a drop-in admits more
+    enough = int((done["client"].value_counts() >= FEWEST_TASKS).sum())
+    if 2 * enough <= clients:
+        raise ConfigError(
+            f"{run.path}: is too short: {enough} of {clients} clients have finished {FEWEST_TASKS} tasks, and most of "
+            "them must; run more rounds"
+        )
+    devices = pd.DataFrame({"tasks": np.bincount(done["client"], minlength=clients), "down": np.nan, "up": np.nan})
+    result = Calibration(tasks, devices)
+    if run.clock != "wall":
+        result.latency = check_seconds(f"{run.path}: network.latency", run.setting("network.latency") or 0, minimum=0)
+    if done["is_timed"].any():
+        for way in SERVER_KEYS:
+            _fit_link(result, way, is_real=run.clock == "wall")
+    else:
+        result.notes.append(
+            "bandwidths: only `fedsim superlink` of 0.3.0 or later times transfers; their time is part of the rest"
+        )
+    _fit_compute(result, run, done)
+    if idle := devices.index[devices["tasks"] == 0].tolist():
+        devices.loc[idle] = devices.loc[idle].fillna(devices.median())
+        result.notes.append(f"{_named(idle)}: no task has finished; the table has the medians of the others")
+    return result
+
+
+def _fit_link(result: Calibration, way: str, is_real: bool) -> None:
+    """Store the bandwidths of the direction ``down`` or ``up``, as far as they can be measured."""
+    tasks, devices, name = result.tasks, result.devices, _TRANSFERS[way]
+    transfers = pd.DataFrame(
+        {
+            "client": tasks["client"],
+            "start": tasks[f"{way}_start"] + result.latency,
+            "seconds": tasks[f"{way}_seconds"] - result.latency,
+            "bytes": tasks[f"{way}_bytes"].astype(float),
+        }
+    )[tasks["is_timed"]].query("start >= 0 and seconds > 1e-8 and bytes > 0")
+    if is_real:
+        usual = transfers.groupby("client")[["seconds", "bytes"]].transform("median")
+        transfers = transfers[(usual["seconds"] >= SHORTEST_TRANSFER) & (usual["bytes"] >= SMALLEST_TRANSFER)]
+    if len(transfers):
+        fit = fit_bandwidths(*(transfers[column].to_numpy() for column in transfers.columns))
+        devices[way] = pd.Series(fit.clients) / BYTES_PER_MEGABIT
+        key = f"network.{SERVER_KEYS[way]}"
+        if fit.server is not None:
+            result.server[way] = fit.server / BYTES_PER_MEGABIT
+        elif len(fit.clients) > MOST_CLIENTS:
+            result.notes.append(f"{key}: is not fitted for more than {MOST_CLIENTS} clients")
+        else:
+            result.notes.append(
+                f"{key}: the {name} show no limit that differs from the clients' own, so {way} has the rates that they "
+                "got; it shows if clients transfer both alone and together, as with a smaller cohort"
+            )
+        if fit.at_least:
+            result.notes.append(f"{way} of {_named(fit.at_least)}: limited no transfer, so the table has the server's")
+    if missing := devices.index[devices[way].isna() & (devices["tasks"] > 0)].tolist():
+        result.notes.append(
+            f"{way} of {_named(missing)}: the {name} are too small or too fast; their time is part of startup"
+        )
+
+
+def _fit_compute(result: Calibration, run: Run, done: pd.DataFrame) -> None:
+    """Store the times per step, the fixed times and the jitter, given the tasks that have finished."""
+    devices, inseparable, factors = result.devices, [], []
+    times_steps = run.clock == "wall" and not is_dropin(run)  # the nodes time their steps alone
+    # A real node goes on with a task that the server has given up, and the next task waits for it.
+    was_free = result.tasks["total"].notna().groupby(result.tasks["client"]).shift(fill_value=True)
+    done = done.assign(was_free=was_free | (run.clock != "wall"))
+    fits = {}
+    for client, own in done.groupby("client"):
+        for column in ("is_timed", "was_free"):
+            own = own[own[column]] if own[column].any() else own
+        steps, training, busy = own["gradients"], own["train_seconds"], own["total"]
+        for way in SERVER_KEYS:
+            if devices[way].notna().loc[client]:
+                busy = busy - own[f"{way}_seconds"]
+        per_step = training.sum() / steps.sum() if steps.any() else 0.0
+        slope = np.polyfit(steps, training, 1)[0] if steps.max() >= 1.25 * steps.min() + 0.5 else 0.0
+        if slope > 0:
+            per_step = min(slope, per_step)
+        elif not times_steps:
+            inseparable.append(client)
+        startup = max(0.0, (busy - per_step * steps).mean())
+        fits[client] = max(per_step, SHORTEST), startup
+        factors += (busy / (startup + per_step * steps)).tolist()
+    devices[["seconds_per_step", "startup"]] = pd.DataFrame.from_dict(fits, orient="index")
+    result.jitter = float(np.sqrt(np.nansum(np.square(np.array(factors) - 1)) / max(len(factors) - len(fits), 1)))
+    if inseparable:
+        result.notes.append(
+            f"seconds_per_step of {_named(inseparable)}: includes fixed time, so it only holds for the same number of "
+            "steps; tasks of different lengths, as FedCompass gives them, tell the two apart"
+        )
+    if times_steps and "gradients_per_step" not in run.manifest:
+        result.notes.append("seconds_per_step: before 0.3.0 it included trial steps of a user's code; deploy again")
+    elif gradients_per_step(run) is None:
+        result.notes.append("seconds_per_step: is that of this local rule, whose steps may not be one gradient each")
+    if is_dropin(run) and run.setting("flower.fraction_evaluate"):
+        result.notes.append(
+            "evaluations at the nodes are not simulated; the time that tasks waited for them is included"
+        )
+
+
+def _named(clients: Iterable[object]) -> str:
+    """Return a text such as ``clients 0, 2``."""
+    names = [str(each) for each in clients]
+    more = f" and {len(names) - 8} more" if len(names) > 8 else ""
+    return f"client{'s' * (len(names) > 1)} {', '.join(names[:8])}{more}"

@@ -1,0 +1,119 @@
+"""The table of devices and the experiment file that simulate a run's workload on its calibrated devices."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pandas as pd
+from omegaconf import OmegaConf
+
+from fedsim.calibration.devices import SERVER_KEYS, Calibration
+from fedsim.configuration.choices import CONFIG_FOLDER, default_name, load_choice
+from fedsim.runs import Run, preset_values
+from fedsim.runs.trust import foreign_code
+
+UNLIMITED = 1_000_000
+"""The Mbit/s in the table for transfers whose time is part of ``startup``."""
+
+_GROUPS = ("problem", "data", "partition", "model", "optimizer")
+"""The groups of the workload. The others belong to the method, which the user will choose."""
+
+_LOCAL_KEYS = ("steps", "epochs", "batch_size", "lr")
+
+
+def device_table(calibration: Calibration) -> pd.DataFrame:
+    """Return the table for ``compute=trace`` and ``network=trace``; without bandwidths if none is measured."""
+    devices = calibration.devices
+    links = list(SERVER_KEYS) if _has_bandwidths(calibration) else []
+    return devices[["seconds_per_step", "startup", *links]].fillna(UNLIMITED).rename_axis("device").reset_index()
+
+
+def _has_bandwidths(calibration: Calibration) -> bool:
+    return bool(calibration.devices[list(SERVER_KEYS)].notna().any(axis=None))
+
+
+def experiment_settings(run: Run, calibration: Calibration, table: Path) -> tuple[dict[str, Any], list[str]]:
+    """Return the content of the experiment file, and sentences about what it lacks.
+
+    The run may be a stranger's, so settings that name code are left out.
+
+    Args:
+        run: the run.
+        calibration: its devices.
+        table: the absolute path of the table of devices.
+    """
+    choices = run.manifest.get("choices")
+    has_choices = isinstance(choices, dict) and choices.get("problem") and choices.get("strategy") != "flower"
+    settings, notes = _workload(run, calibration) if has_choices else _schedule_only(calibration)
+    settings["clients"] = len(calibration.devices)
+    for key in ("cohort", "rounds", "time_limit", "updates", "bytes", "seed"):
+        if type(value := run.setting(key)) in (int, float) or (key == "rounds" and value is None):
+            settings[key] = value
+    settings |= {"compute": "trace", "compute.path": str(table), "compute.match": "position"}
+    settings["compute.jitter"] = round(calibration.jitter, 3)
+    settings["network"] = "none"
+    if _has_bandwidths(calibration):
+        settings |= {"network": "trace", "network.path": str(table), "network.match": "position"}
+        settings["network.latency"] = calibration.latency
+        for way, mbps in calibration.server.items():
+            settings[f"network.{SERVER_KEYS[way]}"] = mbps and float(f"{mbps:.6g}")
+    return _as_text(settings), notes
+
+
+def _workload(run: Run, calibration: Calibration) -> tuple[dict[str, Any], list[str]]:
+    """Return the choices of a run's workload, and its settings that differ from their defaults."""
+    choices, unused = run.manifest["choices"], run.manifest.get("unused")
+    skipped = [*(unused if isinstance(unused, list) else ()), *preset_values(choices)]
+    settings: dict[str, Any] = {}
+    left_out = []
+    for group in (*_GROUPS, "local"):
+        name, section = str(choices.get(group)), run.config.get(group)
+        if group in skipped or not isinstance(section, dict) or not re.fullmatch(r"\w[\w.-]*", name):
+            continue
+        if group == "local":
+            name, section = str(default_name(group)), {key: section[key] for key in _LOCAL_KEYS if key in section}
+        elif name != default_name(group):
+            settings[group] = name
+        # A user's own choice is not loaded, because this would import its class.
+        path = CONFIG_FOLDER / group / f"{name}.yaml"
+        defaults: Any = OmegaConf.to_container(load_choice(group, path)) if path.is_file() else None
+        for key, value in section.items():
+            is_default = key == "_target_" if defaults is None else defaults.get(key, ...) == value
+            if is_default or f"{group}.{key}" in skipped:
+                continue
+            if key == "_target_" or foreign_code({group: {key: value}}):
+                left_out.append(f"{group}.{key}")
+            else:
+                settings[f"{group}.{key}"] = value
+    notes = [f"{', '.join(left_out)}: names code, and is not in the experiment; add it to the command"] * bool(left_out)
+    # The table `clients` has no classes if the nodes have their own data, whose epochs the experiment must imitate.
+    is_unlabelled = run.finished and run.clock == "wall" and "class_0" not in run.clients
+    if is_unlabelled and "data" not in skipped and "local.steps" not in settings:
+        settings.pop("local.epochs", None)
+        settings["local.steps"] = _usual_steps(calibration)
+    return settings, notes
+
+
+def _schedule_only(calibration: Calibration) -> tuple[dict[str, Any], list[str]]:
+    """Return settings without training, whose tasks have the sizes and steps of the run's."""
+    parameters = max(1, round(calibration.tasks["down_bytes"].max() / 4))
+    settings = {"problem": "none", "problem.parameters": parameters, "local.steps": _usual_steps(calibration)}
+    return settings, ["the run does not name its model and data, so the experiment simulates times, without training"]
+
+
+def _usual_steps(calibration: Calibration) -> int | list[int]:
+    """Return the median steps of each client's tasks; one number if all are equal."""
+    medians = calibration.tasks.groupby("client")["steps"].median().reindex(calibration.devices.index)
+    steps: list[int] = medians.fillna(medians.median()).round().clip(lower=1).astype(int).tolist()
+    return steps if len(set(steps)) > 1 else steps[0]
+
+
+def _as_text(value: Any) -> Any:
+    """Return settings in which no text refers to other values by ``${...}``."""
+    if isinstance(value, dict):
+        return {key: _as_text(each) for key, each in value.items()}
+    if isinstance(value, list):
+        return [_as_text(each) for each in value]
+    return re.sub(r"(\\*)\$\{", lambda found: f"{found[1] * 2}\\${{", value) if isinstance(value, str) else value
