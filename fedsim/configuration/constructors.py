@@ -26,6 +26,7 @@ from typing import Any
 from fedsim.core.checks import parse_scalar, suggest
 from fedsim.core.errors import ConfigError, FedsimError, error_text
 from fedsim.core.introspection import signature
+from fedsim.legacy.migrations import UNHASHED_SETTINGS
 from fedsim.runs.trust import check_import
 
 # ---- checking and calling ------------------------------------------------------------------------
@@ -91,7 +92,9 @@ def check_settings(section: Any, key: str, provided: Collection[str] = ()) -> di
         hints = _type_hints(target.__init__ if inspect.isclass(target) else target)
     except Exception:  # annotations may be no types, or names that are imported for type checkers only
         hints = {}
-    checked = {str(name): value for name, value in section.items()}
+    # A command may put its own class into a choice, by `network._target_=...`, which has gained settings since.
+    later = [each for each in UNHASHED_SETTINGS.get(key, {}).items() if each[0] not in accepted]
+    checked = {str(name): value for name, value in section.items() if (name, value) not in later}
     for name, value in checked.items():
         if name == "_target_":
             continue

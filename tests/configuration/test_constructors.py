@@ -8,6 +8,7 @@ import pytest
 from fedsim.configuration.compose import compose_run
 from fedsim.configuration.constructors import build, convert
 from fedsim.core.errors import ConfigError
+from fedsim.devices.network import ConstantNetwork
 
 
 @pytest.mark.parametrize(
@@ -57,3 +58,15 @@ def test_a_setting_whose_default_is_a_tuple_can_be_given(tmp_path):
         assert build(compose_run(["model=sized", *words], tmp_path)[0]["model"], "model").sizes == sizes
     with pytest.raises(ConfigError, match=r"^model\.size=4: unknown key"):
         compose_run(["model=sized", "model.size=4"], tmp_path)
+
+
+class EarlierNetwork(ConstantNetwork):
+    def __init__(self, down, up, latency):
+        super().__init__(down, up, latency)
+
+
+def test_a_class_with_the_settings_of_an_earlier_release_can_replace_that_of_a_choice():
+    section = compose_run(["network.up=3"])[0]["network"] | {"_target_": f"{__name__}.EarlierNetwork"}
+    assert build(section, "network").up_mbps == 3
+    with pytest.raises(ConfigError, match=r"network\.server_in=5: unknown key"):
+        build(section | {"server_in": 5}, "network")
