@@ -22,7 +22,7 @@ methods:
   FedAU: {strategy: fedau, local.steps: 10, local.lr: 0.1, strategy.server_lr: 1.4}
   SCAFFOLD-M: {strategy: scaffold_m, local.steps: 10, local.lr: 0.2, strategy.beta: 0.25}
   FedADMM: {strategy: fedadmm, local.steps: 10, local.lr: 0.1, strategy.rho: 0.1}
-  DFedSAM-MGS: {strategy: dfedsam_mgs, topology: exponential, local.steps: 10, local.lr: 0.1, local.rho: 0.005}
+  DFedSAM-MGS: {strategy: dfedsam_mgs, topology: exponential, local.steps: 10, local.lr: 0.1, local.rho: 0.025}
   AFA-CD: {strategy: afa_cd, strategy.buffer_size: 5, local.lr: 0.1, strategy.server_lr: 0.2}
   FedCompass: {strategy: fedcompass, strategy.min_steps: 4, strategy.max_steps: 20, local.lr: 0.1, strategy.server_lr: 4}
   FedBuff: {strategy: fedbuff, strategy.buffer_size: 5, local.steps: 10, local.lr: 0.1, strategy.server_lr: 1}
