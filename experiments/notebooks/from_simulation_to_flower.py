@@ -95,13 +95,19 @@ assert len(together) == len(used["simulated"]) == len(used["deployed"]) == 2
 assert (together["steps"] == together["steps_deployed"]).all()
 
 # %% [markdown]
-# Most of a task's time in the deployment is spent in Flower, on the way to the node and back. The node measures the
-# time of the local steps. With this value in `compute.mean`, a simulation predicts this machine.
+# The node measures the time of its local steps, and the superlink that of the download and the upload. The rest is the
+# fixed time of a task, mostly the start of its process. Here it is far longer than the steps, so the time of a step
+# alone does not predict this machine. After two or more rounds, `fedsim calibrate deployed` writes a table of devices
+# with both times, and prints the command that simulates other strategies on them.
 
 # %%
 work = (together["computed_deployed"] - together["started_deployed"]) / together["steps"]
 whole = together["arrived_deployed"] - together["dispatched_deployed"]
-print(f"{work.mean() * 1000:.2f} ms per local step; a task takes {whole.mean():.1f} s in all")
+measured = pd.read_parquet(folder / "deployed/events.parquet").query("outcome == 'applied'")
+fixed = whole.mean() - measured[["down_seconds", "train_seconds", "up_seconds"]].sum(axis=1).mean()
+print(
+    f"{work.mean() * 1000:.2f} ms per local step; a task takes {whole.mean():.1f} s, of which {fixed:.1f} s are fixed"
+)
 
 # %%
 figure, axes = plt.subplots(1, 2, figsize=(7, 2.2), layout="constrained")
