@@ -1,0 +1,1 @@
+"""Calibrates on one real deployment, and predicts three others."""
