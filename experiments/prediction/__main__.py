@@ -36,7 +36,7 @@ def main() -> None:
             plan = stages.TRIAL if given.trial else stages.Plan()
             stages.run(out, plan, partial(network.deploy, nodes, out / "flower"))
     except (fedsim.FedsimError, Interrupted) as error:
-        parser.exit(1, f"{error}\nRun the same command again to continue; finished deployments are kept.\n")
+        parser.exit(1, f"stopped: {error}\nRun the same command again to continue; finished deployments are kept.\n")
     print(results.write(out, out if given.trial else stages.FOLDER))
 
 

@@ -82,7 +82,8 @@ class _Link:
 
     def errors(self, logs: Floats) -> Floats:
         """Return log(possible bytes / bytes) of each transfer, for the log bandwidths of the clients and the server."""
-        caps, capacity = np.exp(logs[:-1]), np.exp(logs[-1])
+        logs = np.clip(logs, -50, 50)  # the search may go anywhere along a bandwidth that limits nothing
+        caps, capacity = np.exp(np.minimum(logs[:-1], logs[-1])), np.exp(logs[-1])
         order = np.argsort(caps)
         active = self.active[:, order]
         used = active * caps[order]

@@ -139,7 +139,7 @@ def _fit_compute(result: Calibration, run: Run, done: pd.DataFrame) -> None:
             per_step = min(slope, per_step)
         elif not times_steps:
             inseparable.append(client)
-        startup = max(0.0, (busy - per_step * steps).mean())
+        startup = max(0.0, round((busy - per_step * steps).mean(), 9))
         fits[client] = max(per_step, SHORTEST), startup
         factors += (busy / (startup + per_step * steps)).tolist()
     devices[["seconds_per_step", "startup"]] = pd.DataFrame.from_dict(fits, orient="index")

@@ -38,8 +38,10 @@ def place_transfers(task: LiveTask, times: TransferTimes, training: int | None, 
         now: when the update arrived (ns).
     """
     dispatched = task.arguments.dispatched_at
-    # A reply may become complete during the poll whose beginning is `now`.
-    fetched, received, replied, complete = (min(max(each, dispatched), now) for each in times)
+    # A reply may become complete during the poll whose beginning is `now`. Its upload keeps its duration.
+    early = max(0, times.upload_end - now)
+    shifted = (*times[:2], max(times.download_end, times.upload_start - early), times.upload_end)
+    fetched, received, replied, complete = (min(max(each, dispatched), now) for each in shifted)
     task.trains_at, task.arrives_at = received, now
     task.uploads_at = replied if training is None else min(received + training, replied)
     task.upload_delay = replied - task.uploads_at
