@@ -508,6 +508,7 @@ class Lifecycle:
         """Stop the client of a running task now, and discard its training. The caller must close the task."""
         now = self.sim.queue.now
         self._halt(task)
+        task.awaited = ()
         # Otherwise the client has finished, or has stopped before for another reason.
         if not task.at_server and (task.stops_at is None or task.stops_at > now):
             task.stops_at, task.why_lost = task.active_until(now), why

@@ -110,7 +110,8 @@ class ServerLink:
 
     def carry(self, task: LiveTask, now: int) -> bool:
         """Put the next transfer of a task on the link. Return False if there is none, so that its end is certain."""
-        if task.stops_at is not None and task.stops_at <= now:
+        # A planned dropout moves with the training, so its time is not certain while the task waits for messages.
+        if task.stops_at is not None and task.stops_at <= now and not task.awaited:
             return False
         if len(task.awaited) == 2 and self._waits(task):
             return True

@@ -16,7 +16,8 @@ from fedsim.devices.compute import ConstantCompute, LognormalCompute
 from fedsim.devices.faults import Faults
 from fedsim.devices.network import ConstantNetwork, LognormalNetwork, NoNetwork
 from fedsim.federation import SERVER
-from fedsim.pool import InlinePool, RayPool
+from fedsim.pool import InlinePool
+from fedsim.pool.ray import RayPool
 from fedsim.simulation.selection import PowerOfChoice
 from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.strategies.fedavg import FedAvg
@@ -104,6 +105,16 @@ def test_clients_that_are_chosen_by_their_losses_train_after_the_last_report():
     assert tasks.started.tolist() == [reports.arrived.max()] * 2
 
 
+@pytest.mark.parametrize("when", ["before", "during", "after"])
+def test_chosen_clients_drop_out_only_after_the_last_report(when):
+    run = simulate(
+        FedAvg(ONE_STEP), ONE_ROUND, fedsim.Quadratic(), network=ConstantNetwork(latency=0, server_out=1e-3),
+        faults=Faults(0.999, when), clients=8, cohort=2, selection=PowerOfChoice(3),
+    )  # fmt: skip
+    dropped, reports = run.events[run.events.outcome == "dropped"], run.links[run.links.dst == SERVER]
+    assert dropped.started.tolist() == [reports.arrived.max()] * 2
+
+
 MIXTURES = {
     "deadline": lambda: (FedAvg(ONE_STEP, round=fedsim.Round(over_selection=1.5, deadline=13.5)), {}),
     "dropouts": lambda: (FedBuff(ONE_STEP, buffer_size=3), {"faults": Faults(dropout=0.3)}),
@@ -113,6 +124,10 @@ MIXTURES = {
     "losses": lambda: (
         Scaffold(ONE_STEP),
         {"selection": PowerOfChoice(2), "availability": Markov(3, 1), "faults": Faults(on_offline="pause")},
+    ),
+    "losses, dropouts": lambda: (
+        FedAvg(ONE_STEP),
+        {"selection": PowerOfChoice(2), "availability": Markov(9, 1), "faults": Faults(0.4, "any")},
     ),
     "losses, asynchronous": lambda: (FedBuff(ONE_STEP, buffer_size=3), {"selection": PowerOfChoice(2)}),
 }
