@@ -57,6 +57,8 @@ def _of_gradient(problem: Problem) -> Flops:
 
 
 def _of_batch(module: nn.Module, batch: Batch) -> Flops:
+    for name in batch._norms:  # in training mode they fail on one example, and the pass would be counted twice
+        module.get_submodule(name).training = False
     with _counting() as counter, torch.enable_grad():
         loss = batch.loss(module)
         forward = counter.get_total_flops()

@@ -49,6 +49,7 @@ def run(problem, compute, local, strategy=FedAvg, clients=2, rounds=1, **more):
     [
         (models.Logistic, 31_360),
         (mlp, 102_272),
+        (lambda: mlp(between=lambda: nn.BatchNorm1d(32)), 102_272),
         (lambda: mlp(200), 639_200),
         (lambda: mlp(200, frozen=True), 321_600),
         (models.LeNet, 1_517_040),
