@@ -138,7 +138,9 @@ class Assembly:
             name: getattr(self, name) for name in ("strategy", "problem", "system", "selection", *CHANNEL_PARTS)
         }
         check_unused(own_parts, self.cohort, self.clients, self._setting, self._strict)
-        self.strategy.check(self.clients)
+        # A file of edges may name peers as the data do, so it is checked when these are read.
+        if not hasattr(getattr(self.strategy, "topology", None), "use_client_names"):
+            self.strategy.check(self.clients)
         check_stop(self.problem, self.stop, self.eval_every)
         check_client_evaluation(self.problem, self.client_eval_every, self.eval_every)
         self.out = Path(str(config["out"])) if config["out"] is not None else None

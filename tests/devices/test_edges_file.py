@@ -7,6 +7,7 @@ import pytest
 import torch
 
 import fedsim
+from fedsim.cli.main import main
 from fedsim.data.partitions import Natural
 from fedsim.devices.edges import EdgeFile
 from fedsim.problems import models
@@ -70,3 +71,19 @@ def test_peers_send_along_edges_between_their_names_also_after_a_resume(tmp_path
 def test_a_wrong_file_gets_one_line(tmp_path, text, message):
     with pytest.raises(fedsim.ConfigError, match=f"edges.txt: {message}"):
         graph(tmp_path, text).check(3)
+
+
+def test_the_command_line_takes_names_and_rejects_unknown_ones(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    rows = [f"{at},{site},{at % 2}" for site in ("Oslo", "Rome", "Bern") for at in range(10)]
+    (tmp_path / "data.csv").write_text("\n".join(["x,site,label", *rows]))
+    words = "run data=table data.path=data.csv data.client=site partition=natural clients=3 model=logistic rounds=1"
+    words += " strategy=dfedavg topology=file topology.path=edges.txt out=run"
+    graph(tmp_path, "Rome,Oslo\nRome,Bonn\n")
+    assert main(words.split()) == 2
+    assert "row 2 has 'Bonn' in column 2" in capsys.readouterr().err
+    assert not (tmp_path / "run").exists()
+    graph(tmp_path, "Rome,Oslo\nRome,Bern\n")
+    assert main(words.split()) == 0
+    run = fedsim.load(tmp_path / "run")
+    assert run.clients.natural_client[run.links.src.mode()].tolist() == ["Rome"]
