@@ -51,6 +51,13 @@ class _Matching:
                 raise ConfigError(f"{line}; add rows, or set clients={trace.devices}")
             if trace.devices > clients:
                 warn_once(f"{line}; only the first {clients} are used")
+            if self.match is True and trace.names is not None:
+                numbered = positions_of(map(str, range(clients)), trace.names)
+                if min(numbered) >= 0 and numbered != list(range(clients)):
+                    warn_once(
+                        f"{where}: client i gets row i, although the column device numbers the rows in another order; "
+                        f"set {group}.match=name to use these numbers"
+                    )
             return np.arange(clients)
         remedy = f"or set {group}.match=position"
         if trace.names is None:
@@ -129,6 +136,13 @@ class TraceCompute(FlopCompute, _Matching):
         if self._trace.columns.keys().isdisjoint(WATTS):
             return None
         training, idle = (self._column(name, len(self.seconds_per_step)) for name in WATTS)
+        if (wrong := training <= idle).any():
+            client = int(wrong.argmax())
+            row = self._trace.numbers[self._rows("compute", self._trace, len(wrong), self._randomness)[client]]
+            raise ConfigError(
+                f"compute.path={self.path}: train_watts is {training[client]:g} in row {row}; it must be above the "
+                f"idle_watts of {idle[client]:g}, which it includes"
+            )
         return training, idle
 
     @override

@@ -12,7 +12,7 @@ from fedsim.cli.main import main
 from fedsim.core.event_queue import NS
 from fedsim.core.randomness import Randomness
 from fedsim.data.partitions import Natural
-from fedsim.devices import compute
+from fedsim.devices import Energy, compute
 from fedsim.devices.network import NoNetwork
 from fedsim.devices.traces import TraceAvailability, TraceCompute, TraceNetwork
 from fedsim.problems import ScheduleOnly, models
@@ -109,3 +109,17 @@ def test_a_table_takes_the_settings_of_all_compute_models_on_the_command_line(tm
         main(f"run problem=none network=none clients=1 rounds=1 local.epochs=1 compute=trace {settings}".split()) == 0
     )
     assert fedsim.load(tmp_path / "run").summary["time"] == pytest.approx(3 + 60 / 2)
+
+
+def test_wrong_watts_get_their_row_if_energy_is_counted(tmp_path):
+    path = table(tmp_path, "seconds_per_step,train_watts,idle_watts\n1,3,1\n1,1,3\n1,3,1\n")
+    run(fedsim.System(TraceCompute(path, match=True)))
+    with pytest.raises(fedsim.ConfigError, match=r"devices.csv: train_watts is 1 in row 3"):
+        run(fedsim.System(TraceCompute(path, match=True), costs=Energy()))
+
+
+@pytest.mark.parametrize(("numbers", "match", "warns"), [("201", True, 1), ("012", True, 0), ("201", "position", 0)])
+def test_numbers_of_devices_that_contradict_their_positions_get_a_warning(tmp_path, caplog, numbers, match, warns):
+    path = table(tmp_path, "device,seconds_per_step\n" + "".join(f"{each},1\n" for each in numbers))
+    run(fedsim.System(TraceCompute(path, match=match)))
+    assert caplog.text.count("compute.match=name") == warns
