@@ -191,7 +191,7 @@ def choose(label: str, candidates: Sequence[Candidate], criterion: Criterion, wa
     if failed := [values_text(each.values) for each in candidates if each.failed]:
         warn(f"{label}: not all runs are complete, so these cannot be chosen: {'; '.join(failed)}")
     stops = {run.summary.get("stopped") for each in candidates for run in each.runs}
-    if criterion.by in ("time", "mean") or "time_limit" in stops:
+    if criterion.by in ("time", "mean") or stops & {"time_limit", "joules"}:
         for line in unpriced_work([each.runs for each in candidates]):
             warn(f"{label}: {line}")
     best = min((each for each in candidates if not each.failed), key=rank, default=None)

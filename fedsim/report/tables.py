@@ -162,7 +162,7 @@ def _energy_table(comparison: Comparison) -> TextTable:
             row += [_seconds(total), _interval(wasted, 1, 0.01), _seconds(largest)]
             rows.append(list(compress(row, shown.values())))
     caption = "energy of the clients, mean ± half-width of the 95 % t-interval over seeds"
-    note = "Servers, the network between, and idle power are left out. Wasted: tasks whose updates were not applied."
+    note = "Servers, the network between, and idle power are left out. Wasted: tasks whose updates were not applied"
     return TextTable(caption, list(compress(shown, shown.values())), rows, [note])
 
 

@@ -24,7 +24,8 @@ def unpriced_work(groups: Sequence[Sequence[Run]]) -> list[str]:
     for run, settings in zip(timed, comparable_settings(timed, [run for runs in groups for run in runs]), strict=True):
         keys = sorted(settings.values)
         # Groups with other compute settings may have got them to make up for the difference.
-        compute = repr([(key, settings.as_json(key)) for key in keys if key.startswith("compute.")])
+        of_clients = [key for key in keys if key.startswith("compute.") and not key.startswith("compute.server_")]
+        compute = repr([(key, settings.as_json(key)) for key in of_clients])
         model = [key for key in keys if key.startswith("model.") and key != WEIGHTS and "dropout" not in key]
         unused = run.manifest.get("unused")
         unused = unused if isinstance(unused, list) else []

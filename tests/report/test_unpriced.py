@@ -7,6 +7,7 @@ import torch
 
 import fedsim
 from fedsim.data.partitions import Iid
+from fedsim.devices import Energy
 from fedsim.devices.compute import ConstantCompute
 from fedsim.devices.device_classes import DeviceCompute
 from fedsim.problems.models import Logistic, Mlp
@@ -20,13 +21,15 @@ def run(batch=2, model=Logistic, compute=ConstantCompute, lr=0.1, **limits):
     problem = fedsim.Classification(fedsim.Dataset.from_arrays(x, y, x, y), model(), Iid())
     strategy = FedAvg(fedsim.LocalSGD(lr=lr, steps=1, batch_size=batch))
     stop = fedsim.Stop(**limits or {"rounds": 1})
-    return fedsim.simulate(strategy, problem, fedsim.System(compute()), stop=stop, clients=2, cohort=2)
+    system = fedsim.System(compute(), costs=Energy(3) if stop.joules else None)
+    return fedsim.simulate(strategy, problem, system, stop=stop, clients=2, cohort=2)
 
 
 @pytest.mark.parametrize(
     ("other", "unlike"),
     [
         ({"batch": 4}, "batch size"),
+        ({"batch": 4, "compute": lambda: ConstantCompute(server_step=1)}, "batch size"),
         ({"model": Mlp}, "model"),
         ({"lr": 0.2}, None),
         ({"batch": 4, "compute": lambda: ConstantCompute(0.2)}, None),
@@ -44,7 +47,8 @@ def test_a_report_with_flops_only_labels_upper_bounds():
 
 
 @pytest.mark.parametrize(
-    ("by", "limits", "warns"), [("final", {}, False), ("mean", {}, True), ("final", {"time_limit": 0.3}, True)]
+    ("by", "limits", "warns"),
+    [("final", {}, False), ("mean", {}, True), ("final", {"time_limit": 0.3}, True), ("final", {"joules": 1}, True)],
 )
 def test_tuning_warns_if_time_decides(by, limits, warns):
     lines = []
