@@ -110,15 +110,15 @@ def test_every_directed_edge_carries_one_model_per_round_and_nothing_else_travel
 
 
 def test_a_round_of_dfedavg_is_the_slowest_node_and_then_the_slowest_link() -> None:
-    # 40 bytes at 0.32 kbit/s up take a second, plus a quarter of latency.
-    network = ConstantNetwork(down=1.0, up=0.00032, latency=0.25)
+    # 40 bytes to each of two neighbours at 0.64 kbit/s up take a second, plus a quarter of latency.
+    network = ConstantNetwork(down=1.0, up=0.00064, latency=0.25)
     compute = Given(0.5, 2.0, 1.0)
     run = simulate(DFedAvg(fedsim.LocalSGD(steps=1)), 3, 4, compute=compute, network=network)
     assert run.metrics.time.tolist() == [0.0, 3.25, 6.5, 9.75, 13.0]
     assert sorted(run.links.sent.unique()) == [2.0, 5.25, 8.5, 11.75]
     together = simulate(DPSGD(topology=Ring()), 3, 4, compute=compute, network=network)
     assert together.metrics.time.tolist() == [0.0, 2.0, 4.0, 6.0, 8.0]  # links are faster than the slowest node
-    slow = ConstantNetwork(down=1.0, up=0.00008, latency=0.25)
+    slow = ConstantNetwork(down=1.0, up=0.00016, latency=0.25)
     together = simulate(DPSGD(topology=Ring()), 3, 4, compute=compute, network=slow)
     assert together.metrics.time.tolist() == [0.0, 4.25, 8.5, 12.75, 17.0]
 
