@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fedsim.runs import Run
+from fedsim.runs.grouping.compared_settings import choice_of
 from fedsim.runs.grouping.labels import strategy_name
 
 METHOD_NAMES = {
@@ -30,7 +31,7 @@ METHOD_NAMES = {
 }  # fmt: skip
 """The name of each method, by its choice in the group ``strategy``."""
 
-# Runs from Python have the name of their class, such as ScaffoldM, in lower case.
+# Runs from Python have the name of their class, such as AfaCd, in lower case.
 _CHOICES = {choice.replace("_", ""): choice for choice in METHOD_NAMES}
 
 
@@ -48,7 +49,8 @@ def method_of(run: Run) -> str:
     for each in (name, _class_name(run).lower()):
         if each in METHOD_NAMES or each in _CHOICES:
             return _CHOICES.get(each, each)
-    return name
+    is_class = name == _class_name(run).lower()  # such as ScaffoldMomentum, which is scaffold_m
+    return (is_class and choice_of("strategy", str(run.setting("strategy._target_")))) or name
 
 
 def shown_label(label: str, runs: Sequence[Run]) -> str:
@@ -58,7 +60,8 @@ def shown_label(label: str, runs: Sequence[Run]) -> str:
         return label
     # A user's strategy may have the name of one of fedsim's.
     is_own = not str(runs[0].setting("strategy._target_")).startswith("fedsim.")
-    proper, class_name = name if is_own else method_name(name), _class_name(runs[0])
+    class_name = _class_name(runs[0])
+    proper = name if is_own else method_name(method_of(runs[0]) if name == class_name.lower() else name)
     return (class_name if proper == name == class_name.lower() else proper) + comma + settings
 
 

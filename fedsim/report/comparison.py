@@ -25,6 +25,7 @@ from fedsim.core.explosion import explosion
 from fedsim.core.log import METRIC_COLUMNS
 from fedsim.runs import Run, main_metric, print_warning
 from fedsim.runs.grouping.groups import Groups, Interval, distinctions, over_seeds, without_references
+from fedsim.runs.grouping.labels import present_label
 from fedsim.runs.grouping.origins import named_groups
 from fedsim.runs.guarantee import Guarantee, guarantee_of
 from fedsim.runs.loading import Warn
@@ -406,8 +407,8 @@ def _matching_baselines(groups: Groups, name: str, warn: Warn) -> dict[str, str]
 
     Arguments and errors are those of :func:`find_baselines`.
     """
-    if name in groups:
-        return dict.fromkeys(groups, name)
+    if (whole := present_label(groups, name)) in groups:
+        return dict.fromkeys(groups, whole)
     settings = distinctions(groups)  # for each group the settings in which the groups differ
     baselines = [label for label in groups if settings[label].get("strategy") == name.lower()]
     if not baselines:

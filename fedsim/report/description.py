@@ -16,8 +16,8 @@ from fedsim.runs.settings import settings_view
 PARTS = tuple(name for name in parts.PARTS if name not in parts.METHOD_PARTS or "local" in parts.with_owners(name))
 """The parts that a description names, in its order."""
 
-DEFAULT_CHOICES = ("none", "optimizer", "schedule", "faults")
-"""Names of parts that do nothing. Runs from Python have the name of the class."""
+DEFAULT_CHOICES = ("none", "faults")
+"""Names of parts that do nothing. Runs from Python have the name of the class for ``faults``."""
 
 
 def methods_table(groups: Groups) -> TextTable:

@@ -16,7 +16,7 @@ from fedsim.core.errors import FedsimError, error_text
 from fedsim.core.files import read_json, shown
 from fedsim.core.log import JOULES, LINK_COLUMNS, METRIC_COLUMNS, read_table
 from fedsim.runs.guarantee import Guarantee, guarantee_of
-from fedsim.runs.settings import find_setting, is_from_python, settings_view
+from fedsim.runs.settings import find_setting, is_from_python, recorded_attributes, settings_view
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -65,7 +65,8 @@ class Run:
     def setting(self, key: str) -> Any:
         """Return the value of a setting, such as ``local.lr`` or ``rounds``; None if there is no value.
 
-        The keys of the command line work for every run, and so do the keys in its ``config``.
+        The keys of the command line work for every run, and so do the keys in its ``config``. A run from Python stores
+        neither the parts that it has no use for, nor ``pool``, ``checkpoint`` and ``tracker``.
         """
         stored = find_setting(self.config, key)
         if not is_from_python(self.config):
@@ -73,7 +74,11 @@ class Run:
         value = find_setting(self._settings, key)
         if isinstance(stored, Mapping) and isinstance(value, Mapping):
             return {**value, **stored}
-        return value if stored is None else stored
+        if value is None and stored is None:  # lists such as `data.augment`, which only the manifest has
+            return (recorded_attributes(self.manifest) or {}).get(key)
+        # An object may keep an array under the name of its setting, as ScheduleOnly does with `samples`.
+        is_hash = isinstance(stored, Mapping) and stored.keys() == {"sha256"} and value is not None
+        return value if stored is None or is_hash else stored
 
     @cached_property
     def _settings(self) -> dict[str, Any]:

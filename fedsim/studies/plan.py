@@ -12,9 +12,10 @@ from fedsim.configuration.compose import Composer, choice_names, resolved
 from fedsim.core.errors import ConfigError
 from fedsim.plots.names import METHOD_NAMES
 from fedsim.runs import print_warning
+from fedsim.runs.limits import LIMITS
 from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.strategy import Reference
-from fedsim.studies.file import LIMITS, Method, Study
+from fedsim.studies.file import Method, Study
 from fedsim.studies.metric import check_metric
 from fedsim.studies.references import OF_CLIENT_MODELS, ONE_EPOCH, is_of_federations, without_federation
 from fedsim.studies.trust import WaryComposer
@@ -102,7 +103,7 @@ class Plan:
             for key, value in self.study.settings.items()
             if key not in skipped and not (method.epochs and is_of_federations(key))
         }
-        no_limits = dict.fromkeys((*LIMITS, "target", "patience"))  # an experiment may bring any of them
+        no_limits = dict.fromkeys(LIMITS)  # an experiment may bring any of them
         settings = {**no_limits, **shared, **own, "overwrite": self._rerun}
         overrides = [*self._search_path, *(f"{key}={value_text(value)}" for key, value in settings.items())]
         if method.epochs and "experiment" in settings:

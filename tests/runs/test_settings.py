@@ -12,6 +12,7 @@ from support.every_strategy import NAMES, SMALLEST, assembled
 import fedsim
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
+from fedsim.plots.names import method_of, shown_label
 from fedsim.report import make_report
 from fedsim.runs.grouping.groups import group
 from fedsim.runs.settings import flat_settings
@@ -132,6 +133,40 @@ def test_stored_keys_still_work(tmp_path):
     assert run.setting("local.train.lr") == run.setting("local")["train"]["lr"] == run.setting("local")["lr"] == 0.03
     assert run.setting("stop.rounds") == run.setting("rounds") == 1
     assert run.setting("strategy.server") == run.setting("server") == run.config["strategy"]["server"]
+
+
+def test_settings_that_objects_store_in_another_form(tmp_path):
+    empty = from_python(built(["problem=none", "problem.samples=7", "clients=4", "cohort=2"], tmp_path))
+    assert empty.setting("problem.samples") == 7
+    assert from_python(built([*DIGITS, "data.augment=[flip]"], tmp_path)).setting("data.augment") == ["flip"]
+
+
+def test_labels_of_runs_from_python_have_the_choices_of_the_command_line(tmp_path):
+    changes = ["server=momentum", "local=sam", "schedule=exponential", "network=none", "attack=sign_flip"]
+    words = [QUADRATIC, [*QUADRATIC, *changes]]
+    command = [from_command(built(each, tmp_path / str(index))) for index, each in enumerate(words)]
+    python = [from_python(built(each, tmp_path)) for each in words]
+    pieces = [{frozenset(label.split(", ")) for label in seeds_of(*runs)} for runs in (command, python)]
+    assert pieces[0] == pieces[1]
+    assert frozenset(changes) in pieces[1]
+
+
+def test_labels_of_the_last_release_still_name_their_groups(tmp_path):
+    changes = [["local.lr=0.01"], ["local.lr=0.02"], ["local.lr=0.02", "server=momentum"]]
+    runs = [from_python(built([*QUADRATIC, *each], tmp_path)) for each in changes]
+    old = "local.train.lr=0.02, server=plainstep"
+    assert set(make_report(runs, baseline=old).frame["baseline"]) == {"", "local.lr=0.02, server=plain"}
+    for labels in ({old: "a=b"}, [f"{old}=a=b"]):
+        assert make_report(runs, labels=labels, baseline=old).comparison.groups["a=b"] == [runs[1]]
+    for wrong in ("local.train.lr=0.02", "local.train.lr=0.03, server=plainstep"):
+        with pytest.raises(fedsim.ConfigError, match="no such group"):
+            make_report(runs, baseline=wrong)
+
+
+def test_a_method_from_python_has_the_name_of_its_paper(tmp_path):
+    run = from_python(built([*QUADRATIC, "strategy=scaffold_m"], tmp_path))
+    (label,) = seeds_of(run)
+    assert (method_of(run), shown_label(label, [run])) == ("scaffold_m", "SCAFFOLD-M")
 
 
 def test_reports_know_a_subclass_of_a_reference(tmp_path):

@@ -9,10 +9,17 @@ from typing import Any
 
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError, one_line
-from fedsim.runs.grouping.compared_settings import DATA_HASH, UNSET, ComparedSettings, settings_of, short_name
+from fedsim.runs.grouping.compared_settings import (
+    DATA_HASH,
+    UNSET,
+    ComparedSettings,
+    class_text,
+    settings_of,
+    short_name,
+)
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Run
-from fedsim.runs.settings import is_from_python
+from fedsim.runs.settings import flat_settings, is_from_python
 
 
 def strategy_name(run: Run) -> str:
@@ -123,6 +130,35 @@ def unused_keys(runs: Sequence[Run]) -> set[str]:
     return set() if run.has_metric("consensus") or has_links else {"topology"}
 
 
+def present_label(groups: Mapping[str, Sequence[Run]], label: str) -> str:
+    """Return the label of the group that a label of release 0.2.0 names; any other text is returned unchanged.
+
+    That release named runs from Python by their stored keys and classes: ``local.train.lr=0.1, server=plainstep``.
+    """
+    if label in groups or "=" not in label:
+        return label
+    pieces = re.split(r", (?=[\w.]+=)", label)
+    fitting = [
+        present
+        for present, runs in groups.items()
+        if any(all(piece in present.split(", ") or _is_stored(piece, run) for piece in pieces) for run in runs)
+    ]
+    is_of_python = any(is_from_python(run.config) for present in fitting for run in groups[present])
+    return fitting[0] if len(fitting) == 1 and is_of_python else label
+
+
+def _is_stored(piece: str, run: Run) -> bool:
+    """Return whether a run has stored a piece of a label, such as ``fedavg`` or ``local.train.lr=0.1``."""
+    name, is_setting, text = piece.partition("=")
+    if not is_setting:
+        return name == strategy_name(run)
+    stored = ComparedSettings(flat_settings(run.config), {}, {})
+    return any(
+        text in (stored.as_text(key), class_text(key, stored.as_text(f"{key}._target_"))) and text != UNSET
+        for key in (name, f"strategy.{name}")
+    )
+
+
 def new_labels(groups: Mapping[str, Sequence[Run]], labels: Mapping[str, str]) -> dict[str, str]:
     """Return the label that each group gets, by its present label.
 
@@ -136,10 +172,11 @@ def new_labels(groups: Mapping[str, Sequence[Run]], labels: Mapping[str, str]) -
     """
     strategies = {label: strategy_name(runs[0]) for label, runs in groups.items()}
     renamed = {label: label for label in groups}
-    for name, text in sorted(labels.items(), key=lambda each: each[0] in groups):  # a whole label takes precedence
+    for name, text in sorted(labels.items(), key=lambda each: each[0] in groups or "=" in each[0]):  # whole labels win
         if not isinstance(text, str) or not text.strip():
             raise ConfigError(f"label {name}={text}: needs a text after =")
-        members = [name] if name in groups else [label for label in groups if strategies[label] == name]
+        whole = present_label(groups, name)
+        members = [whole] if whole in groups else [label for label in groups if strategies[label] == name]
         if not members:
             known = dict.fromkeys([*groups, *strategies.values()])
             raise ConfigError(f"label {name}={text}: no such group or strategy, {suggest(name, known)}")
@@ -162,7 +199,10 @@ def parse_labels(words: Sequence[str], groups: Mapping[str, Sequence[Run]]) -> d
     known = {*groups, *(strategy_name(runs[0]) for runs in groups.values())}
     labels: dict[str, str] = {}
     for word in words:
-        name = max((each for each in known if word.startswith(f"{each}=")), key=len, default=word.rpartition("=")[0])
+        sides = [word[:index] for index, letter in enumerate(word) if letter == "="]
+        name = max(
+            (each for each in sides if present_label(groups, each) in known), key=len, default="".join(sides[-1:])
+        )
         if "=" not in word and len(groups) == 1:
             name = next(iter(groups))
         elif "=" not in word:
