@@ -89,6 +89,7 @@ class FlatModule:
         self._places = _places_of(module, [*self._tensors, *(counter for counter, _ in self._counters)])
         self._accumulates = has_late_hooks(module)
         """Whether gradients need :meth:`_accumulated_gradients`."""
+        self._has_searched_graph = False
         self._bound: Tensor | None = None
         """The vector of which the module's parameters are views."""
         self.bind(self.values)
@@ -182,7 +183,8 @@ class FlatModule:
             objective: what is differentiated in place of the mean loss; it is not compiled.
         """
         self.bind(x)
-        parts = [part.reshape(-1) for part in self._parameter_gradients(inputs, targets, seed, objective)]
+        gradients = self._parameter_gradients(inputs, targets, seed, objective)
+        parts = [part.to_dense().reshape(-1) for part in gradients]  # those of an embedding may be sparse
         return torch.cat([*parts, x.new_zeros(self.layout.statistics)] if self.layout.statistics else parts)
 
     def descend(self, x: Tensor, inputs: Any, targets: Tensor, lr: float, seed: int | None) -> None:
@@ -212,6 +214,9 @@ class FlatModule:
         with generators, torch.enable_grad():
             with computing_in(self.precision, device):
                 loss = batch.loss(self._trained_module) if objective is None else objective(self.module, batch)
+            if not self._has_searched_graph:  # only once, because a search would slow down every step
+                self._has_searched_graph = True
+                self._accumulates |= _has_reentrant_checkpoint(loss)
             if self._accumulates or not self._is_bound():
                 gradients = self._accumulated_gradients(loss)
             else:
@@ -224,7 +229,8 @@ class FlatModule:
     def _accumulated_gradients(self, loss: Tensor) -> tuple[Tensor, ...]:
         """Compute the gradients by ``backward``, as a plain loop does.
 
-        ``autograd.grad`` calls no hooks after the accumulation, and misses the uses of a weight before its ``set_``.
+        ``autograd.grad`` calls no hooks after the accumulation, misses the uses of a weight before its ``set_``, and
+        cannot pass a reentrant checkpoint.
         """
         try:
             torch.autograd.backward(loss)
@@ -257,6 +263,18 @@ def _places_of(module: nn.Module, tensors: Sequence[Tensor]) -> list[tuple[Any, 
         for key, each in holder.items()
         if each is not None and id(each) in ids
     ]
+
+
+def _has_reentrant_checkpoint(loss: Tensor) -> bool:
+    """Return whether ``torch.utils.checkpoint`` with ``use_reentrant=True`` has computed a part of ``loss``."""
+    waiting, seen = [loss.grad_fn], set()
+    while waiting:
+        if (node := waiting.pop()) is not None and node not in seen:
+            if type(node).__name__ == "CheckpointFunctionBackward":
+                return True
+            seen.add(node)
+            waiting += [each for each, _ in node.next_functions]
+    return False
 
 
 def _is_same_memory(tensor: Tensor, view: Tensor) -> bool:

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules import module as all_modules
 from torch.nn.utils import parametrizations, prune
+from torch.utils.checkpoint import checkpoint
 
 SHAPE, CLASSES = (3, 4, 4), 3
 
@@ -95,6 +96,21 @@ class Recurrent(nn.LSTM):
         return super().forward(x.view(-1, 2, 3))[0][:, -1]
 
 
+class Recomputed(nn.Linear):
+    def forward(self, x: Tensor) -> Tensor:
+        return checkpoint(super().forward, x, use_reentrant=True) if x.requires_grad else super().forward(x)
+
+
+class SparseShift(nn.Embedding):
+    """Adds the first of its two rows. torch's Adam takes no sparse gradients, so this layer is not in ``MODULES``."""
+
+    def __init__(self) -> None:
+        super().__init__(2, 6, sparse=True)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return x + super().forward(torch.zeros(len(x), dtype=torch.int64))
+
+
 def around(*layers: nn.Module) -> nn.Sequential:
     return nn.Sequential(nn.Flatten(), nn.Linear(48, 6), nn.Tanh(), *layers, nn.Tanh(), nn.Linear(6, CLASSES))
 
@@ -163,6 +179,7 @@ MODULES: dict[str, Callable[[], nn.Module]] = {
     "global forward pre-hook": chain,
     "global backward hook": chain,
     "global backward pre-hook": convolutions,
+    "reentrant checkpoint": lambda: around(Recomputed(6, 6)),
 }
 
 

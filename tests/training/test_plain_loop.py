@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import torch
 from support import checked
-from support.module_zoo import CLASSES, MODULES, SHAPE, hooks_of, new_module
+from support.module_zoo import CLASSES, MODULES, SHAPE, SparseShift, around, hooks_of, new_module
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
@@ -129,6 +129,12 @@ def cases() -> list[Any]:
 @pytest.mark.parametrize(("name", "way"), cases())
 def test_a_module_is_trained_evaluated_and_applied_as_in_a_plain_loop(name: str, way: str) -> None:
     assert_as_plain_loop(name, way)
+
+
+@pytest.mark.parametrize("way", ["sgd", "momentum", "own loss"])
+def test_sparse_gradients_train_as_in_a_plain_loop(way: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(MODULES, "sparse", lambda: around(SparseShift()))
+    assert_as_plain_loop("sparse", way)
 
 
 @pytest.mark.parametrize("name", ["assigned limit", "channels last"])
