@@ -23,6 +23,7 @@ from fedsim.devices import Faults
 from fedsim.devices.availability import Markov
 from fedsim.devices.compute import ConstantCompute
 from fedsim.devices.network import ConstantNetwork
+from fedsim.local_rules.curriculum import Curriculum
 from fedsim.problems.models import Logistic, Mlp
 from fedsim.runs.guarantee import guarantee_of
 from fedsim.simulation.selection import Fastest, PowerOfChoice
@@ -284,6 +285,18 @@ def test_other_results_without_noise_are_named() -> None:
     assert hub.guarantee.not_covered == ("the first client, which is the server",)
     for noise_by, not_covered in (("server", ("colluding attackers",)), ("client", ())):
         assert simulate(fedavg(), GaussianNoise(noise_by), attack=Alie()).guarantee.not_covered == not_covered
+
+
+def test_a_teacher_from_a_file_is_not_covered(tmp_path: Any) -> None:
+    def run(teacher: str, privacy: Any, **more: Any) -> fedsim.Run:
+        strategy = FedAvg(Curriculum(teacher=teacher), weighting="uniform")
+        problem = fedsim.Classification(table(), Logistic(), Iid())
+        return simulate(strategy, privacy, problem, clients=2, cohort=2, stop=Stop(rounds=1), **more)
+
+    run("global", None, out=tmp_path / "teacher")
+    assert run("global", GaussianNoise()).guarantee.not_covered == ()
+    taught = run(str(tmp_path / "teacher/model.safetensors"), GaussianNoise())
+    assert taught.guarantee.not_covered == ("the teacher's model",)
 
 
 # ---- stored runs ---------------------------------------------------------------------------------------

@@ -27,6 +27,7 @@ REMEDIES = {
     "the losses that select clients": "they are sent without noise; set selection=random",
     "colluding attackers": "they see honest updates without noise; set privacy.noise_by=client",
     "early stopping": "it reads validation examples of clients without noise; leave out patience",
+    "the teacher's model": "it orders every client's examples; train it on public data, or set local.teacher=global",
     INITIAL_MODEL: (
         "it is not known to come from private runs with these data and clients, so epsilon holds only if it does not "
         "depend on them; to count such a run, give the model.safetensors in its directory"
@@ -116,6 +117,9 @@ def guarantee_so_far(sim: Simulation) -> Guarantee | None:
         "the losses that select clients": sim.selection.reads_losses,
         "colluding attackers": channel.attackers and channel.attack.colludes and not channel.clients_add_noise,
         "early stopping": sim.limits.patience is not None and _validates_on_clients(sim),
+        "the teacher's model": any(
+            getattr(rule, "teacher_model", None) is not None for rule in sim.strategy.jobs.values()
+        ),
         # Only before a checkpoint of fedsim 0.1.
         "rounds without noise": sim.strategy.publishes_noise_alone and sim.version < sim.round,
     }
