@@ -7,6 +7,7 @@ import fcntl
 import json
 import logging
 import os
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -80,9 +81,9 @@ def test_a_full_disk_at_the_start_leaves_no_files_and_keeps_the_old_run(tmp_path
 
 
 @pytest.mark.parametrize("flush_seconds", [0.0, 1e9])
-@pytest.mark.parametrize("at", [2, 5, None])
+@pytest.mark.parametrize("at", [2, 5])
 def test_a_run_is_saved_completely_when_the_disk_becomes_full(
-    tmp_path: Path, disk: Disk, at: int | None, flush_seconds: float, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, disk: Disk, at: int, flush_seconds: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("fedsim.runs.storage.recorder.Recorder.FLUSH_SECONDS", flush_seconds)
     instants: list[list[float]] = [[], [], []]
@@ -90,7 +91,7 @@ def test_a_run_is_saved_completely_when_the_disk_becomes_full(
 
     def fill(sim: Any) -> None:
         instants[1].append(sim.now)
-        if len(instants[1]) == at or (at is None and sim.stopped):
+        if len(instants[1]) == at:
             disk.fill()
 
     with pytest.raises(fedsim.SimulationError) as caught:
@@ -104,7 +105,47 @@ def test_a_run_is_saved_completely_when_the_disk_becomes_full(
     assert hashes(run) == hashes(whole)
     pd.testing.assert_frame_equal(run.metrics, whole.metrics)
     # No instant is computed twice: the one in which writing failed is saved before an observer sees it.
-    assert len(instants[0]) - len(instants[1]) - len(instants[2]) == (at is not None)
+    assert len(instants[0]) - len(instants[1]) - len(instants[2]) == 1
+
+
+@pytest.mark.parametrize("keep_final", [False, True])
+@pytest.mark.parametrize("is_reserve_taken", [False, True])
+def test_the_results_are_written_into_the_reserve(
+    tmp_path: Path, disk: Disk, keep_final: bool, is_reserve_taken: bool
+) -> None:
+    def run(name: str, rounds: int = 4, **more: Any) -> fedsim.Run:
+        return fedsim.simulate(
+            FedBuff(), fedsim.Quadratic(), stop=fedsim.Stop(rounds=rounds), clients=8, cohort=2, out=tmp_path / name,
+            checkpoint=fedsim.CheckpointSchedule(keep_final=keep_final), **more,
+        )  # fmt: skip
+
+    def fill(sim: Any) -> None:
+        if sim.stopped:
+            disk.room = 0 if is_reserve_taken else disk.used()
+
+    with pytest.raises(fedsim.SimulationError, match="continue with") if is_reserve_taken else nullcontext():
+        run("run", observer=fill)
+    disk.room = 10**9
+    if is_reserve_taken:
+        run("run", resume=True)
+    assert hashes(fedsim.load(tmp_path / "run")) == hashes(run("whole"))
+    if keep_final:
+        assert hashes(run("run", rounds=8, resume=True)) == hashes(run("long", rounds=8))
+
+
+def test_a_run_whose_models_do_not_fit_is_saved_at_its_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def full(_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("fedsim.runs.storage.saved_models.SavedModels.write_all", full)
+        with pytest.raises(fedsim.SimulationError, match="a checkpoint was saved nevertheless"):
+            simulate(tmp_path / "run")
+    instants: list[float] = []
+    run = simulate(tmp_path / "run", resume=True, observer=lambda sim: instants.append(sim.now))
+    whole = simulate(tmp_path / "whole")
+    assert (hashes(run), instants) == (hashes(whole), [])
+    pd.testing.assert_frame_equal(run.metrics, whole.metrics)
 
 
 # ---- links ---------------------------------------------------------------------------------------

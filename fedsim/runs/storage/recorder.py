@@ -340,7 +340,7 @@ class Recorder:
             yield
         except OSError as error:
             assert self.directory is not None
-            is_saved = False
+            is_saved = self._has_final_state  # a later checkpoint would lack the tasks that a larger budget continues
             if error.errno in DISK_FULL_ERRORS and self._can_resume:
                 has_room = self._full_disk is not None
                 while not is_saved and (has_room or self._checkpoints.make_room()):
@@ -406,16 +406,17 @@ class Recorder:
         if self.schedule.keep_final and not self._has_final_state:
             sim.announce("checkpoint.keep_final=true: this run has no state that can be kept", "the final state")
         if self.directory is not None:
-            with self._disk_errors(sim):
-                self._write_records(self.directory, sim)
-                self.directory.write_table("clients", clients)
-                self._models.write_all()
-                logger.info("run ends: %s at %.6g s of %s time", sim.stopped, sim.now, sim.clock)
-                self.directory.write_json("manifest.json", manifest)
-                if not self._has_final_state:
-                    self.directory.delete_checkpoints()
-                while self._has_final_state and self._checkpoints.make_room():  # leaves only the newest checkpoint
-                    pass
+            try:
+                with self._disk_errors(sim):
+                    self._write_results(self.directory, sim, clients, manifest)
+            except SimulationError as error:
+                if getattr(error.__cause__, "errno", None) not in DISK_FULL_ERRORS:
+                    raise
+                try:  # the results may fit into the reserve, also if a checkpoint did not
+                    self._checkpoints.make_room()
+                    self._write_results(self.directory, sim, clients, manifest)
+                except OSError:
+                    raise error from error.__cause__
         self.close()
         logs = {"metrics": sim.evaluation.log, "events": sim.tasks.log, "links": sim.links.log}
         tables = {name: log.table() for name, log in logs.items()}
@@ -423,6 +424,18 @@ class Recorder:
         in_memory: dict[str, Any] = {"summary": summary, "clients": clients, **tables, **self._models.in_memory()}
         in_memory["remembered"] = remember(sim.problem)
         return Run(path, self.config, manifest, in_memory=in_memory)
+
+    def _write_results(self, directory: RunDirectory, sim: Simulation, clients: Any, manifest: dict[str, Any]) -> None:
+        """Write the files of a complete run, and delete the checkpoints that it no longer needs."""
+        self._write_records(directory, sim)
+        directory.write_table("clients", clients)
+        self._models.write_all()
+        logger.info("run ends: %s at %.6g s of %s time", sim.stopped, sim.now, sim.clock)
+        directory.write_json("manifest.json", manifest)
+        if not self._has_final_state:
+            directory.delete_checkpoints()
+        while self._has_final_state and self._checkpoints.make_room():  # leaves only the newest checkpoint
+            pass
 
     def close(self) -> None:
         """Close ``run.log`` and release the directory."""
