@@ -238,7 +238,7 @@ def read_tensors(
 
     path = check_path(setting, value)
     if not path.is_file():
-        raise ConfigError(f"{setting}={value}: is not a file")
+        raise ConfigError(f"{setting}={value}: is not a file; give one such as model.safetensors in a run directory")
     try:
         with safe_open(path, "pt") as file:
             shapes = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118 - no mapping
