@@ -204,10 +204,10 @@ def as_png(figure: Figure, dpi: int = 200) -> bytes:
     return stream.getvalue()
 
 
-def save(figure: Figure, folder: Path, name: str) -> None:
+def save(figure: Figure, folder: Path, name: str, remarks: str = "") -> None:
     """Write a figure to ``folder / name``. The end of the name, such as ``.png``, determines the format.
 
-    Equal figures give files with equal bytes.
+    Equal figures give files with equal bytes. ``remarks`` are stored in the properties of the file.
 
     Raises:
         ConfigError: if the name does not end with one of ``FORMATS``.
@@ -216,7 +216,8 @@ def save(figure: Figure, folder: Path, name: str) -> None:
     kind = name.rpartition(".")[2].lower()
     if kind not in FORMATS:
         raise ConfigError(f"out={name}: must end with .png, .pdf or .svg")
-    metadata = {"pdf": {"CreationDate": None}, "svg": {"Date": None}}.get(kind, {})
+    dates: dict[str, dict[str, str | None]] = {"pdf": {"CreationDate": None}, "svg": {"Date": None}}
+    metadata = dates.get(kind, {}) | ({"Subject" if kind == "pdf" else "Description": remarks} if remarks else {})
     # With fonts of type 42, text in the PDF can be searched and edited. Many journals require this.
     with output(folder, name) as draft, matplotlib.rc_context({"pdf.fonttype": 42, "svg.hashsalt": "fedsim"}):
         figure.savefig(draft, format=kind, dpi=300, metadata=metadata)

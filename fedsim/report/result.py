@@ -16,6 +16,7 @@ from matplotlib.figure import Figure
 
 from fedsim import plots
 from fedsim.core.checks import check_choice
+from fedsim.core.errors import one_line
 from fedsim.core.outputs import check_outputs, output
 from fedsim.plots import CurveOptions
 from fedsim.plots.curves import XAxis
@@ -123,9 +124,10 @@ class Report:
         folder = Path(folder)
         check_outputs(folder, file_names(html, latex), overwrite)
         figure = self.figure(x, **options)
-        save(figure, folder, "report.png")
+        remarks = " | ".join(f"Warning: {one_line(line)}" for line in self.warnings)
+        save(figure, folder, "report.png", remarks)
         figure.set_layout_engine("none")  # keeps the layout, which takes half of the time of a drawing
-        save(figure, folder, "report.pdf")
+        save(figure, folder, "report.pdf", remarks)
         texts = {"csv": self.text("csv"), "md": self.text("markdown")} | ({"tex": self.text("latex")} if latex else {})
         if html:
             texts["html"] = as_page(self.comparison, self.tables, self.warnings, figure, self.notes, options)

@@ -81,3 +81,18 @@ def test_every_warning_is_in_each_format(tmp_path: Path) -> None:
     assert row["warnings"].startswith("'=first")
     assert [line[0] for line in report.text("latex").splitlines() if "\\input" in line] == ["%"]
     assert "<b>" not in report.text("markdown") + report._repr_html_()
+    report.write(tmp_path)
+    assert all(b"my_rule.py" in (tmp_path / name).read_bytes() for name in ("report.png", "report.pdf"))
+
+
+@pytest.mark.parametrize(
+    ("key", "settings"), [("initial_sha256", {"initial": "org/base"}), ("hub_commit", {"model": {"name": "org/base"}})]
+)
+@pytest.mark.parametrize("second", ["a", "b"])
+def test_an_input_that_has_changed_between_runs_is_named(
+    tmp_path: Path, key: str, settings: dict[str, Any], second: str
+) -> None:
+    for seed, digit in enumerate(["a", second]):
+        write_run(tmp_path / str(seed), seed=seed, manifest={key: digit * 40}, **settings)
+    lines = make_report({"Ours": tmp_path}, warn=lambda _: None).warnings
+    assert ["org/base" in line and "(aaaaaaaa, bbbbbbbb)" in line for line in lines] == [True] * (second == "b")

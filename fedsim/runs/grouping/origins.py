@@ -28,9 +28,14 @@ def origin_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
         hashes = set(known)
         if 1 < len(hashes) < len(known):  # if the data depended on the seed, all runs would differ
             warnings.append(f"group {label}: runs differ in data, not only in the seed ({', '.join(sorted(hashes))})")
+        for path, models in _versions_of(runs, "initial_sha256", "initial").items():
+            warnings.append(f"group {label}: runs differ in the model that the file {path} held ({models})")
         for name in _differences([_origin(run) for run in runs]):
             within.setdefault(name, []).append(label)
-    origins = [_origin(run) for runs in groups.values() for run in runs]
+    all_runs = [run for runs in groups.values() for run in runs]
+    for name, commits in _versions_of(all_runs, "hub_commit", "model.name", "model.revision").items():
+        warnings.append(f"runs differ in the hub's commit of {name} ({commits}); set model.revision to one commit")
+    origins = [_origin(run) for run in all_runs]
     texts = _differences(origins)
     if "code" in texts and "code" not in within:
         # Runs with classes of users always differ in code, so only runs without such classes are compared.
@@ -51,6 +56,17 @@ def origin_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
             "the server's rounds; for equal work, set updates= instead of rounds="
         )
     return warnings
+
+
+def _versions_of(runs: Sequence[Run], key: str, *settings: str) -> dict[str, str]:
+    """Return the short hashes ``key`` of each input that changed between runs, by the ``settings`` that name it."""
+    found: dict[str, set[str]] = {}
+    for run in runs:
+        if key in run.manifest:
+            values = settings_of(run).values
+            name = "@".join(str(values[each]) for each in settings if values.get(each) is not None)
+            found.setdefault(name, set()).add(str(run.manifest[key])[:8])
+    return {name: ", ".join(sorted(hashes)) for name, hashes in sorted(found.items()) if name and len(hashes) > 1}
 
 
 def _changed_own_files(runs: Sequence[Run]) -> list[str]:
