@@ -231,7 +231,12 @@ def _print_outcome(
         print(f"{count} in {folder}, compared by {objective}; see optimization_results.yaml")
         scores = {name: each.score for name, each in outcomes.items() if each.score is not None}
         best = min(scores, key=lambda name: scores[name], default="")
-        if math.isfinite(scores.get(best, math.inf)):
+        results = folder / "optimization_results.yaml"  # with a database, it also covers earlier commands
+        stored: Any = OmegaConf.load(results) if outcomes and results.is_file() else {}
+        if stored.get("best_value", math.inf) < scores.get(best, math.inf):
+            values = ", ".join(f"{key}={value}" for key, value in stored["best_params"].items())
+            print(f"best: {values}, {objective.sign * stored['best_value']:.6g} (an earlier trial)")
+        elif math.isfinite(scores.get(best, math.inf)):
             values = ", ".join(each for each in outcomes[best].overrides if each.partition("=")[0] in varied)
             print(f"best: {values}, {objective.sign * scores[best]:.6g} ({folder / best})")  # the metric itself
         elif outcomes:

@@ -161,6 +161,17 @@ def test_a_search_with_a_database_continues_with_new_values() -> None:
     assert {trial.params["local.lr"]: trial.value for trial in trials} == expected
 
 
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:The ``declarative_base")  # in Optuna
+def test_the_best_trial_may_be_one_of_an_earlier_command(capsys: pytest.CaptureFixture[str]) -> None:
+    stored = ["hydra.sweeper.storage=sqlite:///trials.db", "hydra.sweeper.study_name=rates"]
+    for rates in ("0.05,0.1", "0.0001,0.0002"):
+        assert main(["run", "-m", *QUICK, *OPTUNA, *stored, f"local.lr=interval({rates})", "out=tried"]) == 0
+    best = min(load_all(["tried"]), key=lambda run: run.metrics["distance"].min())
+    said = f"best: local.lr={best.setting('local.lr')}, {best.metrics['distance'].min():.6g} (an earlier trial)"
+    assert capsys.readouterr().out.splitlines()[-1] == said
+
+
 @pytest.mark.parametrize("url", ["trials.db", "sqlite:///missing/trials.db", "unknown://me:secret@host/trials"])
 def test_a_database_that_cannot_be_opened_gets_one_line(url: str, capsys: pytest.CaptureFixture[str]) -> None:
     words = [*QUICK, *OPTUNA, f"hydra.sweeper.storage='{url}'", "local.lr=interval(0.01,0.1)", "out=tried"]
