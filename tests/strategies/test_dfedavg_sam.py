@@ -118,8 +118,8 @@ def test_every_directed_edge_carries_q_models_per_round(graph: Topology, degree:
 
 
 def test_a_round_is_two_gradients_per_step_of_the_slowest_node_and_then_q_links() -> None:
-    # 40 bytes at 0.32 kbit/s up take a second, plus a quarter of latency: 1.25 s for every gossip step.
-    network = ConstantNetwork(down=1.0, up=0.00032, latency=0.25)
+    # Two messages of 40 bytes at 0.64 kbit/s up take a second, plus a quarter of latency: 1.25 s a gossip step.
+    network = ConstantNetwork(down=1.0, up=0.00064, latency=0.25)
     run = simulate(DFedAvg(SAM(steps=1), gossip=3), 3, 2, compute=Given(0.5, 2.0, 1.0), network=network)
     assert run.metrics.time.tolist() == [0.0, 4 + 3.75, 2 * (4 + 3.75)]
     assert sorted(run.links.sent.unique()) == [4.0, 5.25, 6.5, 11.75, 13.0, 14.25]
