@@ -138,11 +138,13 @@ class Recorder:
             FedsimError: if there are checkpoints but none can be read, or tables are damaged.
         """
         assert self.directory is not None
-        with contextlib.suppress(OSError):  # the following files may need its space; it is made again later
-            (self.directory.path / "checkpoint" / RESERVE).unlink()
         log = self.directory.path / "run.log"
         if log.exists():
-            write(log, open_plain(log))  # replace the file by a copy, because it may be a hard link to another file
+            try:
+                write(log, open_plain(log))  # replace the file by a copy, because it may be a hard link to another file
+            except OSError:
+                _free_reserve(self.directory)
+                write(log, open_plain(log))
         self._open_log(log)
         self._checkpoints = _checkpoint_folder(self.directory, sim)
         self._prepare_models(sim)
@@ -179,6 +181,7 @@ class Recorder:
             self._has_final_state = self.schedule.keep_final and sim.stopped is not None
             logger.info("run resumed at %.6g s of %s time, %d updates", sim.now, sim.clock, sim.updates)
         self._next_checkpoint = self.schedule.after(time.monotonic(), sim.queue.handled)
+        _free_reserve(self.directory)
         if has_new_limits:
             with self._disk_errors(sim):
                 self._replace_config(self.directory, stored)
@@ -495,6 +498,12 @@ def _checkpoint_folder(directory: RunDirectory, sim: Simulation) -> CheckpointFo
     parts = objects_of(sim, saved=True)
     components = [*parts, *(each for each in with_nested(parts) if not is_fedsim(type(each).__module__))]
     return CheckpointFolder(directory.path / "checkpoint", shared, components)
+
+
+def _free_reserve(directory: RunDirectory) -> None:
+    """Delete the reserve of a killed run, whose space a resume may need. It is made again after the first instant."""
+    with contextlib.suppress(OSError):
+        (directory.path / "checkpoint" / RESERVE).unlink()
 
 
 def _check_not_over(sim: Simulation) -> None:
