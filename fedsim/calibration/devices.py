@@ -69,7 +69,9 @@ def calibrate(run: Run) -> Calibration:
     result = Calibration(tasks, devices)
     if run.clock != "wall":
         result.latency = check_seconds(f"{run.path}: network.latency", run.setting("network.latency") or 0, minimum=0)
-    if done["is_timed"].any():
+    if len(run.links):
+        result.notes.append("bandwidths: messages between peers are not calibrated, so the experiment lacks their time")
+    elif done["is_timed"].any():
         for way in SERVER_KEYS:
             _fit_link(result, way, is_real=run.clock == "wall")
     else:

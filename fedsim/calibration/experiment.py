@@ -22,6 +22,9 @@ _GROUPS = ("problem", "data", "partition", "model", "optimizer")
 
 _LOCAL_KEYS = ("steps", "epochs", "batch_size", "lr")
 
+_OF_METHODS = ("local", "schedule", "compression", "privacy")
+"""The groups of a method that change what a node does in a task."""
+
 
 def device_table(calibration: Calibration) -> pd.DataFrame:
     """Return the table for ``compute=trace`` and ``network=trace``; without bandwidths if none is measured."""
@@ -67,32 +70,49 @@ def _workload(run: Run, calibration: Calibration) -> tuple[dict[str, Any], list[
     choices, unused = run.manifest["choices"], run.manifest.get("unused")
     skipped = [*(unused if isinstance(unused, list) else ()), *preset_values(choices)]
     settings: dict[str, Any] = {}
-    left_out = []
+    left_out, notes = [], []
+    of_method = [group for group in _OF_METHODS if choices.get(group) not in (None, default_name(group))]
     for group in (*_GROUPS, "local"):
-        name, section = str(choices.get(group)), run.config.get(group)
-        if group in skipped or not isinstance(section, dict) or not re.fullmatch(r"\w[\w.-]*", name):
+        name, section = str(choices.get(group, default_name(group))), run.config.get(group)
+        if group in skipped or not isinstance(section, dict):
+            continue
+        if not re.fullmatch(r"\w[\w.-]*", name):
+            notes.append(f"{group}={name}: is no plain name, and is not in the experiment; add it to the command")
             continue
         if group == "local":
-            name, section = str(default_name(group)), {key: section[key] for key in _LOCAL_KEYS if key in section}
+            name = str(default_name(group))
         elif name != default_name(group):
             settings[group] = name
         # A user's own choice is not loaded, because this would import its class.
         path = CONFIG_FOLDER / group / f"{name}.yaml"
         defaults: Any = OmegaConf.to_container(load_choice(group, path)) if path.is_file() else None
+        if defaults is None:
+            notes.append(f"{group}={name}: is not part of fedsim; simulate in the folder that has its file and code")
         for key, value in section.items():
             is_default = key == "_target_" if defaults is None else defaults.get(key, ...) == value
             if is_default or f"{group}.{key}" in skipped:
                 continue
-            if key == "_target_" or foreign_code({group: {key: value}}):
+            if group == "local" and key not in _LOCAL_KEYS:
+                of_method += [f"local.{key}"] * (key != "_target_" and "local" not in of_method)
+            # An experiment file nests a key with dots, so `loss._target_` would name code that foreign_code misses.
+            elif key == "_target_" or "." in str(key) or foreign_code({group: {key: value}}):
                 left_out.append(f"{group}.{key}")
             else:
                 settings[f"{group}.{key}"] = value
-    notes = [f"{', '.join(left_out)}: names code, and is not in the experiment; add it to the command"] * bool(left_out)
+    if left_out:
+        notes.append(f"{', '.join(left_out)}: names code, and is not in the experiment; add it to the command")
+    if dropped := of_method + ["initial"] * bool(run.setting("initial")):
+        notes.append(f"{', '.join(dropped)}: was set in the run, and is not in the experiment; add it to the command")
     # The table `clients` has no classes if the nodes have their own data, whose epochs the experiment must imitate.
-    is_unlabelled = run.finished and run.clock == "wall" and "class_0" not in run.clients
-    if is_unlabelled and "data" not in skipped and "local.steps" not in settings:
+    # An unfinished run has no such table yet.
+    may_have_own_data = run.clock == "wall" and (not run.finished or "class_0" not in run.clients)
+    if may_have_own_data and "data" not in skipped and "local.steps" not in settings:
         settings.pop("local.epochs", None)
         settings["local.steps"] = _usual_steps(calibration)
+        notes.append(
+            "the nodes may have had data of their own; the experiment trains on parts of the server's data, with each "
+            "node's usual number of steps in place of epochs"
+        )
     return settings, notes
 
 

@@ -52,6 +52,8 @@ def _danger(key: str, value: Any) -> str | None:
         return "names code"
     if key in GROUPS and value is not None:
         files = choices(key, Path.cwd())
+        if key == "experiment" and str(value).endswith((".yaml", ".yml")):
+            return "is a file, which may name code"
         if not files[check_choice(key, value, files)].is_relative_to(CONFIG_FOLDER):
             return "is not a choice of fedsim, and its file may name code"
     return None

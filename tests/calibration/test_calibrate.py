@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pandas as pd
 import pytest
 import yaml
 from support.app_grid import AppGrid, descending
-from support.grids import deployed, grid_of
+from support.grids import deployed, grid_of, killed
 
 import fedsim
 from fedsim.calibration.devices import calibrate
@@ -19,6 +20,7 @@ from fedsim.cli.main import main
 from fedsim.devices.traces import TraceCompute, TraceNetwork
 from fedsim.flower import as_strategy
 from fedsim.local_rules import SAM
+from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.fedcompass import FedCompass
@@ -112,12 +114,51 @@ def test_a_strangers_code_does_not_reach_the_experiment(tmp_path, capsys) -> Non
     deployed(grid_of(tmp_path))
     config = yaml.safe_load(Path("out/config.yaml").read_text())
     config["problem"] |= {"_target_": "os.system", "dimension": {"_target_": "os.system"}, "noise": "${oc.env:HOME}"}
+    config["problem"]["shift._target_"] = "os.system"
     Path("out/config.yaml").write_text(yaml.safe_dump(config))
     assert main(["calibrate", "out"]) == 0
     assert "names code" in capsys.readouterr().out
     text = Path("out/calibration/experiment.yaml").read_text()
     assert "os.system" not in text
     assert yaml.safe_load(text)["problem.noise"] == r"\${oc.env:HOME}"
+
+
+def test_what_the_experiment_lacks_is_said(tmp_path, capsys) -> None:
+    deployed(grid_of(tmp_path, "local.momentum=0.5", "compression=topk"))
+    manifest = json.loads(Path("out/manifest.json").read_text())
+    del manifest["choices"]["optimizer"]
+    for name, remark in {"mine": "is not part of fedsim", "../mine": "is no plain name"}.items():
+        manifest["choices"]["problem"] = name
+        Path("out/manifest.json").write_text(json.dumps(manifest))
+        assert main(["calibrate", "out"]) == 0
+        printed = capsys.readouterr().out
+        assert f"- problem={name}: {remark}" in printed
+        assert "- compression, local.momentum: was set in the run" in printed
+        assert "optimizer" not in yaml.safe_load(Path("out/calibration/experiment.yaml").read_text())
+
+
+def test_a_stopped_deployment_keeps_the_steps_of_nodes_with_their_own_data(tmp_path, capsys) -> None:
+    for name, rows in {"server": 200, "0": 10, "1": 20, "2": 40}.items():
+        pd.DataFrame({"x": np.linspace(0, 1, rows), "y": np.arange(rows) % 2}).to_csv(f"{name}.csv", index=False)
+    words = f"problem=classification data=table data.path={tmp_path}/server.csv data.label=y model=logistic rounds=9"
+    words += " local.batch_size=10 checkpoint.events=1"
+    grid = grid_of(tmp_path, *words.split(), speeds=(1.0, 1.0, 1.0), node_data=f"{tmp_path}/{{client}}.csv")
+    killed(grid, lambda _: len(grid.pushed) > 15)
+    assert main(["calibrate", "out"]) == 0
+    assert "data of their own" in capsys.readouterr().out
+    assert yaml.safe_load(Path("out/calibration/experiment.yaml").read_text())["local.steps"] == [1, 2, 4]
+
+
+def test_messages_between_peers_are_not_called_fast() -> None:
+    (note,) = (each for each in calibrate(simulated(DFedAvg(), rounds=2)).notes if not each.startswith("seconds_per"))
+    assert "between peers" in note
+
+
+def test_a_study_with_an_experiment_file_names_the_remedy(capsys) -> None:
+    study = {"methods": {"A": {"strategy": "fedavg"}}, "budget": {"rounds": 1}}
+    Path("study.yaml").write_text(yaml.safe_dump(study | {"settings": {"experiment": "run/experiment.yaml"}}))
+    assert main(["compare", "study.yaml"]) == 2
+    assert "add --trust" in capsys.readouterr().err
 
 
 def test_a_run_of_the_drop_in_is_simulated_without_training(capsys) -> None:
