@@ -42,10 +42,10 @@ run: install  ## eight methods on the same slow and unlike clients, three seeds 
 quick: setup  ## the tests of the simulator's core and laws, in about a minute
 	$(PYTEST) --dist worksteal -m "not slow" $(QUICK)
 
-test: setup  ## all tests but the slow ones
+test: setup  ## the tests for every day, with a sample of each large matrix
 	$(PYTEST) --dist worksteal -m "not slow"
 
-slow: setup  ## the slow tests: deployments, a Ray cluster, the wheel in an empty environment, all mixtures of rules
+slow: setup  ## all other tests: whole matrices, deployments, a Ray cluster, the wheel in an empty environment
 	$(PYTEST) --dist loadgroup -m slow
 
 lint: setup  ## ruff on all code, mypy on the source, and import-linter

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import itertools
 import os
 import signal
 import socket
@@ -12,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from hypothesis import HealthCheck, settings
 
-from fedsim.core.process.memory import RARE_COLLECTION
+from fedsim.core.process.memory import RARE_COLLECTION, return_freed_memory
 from fedsim.core.process.signals import SIGNALS
 
 if TYPE_CHECKING:
@@ -31,12 +32,28 @@ LOCAL_RAY = {
 KEEP_CLUSTER = pytest.StashKey[bool]()
 """Whether the next test needs the cluster, too."""
 
+FINISHED = itertools.count(1)
+"""Counts the tests of this process."""
+
 settings.register_profile("any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("any machine")
 
 
 def needs_cluster(item: pytest.Item | None) -> bool:
     return "cluster" in getattr(item, "fixturenames", ())
+
+
+def _mark_all_but_samples(items: list[pytest.Item]) -> None:
+    """Of a test with the mark ``sample(n)``, mark all cases as slow but ``n`` that are spread evenly."""
+    cases: dict[tuple[str, int], list[pytest.Item]] = {}
+    for item in items:
+        if (mark := item.get_closest_marker("sample")) and not item.get_closest_marker("slow"):
+            cases.setdefault((item.nodeid.partition("[")[0], mark.args[0]), []).append(item)
+    for (_, count), of_test in cases.items():
+        kept = {(2 * number + 1) * len(of_test) // (2 * count) for number in range(count)}
+        for position, item in enumerate(of_test):
+            if position not in kept:
+                item.add_marker(pytest.mark.slow)
 
 
 @pytest.hookimpl(tryfirst=True)  # before the tests are selected and grouped by their marks
@@ -47,12 +64,15 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.slow)
             if not item.get_closest_marker("xdist_group"):
                 item.add_marker(pytest.mark.xdist_group("ray"))
+    _mark_all_but_samples(items)
     items.sort(key=lambda item: (item.path.name not in FIRST, not needs_cluster(item)))
 
 
 @pytest.hookimpl(tryfirst=True)  # before fixtures end
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
     item.config.stash[KEEP_CLUSTER] = needs_cluster(nextitem)
+    if next(FINISHED) % 50 == 0:  # after thousands of runs, the gaps in the heap would fill the machine's memory
+        return_freed_memory()
 
 
 def pytest_configure() -> None:

@@ -128,6 +128,7 @@ def test_fedprox_contracts_to_the_start():
     np.testing.assert_allclose(trajectory(FedAvg(LOCAL.replace(prox=0.5)), rounds=5)[-1], x, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_partial_work_is_used():
     whole = fedsim.LocalSGD(lr=0.1, steps=8)
     tasks = run(FedAvg(whole, round=fedsim.Round(partial_work=0.5)), rounds=400, eval_every=0).events
@@ -146,6 +147,7 @@ RESUMED = {name: make for name, (make, _) in CASES.items()} | {
 }
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", RESUMED)
 def test_resumes_with_its_memory(name, tmp_path):
     make = RESUMED[name]

@@ -73,6 +73,7 @@ def test_same_command_same_bits_and_overwrite(folder: Path) -> None:
     assert hashes() != first
 
 
+@pytest.mark.slow
 def test_a_sweep_runs_every_combination_names_it_and_is_reported(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -141,6 +142,7 @@ def test_run_help_teaches_keys_and_units(capsys: pytest.CaptureFixture[str]) -> 
     assert "reserves no GPU with device=cpu. With device=cuda null" in text
 
 
+@pytest.mark.slow
 def test_doctor_finds_this_installation_sound(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["doctor"]) == 0
     text = capsys.readouterr().out
@@ -223,6 +225,7 @@ def test_whole_numbers_may_be_written_as_floats(folder: Path) -> None:
     assert floats["model_sha256"] == ints["model_sha256"]
 
 
+@pytest.mark.slow
 def test_overwrite_deletes_nothing_but_a_run(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", *QUICK, "out=a"]) == 0
     assert main(["report", "a", "--out", "a"]) == 0  # what we put there ourselves may go
@@ -292,6 +295,7 @@ def test_runs_that_is_no_folder_is_one_line(target: str, folder: Path, capsys: p
     )
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["q sweep", "it's", "a,b", "$HOME", "[x]"])
 def test_a_sweep_goes_where_it_was_told(name: str, folder: Path) -> None:
     assert main(["run", "-m", *QUICK, "seed=0", f"out={quoted(name, literally=True)}"]) == 0
@@ -321,6 +325,7 @@ def test_cfg_prints_what_would_run(folder: Path, capsys: pytest.CaptureFixture[s
     assert os.listdir(folder) == []
 
 
+@pytest.mark.slow
 def test_report_of_runs_that_learn_nothing(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     quiet = ["problem=none", "rounds=3", "clients=8", "cohort=2", "out=sweep"]
     assert main(["run", "-m", *quiet, "strategy=fedavg,fedbuff"]) == 0
@@ -501,6 +506,7 @@ WRONG = {
 }
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("arguments", WRONG)
 def test_wrong_configuration(arguments: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for name, spoil in (("ok", ""), ("nan", "nan"), ("short", "short"), ("labels", "labels")):

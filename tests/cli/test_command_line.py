@@ -116,6 +116,7 @@ MEANT = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("words", MEANT)
 def test_the_key_that_is_meant_is_found_among_those_that_there_are(
     words: str, capsys: pytest.CaptureFixture[str]

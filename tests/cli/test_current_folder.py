@@ -47,6 +47,7 @@ def test_no_command_imports_a_file_of_the_current_folder(tmp_path: Path) -> None
     assert [path.name for path in tmp_path.rglob("*.ran")] == []
 
 
+@pytest.mark.slow
 def test_nor_does_python_with_m(tmp_path: Path) -> None:
     for name in ("typing", "pandas", "numpy", "hydra", "numexpr", "argparse"):
         (tmp_path / f"{name}.py").write_text(SPY)
@@ -86,6 +87,7 @@ def test_ray_workers_import_from_there_what_no_library_has(tmp_path: Path) -> No
     assert [path.name for path in tmp_path.rglob("*.ran")] == ["imported_late.py.ran"]
 
 
+@pytest.mark.slow
 def test_the_programs_of_a_deployment_import_nothing_from_there(tmp_path: Path) -> None:
     pytest.importorskip("flwr")
     from fedsim.flower.local import PROGRAMS

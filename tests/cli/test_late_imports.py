@@ -36,6 +36,7 @@ def loaded(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[str]]:
     return found
 
 
+@pytest.mark.slow
 def test_the_command_line_starts_without_reading_parquet(loaded: dict[str, list[str]]) -> None:
     assert loaded["command line"] == []
 

@@ -116,6 +116,7 @@ def quadratic(attack: Attack | None, strategy: Any = FedAvg, **more: Any) -> fed
     return fedsim.simulate(strategy(LocalSGD(steps=2)), Quadratic(dimension=5), attack=attack, **settings)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("attack", [each for each in ATTACKS if not isinstance(each, (LabelFlip, Backdoor))], ids=repr)
 def test_no_attackers_change_no_bit_and_some_do(attack: Any) -> None:
     kind, settings = (

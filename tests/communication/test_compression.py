@@ -72,6 +72,7 @@ def test_a_codec_without_chance_gives_what_its_formula_says(
         assert float(((got - X) ** 2).sum()) == pytest.approx(error, abs=1e-12)
 
 
+@pytest.mark.slow
 def test_random_k_has_the_error_of_its_formula() -> None:
     """(1 - share) ||x||^2, and (1 / share - 1) ||x||^2 for the unbiased one."""
     mean, error = moments(RandomK(0.5), X)
@@ -238,6 +239,7 @@ def distance(run: fedsim.Run) -> float:
     return float(run.metrics.distance.iloc[-1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "codec",
     [TopK(0.2, feedback="difference"), TopK(0.2, feedback="difference", direction="both")],
@@ -262,6 +264,7 @@ def test_peers_agree_on_the_optimum_with_compressed_changes() -> None:
     assert compressed < 20 * full + 1e-3
 
 
+@pytest.mark.slow
 def test_a_gossip_step_keeps_the_mean_and_ends_in_agreement() -> None:
     """A ring of 5 with weights 1/3, 10 numbers, the largest of each."""
     way = channel(TopK(0.1, consensus=0.2), 10, 5)
@@ -289,6 +292,7 @@ def test_bytes_and_times_follow_the_size() -> None:
         np.testing.assert_allclose(table.arrived - table.upload_started, sizes[name] * 8 / 1e5, rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_running_statistics_do_not_displace_parameters() -> None:
     """They change a lot, but are sent in full, so the codec must only choose among the parameters."""
     channels: list[Channel] = []
@@ -339,6 +343,7 @@ QUICK = {"dpsgd", "fedadmm", "fedavg", "fedbuff", "scaffold"}
 COMPRESSED = [name for name in NAMES if name not in ("sa_srrw", "single_merge")]  # these two reject compression
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "name", [name if name in QUICK else pytest.param(name, marks=pytest.mark.slow) for name in COMPRESSED]
 )

@@ -34,6 +34,7 @@ def test_one_example_of_a_linear_layer_is_found_exactly() -> None:
     assert attacked().psnr > 100
 
 
+@pytest.mark.slow
 def test_a_search_finds_a_picture(tmp_path: Path) -> None:
     found = attacked("cosine")
     assert found.psnr > 25

@@ -35,6 +35,7 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict, dict]:
     return compose_run(read_words(COMMAND), tmp_path_factory.mktemp("empty"))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "content",
     [
@@ -49,6 +50,7 @@ def test_every_form_gives_the_same_configuration(content: bytes, expected: tuple
     assert composed(tmp_path, "conf/experiment/mine.yaml", content) == expected
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("file", "name"),
     [
@@ -62,6 +64,7 @@ def test_a_file_is_found_by_its_name_or_path(file: str, name: str, expected: tup
     assert composed(tmp_path, file, PLAIN.encode(), f"experiment={name}") == expected
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "words", [["strategy=fedadam", "server.beta1=0.5"], ["problem=regression"], ["strategy=fedamd"]]
 )
@@ -70,6 +73,7 @@ def test_a_plain_file_gets_the_presets_and_defaults_of_its_command(words: list[s
     assert composed(tmp_path, "mine.yaml", content) == compose_run(words, tmp_path)
 
 
+@pytest.mark.slow
 def test_the_command_line_and_a_sweep_override_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("mine.yml").write_text("problem: quadratic\nstrategy: fedbuff\nlocal.lr: 0.25\nrounds: 9\nclients: 12\n")

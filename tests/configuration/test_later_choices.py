@@ -12,6 +12,7 @@ from fedsim.configuration.compose import compose_run
 TARGETS = {"strategy": "fedsim.strategies.fedavg.FedAvg", "tracker": "fedsim.Tracker", "model": "torch.nn.Flatten"}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("group", "name"), sorted(LATER_CHOICES))
 def test_the_users_file_is_taken(group: str, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)

@@ -186,6 +186,7 @@ def test_these_are_all_that_take_a_server() -> None:
     assert found == sorted(TAKERS)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "name", sorted(set(TAKERS) - {"fedamd", "fedavg_m", "scaffold", "scaffold_m"})
 )  # their steps depend on the model
@@ -200,6 +201,7 @@ def test_momentum_adds_up_the_steps_of_any_strategy(name: str) -> None:
         np.testing.assert_allclose(found, velocity, rtol=1e-10, atol=1e-12)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", TAKERS)
 def test_no_momentum_is_the_plain_step_to_the_bit(name: str) -> None:
     make, rule = TAKERS[name], fedsim.LocalSGD(lr=0.05, steps=3)

@@ -32,6 +32,7 @@ from fedsim.strategies.scaffold_m import ScaffoldMomentumVR
 CORRECTED = ["scaffold-I", "scaffold-II", "scaffold_m", "scaffold_m_vr"]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("name", "rho"), [*((name, 0.0) for name in METHODS), ("scaffold-II", 0.3), ("fedavg_m", 0.3)])
 def test_every_model_is_that_of_a_second_computation(name: str, rho: float) -> None:
     """Three of eight clients a round, of 1 to 8 steps each; eta = 0.2 with decay 0.95 a round, beta 0.3, eta_g 0.7.
@@ -64,12 +65,14 @@ def test_both_gradients_of_a_step_share_their_noise() -> None:
         np.testing.assert_allclose(model, 0.3 * plain, rtol=1e-12)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", CORRECTED)
 def test_control_variates_reach_the_optimum_with_a_quarter_of_the_clients(name: str) -> None:
     """eta = 0.2, 5 steps, beta = 0.2."""
     assert distances(METHODS[name](LocalSGD(lr=0.2, steps=5), beta=0.2), 125, **dozen())[-1] < 1e-10
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["fedavg", "fedavg_m", "fedavg_m_vr"])
 def test_without_control_variates_the_sampling_shows(name: str) -> None:
     """The same for 60 rounds; the control of the test above."""
@@ -89,6 +92,7 @@ def test_in_the_long_run_only_control_variates_are_exact(name: str) -> None:
     assert found[-1] < 1e-12 if name in CORRECTED else found[50:].min() > 0.01
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("name", "stragglers"), [("scaffold-II", "cancel"), *((name, "late") for name in CORRECTED)])
 def test_deadlines_and_results_that_are_dropped_do_not_show(name: str, stragglers: str) -> None:
     """Speeds and times differ, so that many results are dropped; eta = 0.2, 3 steps, beta = 0.4."""
@@ -114,6 +118,7 @@ class ByAutograd(Classification):
         return None
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", METHODS)
 def test_in_a_stack_those_who_have_finished_neither_move_nor_count(name: str) -> None:
     """Clients of different numbers of steps side by side, and one after another by another path."""

@@ -47,6 +47,7 @@ def test_the_keys_of_a_run_have_the_defaults_of_simulate() -> None:
     assert {key: config[key] for key in keys} == {key: given[key] for key in keys}
 
 
+@pytest.mark.sample(46)
 @pytest.mark.parametrize(
     ("group", "name"),
     [(group, name) for group in BASE_CLASSES for name, path in choices(group, TESTS).items() if preset(path) is None],

@@ -233,6 +233,7 @@ def test_clients_with_one_example_or_none(tmp_path, weighting):
     assert not torch.allclose(expected, start, atol=1e-3)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", EVERY_STRATEGY)
 def test_the_server_waits_while_only_clients_without_examples_are_online(tmp_path, kind):
     problem = tiny(tmp_path, examples=2, clients=6)
@@ -300,6 +301,7 @@ def test_other_limits_end_the_run_with_the_instant_in_which_they_are_met():
         assert (run.summary["stopped"], run.summary["round"]) == (why, rounds)
 
 
+@pytest.mark.slow
 def test_everybody_always_dropping_out_is_an_error_that_says_so():
     with pytest.raises(fedsim.SimulationError, match=r"all lost without one result \(the last one: dropped\)"):
         simulate(FedAvg(ONE_STEP), fedsim.Stop(updates=1), faults=Faults(1.0), clients=2, cohort=2)
@@ -313,6 +315,7 @@ def test_asking_an_offline_client_again_and_again_is_an_error_that_says_so():
         simulate(strategy, fedsim.Stop(rounds=1), availability=Scripted(absent=[0]), clients=2)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("handler", ["schedule", "on_timer"])
 def test_time_that_stands_still_is_an_error(handler):
     strategy = Hooks(

@@ -41,6 +41,7 @@ def test_every_name_is_tested_once() -> None:
     assert sorted([*NAMES, *SMALLEST, "flower"]) == sorted(choices("strategy", TESTS))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", sorted(SMALLEST))
 def test_a_special_method_learns_and_resumes_with_the_same_bits(name: str, tmp_path: Path) -> None:
     settings, instants, parts = [*SMALLEST[name], "rounds=6", "eval_every=6"], list[Any](), tmp_path / "parts"
@@ -55,6 +56,7 @@ def test_a_special_method_learns_and_resumes_with_the_same_bits(name: str, tmp_p
     assert resumed.instants[0] > 0
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", QUICK)
 def test_a_few_steps_on_the_images_teach_much(name: str, tmp_path: Path) -> None:
     """Quick and rough; the full guard against errors of sign or unit is the slow one below."""
@@ -102,6 +104,7 @@ ASKED = {"fedamd", "rerce", "rerce_clu"}
 """In which tasks of several kinds differ: of each kind in ``test_fedamd`` and ``test_rerce``."""
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", [name for name in NAMES if name not in ASKED])
 def test_results_that_were_used_cost_the_vectors_that_the_file_says(name: str, tmp_path: Path) -> None:
     short = ["problem=quadratic", "problem.dimension=7", "clients=6", "cohort=3", "rounds=3", "topology=ring"]
@@ -121,6 +124,7 @@ def test_results_that_were_used_cost_the_vectors_that_the_file_says(name: str, t
 # ---- the same bits, however it was run -----------------------------------------------------------------
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", QUICK)
 def test_a_run_that_is_stopped_three_times_ends_with_the_same_bits(name: str, tmp_path: Path) -> None:
     whole, parts = tmp_path / "whole", tmp_path / "parts"
@@ -143,6 +147,7 @@ def test_a_run_that_is_stopped_three_times_ends_with_the_same_bits(name: str, tm
 SCRIPTED_OTHERWISE = {"known_probability": ["strategy.probability=0.5"]}  # no script says how often anybody comes
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", QUICK)
 def test_a_run_to_which_nobody_comes_says_so(name: str, tmp_path: Path) -> None:
     leaving = [(2.5, client, False) for client in range(12)]

@@ -54,6 +54,7 @@ def test_gossip_keeps_equal_models(keep_variance: bool, dtype: torch.dtype) -> N
     torch.testing.assert_close(dict(last), dict(first), rtol=0, atol=0)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("make", "total"),
     [

@@ -33,6 +33,7 @@ BAD_DISPATCHES = {
 }
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("mistake", BAD_DISPATCHES)
 def test_a_wrong_request_is_refused(mistake):
     act, expected = BAD_DISPATCHES[mistake]
@@ -81,6 +82,7 @@ NO_MODELS = {
 }
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("mistake", NO_MODELS)
 def test_what_is_no_model_is_refused_with_the_method_that_made_it(mistake):
     made, found = NO_MODELS[mistake]

@@ -117,6 +117,7 @@ STRATEGIES: dict[str, Callable[[], Strategy]] = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("problem", "kernel"), PATHS)
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_a_gradient_of_ones_own_is_what_everybody_follows(strategy: str, problem: str, kernel: str) -> None:
@@ -127,6 +128,7 @@ def test_a_gradient_of_ones_own_is_what_everybody_follows(strategy: str, problem
         assert any(not torch.equal(run.model[name], start[name]) for name in start) == moves
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("problem", PROBLEMS)
 def test_a_gradient_counts_as_well_if_it_is_assigned(problem: str, monkeypatch: pytest.MonkeyPatch) -> None:
     kind = PROBLEMS[problem][0]
@@ -165,6 +167,7 @@ def test_weighted_classes_weigh_the_same_under_every_rule() -> None:
         torch.testing.assert_close(each, expected, rtol=0, atol=1e-6)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("problem", ["chain", "layers", "autograd", "logistic regression", "least squares"])
 def test_examples_of_ones_own_are_what_is_trained_on(problem: str) -> None:
     """With features of zero the first layer's weights cannot move."""
@@ -226,6 +229,7 @@ ONLY_IN_ITS_PLACE = {
 """Where a hook of a problem is asked for."""
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("kernel", KERNELS)
 @pytest.mark.parametrize("name", [name for name in hooks(Problem) if name not in ON_A_GPU | FOR_FEW])
 def test_every_hook_of_a_problem_is_called_on_every_path(name: str, kernel: str) -> None:
@@ -267,6 +271,7 @@ NO_HOOKS = {
 """Public methods of a local rule that are for strategies and trainers to call."""
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("kernel", KERNELS)
 @pytest.mark.parametrize("name", [name for name in hooks(fedsim.LocalSGD) if name not in NO_HOOKS])
 def test_every_hook_of_a_local_rule_is_called_on_every_path(name: str, kernel: str) -> None:
@@ -301,6 +306,7 @@ class Everything(Strategy):
 NOT_IN_EVERY_RUN = {"rounds", "uses_aggregator", "publishes_noise_alone", "absence_leaves_gap", "weights_on_arrival"}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("assigned", [False, True])
 @pytest.mark.parametrize("name", [name for name in hooks(Strategy) if name not in NOT_IN_EVERY_RUN])
 def test_every_hook_of_a_strategy_is_called(name: str, assigned: bool) -> None:
@@ -390,6 +396,7 @@ def marked() -> Iterator[None]:
     assert (half, after) == tuple(again)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", DRAWING)
 def test_what_users_draw_is_a_function_of_the_seed(name: str, marked: None) -> None:
     def model(seed: int, group: Any = "auto") -> Tensor:
@@ -421,6 +428,7 @@ class Normalised(fedsim.LocalSGD):
         return gradient / gradient.norm()
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("group", [1, 3])
 @pytest.mark.parametrize("kernel", KERNELS)
 @pytest.mark.parametrize("problem", ["chain", "autograd"])

@@ -251,6 +251,7 @@ def check(number: int, folder: Path) -> None:
         assert hashes(resumed) == hashes(outcome.run)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.xdist_group("pairs")  # each process would draw all cases
 @pytest.mark.parametrize(
     "number",
@@ -288,6 +289,7 @@ def test_neutral_rules_and_noise_at_the_server_keep_the_discounts_of_stale_updat
 # ---- single faults -------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", ["FedAvgMomentum", "FedAvgMomentumVR", "ScaffoldMomentum", "ScaffoldMomentumVR"])
 def test_the_servers_momentum_does_not_slow_private_parameters(strategy: str, tmp_path: Path) -> None:
     """If all parameters are private, each client trains alone, whatever the strategy."""
@@ -300,6 +302,7 @@ def test_the_servers_momentum_does_not_slow_private_parameters(strategy: str, tm
         assert_same_model(load_file(tmp_path / strategy / "own_models" / path.name), load_file(path))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", ["SVRS", "SpiderBoost", "DADAO"])
 def test_full_gradients_update_running_statistics(strategy: str, tmp_path: Path) -> None:
     Outcome({"strategy": strategy, "buffers": "local"}, tmp_path).check_layers_move()

@@ -105,6 +105,7 @@ def test_fedprox_with_mu_zero_is_fedavg() -> None:
     assert not torch.equal(flat(runs[0]), flat(runs[2]))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("clients", "staleness"),
     [(1, "constant"), (2, "constant"), (5, "constant"), (12, "constant"), (5, "polynomial"), (12, "hinge")],
@@ -199,6 +200,7 @@ def test_fedavg_with_one_client_and_all_data_is_gradient_descent_by_torch() -> N
     torch.testing.assert_close(flat(run), x.detach(), rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("clients", [1, 6])
 def test_fedasync_that_takes_whole_models_one_by_one_is_sequential_sgd(clients: int) -> None:
     # Here the server takes over the client's model itself, so that this is plain SGD without any difference formed.
@@ -338,6 +340,7 @@ def settled(lr: float, rounds: int) -> tuple[Quadratic, NDArray[np.float64]]:
     return problem, flat(run).numpy()
 
 
+@pytest.mark.slow
 def test_fedavg_stops_at_its_biased_fixed_point_which_nears_the_optimum_with_the_rate() -> None:
     distance = {}
     for lr, rounds in ((0.2, 60), (0.02, 400)):
@@ -368,6 +371,7 @@ def image_run(name: str, **more: Any) -> Run:
     return simulate(strategies(LOCAL)[name], clients=20, cohort=5, seed=3, **settings)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", NAMES)
 def test_collected_training_equals_one_by_one(name: str) -> None:
     runs = {group: image_run(name, pool=InlinePool(group)) for group in (1, 3, 12, "auto")}
@@ -396,6 +400,7 @@ def test_two_runs_are_equal_and_two_seeds_are_not(name: str) -> None:
     assert hashes(first)[1] != hashes(other)[1]
 
 
+@pytest.mark.slow
 def test_the_hash_seed_of_python_does_not_show() -> None:
     code = "import test_reductions as t; print(*[h for name in t.NAMES for h in t.hashes(t.image_run(name))])"
     path = os.pathsep.join(filter(None, (str(TESTS), str(TESTS / "contracts"), os.environ.get("PYTHONPATH"))))
@@ -426,6 +431,7 @@ def dropping() -> nn.Module:
     return nn.Sequential(nn.Linear(5, 8), nn.ReLU(), nn.Dropout(0.5), nn.Linear(8, 3))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", NAMES)
 def test_evaluation_does_not_show_even_with_a_model_that_draws(name: str) -> None:
     def run(every: int) -> Run:

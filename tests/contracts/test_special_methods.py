@@ -33,6 +33,7 @@ ROUNDS = {"hidenseek": 15, "hyperfl": 6, "m_sgc": 20, "sr_sgc": 20, "gc": 20}
 SLOW = {"m_sgc", "sr_sgc", "gc", "hidenseek", "hyperfl"}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=pytest.mark.slow) if name in SLOW else name for name in SETTINGS]
 )
@@ -49,6 +50,7 @@ def test_it_learns_pictures(name: str, tmp_path: Path) -> None:
         assert hashes(resumed) == hashes(whole)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("method", [Masha1, Masha2, AccSVRS])
 def test_methods_of_many_steps_resume_to_the_same_bits(method: type[fedsim.Strategy], tmp_path: Path) -> None:
     def solve(**more: Any) -> fedsim.Run:
@@ -76,6 +78,7 @@ def test_hyperfl_is_stable_with_its_defaults(tmp_path: Path) -> None:
     assert done.metrics.accuracy.iloc[-1] > 0.5
 
 
+@pytest.mark.slow
 def test_only_the_network_of_hyperfl_travels(tmp_path: Path) -> None:
     done = run("hyperfl", "clients=4", "cohort=4", "rounds=1", *SMALL_HYPERFL, out=tmp_path / "run")
     made = 16 * (28 * 28 + 1)

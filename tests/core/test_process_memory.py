@@ -57,6 +57,7 @@ def faults(how: str, **variables: str) -> tuple[bool, int]:
     return held == "1", int(count)
 
 
+@pytest.mark.slow
 def test_freed_stacks_are_used_again_without_asking_the_system() -> None:
     held, count = faults("held")
     if not held:

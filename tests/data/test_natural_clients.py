@@ -80,6 +80,7 @@ def test_a_flight_is_late_after_fifteen_minutes() -> None:
     assert planes.shape == (24,)  # 12 months, 7 weekdays, 3 airports, time, distance
 
 
+@pytest.mark.slow
 @needs_recbole
 def test_film_lovers_are_learnt_from() -> None:
     data = MovieLens().load()

@@ -110,6 +110,7 @@ def test_natural_clients_are_the_same_in_any_population_and_any_of_them() -> Non
 BOUNDS = {1: (10, 10), 2: (7, 8), 3: (6, 8), 4: (5, 7), 5: (5, 6), 6: (4, 6), 7: (4, 5), 8: (3, 5), 100: (3, 5)}
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("clients", BOUNDS)
 def test_appfl_clients_keep_to_the_table_and_hold_all_classes(clients: int) -> None:
     seen = set()

@@ -86,6 +86,7 @@ def check_left_over(partition: Partition, table: LabelTable, parts: list[Array])
         assert len(left) == 0
 
 
+@pytest.mark.slow
 @settings(max_examples=400, deadline=None)
 @given(cases(), st.integers(0, 2**32))
 def test_nothing_is_lost_or_held_twice(case: tuple[Partition, LabelTable, int], seed: int) -> None:

@@ -217,6 +217,7 @@ def test_sampled_clients_keep_their_examples_when_they_hold_more() -> None:
     assert all(np.array_equal(few.of(client), many.of(client)[:5]) for client in range(10))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("alpha", [0.05, 0.3, 1.0, 10.0])
 def test_sampled_class_shares_have_the_moments_of_their_law(alpha: float) -> None:
     # Of m examples c are of class k: c / m and c (c - 1) / (m (m - 1)) have the means of q_k and of its square.
@@ -271,6 +272,7 @@ def test_sampled_takes_any_example_of_a_class(alpha: float | None) -> None:
         assert chisquare(times[labels == label]).pvalue > 1e-4
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("alpha", [0.1, 1e9, None])
 def test_sampled_never_draws_of_an_empty_class(alpha: float | None) -> None:
     labels = np.repeat([1, 4], [30, 10])

@@ -128,6 +128,7 @@ def roles() -> list[Role]:
     return read_roles(package_path("shakespeare_roles", "plays"))
 
 
+@pytest.mark.slow
 @needs_iambic
 def test_every_role_of_38_plays_says_what_another_reader_finds(roles: list[Role]) -> None:
     folder = package_path("shakespeare_roles", "plays")
@@ -150,6 +151,7 @@ def test_shakespeare_has_so_many_roles_characters_and_windows(roles: list[Role])
     assert data.train_ids.unique().tolist() == list(range(1167))
 
 
+@pytest.mark.slow
 @needs_iambic
 def test_both_halves_of_the_plays_have_the_same_characters(roles: list[Role]) -> None:
     parts = [ShakespeareRoles(test_windows=None, plays=plays).load() for plays in ("first", "second")]
@@ -330,6 +332,7 @@ def periodic() -> Dataset:
     return Dataset(windows[:90, :-1], windows[:90, -1], windows[90:, :-1], windows[90:, -1], 2, "periodic")
 
 
+@pytest.mark.slow
 def test_charlstm_learns_what_one_character_alone_does_not_tell_twice_the_same() -> None:
     def run() -> fedsim.Run:
         problem = fedsim.Classification(periodic(), CharLstm(embedding=2, hidden=8, layers=1), validation=0.0)

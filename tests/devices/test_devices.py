@@ -208,6 +208,7 @@ def test_the_share_online_is_as_stated_from_the_beginning_and_in_the_long_run(na
     assert within(seen.mean(axis=0), SHARES[name])  # a day's average of each client, independent of the others'
 
 
+@pytest.mark.sample(4)
 @every_model
 def test_a_client_lives_the_same_life_in_any_population(name):
     few, many = (watch(prepared(MODELS[name](), clients), slots=200) for clients in (7, 3000))
@@ -254,6 +255,7 @@ def test_a_checkpoint_or_a_pickle_in_mid_run_has_the_same_future(name, tmp_path)
 # ---- availability: spans of Markov and cyclic ----------------------------------------------------
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("slot", [None, 60.0])
 def test_markov_spans_have_their_means(slot):
     up, down, clients, until = 300.0, 100.0, 100, 20_000
@@ -474,6 +476,7 @@ CHOSEN = {
 SETTINGS = {"diurnal": ["slot=5", "phase_spread=1"], "label_correlated": ["slot=5", "mean=0.3", "alpha=1.0"]}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("strategy", ["fedavg", "fedbuff"])
 @pytest.mark.parametrize("choice", CHOSEN)
 def test_a_run_dispatches_only_to_who_is_there(choice, strategy, tmp_path, monkeypatch):

@@ -331,6 +331,7 @@ def test_markov_share_of_time_and_memory(slot):
     assert kept == pytest.approx(memory, abs=0.01)
 
 
+@pytest.mark.slow
 def test_markov_durations_are_exponential():
     clients, kept, up, down = 200, 20, 300.0, 100.0
     model = prepared(availability.Markov(online_time=up, offline_time=down), clients=clients)

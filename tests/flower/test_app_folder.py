@@ -108,6 +108,7 @@ def test_it_is_the_same_run_in_a_process_of_its_own(folder):
     assert [one[name] for name in HASHES] == [other[name] for name in HASHES]
 
 
+@pytest.mark.slow
 def test_settings_reach_the_app_and_its_code_is_part_of_what_a_run_is(folder, copied):
     _, plain = run(app=copied, out="plain")
     _, faster = run("strategy.run_config.learning-rate=0.3", app=copied, out="faster")
@@ -135,6 +136,7 @@ def test_an_environment_within_the_folder_is_no_part_of_the_app(folder, copied, 
     assert installed.time is time
 
 
+@pytest.mark.slow
 def test_settings_come_from_a_file_or_a_text_as_flwr_run_takes_them(folder, copied):
     (folder / "other.toml").write_text("learning-rate = 0.05\nnum-server-rounds = 1\n")
     own = ["strategy=flower", f"app={copied}", "clients=6"]
@@ -189,6 +191,7 @@ SETTINGS = {
 }
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("override", SETTINGS)
 def test_a_wrong_setting_is_refused_in_a_line(override, capsys):
     assert refused(capsys, override).startswith(SETTINGS[override])
@@ -237,6 +240,7 @@ FOLDERS = {
 }
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("mistake", FOLDERS)
 def test_a_folder_that_is_no_app_is_refused_in_a_line(mistake, copied, capsys):
     change, said = FOLDERS[mistake]

@@ -23,6 +23,7 @@ PRIVATE = ["strategy=fedavg", "strategy.weighting=uniform", "rounds=3", "privacy
            "privacy.noise_multiplier=0"]  # fmt: skip
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "choice",
     [
@@ -40,6 +41,7 @@ def test_two_rounds_on_nodes_give_the_simulated_model(tmp_path, choice):
     assert difference(run.model, prediction.model) <= 1e-6
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "overrides",
     [
@@ -93,6 +95,7 @@ def test_the_noise_of_a_deployment_does_not_follow_from_the_seed(tmp_path):
     assert not torch.equal(one, other)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("choice", [["compression=qsgd", "compression.bits=2"], ["strategy=hidenseek"]], ids=" ".join)
 def test_compressed_updates_are_as_small_as_the_records_say(tmp_path, choice):
     grid = grid_of(tmp_path, *IMAGES, *choice)
@@ -205,6 +208,7 @@ def test_every_strategy_that_can_be_deployed_is_its_simulation(tmp_path, name):
     assert_is_its_simulation(grid)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "overrides",
     [

@@ -20,6 +20,7 @@ def outcomes(run):
     return run.events["outcome"][run.events["client"] == 2].tolist()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("slow_seconds", [12.0, 35.0, 59.9])
 def test_a_node_that_was_slow_once_is_useful_again(tmp_path, slow_seconds):
     grid = grid_of(tmp_path, *ROUNDS, speeds=(1.0, 1.0, slow_seconds), poll_seconds=1.0)

@@ -70,6 +70,7 @@ def test_nodes_read_their_tables_with_the_columns_scaling_and_classes_of_the_ser
     assert_is_one_step_on(grid, run, (raw - mean) / deviation, torch.tensor((rows["sick"] == "yes").to_numpy()).long())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("lazy", ["false", "true"])
 def test_nodes_read_their_images_with_the_size_scaling_and_classes_of_the_server(tmp_path, lazy):
     write_images(tmp_path / "server", {"cat": 10, "dog": 10})
@@ -102,6 +103,7 @@ def test_a_node_needs_no_trace_of_the_server(tmp_path):
     assert deployed(grid).summary["version"] == 2
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("own", "reason"),
     [

@@ -64,6 +64,7 @@ def test_a_client_comes_back_as_another_node(tmp_path):
     assert "client 1 now runs on a different node" in (tmp_path / "out" / "run.log").read_text()
 
 
+@pytest.mark.slow
 def test_another_node_of_a_client_may_have_more_local_data(tmp_path):
     grid = grid_of(
         tmp_path, *IMAGES, "rounds=4", "local.steps=10", loader="support.own_data:examples", speeds=(0.1, 0.1, 0.1)
@@ -107,6 +108,7 @@ def test_nodes_without_a_number_get_the_lowest_free_ones(tmp_path):
     assert len(to) == 3
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("config", "said"),
     [

@@ -18,6 +18,7 @@ PRIVATE = ("privacy=gaussian", "strategy.weighting=uniform")
 AT_NODES = (*PRIVATE, "privacy.noise_by=client")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("noise_by", "updates"), [("client", 3), ("server", 1)])
 def test_the_chosen_noise_is_in_the_model(tmp_path, caplog, noise_by, updates):
     wide = ("problem=quadratic", "problem.dimension=5000", "rounds=1", "local.batch_size=10")
@@ -28,6 +29,7 @@ def test_the_chosen_noise_is_in_the_model(tmp_path, caplog, noise_by, updates):
     assert "follows from its seed" not in caplog.text
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "overrides",
     [
@@ -67,6 +69,7 @@ def test_a_deployment_counts_its_initial_model_and_may_get_a_larger_budget(tmp_p
     assert "same seed" not in caplog.text  # the noise of deployments is secret
 
 
+@pytest.mark.slow
 def test_nodes_clip_the_change_of_their_adapters(tmp_path):
     idle_clip = ("privacy.noise_multiplier=0", "privacy.clip=0.1", "local.steps=2", "local.clip=1")
     grid = grid_of(tmp_path, *IMAGES, *AT_NODES, "strategy=flora", *idle_clip)
@@ -74,6 +77,7 @@ def test_nodes_clip_the_change_of_their_adapters(tmp_path):
     assert difference(deployed(grid).model, simulated(plain, (1.0, 1.0, 1.0)).model) <= 1e-6
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "stage",
     [

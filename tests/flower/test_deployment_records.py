@@ -67,6 +67,7 @@ def test_times_of_a_task_lie_in_their_order_and_bytes_are_what_travelled(tmp_pat
     assert run.clients["up_bytes_per_second"].isna().all()
 
 
+@pytest.mark.slow
 def test_a_report_lays_a_deployment_beside_the_simulation_that_predicted_it(tmp_path, capsys):
     grid = grid_of(tmp_path, "cohort=2", "rounds=6", "local.steps=4", speeds=SPEEDS)
     run = deployed(grid)
@@ -121,6 +122,7 @@ def test_a_signal_stops_a_deployment_that_waits_for_nodes(tmp_path):
     assert deployed(grid).summary["version"] == 2
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("schedule", ["checkpoint.events=1", "checkpoint.seconds=3600"])
 def test_the_model_is_saved_while_the_run_goes_on(tmp_path, schedule):
     grid = grid_of(tmp_path, schedule, "rounds=4", "local.steps=4", speeds=SPEEDS)

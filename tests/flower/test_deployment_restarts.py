@@ -38,6 +38,7 @@ def tasks_of(grid):
     return [each for each in grid.pushed if each.metadata.message_type == TRAIN]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "overrides",
     [
@@ -104,6 +105,7 @@ def test_a_state_that_does_not_fit_is_dropped_and_reported(tmp_path, disks, loss
     assert (tmp_path / "out/run.log").read_text().count("has lost its state") == len(clients)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("has_checkpoint", [True, False])
 @pytest.mark.parametrize("noise_by", ["server", "client"])
 def test_releases_after_the_checkpoint_count(tmp_path, noise_by, has_checkpoint):

@@ -101,6 +101,7 @@ def spoilt(asked):
     return asked.metadata.message_type == TRAIN and asked.content["task"]["client"] == 1
 
 
+@pytest.mark.slow
 def test_malicious_results_are_rejected_counted_and_shown_and_change_nothing(tmp_path, monkeypatch):
     monkeypatch.setattr("fedsim.simulation.state.LOGGED_WARNINGS", 1000)
     attacks = list(ATTACKS.values())
@@ -208,6 +209,7 @@ def test_what_is_expected_of_the_slowest_node_is_a_time():
     assert (speeds.expected(np.array([0, 1]), 10**6) > 0).all()
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("lie", LIES)
 def test_a_node_cannot_gain_weight_by_what_it_says_of_itself(tmp_path, lie):
     values, said = LIES[lie]
@@ -317,6 +319,7 @@ def test_a_node_that_has_lost_what_it_kept_is_shown_once(tmp_path):
     assert log.count("has lost its state") == log.count("client 0 has lost its state") == 1
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("away", [False, True], ids=["always there", "away for a while"])
 def test_control_variates_at_the_nodes_sum_to_the_servers(tmp_path, away):
     # Late results are refused and one answer is malicious: neither may show in a node's control variate.

@@ -45,6 +45,7 @@ def damaged(grid: AppGrid, damage, nodes: tuple[int, ...] = (102,)) -> AppGrid:
     return grid
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("reason", DAMAGE)
 def test_a_bad_reply_is_rejected_and_the_others_count(reason: str, caplog) -> None:
     result, run = damaged(AppGrid(descending()), DAMAGE[reason]).serve(FedAvg(), 1)
@@ -97,6 +98,7 @@ def test_a_late_node_becomes_a_client(strategy) -> None:
     assert list(result.train_metrics_clientapp) == list(range(1, 9))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("strategy", "settings"), [(FedFix, {}), (lambda: AfaCs(max_steps=2), {"steps_key": "work"})])
 def test_a_strategy_that_needs_the_number_of_clients_takes_late_nodes_in_free_places(strategy, settings, caplog):
     def applied(spans: dict, **more) -> dict:

@@ -74,6 +74,7 @@ METHODS = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", METHODS)
 def test_the_run_equals_a_simulation_of_the_strategy(name: str) -> None:
     make, settings = METHODS[name]
@@ -101,6 +102,7 @@ def test_the_run_equals_a_simulation_of_the_strategy(name: str) -> None:
     assert (ours.arrived - begin).tolist() == pytest.approx(theirs.arrived.tolist(), abs=1e-6)
 
 
+@pytest.mark.slow
 def test_unreliable_devices_give_the_same_bits_again() -> None:
     def run(seed: int) -> fedsim.Run:
         system = {"availability": Markov(), "faults": Faults(dropout=0.2), "compute": LognormalCompute(mean=100.0)}

@@ -124,6 +124,7 @@ def secure(rounds=2, timeout=None):
     return app
 
 
+@pytest.mark.slow
 def test_secure_aggregation_finds_the_mean_and_is_charged_for_masked_models():
     run = flower(secure(), clients(secaggplus_mod), clients=CLIENTS, costs={"batch_size": 10})
     np.testing.assert_allclose(run.model["1"].numpy(), FIRST[1] + 2 * STEP, atol=1e-3)  # quantised to 16 / 2**22

@@ -29,6 +29,7 @@ def averaging(rounds=5):
     return starting(lambda: FedAvg(fraction_evaluate=0.5), rounds, evaluate_fn=lambda n, x: MetricRecord({"n": n}))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("limit", "stopped", "version"), [(2, "rounds", 2), (5, "app", 5), (6, "app", 5)])
 def test_the_limit_of_rounds_ends_a_run_before_one_more_is_begun(limit, stopped, version):
     run = flower(averaging(), stop=fedsim.Stop(rounds=limit))

@@ -63,6 +63,7 @@ def elsewhere():
     return json.loads(told.stdout.splitlines()[-1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_a_run_is_the_same_again_and_in_another_process(name, elsewhere):
     random.seed(time.time())

@@ -152,6 +152,7 @@ def test_polling_without_a_wait_moves_time_to_the_next_event():
     assert seen == [(0, 1e3), (1, 3e4)]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("pause", [0.001, 1.0])
 def test_polling_goes_on_as_long_as_something_may_come(pause):
     """More polls than clients, before the reply, after it, and before the next message."""

@@ -48,6 +48,7 @@ def test_complete_runs_load_whole_with_todays_keys() -> None:
     assert runs["python_fedyogi"].setting("strategy.server.lr") == 0.1
 
 
+@pytest.mark.slow
 def test_they_are_reported_and_plotted(capsys: pytest.CaptureFixture) -> None:
     assert main(["report", "complete/fedadam", "sweep/seed0", "--format", "markdown", "--out", "report"]) == 0
     assert "fedadam" in capsys.readouterr().out
@@ -55,6 +56,7 @@ def test_they_are_reported_and_plotted(capsys: pytest.CaptureFixture) -> None:
     assert Path("timeline.svg").stat().st_size > 1000
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["fedadam", "dfedsam", "linear", *PROGRAMS])
 def test_they_share_a_group_with_new_seeds(name: str) -> None:
     if name in PROGRAMS:
@@ -71,6 +73,7 @@ def test_other_settings_are_another_group() -> None:
     assert list(as_groups(["complete/linear", "new"])) == ["local.lr=0.1", "local.lr=0.2"]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["fedadam", "linear", "unbiased", "all_clients"])
 def test_a_stopped_run_is_computed_again_beside_the_original(name: str, capsys: pytest.CaptureFixture) -> None:
     before = contents(f"stopped/{name}")
@@ -113,6 +116,7 @@ def test_a_strangers_class_needs_trust(capsys: pytest.CaptureFixture) -> None:
     assert Path("imported").exists()
 
 
+@pytest.mark.slow
 def test_a_sweep_skips_complete_runs_and_computes_stopped_ones_again(capsys: pytest.CaptureFixture) -> None:
     before = contents("sweep/seed0") | contents("sweep/seed1")
     assert main(["run", "-m", *SWEEP.split(), "seed=0,1", "out=sweep", "--jobs", "1"]) == 0

@@ -38,6 +38,7 @@ def test_every_choice_exists_and_all_its_keys_are_translated() -> None:
             assert not each or check_settings(each, key).keys() == each.keys()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", COMMANDS)
 def test_commands_give_the_results_of_the_release(name: str, tmp_path: Path, capsys: pytest.CaptureFixture) -> None:
     assert main(["run", *COMMANDS[name].split(), f"out={tmp_path}/run"]) == 0
@@ -87,6 +88,7 @@ def test_old_keys_that_cannot_be_right_are_rejected(command: str, message: str) 
         composed(command)
 
 
+@pytest.mark.slow
 def test_a_sweep_varies_an_old_key(tmp_path: Path, capsys: pytest.CaptureFixture) -> None:
     words = [*ROUNDS.split(), "local.lr_decay=0.5,0.8", "seed=1", "seed=2", f"out={tmp_path}/s", "hydra/launcher=basic"]
     assert main(["run", "-m", *words]) == 0

@@ -254,6 +254,7 @@ def overlaps(figure: Figure) -> list[tuple[str, str]]:
     return found
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("width", [3.3, 5.5])
 @pytest.mark.parametrize("count", [1, 3, 9])
 def test_nothing_is_cut_off_or_runs_into_its_neighbour(buffered: list[Run], count: int, width: float) -> None:
@@ -273,6 +274,7 @@ def test_forty_nine_groups_have_styles_of_their_own() -> None:
 # ---- the command -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_command_writes_png_and_pdf_where_the_run_is(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["plot", "timeline", str(folder / "server/fedavg0")]) == 0
     figures = folder / "server/fedavg0/figures"

@@ -107,6 +107,7 @@ FORMS = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("form", FORMS)
 def test_ragged_and_named_inputs_give_the_gradient_and_loss_of_torch(form: str) -> None:
     model = Reader()
@@ -133,6 +134,7 @@ LAZY_TOKENS = [{"input_ids": each, "labels": each} for each in TEXTS]
 TOKEN_DATA = {"resident": (IDS, TOKENS, IDS, TOKENS), "lazy": (LAZY_TOKENS, LAZY_TOKENS)}
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("form", TOKEN_DATA)
 @pytest.mark.parametrize("shift", [True, False])
 @pytest.mark.parametrize("loss", [None, "cross_entropy"])

@@ -30,6 +30,7 @@ from fedsim.strategies.fedbuff import FedBuff
 # ---- which examples are kept apart ---------------------------------------------------------------
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize(
     "partition", [Iid(), Dirichlet(alpha=0.1), Sampled(samples=11)], ids=["iid", "dirichlet", "sampled"]
 )
@@ -243,6 +244,7 @@ def test_clients_are_looked_at_with_the_first_evaluation_that_is_due_and_at_the_
         assert not [name for name in run.metrics if "client" in name]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("method", [FedAvg, FedBuff])
 def test_keeping_models_and_looking_at_clients_changes_nothing(method):
     runs = [
@@ -257,6 +259,7 @@ def test_keeping_models_and_looking_at_clients_changes_nothing(method):
     pd.testing.assert_frame_equal(runs[1].clients, runs[2].clients, check_exact=True)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("instants", [7, 25])
 def test_a_run_resumed_in_the_middle_has_the_same_metrics_and_own_models(tmp_path, instants):
     def run(**more):

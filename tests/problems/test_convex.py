@@ -188,6 +188,7 @@ def test_more_classes_are_odd_against_even() -> None:
     assert list(logistic(4, partition=Sampled(9)).client_table()) == ["samples"]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("kept", [0.0, 0.3])
 @pytest.mark.parametrize("partition", [Sampled(7, 0.2), Dirichlet(0.3)])
 def test_class_counts_are_those_of_the_clients_taken_one_by_one(
@@ -393,6 +394,7 @@ def test_one_local_step_of_everybody_is_gradient_descent_on_the_aim(make: Any, w
     assert problem.evaluate(reached)["loss"] < 0.9 * problem.evaluate(problem.initial())["loss"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("weighting", WEIGHTINGS)
 def test_more_local_steps_end_at_the_known_wrong_point(weighting: str) -> None:
     problem = squares(spread=1.0, weighting=weighting, l2=0.5)

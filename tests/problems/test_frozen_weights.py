@@ -92,6 +92,7 @@ def test_trained_parts_in_evaluation_mode_are_named_if_the_mode_matters(is_train
     assert is_named == (is_trained and isinstance(layer, nn.Dropout))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("merge", ["naive", "frozen_a", "stacked", "exact"])
 def test_lora_changes_attention_the_chosen_layers_and_the_whole_head(merge):
     torch.manual_seed(0)

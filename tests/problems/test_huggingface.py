@@ -70,6 +70,7 @@ def assembled(kind, settings="", out="run"):
     return Assembly(*compose_run(last_of_each(f"{BY_NAME[kind]} {SHORT} {settings} out={out}"), Path.cwd()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["bert", "gpt2", "resnet"])
 def test_an_unwrapped_model_trains_as_in_a_plain_loop(kind):
     model, clients = without_dropout(tiny_model(kind)), TwoClients(kind)
@@ -89,6 +90,7 @@ def test_adapters_around_a_loaded_model_train_with_its_dropout():
     assert as_loaded == hashes(clients.run(model.train())) != hashes(clients.run(without_dropout(model)))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("kind", "settings", "trained"),
     [
@@ -135,6 +137,7 @@ def test_the_written_folder_has_the_trained_model(kind, settings, trained):
     fedsim.runs.storage.directory.check_free(Path("run"), overwrite=True)  # all files count as the run's
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("kind", "settings"), [("bert", "model.lora=2"), ("gpt2", "strategy=fedit"), ("resnet", "")])
 def test_a_resumed_run_has_the_same_hashes(kind, settings, tmp_path):
     def run(out, **more):
@@ -143,6 +146,7 @@ def test_a_resumed_run_has_the_same_hashes(kind, settings, tmp_path):
     assert hashes(interrupted(run, tmp_path / "stopped", lambda sim: sim.version == 1)) == hashes(run("whole"))
 
 
+@pytest.mark.slow
 def test_a_run_continues_from_adapters_only_with_their_own_model():
     first = assembled("bert", "model.lora=2").run()
     settings = "model.lora=2 seed=1 initial=run/model.safetensors"
@@ -163,11 +167,13 @@ def test_images_are_standardised_as_in_the_training_of_the_model():
         assert torch.allclose(assembly.problem.test_x, expected, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_a_deployment_trains_the_model_of_its_simulation(tmp_path):
     grid = grid_of(tmp_path, "problem=classification", *BY_NAME["bert"].split(), "model.lora=2", "local.steps=2")
     assert difference(deployed(grid).model, simulated(grid, (1.0, 1.0, 1.0)).model) <= 1e-6
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("merge", ["naive", "frozen_a", "exact"])
 @pytest.mark.parametrize(("kind", "layers"), [("bert", ["query", "value"]), ("gpt2", ["c_attn"])])
 def test_a_round_of_a_lora_strategy_is_that_of_peft(kind, layers, merge):
@@ -216,6 +222,7 @@ def test_the_default_rate_suits_what_is_trained(settings, rate):
     assert own_rate.uses_sgd == ("optimizer" not in settings)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("strategy", "of_model", "of_strategy"),
     [
@@ -239,6 +246,7 @@ def test_a_language_model_trains_without_a_warning_of_transformers(monkeypatch):
     assert warnings == []
 
 
+@pytest.mark.slow
 def test_loading_a_large_model_frees_that_of_a_finished_run(monkeypatch):
     build, weights = HuggingFace.build, []
 
@@ -267,6 +275,7 @@ def error_line(capfd, settings, kind="bert"):
     return line
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("settings", "message"),
     [

@@ -180,6 +180,7 @@ def test_gradients_are_autograds(case: str, model: Any) -> None:
         assert found == pytest.approx(float(loss(module(problem.test_x), problem.test_y)), rel=1e-5)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("rule", [*RULES, "scaffold"])
 def test_every_rule_descends_the_loss_on_every_path(case: str, rule: str) -> None:

@@ -62,6 +62,7 @@ SINGLE_OUTPUTS: dict[str, tuple[Callable[[Tensor, Tensor], Tensor], list[nn.Modu
 }  # fmt: skip
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("case", SINGLE_OUTPUTS)
 @pytest.mark.parametrize("targets", ["classes", "multilabel"])
 def test_a_single_output_is_compared_with_the_threshold_of_the_loss(case: str, targets: str) -> None:
@@ -82,6 +83,7 @@ def test_a_single_output_for_ordered_classes_is_rounded() -> None:
     assert last.accuracy == pytest.approx(float((outputs[:, 0].round().clamp(0, 2) == y).double().mean()))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("positions", [2, 3])
 @pytest.mark.parametrize("axis", [1, 2])
 def test_the_classes_of_sequences_are_along_the_axis_that_the_loss_takes(positions: int, axis: int) -> None:

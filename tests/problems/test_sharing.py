@@ -124,6 +124,7 @@ EXTRAPOLATE = {"dpsgd": "D-PSGD", "rerce": "RERCE-Fed", "rerce_clu": "RERCE-Fed"
 """Strategies whose formulas could make a variance negative."""
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", QUICK)
 def test_every_strategy_averages_statistics_or_rejects_them(name: str, tmp_path: Path) -> None:
     """Batches are normalised, so every client's running mean and variance stay within those of single examples."""
@@ -226,6 +227,7 @@ class Split(nn.Module):
         return torch.cat([x * self.u, (self.h - self.u).expand(len(x), 1)], 1)
 
 
+@pytest.mark.slow
 def test_private_heads_have_the_known_fixed_point() -> None:
     a, b, c = torch.tensor([1.0, 2, 4]).sqrt(), torch.tensor([0.0, 3, 6]), torch.tensor([-1.0, 0, 4])
     x, y = a[:, None].repeat(3, 1), torch.stack([a * b, c], 1).repeat(3, 1)  # one example for test
@@ -307,6 +309,7 @@ def test_clients_without_models_of_their_own_have_none_to_save(tmp_path: Path) -
             simulate(FedAvg(local), problem_of(), checkpoint=fedsim.CheckpointSchedule(own_models=True), **more)
 
 
+@pytest.mark.slow
 def test_a_report_shows_the_worst_tenth(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run = simulate(FedAvg(), problem_of(private="head"), out=tmp_path / "run")
     assert main(["report", str(tmp_path / "run"), "--format", "csv"]) == 0
@@ -379,6 +382,7 @@ def fill(own: Tensor, name: str, problem: Any, run: fedsim.Run, private: Tensor,
     return place + own.numel()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("settings", "shared"),
     [
@@ -496,6 +500,7 @@ def test_ray_gives_the_hash_of_the_inline_run() -> None:
     assert len(hashes) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [

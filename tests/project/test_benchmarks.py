@@ -48,6 +48,7 @@ def our_model(workload: Workload, path: Path, rounds: int = 1) -> np.ndarray:
 # ---- the same work -------------------------------------------------------------------------------
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", [name for name in WORKLOADS if name not in ("W1b", "W1c", "W2b")])
 def test_the_naive_loop_equals_fedsim_after_rounds_on_whole_batches(name: str, tmp_path: Path) -> None:
     workload = replace(WORKLOADS[name], cohort=2 if name == "W2a" else 10).without_randomness()
@@ -58,6 +59,7 @@ def test_the_naive_loop_equals_fedsim_after_rounds_on_whole_batches(name: str, t
     assert np.abs(theirs - own).max() <= training.AGREEMENT
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("name", "constant", "without"),
     [
@@ -213,6 +215,7 @@ def test_blocks_last_about_as_long_as_wanted_and_one_round_at_least() -> None:
     assert rounds_in(0.001, Steady("steady", [])) == 1
 
 
+@pytest.mark.slow
 def test_contestants_take_turns_and_are_compared_within_a_repeat() -> None:
     contestants = [Contestant(name, [sys.executable, "-c", PUPIL]) for name in ("first", "second")]
     with contest(contestants):

@@ -72,6 +72,7 @@ def test_page_on_compatibility_is_the_generated_one(generator: dict[str, Any]) -
     assert page(COMPATIBILITY) == generator["page"](), "run python docs/generate.py"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("experiment", ["codecs", "defences", "lm", pytest.param("coding", marks=pytest.mark.slow)])
 def test_every_command_of_an_experiment_composes(experiment: str, tmp_path: Path) -> None:
     shown = manual.commands(f"experiments/{experiment}/README.md")

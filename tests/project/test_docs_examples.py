@@ -32,6 +32,7 @@ def test_python_quick_start_shows_staleness(capsys: pytest.CaptureFixture[str]) 
     assert 1.2 < staleness < 1.8
 
 
+@pytest.mark.slow
 def test_own_strategy_is_short_and_learns(capsys: pytest.CaptureFixture[str]) -> None:
     assert len([line for line in Path("delaydrop.py").read_text().splitlines() if line.strip()]) <= 20
     options = ["rounds=40", "strategy.patience=10", "strategy.rate=0.2", "eval_every=40", "out=mine"]

@@ -28,6 +28,7 @@ def by_hydra(overrides: Sequence[str], mode: RunMode = RunMode.RUN) -> DictConfi
     return copy.deepcopy(composed(*overrides))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "overrides",
     [

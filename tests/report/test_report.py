@@ -297,6 +297,7 @@ def test_labels_are_short_sorted_and_unique(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_unlike_weighting_batch_size_and_local_work_are_said(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -413,6 +414,7 @@ def stopped_at(path: Path, instants: int) -> Path:
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("undrawn")
 def test_unfinished_runs_and_runs_without_evaluations_are_shown_and_in_no_mean(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -493,6 +495,7 @@ def test_rich_table_is_whole_in_a_pipe(sweep: Path, capsys: pytest.CaptureFixtur
     assert text.splitlines()[-1] == f"figure: {sweep / 'report.png'} (also report.pdf, report.csv, report.md)"
 
 
+@pytest.mark.slow
 def test_figure_is_written_whole_and_not_blank(sweep: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = sweep / "deep" / "figures"
     report.main([str(sweep)], out=str(out))

@@ -53,6 +53,7 @@ def models(folder: Path, prefix: str = "") -> dict[str, bytes]:
     }
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["batchnorm", "peers", "personal", "asynchronous"])
 def test_the_best_model_is_the_final_model_of_a_run_that_ends_in_the_best_round(kind: str, tmp_path: Path) -> None:
     run = simulate(kind, tmp_path / "long")

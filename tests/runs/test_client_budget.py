@@ -69,6 +69,7 @@ def state_files(out: Path) -> set[Path]:
     return set(out.glob("checkpoint/state-*"))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", RUNS)
 def test_the_budget_and_a_resume_change_no_result(name: str, tmp_path: Path) -> None:
     expected, out, files = RUNS[name](), tmp_path / "run", set()
@@ -213,6 +214,7 @@ def test_the_memory_of_a_container_counts(tmp_path: Path, monkeypatch: pytest.Mo
     assert resources.usable_memory() == 1000
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("in_memory", [0, 3, 40])
 def test_a_disk_that_client_state_fills_still_takes_a_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_memory: int

@@ -71,6 +71,7 @@ RUNS = {
 }
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", RUNS)
 def test_a_part_of_the_user_is_hashed_and_saved(name: str, own: Any) -> None:
     def simulate(**more: Any) -> fedsim.Run:

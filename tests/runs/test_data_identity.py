@@ -88,6 +88,7 @@ def stopped(problem: fedsim.Problem, out: Path) -> None:
         simulate(problem, out=out, observer=stop)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", PROBLEMS)
 def test_a_run_is_resumed_on_the_same_data_only(tmp_path: Path, kind: str) -> None:
     make, path = PROBLEMS[kind], saved(tmp_path / "a.npz")
@@ -173,6 +174,7 @@ def test_reports_keep_runs_on_different_data_apart(tmp_path: Path) -> None:
     }
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["own", "subclass"])
 def test_seeds_with_data_of_their_own_are_one_group(tmp_path: Path, kind: str) -> None:
     path = saved(tmp_path / "a.npz")

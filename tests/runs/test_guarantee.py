@@ -57,6 +57,7 @@ class Pull(Quadratic):
         self.centres[:4], self.centres[4:] = -1000.0, 1000.0
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("make", "neighbours"),
     [
@@ -84,6 +85,7 @@ def test_epsilon_is_that_of_the_measured_sensitivity(make: Any, neighbours: str)
     assert stated["epsilon"] == pytest.approx(epsilon(1, 3 / sensitivity, 1e-5))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "make",
     [
@@ -150,6 +152,7 @@ def table() -> Dataset:
     return Dataset.from_arrays(x, x[:, 0] > 0)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("method", ["naive", "frozen_a", "stacked", "exact", "fedadmm"])
 def test_the_change_is_clipped_and_not_the_state(method: str) -> None:
     def model(clip: float | None, rounds: int = 2) -> torch.Tensor:
@@ -169,6 +172,7 @@ def test_the_change_is_clipped_and_not_the_state(method: str) -> None:
 # ---- privacy.epsilon -----------------------------------------------------------------------------------
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("round", "settings", "more"),
     [

@@ -75,6 +75,7 @@ def test_a_strategy_with_its_own_noise_counts_the_initial_model() -> None:
     assert second.guarantee.epsilon == pytest.approx(spider(None, 3).guarantee.epsilon)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "origin", [{"privacy": None}, {"data": 1}, {"clients": 3}, {"partition": Dirichlet()}, "copy", "damaged"]
 )

@@ -48,6 +48,7 @@ def files(path: str) -> dict[Path, bytes]:
     return {each: each.read_bytes() for each in Path(path).rglob("*") if each.is_file()}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("kind", "budgets", "more"),
     [
@@ -65,6 +66,7 @@ def test_a_continued_run_equals_one_long_run(kind: Any, budgets: list[dict[str, 
     assert len(list(Path("run/checkpoint").glob("checkpoint-*"))) == 1
 
 
+@pytest.mark.slow
 def test_the_command_continues_only_with_the_final_state_and_a_larger_budget(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -86,6 +88,7 @@ def test_the_command_continues_only_with_the_final_state_and_a_larger_budget(
     assert fedsim.load("run").manifest["final_state"]
 
 
+@pytest.mark.slow
 def test_a_kill_at_any_write_leaves_a_run_that_the_same_command_completes(monkeypatch: pytest.MonkeyPatch) -> None:
     assert main([*QUICK, "rounds=3", "out=long"]) == main([*QUICK, "rounds=2", KEEP, "out=run"]) == 0
     rename, copies = os.replace, []

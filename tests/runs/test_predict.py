@@ -75,6 +75,7 @@ def check_classes(predicted: pd.DataFrame, labels: Any, metrics: Any) -> None:
     assert (predicted["prediction"].to_numpy() == np.asarray(labels)).mean() == pytest.approx(metrics["accuracy"])
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "settings",
     ["model.batch_norm=true", "strategy=fedbuff strategy.buffer_size=2", "data.label=old problem.loss=binary"],
@@ -143,6 +144,7 @@ def test_personal_models_are_chosen_by_client() -> None:
     assert not run.predict(TEST, client="west").equals(run.predict(TEST, client="east"))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("names", [range(6), [f"{each:02}" for each in range(6)], range(100, 106)])
 def test_a_name_that_is_a_number_never_gets_the_model_of_another_client(names: Any) -> None:
     table = TRAIN.assign(site=np.resize(list(names), len(TRAIN)))
@@ -180,6 +182,7 @@ def test_initial_reuses_the_encoding(caplog: pytest.LogCaptureFixture) -> None:
 PIXELS = np.random.default_rng(0).integers(0, 256, (20, 5, 6, 3), dtype=np.uint8)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("settings", ["data.size=4", "data.lazy=true", "data.scaling=none local.lr=1e-7"])
 def test_images(settings: str) -> None:
     for at, pixels in enumerate(PIXELS):

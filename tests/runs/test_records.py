@@ -102,6 +102,7 @@ def test_a_loaded_run_equals_the_returned_one(recorded):
         fedsim.load(out / "nowhere")
 
 
+@pytest.mark.slow
 def test_a_table_written_in_many_parts_reads_the_same(tmp_path, monkeypatch):
     monkeypatch.setattr("fedsim.runs.storage.recorder.Recorder.FLUSH_SECONDS", 0.0)
     run = run_to(tmp_path / "run")
@@ -174,6 +175,7 @@ def test_the_clients_table_counts_tasks(recorded):
 # ---- rows ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["rounds", "cancelled", "fedasync", "fedbuff"])
 @pytest.mark.parametrize("seed", [0, 1])
 def test_every_task_has_one_row_one_outcome_and_times_in_order(name, seed):
@@ -208,6 +210,7 @@ def test_every_task_has_one_row_one_outcome_and_times_in_order(name, seed):
     assert (received.group >= 1).all()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["rounds", "cancelled", "fedasync", "fedbuff"])
 def test_a_client_has_one_task_at_a_time(name):
     events = run_to(name=name).events

@@ -91,6 +91,7 @@ def resume(name: str) -> fedsim.Run:
     return fedsim.load(stopped)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("release", "name"), stored(slow=False), indirect=["release"])
 def test_a_stopped_run_ends_as_the_complete_one(release: Path, name: str) -> None:
     resumed, complete = resume(name), fedsim.load(f"complete/{name}")
@@ -114,6 +115,7 @@ def test_a_stopped_run_ends_as_a_new_one_and_groups_with_a_new_seed(release: Pat
         assert sorted(run.seed for run in group) == [0, 1]
 
 
+@pytest.mark.slow
 def test_new_settings_at_their_defaults_keep_the_hashes_of_configurations() -> None:
     stored, present = json.loads((RELEASES[-1] / "settings.json").read_text()), default_settings()
     for origin, sections in stored.items():
@@ -187,6 +189,7 @@ def test_a_study_keeps_complete_runs_and_continues_stopped_ones(release: Path) -
         assert_ends_as_in_its_release(fedsim.load(twin), fedsim.load(path.parent))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("folder", RELEASES, ids=lambda path: path.name)
 def test_every_setting_that_a_class_has_gained_has_an_implied_value(folder: Path) -> None:
     """A failure means that stored runs of this class no longer match new ones; see ``OLD_BEHAVIOUR``."""

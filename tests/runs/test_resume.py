@@ -84,6 +84,7 @@ def test_killed_in_the_middle_of_writes(
         assert_same(tmp_path / call, undisturbed[strategy])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", resumable.STRATEGIES)
 def test_stopped_after_any_instant(strategy: str, undisturbed: dict[str, Path], tmp_path: Path) -> None:
     """Before the first checkpoint, just after one, much later, and several times in one run."""
@@ -187,6 +188,7 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, int]:
     return out, len(instants)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("at", ["begin", "early", "middle", "last but one", "end"])
 def test_all_types_of_state_are_saved(at: str, whole: tuple[Path, int], tmp_path: Path) -> None:
     out, last = whole
@@ -272,6 +274,7 @@ def stopped_run(out: Path) -> None:
         everything(out, observer=StopAfter(30))
 
 
+@pytest.mark.slow
 def test_other_versions_or_code_need_a_flag(tmp_path: Path) -> None:
     stopped_run(tmp_path / "run")
     path = tmp_path / "run/checkpoint/identity.json"
@@ -352,6 +355,7 @@ def test_resume_on_the_command_line(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert "complete already" in capsys.readouterr().out
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_repeated_sigterm_and_sighup_save_the_run(
     number: signal.Signals, whole: tuple[Path, int], tmp_path: Path, signals: None
@@ -418,6 +422,7 @@ DAMAGES = {
 }
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("case", DAMAGES)
 def test_damage_is_reported_in_one_line(case: str, tmp_path: Path) -> None:
     stopped_run(tmp_path / "run")
@@ -442,6 +447,7 @@ def test_a_run_with_a_damaged_manifest_is_unfinished(tmp_path: Path, monkeypatch
         assert "config.yaml: is damaged" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_full_disk_is_reported_with_the_command_to_continue(
     whole: tuple[Path, int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

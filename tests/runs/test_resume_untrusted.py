@@ -89,6 +89,7 @@ def test_trust_resumes_the_run_of_another_user(folder: Path, monkeypatch: pytest
     assert main(["resume", "run", "--trust"]) == 0
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("group", ["strategy", "problem", "model", "compute", "pool", "tracker"])
 def test_functions_named_in_a_configuration_are_not_called(
     group: str, folder: Path, capsys: pytest.CaptureFixture[str]

@@ -80,6 +80,7 @@ def test_a_full_disk_at_the_start_leaves_no_files_and_keeps_the_old_run(tmp_path
     assert hashes(run) == hashes(simulate(tmp_path / "new", seed=1))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("flush_seconds", [0.0, 1e9])
 @pytest.mark.parametrize("at", [2, 5])
 def test_a_run_is_saved_completely_when_the_disk_becomes_full(
@@ -163,6 +164,7 @@ def stopped(out: Path, at: int = 9) -> None:
         simulate(out, rounds=20, observer=stop)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["events.parquet", "checkpoint", "run.log", "config.yaml", ".fedsim-run"])
 def test_a_run_is_not_resumed_through_a_link(tmp_path: Path, name: str) -> None:
     """Writing through links could change or delete files outside the run directory."""
@@ -224,6 +226,7 @@ def test_a_run_that_changes_the_working_directory_keeps_its_records(
 # ---- what report and plot write ------------------------------------------------------------------
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("words", "name"),
     [
@@ -262,6 +265,7 @@ def test_a_tilde_is_the_home_directory(tmp_path: Path, monkeypatch: pytest.Monke
     assert [path.name for path in tmp_path.iterdir()] == ["run"]
 
 
+@pytest.mark.slow
 def test_damaged_rows_are_noticed(tmp_path: Path) -> None:
     """Each flipped bit is noticed, or changes no row."""
     simulate(tmp_path / "run")

@@ -71,6 +71,7 @@ SAMPLE = ("fedadam", "fedasync", "dfedavg", "feddyn", "m_sgc")
 STRATEGIES = [each if each in SAMPLE else pytest.param(each, marks=pytest.mark.slow) for each in (*NAMES, *SMALLEST)]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_every_strategy_has_the_keys_and_the_group_of_the_command_line(name, tmp_path):
     words = *SMALLEST.get(name, QUADRATIC), "rounds=1"
@@ -82,6 +83,7 @@ def test_every_strategy_has_the_keys_and_the_group_of_the_command_line(name, tmp
         assert key in ("tau", "lr", "bits") or python.setting(f"strategy.{key}") == value
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("words", "change"),
     [

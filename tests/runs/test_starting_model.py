@@ -25,6 +25,7 @@ def before(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return Path("before/model.safetensors")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", ["fedavg", "fedbuff", "scaffold", "dfedavg"])
 def test_a_run_starts_where_the_other_ended(before: Path, strategy: str) -> None:
     assert main(["run", *QUICK, f"strategy={strategy}", f"initial={before}", "out=after"]) == 0
@@ -56,6 +57,7 @@ WRONG: dict[str, tuple[Callable[[dict[str, torch.Tensor]], dict[str, torch.Tenso
 }
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("command", ["run", "deploy"])
 def test_a_model_that_does_not_fit_is_refused_in_one_line(
     before: Path, command: str, capsys: pytest.CaptureFixture[str]

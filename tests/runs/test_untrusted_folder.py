@@ -58,6 +58,7 @@ def change_identity(path: Path, **entries: object) -> None:
     file.write_text(json.dumps(json.loads(file.read_text()) | entries))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("group", "name"), [*sorted(LATER_CHOICES), ("strategy", "other"), ("model", "other")])
 def test_a_study_needs_trust_for_a_file_of_the_folder(
     group: str, name: str, capsys: pytest.CaptureFixture[str]
@@ -108,6 +109,7 @@ def test_predictions_need_trust(group: str, capsys: pytest.CaptureFixture[str]) 
         fedsim.load("run").predict("table.csv")
 
 
+@pytest.mark.slow
 def test_reports_and_figures_need_none() -> None:
     copied("complete/fedadam", "runs/ours")
     path = copied("complete/fedadam", "runs/theirs", **{each: {"_target_": "theirs.Thing"} for each in GROUPS})

@@ -59,6 +59,7 @@ def unused(caplog):
     return [line for line in caplog.messages if "has no effect" in line]
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("words", SAME)
 def test_python_warns_where_the_command_line_refuses(words, caplog):
     with pytest.raises(fedsim.ConfigError, match="has no effect") as refusal:

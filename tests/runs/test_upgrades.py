@@ -149,6 +149,7 @@ def test_an_attribute_that_is_not_computed_separates_runs(install: Install) -> N
     assert len(seeds_by_label(first, simulate(renamed.Mine(), seed=1))) == 1
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("default", [0.5, 0.9])
 def test_commands_give_a_stored_run_the_old_behaviour(
     default: float, install: Install, monkeypatch: pytest.MonkeyPatch

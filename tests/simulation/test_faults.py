@@ -191,6 +191,7 @@ def test_a_deadline_runs_while_a_task_is_paused():
     assert (task.outcome, task.down_bytes, task.up_bytes) == ("late", 500_000, 0)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("detect", [0.0, 1.25])
 @pytest.mark.parametrize(
     ("gone", "down", "up"),
@@ -372,6 +373,7 @@ def counts_of(strategy, system, stop, clients=20, **more):
     return run, np.array([kept[-1].state(client, "count").item() for client in range(clients)])
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("stragglers", ["cancel", "late"])
 @pytest.mark.parametrize("seed", [0, 1])
 def test_a_clients_state_counts_its_applied_tasks_and_no_others(stragglers, seed):

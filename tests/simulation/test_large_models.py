@@ -95,6 +95,7 @@ OTHER_WEIGHTS: dict[str, Callable[..., fedsim.Run]] = {
 RUNS = KNOWN_WEIGHTS | OTHER_WEIGHTS
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", RUNS)
 def test_a_running_sum_gives_the_model_of_a_sum_at_the_end(name: str, enlarge: Callable[[], None]) -> None:
     summed = Summed()
@@ -108,6 +109,7 @@ def test_a_running_sum_gives_the_model_of_a_sum_at_the_end(name: str, enlarge: C
     torch.testing.assert_close(running.model, whole.model, rtol=0, atol=tolerance)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["late", "dropouts", "samples", "private"])
 def test_groups_and_a_resume_within_a_sum_change_no_bit(
     name: str, enlarge: Callable[[], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -188,6 +190,7 @@ def assigned() -> FedAvg:
     return strategy
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "run",
     [

@@ -354,6 +354,7 @@ def test_peers_follow_decentralised_sgd_to_the_last_digit():
     assert np.allclose(run.metrics.distance, 0.9 ** (2 * np.arange(26)) * (problem.optimum**2).sum(), rtol=1e-9)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("lr", "rounds"), [(0.2, 80), (0.05, 320)])
 def test_peers_settle_as_close_to_consensus_as_the_rate_allows(lr, rounds):
     _, strategy, problem = peers(lr, rounds)

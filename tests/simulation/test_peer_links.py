@@ -42,6 +42,7 @@ def test_single_messages_wait_for_earlier_ones_on_either_link():
     assert run.links.arrived.tolist() == [1.25, 2.25, 6.25, 6.25, 6.75]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(5))
 def test_no_peer_sends_or_receives_more_than_its_link_carries(seed):
     random = np.random.default_rng(seed)

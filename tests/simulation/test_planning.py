@@ -33,6 +33,7 @@ JITTERS = {"lognormal": 100.0, "exponential": 1.0, "normal": 0.3}
 sizes = st.integers(0, 10**15)
 
 
+@pytest.mark.slow
 @given(
     net=st.sampled_from(NETWORKS),
     law=st.sampled_from(sorted(JITTERS)),

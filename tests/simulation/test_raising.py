@@ -98,6 +98,7 @@ WRONG = {
 }
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("case", WRONG)
 def test_whatever_client_code_gives_back_the_error_names_the_client(case):
     what, expected = WRONG[case]

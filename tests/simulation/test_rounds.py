@@ -30,6 +30,7 @@ class Sparse(fedsim.Quadratic):
         self.samples = np.where(np.arange(clients) % 3 == 1, 0, 5)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", QUICK)
 def test_nine_rounds_are_nine_server_steps_or_exchanges_or_cohorts(name: str, tmp_path: Path) -> None:
     """Clients come and go, drop out and differ in speed, and those without examples are never asked."""

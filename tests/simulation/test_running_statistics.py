@@ -71,6 +71,7 @@ def test_the_median_takes_the_median_of_statistics(rule: Mean) -> None:
     torch.testing.assert_close(simulate(FedAvg, rule).model["0.running_var"], expected)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("kind", [FedAvg, FedBuff])
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: type(rule).__name__)
 def test_one_site_in_other_units_does_not_move_the_statistics(kind: Any, rule: Mean) -> None:
@@ -124,6 +125,7 @@ def test_robust_rules_warn_of_sample_weights(
     assert caplog.text.count("set strategy.weighting=uniform") == warnings
 
 
+@pytest.mark.slow
 def test_a_deployment_warns_and_combines_statistics_as_a_simulation(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -227,6 +227,7 @@ def test_chosen_clients_have_the_largest_losses_at_the_current_model() -> None:
 SELECTIONS = [PowerOfChoice(), Fastest(), Oort(), ClientCurriculum(rounds=12)]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("selection", SELECTIONS, ids=lambda each: type(each).__name__)
 @pytest.mark.parametrize("strategy", [FedAvg, FedBuff])
 def test_interrupted_runs_choose_the_same_clients(selection: Selection, strategy: Any, tmp_path: Path) -> None:

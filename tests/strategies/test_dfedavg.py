@@ -49,6 +49,7 @@ class Scattered(DFedAvg):
         self.history.append(models)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("graph", GRAPHS, ids=NAMES)
 def test_gossip_keeps_the_mean_and_contracts_at_the_second_eigenvalue(graph: Topology) -> None:
     nodes, rounds = 20, 12
@@ -83,6 +84,7 @@ def test_the_mean_is_kept_while_nodes_come_and_go() -> None:
     assert torch.equal(strategy.history[3][2], strategy.history[2][2])  # away from 1.5 s to 4.5 s
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("graph", [Ring(), Grid(), Exponential(), Random(3)], ids=lambda graph: type(graph).__name__)
 def test_sparse_matrices_are_the_same_and_mix_the_same(graph: Topology, monkeypatch: pytest.MonkeyPatch) -> None:
     models = torch.from_numpy(Randomness(3)("models").normal((30, 5)))

@@ -64,6 +64,7 @@ def errors(run: fedsim.Run) -> Vector:
 UNRELIABLE = plain_system(LognormalCompute(jitter=0.3), faults=Faults(0.2, "any"))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("rho_sam", [0.0, 0.3])
 @pytest.mark.parametrize("warm", [False, True])
 @pytest.mark.parametrize("eta", [None, 0.4])
@@ -94,6 +95,7 @@ def test_it_is_the_papers_loop_when_clients_are_sampled_late_and_lost(
     np.testing.assert_allclose(run.model["x"], theta, rtol=0, atol=1e-10)
 
 
+@pytest.mark.slow
 def test_theta_is_always_the_mean_of_all_augmented_models_whatever_is_refused() -> None:
     seen = []
 
@@ -127,6 +129,7 @@ def test_at_full_participation_and_solved_exactly_it_is_textbook_admm() -> None:
     np.testing.assert_allclose(run.model["x"], z, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_in_the_limit_each_dual_is_minus_its_clients_gradient_at_the_optimum() -> None:
     duals: dict[int, torch.Tensor] = {}
     simulate(
@@ -149,6 +152,7 @@ def test_a_proximal_term_of_the_local_rule_slows_it_down_and_keeps_the_optimum()
     assert near[-1] < 1e-7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("warm", [False, True])
 def test_clients_without_data_hold_nobody_back(warm: bool) -> None:
     class SomeEmpty(Quadratic):
@@ -183,6 +187,7 @@ def test_a_server_step_of_one_diverges_from_a_cold_start_and_is_slow_with_a_warm
     assert errors(simulate(FedADMM(rule, 1.0, server_lr=1.0, warm_start=True), 100, eval_every=50))[-1] > 1
 
 
+@pytest.mark.slow
 def test_the_released_rule_stalls_away_from_the_optimum() -> None:
     for eta in (0.5, 1.0):
         run = simulate(released(LocalSGD(lr=0.1, steps=5), 1.0, eta, later_server_lr=eta), 240, eval_every=60)
@@ -243,6 +248,7 @@ def test_passes_are_drawn_anew_for_every_client_and_round(method: Any) -> None:
     assert len({tuple(each) for _, each in events.sort_values("task").groupby("dispatched").steps}) > 30
 
 
+@pytest.mark.slow
 def test_on_mini_batches_of_least_squares_it_comes_far_nearer_than_fedavg() -> None:
     def gap(strategy: fedsim.Strategy) -> float:
         problem = LeastSquares(dimension=5, spread=1.0, weighting="uniform")

@@ -101,6 +101,7 @@ def test_all_that_travels_is_on_the_grid_and_the_server_knows_every_augmented_mo
     assert max(gaps) < 1e-11
 
 
+@pytest.mark.slow
 def test_the_error_is_of_the_order_of_the_grid_and_vanishes_with_it() -> None:
     """Known for a consensus quadratic: 0.9 % at a grid of 0.01, 8 % at 0.1."""
 

@@ -190,6 +190,7 @@ def test_fedau_ends_at_the_optimum_where_the_mean_of_participants_does_not() -> 
     assert averaged_error(FedAU(rule, cutoff=None), 5000, RATES, 10) < participating / 1000
 
 
+@pytest.mark.slow
 def test_fedau_comes_nearer_than_the_mean_of_participants() -> None:
     """The short form of the slow test above: 8 bowls in four dimensions, rate 0.1, 200 rounds."""
     rates, rule = (0.1, 0.2, 0.9, 1.0, 0.3, 0.8, 0.15, 0.95), LocalSGD(lr=0.1, steps=1)
@@ -301,6 +302,7 @@ KNOWN = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", KNOWN)
 def test_each_clients_share_of_time_is_what_its_model_says(name: str) -> None:
     """Over 12,000 s; the largest standard error of these, Markov's, is 0.02."""
@@ -326,6 +328,7 @@ def test_where_nobody_knows_the_shares_probabilities_must_be_given() -> None:
     np.testing.assert_allclose(weights.model["x"], [0.5] * 4, rtol=1e-12)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("cohort", [1, 4, 20])
 def test_binomial_cohorts_are_in_the_probabilities(cohort: int) -> None:
     """Cohorts of one are empty four times of ten, and are drawn again; those of 20 are all 8 clients."""

@@ -262,6 +262,7 @@ def test_clients_without_examples_are_not_asked_and_have_no_share() -> None:
     np.testing.assert_allclose(model(done), [1 / 4, 0, 1 / 4, 1 / 4, 1 / 4])
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("factor", "seed"), [(1.0, 0), (1.2, 1)])
 @pytest.mark.parametrize("on_offline", ["finish", "lose", "pause"])
 def test_whatever_happens_no_update_is_lost_or_counted_twice(factor: float, on_offline: str, seed: int) -> None:
@@ -305,6 +306,7 @@ def test_settings_out_of_range_and_steps_from_elsewhere_are_refused() -> None:
             FedCompass(**{key: value})  # type: ignore[arg-type]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("settings", [{"normalise": True}, {"server": fedsim.Momentum(0.5)}])
 def test_it_resumes_with_groups_and_buffers_to_the_same_bits(settings: dict[str, Any], tmp_path: Any) -> None:
     def once(**more: Any) -> fedsim.Run:

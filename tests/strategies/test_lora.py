@@ -129,6 +129,7 @@ def test_local_steps_are_those_of_adapters_in_a_module(merge: str) -> None:
         assert (done.model[f"{at}.weight"] - module[at].layer.weight).abs().max() > 1e-3
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", MERGES)
 def test_adapters_travel_as_the_table_says(name: str) -> None:
     clients, s, r = 6, 3, 2
@@ -151,6 +152,7 @@ def test_adapters_travel_as_the_table_says(name: str) -> None:
         assert task.down_bytes == 4 * (down + np.minimum(missed * factors * n, layers.prod(1)).sum())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["fedex_lora", *(pytest.param(each, marks=pytest.mark.slow) for each in ("fedit", "ffa_lora", "flora"))]
 )

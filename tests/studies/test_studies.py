@@ -78,6 +78,7 @@ def models(result: Any) -> dict[str, list[str]]:
     return {label: [run.manifest["model_sha256"] for run in runs] for label, runs in result.groups.items()}
 
 
+@pytest.mark.slow
 def test_choice_and_table_agree_with_the_files_of_the_runs(started: list[str]) -> None:
     result = fedsim.compare(write(figure={"x": "updates", "xlim": [0, 9]}))
     tuning, final = last_values("runs/study/tuning"), last_values("runs/study/final")
@@ -100,6 +101,7 @@ def test_choice_and_table_agree_with_the_files_of_the_runs(started: list[str]) -
     assert not Path("runs/study/tuning.md").exists()
 
 
+@pytest.mark.slow
 def test_a_changed_study_reuses_equal_runs_and_shows_no_others(
     started: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -119,6 +121,7 @@ def test_a_changed_study_reuses_equal_runs_and_shows_no_others(
     assert [line.partition(",")[0] for line in output.out.splitlines()] == ["group", "Renamed", "Buff"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("started")
 def test_a_label_that_names_another_strategy_gets_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
     methods = {"FedAvg": None, "FedBuff": {"local.lr": 0.02}, "SCAFFOLD": {"strategy": "fedavg"}}
@@ -159,6 +162,7 @@ def test_the_centralized_line_keeps_no_statistics_at_clients() -> None:
     assert (method["problem"]["buffers"], reference["problem"]["buffers"]) == ("local", "average")
 
 
+@pytest.mark.slow
 def test_a_shared_setting_is_for_the_methods_that_use_it() -> None:
     settings = {**STUDY["settings"], "strategy.buffer_size": 3, "topology": "full", "local.lr": 0.3}
     methods = {"A": {"strategy": "fedavg", "local.lr": 0.2}, "B": {"strategy": "fedbuff"}, "D": {"strategy": "dfedavg"}}
@@ -173,13 +177,14 @@ def method(**settings: Any) -> dict[str, Any]:
     return {"methods": {**STUDY["methods"], "M": settings}}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
         ({"method": {}}, "study: has the unknown key method, did you mean 'methods'"),
         ({"methods": None}, "methods: must be given"),
         ({"methods": ["fedavg"]}, "must be a mapping"),
-        ({"budget": None}, "budget: must have one of time_limit, updates, bytes, rounds"),
+        ({"budget": None}, "budget: must have one of time_limit, updates, bytes, joules, rounds"),
         ({"budget": {"updates": 5, "rounds": 2}}, "budget: has updates and rounds"),
         ({"budget": {"time_limit": -1}}, "budget.time_limit=-1"),
         ({"seeds": 3}, "seeds=3: must be a list"),
@@ -251,6 +256,7 @@ def test_a_file_runs_no_code_unless_it_is_trusted(settings: dict[str, Any], caps
     assert not Path("ran").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("started")
 def test_a_trusted_file_may_name_an_own_strategy() -> None:
     Path("own_of_study.py").write_text("from fedsim.strategies.fedavg import FedAvg\nclass Mine(FedAvg): pass\n")
@@ -307,6 +313,7 @@ def test_a_sweep_from_python_rejects_what_is_no_setting(settings: dict[str, Any]
         fedsim.sweep(**settings)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("started")
 def test_a_study_uses_the_folder_of_a_sweep_only_with_overwrite(capsys: pytest.CaptureFixture[str]) -> None:
     Path("study.yaml").write_text(yaml.safe_dump({**STUDY, "methods": {"Buff": STUDY["methods"]["Buff"]}}))

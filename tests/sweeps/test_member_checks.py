@@ -27,6 +27,7 @@ def in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("launcher", ["fedsim", pytest.param("basic", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("shared", "key", "good", "bad"), REJECTED, ids=[each[1] for each in REJECTED])
 def test_a_sweep_is_rejected_as_its_last_member(

@@ -70,6 +70,7 @@ def by_hydra(overrides: Sequence[str]) -> tuple[dict[str, Any], dict[str, str]]:
     return OmegaConf.to_container(whole, resolve=True), choices
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "overrides",
     [
@@ -90,6 +91,7 @@ def test_members_composed_together_are_what_each_is_alone(overrides: list[str], 
     assert [compose_run(member, folder) for member in members] == expected
 
 
+@pytest.mark.slow
 def test_members_of_the_users_own_choices_too(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (folder / "mine.yaml").write_text(MINE + "rate: 1.0\n")
     (folder / "conf/model").mkdir(parents=True)
@@ -103,6 +105,7 @@ def test_members_of_the_users_own_choices_too(folder: Path, monkeypatch: pytest.
     assert made[0][0]["model"]["depth"] == 2  # as the constructor says
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "wrong",
     [
@@ -138,6 +141,7 @@ def test_no_member_changes_another(folder: Path) -> None:
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 def test_a_sweep_composes_no_more_often_than_it_has_choices(
     compositions: list[Sequence[str]], launched: list[tuple[str, str]]
 ) -> None:
@@ -157,6 +161,7 @@ def test_a_sweep_leaves_what_was_asked_for(folder: Path) -> None:
     assert (left.hydra.mode, left.hydra.sweep.dir, left.rounds) == ("MULTIRUN", "sweep", 2)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("given", "said"),
     [
@@ -195,6 +200,7 @@ def test_settings_of_hydra_take_effect_or_are_rejected(
     assert not list(folder.iterdir())
 
 
+@pytest.mark.slow
 def test_hydra_names_folders_and_takes_values_from_an_experiment(folder: Path, launched: list[tuple[str, str]]) -> None:
     (folder / "conf/experiment").mkdir(parents=True)
     (folder / "conf/experiment/mine.yaml").write_text(
@@ -233,6 +239,7 @@ def test_members_run_are_resumed_and_left_alone_under_other_launchers(
     assert not (folder / "other").exists()
 
 
+@pytest.mark.slow
 def test_a_preset_has_a_row_of_its_own_beside_the_configuration_that_it_stands_for(folder: Path) -> None:
     sweep = ["run", "-m", "problem=none", "rounds=1", "server=momentum", "out=sweep"]
     assert main([*sweep, "strategy=fedavg"]) == 0
@@ -240,6 +247,7 @@ def test_a_preset_has_a_row_of_its_own_beside_the_configuration_that_it_stands_f
     assert set(as_groups(folder / "sweep")) == {"fedavg", "fedavgm"}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("plugins", [["sweeper"], ["launcher"], ["sweeper", "launcher"]])
 def test_no_member_runs_before_all_are_checked_under_hydras_own_plugins(plugins: list[str], folder: Path) -> None:
     basic = [f"hydra/{name}=basic" for name in plugins]
@@ -248,6 +256,7 @@ def test_no_member_runs_before_all_are_checked_under_hydras_own_plugins(plugins:
     assert not (folder / "sweep").exists()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.filterwarnings("ignore::fedsim.legacy.table.FedsimDeprecationWarning")
 @pytest.mark.parametrize(
     "words", ["problem=none strategy=fedadam server=plain", "problem=regression data=temperatures clients=4 cohort=2"]

@@ -42,6 +42,7 @@ def finished(path: Path, time: float, distance: float) -> None:
 # ---- the table -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_index_holds_the_numbers_of_every_members_records(folder: Path) -> None:
     sweep = ["run", "-m", *QUICK, "strategy=fedavg,fedbuff", "seed=range(1)", "local.lr=0.2", "out=sweep"]
     assert main(sweep) == 0

@@ -218,6 +218,7 @@ def test_only_a_second_ctrl_c_kills_members() -> None:
     assert acted == ["terminate", "kill"]
 
 
+@pytest.mark.slow
 def test_a_sweep_survives_signals_to_all_its_processes_while_it_starts(folder: Path) -> None:
     forkserver._forkserver._stop()  # type: ignore[attr-defined]
     process_context()
@@ -242,6 +243,7 @@ def test_a_folder_that_cannot_be_written_to_is_one_line(folder: Path, capsys: py
     assert capsys.readouterr().err == "fedsim: /dev/null/sweep/index.parquet: cannot be written: Not a directory\n"
 
 
+@pytest.mark.slow
 def test_a_member_whose_code_exits_has_failed(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", "-m", *QUICK[:4], "strategy=faulty", "strategy.how=exits", "out=sweep"]) == 1
     assert "0: its process exited before the run ended" in capsys.readouterr().err

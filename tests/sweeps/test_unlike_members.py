@@ -50,6 +50,7 @@ def test_a_sweep_runs_each_distinct_member_once(command: list[str], caplog: pyte
     assert f"strategy.buffer_size={size}: is left out for strategy=fedavg" in caplog.text
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("words", "said"),
     [
@@ -63,6 +64,7 @@ def test_errors_remain_and_name_the_method(words: str, said: str, capsys: pytest
     assert not Path("r").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [SWEEP, pytest.param(BASIC, marks=pytest.mark.slow)])
 def test_other_methods_are_added_to_a_folder_once(command: list[str]) -> None:
     methods = ["strategy=fedavg", "strategy=fedbuff local.lr=0.02", "server=adam"]

@@ -122,6 +122,7 @@ METHODS: dict[str, tuple[Any, Any, dict[str, float], Loss]] = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "features",
     ["", "adam", "sam norm", "scaffold", "norm", "norm local", "norm private", "private scaffold sam"],
@@ -174,6 +175,7 @@ RULES: dict[str, Callable[..., fedsim.LocalSGD]] = {
 }
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("rule", RULES)
 def test_the_problems_loss_changes_no_rule(rule: str) -> None:
     local = RULES[rule](batch_size=4, steps=3)
@@ -182,6 +184,7 @@ def test_the_problems_loss_changes_no_rule(rule: str) -> None:
     assert difference(plain.model, hooked.model) < 1e-10
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("more", [{}, {"class_weights": [1.0, 2.0, 0.5], "label_smoothing": 0.1}])
 def test_without_their_terms_the_methods_are_fedavg(more: dict[str, Any]) -> None:
     """With dropout and BatchNorm, and with a last batch of one example."""
@@ -212,6 +215,7 @@ def test_fedlc_ends_at_the_logits_that_undo_its_margins() -> None:
     torch.testing.assert_close(bias.diff(), (counts.log() + 2 * counts**-0.25).diff())
 
 
+@pytest.mark.slow
 def test_fedlc_with_one_logit_is_fedlc_with_their_difference() -> None:
     class TwoLogits(nn.Module):
         def forward(self, logit: Tensor) -> Tensor:
@@ -230,6 +234,7 @@ def hooked(function: Callable[[Any, Any, Any], Any], **settings: Any) -> fedsim.
     return rule
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sent", [False, True])
 def test_a_penalty_on_parameters_is_fedprox(sent: bool) -> None:
     class Sending(FedAvg):
@@ -267,6 +272,7 @@ def test_the_state_is_kept_between_steps_and_tasks() -> None:
     assert seen == [[ROUNDS * 7, ROUNDS * 1], [ROUNDS * 9, ROUNDS * 3], [ROUNDS * 12, ROUNDS * 3]]
 
 
+@pytest.mark.slow
 def test_the_previous_model_under_lora_contains_the_adapters() -> None:
     """The server's model is the last one of the only client."""
 
@@ -296,6 +302,7 @@ def test_features_of_a_layer_after_the_first_pass_have_its_dropout_and_leave_the
     assert difference(*(simulate(FedAvg(each), problem_of(module)).model for each in rules)) < 1e-12
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 def test_torchscript_has_a_loss_and_no_features() -> None:
     module = torch.jit.script(network())
@@ -371,6 +378,7 @@ WITH_LOCAL = [each for each in STRATEGIES if "local" in parameters(f"fedsim.stra
 QUICK = ("fedbuff", "dfedavg", "fedadmm", "fzoos", "lora", "scaffold_m")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "name", [each if each.startswith(QUICK) else pytest.param(each, marks=pytest.mark.slow) for each in WITH_LOCAL]
 )
@@ -471,6 +479,7 @@ DIGITS = ("problem=classification", "data=digits", "model.hidden=[8]", "model.ba
 SAMPLED = (*DIGITS, "clients=4", "cohort=2", "rounds=5", "eval_every=5")
 
 
+@pytest.mark.slow
 def test_a_resumed_run_has_the_previous_models(tmp_path: Path) -> None:
     settings, instants = (*SAMPLED, "problem.private=head", "problem.client_test=0.2"), list[Any]()
     whole = run("moon", *settings, out=tmp_path / "whole", observer=instants.append)

@@ -91,6 +91,7 @@ DECLARED: dict[str, Callable[[], fedsim.Strategy]] = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", DECLARED)
 def test_a_declared_direction_gives_the_bits_of_single_steps(
     name: str, calls: list[int], monkeypatch: pytest.MonkeyPatch
@@ -101,6 +102,7 @@ def test_a_declared_direction_gives_the_bits_of_single_steps(
     torch.testing.assert_close(fused, simulate(DECLARED[name]()), rtol=0, atol=0)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("inputs", range(96, 104))
 def test_the_step_uphill_has_these_bits_for_every_remainder_of_the_length(
     inputs: int, monkeypatch: pytest.MonkeyPatch
@@ -182,6 +184,7 @@ OTHERS: dict[str, Callable[[], fedsim.Strategy]] = {
 }
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", OTHERS)
 def test_other_code_in_a_step_switches_the_declaration_off(name: str, calls: list[int]) -> None:
     simulate(OTHERS[name]())

@@ -122,6 +122,7 @@ MODELS: list[tuple[Any, tuple[int, ...]]] = [
 ]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("model", "shape"), MODELS, ids=["lenet", "cnn", "resnet", "lstm"])
 @pytest.mark.parametrize("rule", RULES, ids=["plain", "momentum"])
 def test_a_task_is_the_loop_anybody_would_write(model: Model, shape: tuple[int, ...], rule: LocalSGD) -> None:
@@ -251,6 +252,7 @@ def _loss(problem: Classification, x: Tensor) -> float:
         return float(cross_entropy(module.module(images), labels))
 
 
+@pytest.mark.slow
 def test_chains_leave_the_fast_path_for_other_precisions() -> None:
     assert prepared(nn.Linear(4, 3), (4,), 3).chain() is not None
     assert prepared(nn.Linear(4, 3), (4,), 3, precision="bfloat16").chain() is None

@@ -305,6 +305,7 @@ def run(kernel: str, out: object = None) -> fedsim.Run:
     return fedsim.simulate(FedAvg(), pool=InlinePool(kernel=kernel), stop=fedsim.Stop(rounds=3), out=out)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_both_kernels_lead_to_one_model_and_the_manifest_says_which_it_was(tmp_path) -> None:
     runs = {kernel: run(kernel, tmp_path / kernel) for kernel in ("auto", "native", "torch")}
     torch.testing.assert_close(runs["native"].model, runs["torch"].model, rtol=0, atol=1e-5)

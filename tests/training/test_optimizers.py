@@ -214,6 +214,7 @@ def test_a_kept_optimizer_goes_on_where_the_last_task_ended(optimizer: Optimizer
     assert again.state == {}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("optimizer", [*OPTIMIZERS, MKOR(momentum=0.5)], ids=lambda each: type(each).__name__)
 def test_no_grouping_shows(optimizer: Optimizer) -> None:
     def run(group: int) -> fedsim.Run:
@@ -281,6 +282,7 @@ def test_what_does_not_go_together_is_rejected(make: Any, line: str) -> None:
         make()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", [name for name in QUICK if "diloco" not in str(name)])  # these have a schedule
 def test_every_strategy_takes_adam_and_other_rules_or_says_why_not(name: str) -> None:
     small = ["clients=5", "cohort=5", "rounds=2", "problem=quadratic", "schedule=linear"]

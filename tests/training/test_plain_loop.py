@@ -126,6 +126,7 @@ def cases() -> list[Any]:
     ]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("name", "way"), cases())
 def test_a_module_is_trained_evaluated_and_applied_as_in_a_plain_loop(name: str, way: str) -> None:
     assert_as_plain_loop(name, way)

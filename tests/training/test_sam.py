@@ -107,6 +107,7 @@ def test_without_an_ascent_step_it_is_sgd_to_the_bit() -> None:
 # ---- in company ----------------------------------------------------------------------------------
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", [FedAvg, FedBuff, AsyncFedAvg])
 def test_any_strategy_takes_it_and_no_grouping_shows(strategy: Any) -> None:
     def run(problem: fedsim.Problem, group: int | None) -> fedsim.Run:

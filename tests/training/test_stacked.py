@@ -98,6 +98,7 @@ def assert_close(
 # ---- the numbers are autograd's ------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(
     sizes=st.lists(st.integers(1, 40), min_size=1, max_size=9),
@@ -171,6 +172,7 @@ RULES = [
 SIZES, STEPS = [12, 1, 30, 7, 5, 12, 13, 9, 2, 4, 40, 12], [3, 1, 6, 2, 1, 3, 4, 2, 5, 0, 8, 3]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("rule", RULES, ids=["momentum", "penalties", "models", "sharpness", "state"])
 @each_kernel
 def test_every_hook_sees_the_same_numbers(rule: fedsim.LocalSGD, kernel: str) -> None:
@@ -198,6 +200,7 @@ def vectors(results: Sequence[TaskResult]) -> list[Tensor]:
     return [tensor for one in results for tensor in (*one.payload.values(), *one.state.values())]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("model", [Mlp(17), Mlp([10, 62]), Logistic(), Mlp(1)], ids=["17", "10-62", "logistic", "1"])
 @pytest.mark.parametrize("batch_size", [1, 2, 3, 5, 10, 16, 50, None])
 @each_kernel
@@ -214,6 +217,7 @@ def test_the_group_does_not_show_in_the_bits(model: object, batch_size: int | No
     assert all(map(torch.equal, vectors(trainer.train(todo[::-1]))[::-1], whole))
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("rule", RULES, ids=["momentum", "penalties", "models", "sharpness", "state"])
 @pytest.mark.parametrize(
     ("kernel", "equal"),
@@ -234,6 +238,7 @@ def test_the_group_does_not_show_with_any_hook_whatever_the_machine_can_do(
     assert (max(one.group_size for one in results) > 1) is (equal is not EqualBits.NO_STACK)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("batch_size", [1, 3, 5, 6, 7, 8, 10, 16, None])
 @pytest.mark.parametrize("loss", ["squared", "binary"])
 def test_the_group_does_not_show_with_one_output(loss: str, batch_size: int | None) -> None:
@@ -281,6 +286,7 @@ class Writing(fedsim.LocalSGD):
         return gradient.mul_(2)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("rule", [Tail, Listing, Writing])
 @each_kernel
 def test_what_a_rule_does_beside_its_steps_does_not_show_the_group(rule: type[fedsim.LocalSGD], kernel: str) -> None:

@@ -54,6 +54,7 @@ def test_a_module_is_put_on_a_device_once_to_see_whether_it_can_be_stacked(
     assert trainer.engines == (tuple(made) if stacks else ())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("problem", "rule", "kernel", "path"),
     [

@@ -79,6 +79,7 @@ def trained(trainer: Trainer, group: list[TaskInput]) -> list[dict[str, Tensor]]
             (checked(result) for result in trainer.train(group))]  # fmt: skip
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.parametrize("rule", RULES)
 def test_a_stack_gives_what_each_client_gives_alone(name: str, rule: str) -> None:
@@ -167,6 +168,7 @@ def test_on_a_cpu_only_plain_chains_are_trained_in_stacks() -> None:
         assert bool(trainer.engines) is stacks
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("kind", "model", "rule"),
     [("vmap", *each) for each in (("lenet", "plain"), ("lstm", "all"), ("normalised", "momentum"))]
