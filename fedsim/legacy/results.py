@@ -31,7 +31,7 @@ def _extend_run(module: Any) -> None:
 
     def logs(self: Any) -> Any:
         warn("Run.logs", "Run.metrics, events and links")
-        table = import_module("fedsim.retired.records").Table
+        table = import_module("fedsim.retired.records").StoredLog
         return {name: table(getattr(self, name)) for name in ("metrics", "events", "links")}
 
     def client_columns(self: Any) -> Any:

@@ -40,7 +40,7 @@ def validation_column(
         metric: name of the metric.
         columns: names of the metrics of a run.
         config: settings of this run.
-        known_solution: True if its problem has one, whatever the class in ``config`` is.
+        known_solution: True if its problem has one, regardless of the class in ``config`` is.
 
     Raises:
         ConfigError: if the metric is only measured on test data.

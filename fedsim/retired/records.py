@@ -44,7 +44,7 @@ class RunRecord(Run):
 
 
 @dataclass(frozen=True)
-class Table:
+class StoredLog:
     """A value of ``Run.logs``."""
 
     content: pd.DataFrame

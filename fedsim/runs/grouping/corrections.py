@@ -17,7 +17,7 @@ from fedsim.runs.parts import EXECUTION_KEYS, sections
 from fedsim.runs.results import Run
 
 
-class Correction(NamedTuple):
+class CorrectedResult(NamedTuple):
     """A change of results: its release, whether it applies to a run of an earlier release, and what was wrong."""
 
     release: str
@@ -59,46 +59,58 @@ def _lost_client_state(run: Run) -> bool:
 
 
 CORRECTIONS = (
-    Correction("0.2.0", _is_private, "epsilon was computed differently, and a round without updates had no noise"),
-    Correction(
+    CorrectedResult("0.2.0", _is_private, "epsilon was computed differently, and a round without updates had no noise"),
+    CorrectedResult(
         "0.2.0",
         lambda run: bool(_values(run, "batch_norm")) and (
             not _uses(run, "Mean") or _uses(run, "FreeRider", "Noise", "SVRS", "AccSVRS", "SpiderBoost", "DADAO")
         ),
         "BatchNorm's statistics bypassed the aggregator, were changed by attacks, or were never updated",
     ),
-    Correction(
+    CorrectedResult(
         "0.2.0",
         lambda run: "head" in _values(run, "private") and (_uses(run, "Transformer") or _has_foreign_module(run)),
         "the private head was the layer declared last, which may not be the one that makes the output",
     ),
-    Correction("0.2.0", lambda run: _uses(run, "FedRep"), "FedRep did not train head and body separately in each task"),
-    Correction(
+    CorrectedResult(
+        "0.2.0",
+        lambda run: _uses(run, "FedRep"),
+        "FedRep did not train head and body separately in each task",
+    ),
+    CorrectedResult(
         "0.2.0",
         lambda run: _uses(run, "LoRA") and (_uses(run, "Transformer") or _has_foreign_module(run)),
         "LoRA did not adapt the input projections of attention",
     ),
-    Correction(
+    CorrectedResult(
         "0.2.0",
         lambda run: bool(_values(run, "private"))
         and _uses(run, "FedAvgMomentum", "FedAvgMomentumVR", "ScaffoldMomentum", "ScaffoldMomentumVR"),
         "private parameters were trained at a share of local.lr",
     ),
-    Correction("0.2.0", lambda run: _uses(run, "Backdoor"), "a backdoor poisoned the first examples, not random ones"),
-    Correction("0.3.0", _lost_client_state, "a client that keeps a state lost it while its update waited in a buffer"),
-    Correction(
+    CorrectedResult(
+        "0.2.0",
+        lambda run: _uses(run, "Backdoor"),
+        "a backdoor poisoned the first examples, not random ones",
+    ),
+    CorrectedResult(
+        "0.3.0",
+        _lost_client_state,
+        "a client that keeps a state lost it while its update waited in a buffer",
+    ),
+    CorrectedResult(
         "0.3.0",
         lambda run: _has_foreign_module(run) or (_has_own_code(run) and _uses(run, "Classification", "Regression")),
         "a module was trained wrongly if it assigns weight.data, replaces buffers or has global hooks, which a run "
         "does not record",
     ),
-    Correction("0.3.0", lambda run: bool(_values(run, "patience")), "patience also counted an unchanged model"),
-    Correction(
+    CorrectedResult("0.3.0", lambda run: bool(_values(run, "patience")), "patience also counted an unchanged model"),
+    CorrectedResult(
         "0.3.0",
         lambda run: bool(run.config.get("initial")) and _is_private(run),
         "epsilon did not count the training of the initial model",
     ),
-    Correction(
+    CorrectedResult(
         "0.3.0",
         lambda run: not _uses(run, "NoNetwork") and bool((run.links[["src", "dst"]] >= 0).all(axis=1).any()),
         "the messages of a peer did not share its link, so times were too short",
@@ -122,7 +134,7 @@ def correction_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
     return lines
 
 
-def _touches(correction: Correction, run: Run) -> bool:
+def _touches(correction: CorrectedResult, run: Run) -> bool:
     try:
         return correction.touches(run)
     except (FedsimError, LookupError, TypeError, ValueError):  # a table is missing or damaged
