@@ -65,8 +65,8 @@ class EarlierNetwork(ConstantNetwork):
         super().__init__(down, up, latency)
 
 
-def test_a_class_with_the_settings_of_an_earlier_release_can_replace_that_of_a_choice():
-    section = compose_run(["network.up=3"])[0]["network"] | {"_target_": f"{__name__}.EarlierNetwork"}
+def test_a_class_with_the_settings_of_an_earlier_release_can_replace_that_of_a_choice(tmp_path):
+    section = compose_run(["network.up=3"], tmp_path)[0]["network"] | {"_target_": f"{__name__}.EarlierNetwork"}
     assert build(section, "network").up_mbps == 3
     with pytest.raises(ConfigError, match=r"network\.server_in=5: unknown key"):
         build(section | {"server_in": 5}, "network")
