@@ -11,7 +11,7 @@ QUICK = tests/core tests/aggregation tests/configuration tests/simulation \
 # One thread per process: more are slower on small models.
 export OMP_NUM_THREADS = 1
 
-.PHONY: help install setup run quick test slow lint format docs board bench bench-short clean
+.PHONY: help install setup run quick test slow slow-brief lint format docs board bench bench-short clean
 
 help:  ## show this text
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 14
@@ -47,6 +47,9 @@ test: setup  ## the tests for every day, with a sample of each large matrix
 
 slow: setup  ## all other tests: whole matrices, deployments, a Ray cluster, the wheel in an empty environment
 	$(PYTEST) --dist loadgroup -m slow
+
+slow-brief: setup  ## one case of each slow test, without the long ones and the matrices that `make test` samples
+	$(PYTEST) --dist loadgroup --brief
 
 lint: setup  ## ruff on all code, mypy on the source, and import-linter
 	$(BIN)/ruff check .

@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 FIRST = ("test_quality.py", "test_wheel.py", "test_docs.py", "test_docs_blocks.py", "test_deploy_real.py")
 """Two processes share the tests, and what takes longest must not begin last."""
 
+WHOLE = ("test_docs_blocks.py", "test_released_runs.py")
+"""Their cases are no matrix: each is a page of the manual, or a run that must open. ``--brief`` keeps all."""
+
 LOCAL_RAY = {
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # the loopback interface only, also on Linux
     "RAY_USAGE_STATS_ENABLED": "0",
@@ -56,8 +59,23 @@ def _mark_all_but_samples(items: list[pytest.Item]) -> None:
                 item.add_marker(pytest.mark.slow)
 
 
+def _brief(items: list[pytest.Item]) -> list[pytest.Item]:
+    """Return one case of each test, but none of a test that has a sample in ``make test`` or the mark ``long``."""
+    cases: dict[str, list[pytest.Item]] = {}
+    for item in items:
+        if item.path.name in WHOLE:
+            cases[item.nodeid] = [item]
+        elif not (item.get_closest_marker("sample") or item.get_closest_marker("long")):
+            cases.setdefault(item.nodeid.partition("[")[0], []).append(item)
+    return [of_test[len(of_test) // 2] for of_test in cases.values()]
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--brief", action="store_true", help="of the slow tests, one case each, and not the long ones")
+
+
 @pytest.hookimpl(tryfirst=True)  # before the tests are selected and grouped by their marks
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for item in items:
         # The tests that need Ray run in one suite and one process, one after the other, so that they share a cluster.
         if needs_cluster(item):
@@ -65,6 +83,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             if not item.get_closest_marker("xdist_group"):
                 item.add_marker(pytest.mark.xdist_group("ray"))
     _mark_all_but_samples(items)
+    if config.getoption("brief"):
+        items[:] = _brief([item for item in items if item.get_closest_marker("slow")])
     items.sort(key=lambda item: (item.path.name not in FIRST, not needs_cluster(item)))
 
 

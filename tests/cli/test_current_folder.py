@@ -68,6 +68,7 @@ def test_a_strategy_that_is_named_is_imported_from_there(tmp_path: Path, monkeyp
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("ray")
+@pytest.mark.long
 def test_ray_workers_import_from_there_what_no_library_has(tmp_path: Path) -> None:
     """Ray would search the current folder before all libraries."""
     pytest.importorskip("ray")

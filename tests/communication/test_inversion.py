@@ -44,6 +44,7 @@ def test_a_search_finds_a_picture(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("model", "private"), [(Mlp(), "head"), (GeneratedMlp(), "own.*")])
+@pytest.mark.long
 def test_private_layers_do_not_hide_the_picture(model: Any, private: str) -> None:
     assert attacked("cosine", problem=Classification(model=model, private=private, client_test=0.2)).psnr > 20
 

@@ -75,6 +75,7 @@ def run(pool: Pool, strategy: str, rule: fedsim.LocalSGD | None = None, rounds: 
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("ray")
+@pytest.mark.long
 def test_a_pool_stops_the_ray_it_started_even_after_an_error(tmp_path: Path) -> None:
     """With a strategy from the user's own folder, which no worker could import."""
     (tmp_path / "own.py").write_text(
@@ -125,6 +126,7 @@ def test_a_pool_stops_the_ray_it_started_even_after_an_error(tmp_path: Path) -> 
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("ray")
+@pytest.mark.long
 def test_work_that_is_left_over_is_dropped_in_silence_and_the_users_own_ray_goes_on(tmp_path: Path) -> None:
     (tmp_path / "main.py").write_text(
         textwrap.dedent("""
@@ -168,6 +170,7 @@ def test_work_that_is_left_over_is_dropped_in_silence_and_the_users_own_ray_goes
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("ray")
+@pytest.mark.long
 def test_a_worker_that_ray_kills_for_its_memory_says_what_to_try(tmp_path: Path) -> None:
     (tmp_path / "main.py").write_text(
         textwrap.dedent("""
@@ -236,6 +239,7 @@ def test_two_nodes_do_not_show(strategy: str, group: int, two_nodes: Cluster, tm
 @pytest.mark.slow
 @pytest.mark.xdist_group("ray")
 @pytest.mark.parametrize("graceful", [True, False])
+@pytest.mark.long
 def test_a_lost_node_costs_repeated_tasks_only(
     two_nodes: Cluster, graceful: bool, caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:

@@ -45,6 +45,7 @@ def kill(name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.xdist_group("ray")
 @pytest.mark.parametrize("name", ["raylet", "gcs_server"])
+@pytest.mark.long
 def test_a_run_is_saved_and_goes_on_without_ray(name: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     whole, killed = simulate(InlinePool()).manifest, []
 
@@ -109,6 +110,7 @@ except fedsim.SimulationError as error:
 @pytest.mark.slow
 @pytest.mark.xdist_group("ray")
 @pytest.mark.parametrize("first", ["", "import ray"])
+@pytest.mark.long
 def test_a_run_whose_shell_has_exited_is_saved(first: str, tmp_path: Path) -> None:
     command = ["sh", "-c", '"$0" -c "$1" &', sys.executable, ORPHAN.format(first=first)]
     output = subprocess.run(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True, check=True).stdout

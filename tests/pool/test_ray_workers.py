@@ -45,6 +45,7 @@ def used(pool: Pool) -> list[int]:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_worker_without_a_core_does_not_delay_the_others(opened: Callable[..., RayPool]) -> None:
     taken = hold_cores(2)
     pool = opened(workers=3, group=1)
@@ -62,6 +63,7 @@ def test_a_worker_without_a_core_does_not_delay_the_others(opened: Callable[...,
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_busy_cluster_is_waited_for_with_a_warning(
     caplog: pytest.LogCaptureFixture, opened: Callable[..., RayPool], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -117,6 +119,7 @@ def test_a_killed_worker_costs_repeated_tasks_only(caplog: pytest.LogCaptureFixt
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_worker_that_cannot_start_ends_the_run(
     opened: Callable[..., RayPool], monkeypatch: pytest.MonkeyPatch
 ) -> None:

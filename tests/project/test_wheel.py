@@ -161,6 +161,7 @@ def test_wheel_runs_the_comparison_and_a_strategy_of_ones_own(wheel: Path, tmp_p
     assert "mine: stopped by rounds" in printed
 
 
+@pytest.mark.long
 def test_git_url_runs_the_comparison_also_without_a_compiler(source: Path, tmp_path: Path, folder: Path) -> None:
     programs = install(f"git+{source.as_uri()}", tmp_path / "environment", "setuptools", CC="false")
     assert not list(programs.parent.glob("lib/*/site-packages/fedsim/training/native/*.so"))

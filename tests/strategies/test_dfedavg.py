@@ -113,6 +113,7 @@ print(peak_memory())
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_twenty_thousand_nodes_on_a_ring_fit_into_memory() -> None:
     done = subprocess.run([sys.executable, "-c", MANY], capture_output=True, text=True, check=True)
     assert int(done.stdout) < 1.2e9  # one dense matrix in double precision alone would take 3.2 GB

@@ -182,6 +182,7 @@ def averaged_error(strategy: Strategy, rounds: int, rates: Any, dimension: int) 
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_fedau_ends_at_the_optimum_where_the_mean_of_participants_does_not() -> None:
     """Four bowls in ten dimensions at rates from 0.1 to 0.9, one step a round of rate 0.01, no cutoff."""
     rule = LocalSGD(lr=0.01, steps=1)

@@ -161,6 +161,7 @@ sys.exit(status)
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("ray")
+@pytest.mark.long
 def test_a_study_ends_with_its_command_if_the_head_is_gone() -> None:
     Path("edited_parts/rates.py").write_text("import time\nopen('began', 'w').close()\ntime.sleep(1000)\n")
     Path("study.yaml").write_text(yaml.safe_dump(study()))

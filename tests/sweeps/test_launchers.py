@@ -49,6 +49,7 @@ def test_a_sweep_has_the_hashes_of_the_default_launcher() -> None:
     assert hashes("submitted") == hashes("default")
 
 
+@pytest.mark.long
 def test_a_study_has_the_hashes_of_the_default_launcher() -> None:
     methods = {"FedAdam": {"strategy": "fedadam"}, "Halved": {"strategy": "halved"}}
     settings = {"problem": "quadratic", "clients": 4, "cohort": 2}

@@ -169,6 +169,7 @@ def test_screen_is_quiet_in_a_pipe() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_sweep_on_a_terminal_shows_all_of_it_and_lines_of_members_whole(folder: Path) -> None:
     chunks: list[bytes] = []
 

@@ -102,6 +102,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_member_that_fails_or_dies_takes_no_other_down_and_the_rest_is_not_run_again(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -302,6 +303,7 @@ def test_a_member_that_another_process_starts_during_its_check_is_waited_for(
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_sweep_that_is_started_twice_runs_every_member_once(folder: Path) -> None:
     sweep = command("run", "-m", "-j", "1", *QUICK[:3], "rounds=300", "seed=range(6)", "out=sweep")
     both = [subprocess.Popen(sweep, stdout=subprocess.PIPE, text=True) for _ in range(2)]
@@ -326,6 +328,7 @@ def unlocked(member: Path) -> bool:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_members_save_themselves_when_the_sweep_is_killed_and_the_next_one_goes_on(folder: Path) -> None:
     sweep = ["run", "-m", "-j", "2", *HELD, "seed=0,1", "out=sweep"]
     members = [folder / f"sweep/seed{seed}" for seed in (0, 1)]

@@ -275,6 +275,7 @@ def test_settings_that_cannot_work_are_one_clear_line(monkeypatch: pytest.Monkey
 @pytest.mark.skipif(
     not any(map(shutil.which, ("g++", "clang++"))), reason="no C++ compiler; on Debian, `apt-get install g++`"
 )
+@pytest.mark.long
 def test_a_compiled_model_trains_as_it_does_otherwise_whatever_came_before() -> None:
     plain, compiled = (prepared(Mlp(5), (1, 4, 4), 11, 5, 1, compile=each) for each in (False, True))
     rule = LocalSGD(lr=0.1, batch_size=4)
