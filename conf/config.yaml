@@ -42,6 +42,7 @@ joules: null  # stop when all clients together have used this energy; needs cost
 target: null  # stop when the validation metric reaches this: accuracy in (0, 1], or distance from above
 patience: null  # stop after this many evaluations in a row without a better validation metric
 eval_every: 1  # rounds between evaluations; 0 never evaluates
+eval_seconds: null  # virtual seconds between evaluations, in place of eval_every (references keep it); null: count rounds
 client_eval_every: 0  # rounds between evaluations on each client's own test examples (problem.client_test); 0 never
 initial: null  # file model.safetensors of another run to start from; null: a new model
 out: null  # run directory; null: runs/<date>_<time>

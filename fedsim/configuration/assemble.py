@@ -35,7 +35,7 @@ from fedsim.runs import Run, preset_values
 from fedsim.runs.limits import LIMITS
 from fedsim.runs.monitoring.tracking import Tracker
 from fedsim.runs.parts import PARTS, owned_by
-from fedsim.runs.preparation.prepare import Setup, check_stop, load_data
+from fedsim.runs.preparation.prepare import Setup, check_spacing, check_stop, load_data
 from fedsim.runs.preparation.unused import CHANNEL_PARTS, UnusedSettingError, check_unused
 from fedsim.runs.simulate import (
     MAXIMUM_CLIENTS,
@@ -51,7 +51,10 @@ from fedsim.simulation.program import ServerProgram
 from fedsim.simulation.selection import Selection
 from fedsim.strategy import Strategy
 
-RUN_KEYS = ("seed", "clients", "cohort", *LIMITS, "eval_every", "client_eval_every", "initial", "out", "overwrite")
+RUN_KEYS = (
+    "seed", "clients", "cohort", *LIMITS, "eval_every", "eval_seconds", "client_eval_every", "initial", "out",
+    "overwrite",
+)  # fmt: skip
 """The settings of a run that belong to no group."""
 
 BASE_CLASSES: dict[str, type] = {
@@ -93,7 +96,7 @@ class Assembly:
         self.seed = check_int("seed", config["seed"])
         self.clients = check_int("clients", config["clients"], minimum=1, maximum=MAXIMUM_CLIENTS)
         self.cohort = check_int("cohort", config["cohort"], minimum=1)
-        self.eval_every = check_int("eval_every", config["eval_every"])
+        self.eval_every, self.eval_seconds = check_spacing(config["eval_every"], config["eval_seconds"])
         self.client_eval_every = check_int("client_eval_every", config["client_eval_every"])
         self.stop = Stop(**{key: config[key] for key in LIMITS})
         self.initial = config["initial"]
@@ -247,6 +250,7 @@ class Assembly:
             clients=self.clients,
             cohort=self.cohort,
             eval_every=self.eval_every,
+            eval_seconds=self.eval_seconds,
             client_eval_every=self.client_eval_every,
             selection=self.selection,
             compression=self.compression,

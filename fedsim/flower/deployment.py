@@ -212,6 +212,10 @@ class Deployment(RemoteRun):
         if limit is not None and now >= to_ns(limit):
             self.stop("time_limit")
             return
+        if self.evaluation.due_time is not None and now >= self.evaluation.due_time:
+            self._evaluate_between_instants()
+            if self.stopped:
+                return
         self._receive(self.pool.poll())
         self.queue.move_overdue()
         if self.queue.next_time() == now:

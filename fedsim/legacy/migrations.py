@@ -30,8 +30,12 @@ STEPS: dict[int, Callable[[Mapping[str, Any], Mapping[str, Any]], Stored]] = {0:
 A step must accept its own results, because a resumed run keeps its ``config.yaml``. New settings need no step.
 """
 
-UNHASHED_DEFAULTS: dict[str, Any] = {"joules": None, "costs": {"_target_": "fedsim.devices.costs.Costs"}}
-"""Limits and groups that were added after 0.2.0, with their defaults. At these values they change no hash."""
+UNHASHED_DEFAULTS: dict[str, Any] = {
+    "joules": None,
+    "eval_seconds": None,
+    "costs": {"_target_": "fedsim.devices.costs.Costs"},
+}
+"""Top-level settings and groups that were added after 0.2.0, with the defaults at which they change no hash."""
 
 UNHASHED_SETTINGS: dict[str, dict[str, Any]] = {
     "compute": {"startup": 0, "server_update": 0, "server_step": 0, "match": False, "flops": None, "overhead": 0},

@@ -32,7 +32,7 @@ from fedsim.runs.parts import objects_of
 from fedsim.runs.preparation.devices import device_traits
 from fedsim.runs.preparation.memory import check_memory
 from fedsim.runs.preparation.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
-from fedsim.runs.preparation.prepare import Setup, prepare
+from fedsim.runs.preparation.prepare import Setup, check_spacing, prepare
 from fedsim.runs.preparation.privacy import announce_privacy
 from fedsim.runs.preparation.unused import DEFAULT_COHORT, check_unused
 from fedsim.runs.provenance.identity import config_of, identify, initial_identity
@@ -69,6 +69,7 @@ def simulate(
     clients: int = DEFAULT_CLIENTS,
     cohort: int = DEFAULT_COHORT,
     eval_every: int = 1,
+    eval_seconds: float | None = None,
     client_eval_every: int = 0,
     selection: Selection | None = None,
     compression: Compression | None = None,
@@ -112,6 +113,8 @@ def simulate(
         cohort: number of clients per round, or for asynchronous methods number of updates per round. It is reduced to
             the number of clients that have data.
         eval_every: rounds between evaluations of the model; 0 for none.
+        eval_seconds: virtual seconds between evaluations, in place of ``eval_every``; default: rounds are counted. All
+            methods are then evaluated at the same times, except references, whose time has no meaning.
         client_eval_every: rounds between evaluations on held-out examples of the clients; 0 for none. If no evaluation
             is due in such a round, the next one includes these examples. The evaluation at the end always does.
         selection: which idle clients get a task, such as :class:`~fedsim.simulation.selection.PowerOfChoice`; default:
@@ -157,7 +160,7 @@ def simulate(
     _check_classes(parts)
     clients = check_int("clients", clients, minimum=1, maximum=MAXIMUM_CLIENTS)
     cohort = check_int("cohort", cohort, minimum=1)
-    eval_every = check_int("eval_every", eval_every)
+    eval_every, eval_seconds = check_spacing(eval_every, eval_seconds)
     client_eval_every = check_int("client_eval_every", client_eval_every)
     check_client_evaluation(problem, client_eval_every, eval_every)
     if config is None:  # otherwise the settings in the configuration have been checked
@@ -166,6 +169,7 @@ def simulate(
         strategy=strategy, problem=problem, system=system, pool=pool, stop=stop, seed=check_int("seed", seed),
         clients=clients, cohort=cohort, eval_every=eval_every, client_eval_every=client_eval_every, selection=selection,
         compression=compression, attack=attack, privacy=privacy, initial=initial, resumed=out if resume else None,
+        eval_seconds=eval_seconds,
     )  # fmt: skip
     tracker = tracker or Tracker()
     tracker.check(out if isinstance(out, Path) else None)

@@ -90,6 +90,7 @@ class Simulation(RunState):
         client_eval_every: rounds between evaluations on held-out examples of clients; 0 for none.
         channel: compression, privacy and attacks of the run; None for none of these.
         selection: how :meth:`pick` chooses clients; None for a random draw.
+        eval_seconds: time between evaluations, in place of ``eval_every``; None to count rounds.
     """
 
     clock: ClassVar[str] = "virtual"
@@ -109,6 +110,7 @@ class Simulation(RunState):
         client_eval_every: int = 0,
         channel: Channel | None = None,
         selection: Selection | None = None,
+        eval_seconds: float | None = None,
     ) -> None:
         self.strategy, self.problem, self.system, self.pool = strategy, problem, system, pool
         self.limits, self.randomness = stop, randomness
@@ -124,7 +126,7 @@ class Simulation(RunState):
         for rule in strategy.jobs.values():
             rule.prepare(problem)
         check(Combination.of(self), "attacks", "noise", "compression")  # a prepared rule states what it sends
-        self.evaluation = Evaluation(self, eval_every, client_eval_every)
+        self.evaluation = Evaluation(self, eval_every, client_eval_every, eval_seconds)
         self.tasks = Lifecycle(self, self.evaluation.finish_deferred)
         self.links = Links(self, self.tasks.server_link)
         if isinstance(system.costs, Energy):
@@ -455,10 +457,15 @@ class Simulation(RunState):
                         self.tasks.carry_on(task, now)
 
     def _run_next_instant(self) -> None:
-        """Handle the next instant, or end the run if the instant is after the time limit."""
-        due, limit = self.next_instant(), self.limits.time_limit
+        """Handle the next instant, or make an evaluation or end the run if one of these is due before the instant."""
+        grid = self.evaluation.due_time
+        due, limit = self.next_instant(grid), self.limits.time_limit
         if due is None:
             raise SimulationError(self._stuck_message("nothing is left to happen"))
+        if grid is not None and grid < due and (limit is None or grid <= to_ns(limit)):
+            self.queue.now = grid
+            self._evaluate_between_instants()
+            return
         if limit is not None and due > to_ns(limit):
             self.queue.now = to_ns(limit)
             self.stop("time_limit")
@@ -470,6 +477,16 @@ class Simulation(RunState):
         with self._seeded("instant", due):
             self.queue.run_instant(self._handle, self._conclude)
             self._end_instant()
+
+    def _evaluate_between_instants(self) -> None:
+        """Evaluate on the grid of time. Budgets are only checked at instants, so that the grid changes no run."""
+        with self._seeded("evaluation", self.queue.now):
+            self.evaluation.evaluate_time()
+        limits = self.limits
+        if limits.target is not None and self.evaluation.reached(limits.target):
+            self.stop("target")
+        elif limits.patience is not None and self.evaluation.is_out_of_patience(limits.patience):
+            self.stop("patience")
 
     def _seeded(self, purpose: str, *ids: int) -> AbstractContextManager[None]:
         """Return a context that seeds the global random generators if user code may draw from them."""
@@ -544,6 +561,8 @@ class Simulation(RunState):
         round = self.round
         if round >= self.evaluation.due:
             self.evaluation.evaluate_round(round)
+        elif self.evaluation.due_time is not None and self.queue.now >= self.evaluation.due_time:
+            self.evaluation.evaluate_time()
         if self.meter is not None:
             self.meter.instant_ends()
         self.check_limits(round)

@@ -13,6 +13,7 @@ three kinds of metrics:
 
 from __future__ import annotations
 
+import hashlib
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
@@ -28,13 +29,14 @@ from fedsim.communication.privacy import Accountant
 from fedsim.core import explosion
 from fedsim.core.directions import assume_direction, direction, has_known_word, is_error
 from fedsim.core.errors import SimulationError, warn_once
+from fedsim.core.event_queue import to_ns
 from fedsim.core.log import JOULES, METRIC_COLUMNS, Log
 from fedsim.core.randomness import needs_seeding, seeded
 from fedsim.problems import Problem
 from fedsim.problems.sharing import PRIVATE
 from fedsim.simulation import divergence
 from fedsim.simulation.best import BestModel, validation_metric
-from fedsim.simulation.state import RunState
+from fedsim.simulation.state import RunState, logger
 from fedsim.strategy import Reference, Strategy
 
 Columns = dict[str, NDArray[np.float64]]
@@ -46,6 +48,9 @@ PREFIXES = {"test": "", "validation": "val_"}
 _MAXIMUM_UNCHANGED = 1000
 """A run whose only limit is ``patience`` ends after so many evaluations of one model, for example if all updates are
 rejected. It would never end otherwise."""
+
+_MANY_ROWS = 100_000
+"""A grid of time that has added so many rows gets a warning."""
 
 Moment = tuple[int, int, int]
 """Virtual time (ns), number of updates and version of the model. If these are unchanged, so are the metrics."""
@@ -59,18 +64,25 @@ class Evaluation:
         every: rounds between evaluations; 0 for none.
         client_every: rounds between evaluations on held-out examples of clients; 0 for none. Each of these is part of
             the next evaluation that is due, so they are never more frequent than ``every``.
+        seconds: time between evaluations, in place of ``every``; None to count rounds. References always count rounds,
+            because their time has no meaning.
     """
 
-    def __init__(self, sim: RunState, every: int, client_every: int = 0) -> None:
+    def __init__(self, sim: RunState, every: int, client_every: int = 0, seconds: float | None = None) -> None:
         self.sim = sim
-        self.every, self.client_every = every, client_every
+        self.every, self.client_every, self.seconds = every, client_every, seconds
         self.log = Log(METRIC_COLUMNS)
         """The table ``metrics``."""
         self.latest: dict[str, float] = {}
         """Metrics of the newest evaluation."""
         self.best = BestModel(validation_metric(sim.problem))
-        self.due: float = 0 if every else math.inf
+        on_grid = seconds is not None and not isinstance(sim.strategy, Reference)
+        self.due: float = 0 if every and not on_grid else math.inf
         """Round of the next evaluation."""
+        self.due_time: int | None = 0 if on_grid else None
+        """Time of the next evaluation (ns); None if rounds are counted."""
+        self._reusable: tuple[tuple[str, int], dict[str, float]] | None = None
+        """The newest metrics of the views, and the :meth:`_views_key` for which they hold."""
         self._clients_due = 0
         """The first evaluation in or after this round includes the held-out examples of clients."""
         self._evaluated_at: Moment | None = None
@@ -88,12 +100,28 @@ class Evaluation:
 
     def disable(self) -> int:
         """Stop all scheduled evaluations, for a strategy that calls :meth:`add_row` itself, and return ``every``."""
-        every, self.every, self.due = self.every, 0, math.inf
+        if self.due_time is not None:
+            self.sim.announce(f"eval_seconds={self.seconds:g} has no effect: the app decides when to evaluate", "grid")
+        every, self.every, self.due, self.due_time = self.every, 0, math.inf, None
         return every
 
     def evaluate_round(self, round: int) -> None:
         """Make the evaluation that is due in this round, and schedule the next one."""
         self.due = (round // self.every + 1) * self.every
+        self._evaluate_due(round)
+
+    def evaluate_time(self) -> None:
+        """Make the evaluation that is due at this time, and schedule the next one."""
+        assert self.seconds is not None
+        period = to_ns(self.seconds)
+        self.due_time = (self.sim.queue.now // period + 1) * period
+        if not len(self.log) and self.every > 1:
+            logger.info("eval_seconds=%g replaces eval_every=%d", self.seconds, self.every)
+        if len(self.log) >= _MANY_ROWS:
+            self.sim.announce(f"eval_seconds={self.seconds:g}: has made {_MANY_ROWS} evaluations; raise it", "grid")
+        self._evaluate_due(self.sim.round)
+
+    def _evaluate_due(self, round: int) -> None:
         include_clients = bool(self.client_every) and round >= self._clients_due
         if include_clients:
             self._clients_due = (round // self.client_every + 1) * self.client_every
@@ -211,6 +239,7 @@ class Evaluation:
         return {
             "latest": self.latest,
             "due": self.due,
+            "due_time": self.due_time,
             "clients_due": self._clients_due,
             "evaluated_at": self._evaluated_at,
             "clients_evaluated_at": self._clients_evaluated_at,
@@ -223,6 +252,7 @@ class Evaluation:
         """Load a state returned by :meth:`snapshot`."""
         self.latest = snapshot["latest"]
         self.due, self._clients_due = snapshot["due"], snapshot["clients_due"]
+        self.due_time = snapshot.get("due_time")  # earlier releases had no grid
         self._evaluated_at = snapshot["evaluated_at"]
         self._clients_evaluated_at = snapshot["clients_evaluated_at"]
         self.log.columns = snapshot["columns"]
@@ -236,6 +266,17 @@ class Evaluation:
 
     def _moment(self) -> Moment:
         return self.sim.queue.now, self.sim.updates, self.sim.version
+
+    def _views_key(self, views: Mapping[str, Tensor]) -> tuple[str, int] | None:
+        """Return a value that is equal for evaluations of the same models; None without a grid of time."""
+        if self.due_time is None:
+            return None
+        digest = hashlib.sha256()  # views other than the current model may change without a server step
+        for name, view in views.items():
+            digest.update(f"{name}{view.shape}".encode())
+            if not view.equal(self.sim.current):
+                digest.update(view.detach().cpu().contiguous().view(torch.uint8).numpy().data)
+        return digest.hexdigest(), self.sim.version
 
     def _seeded(self) -> AbstractContextManager[None]:
         """Return a context that seeds the global generators if code of the problem may draw from them.
@@ -258,7 +299,7 @@ class Evaluation:
         ):
             name = type(sim.strategy).__name__
             raise SimulationError(f"{name}.views() must return a dict of models, tensors [{size}] or [k, {size}]")
-        self._evaluated_at = self._moment()
+        self._evaluated_at, key = self._moment(), self._views_key(views)
         other_metrics = sim.channel.metrics()
         _add_metrics(other_metrics, sim.strategy.metrics(sim), f"{type(sim.strategy).__name__}.metrics()")
         earlier, accountant = sim.channel.inherited.releases, getattr(sim.strategy, "accountant", None)
@@ -274,19 +315,27 @@ class Evaluation:
             and all(vectors.ndim == 1 for vectors in views.values())  # the models of all clients are not copied
         ):
             copies = {name: vector.clone() for name, vector in views.items()}
-            self._deferred = partial(self._evaluate_views, progress, copies, other_metrics)
+            self._deferred = partial(self._evaluate_views, progress, copies, other_metrics, key)
             return
         if include_clients:
             _add_metrics(other_metrics, _client_summary(self.per_client(), sim.problem), "the clients")
             self._clients_evaluated_at = self._evaluated_at
-        self._evaluate_views(progress, views, other_metrics)
+        self._evaluate_views(progress, views, other_metrics, key)
 
     def _evaluate_views(
-        self, progress: tuple[Any, ...], views: Mapping[str, Tensor], other_metrics: dict[str, float]
+        self,
+        progress: tuple[Any, ...],
+        views: Mapping[str, Tensor],
+        other_metrics: dict[str, float],
+        key: tuple[str, int] | None,
     ) -> None:
-        """Evaluate views, and add a row with their metrics and ``other_metrics``."""
-        with self._seeded():
-            metrics = _view_metrics(self.sim, views)
+        """Evaluate views, and add a row with their metrics and ``other_metrics``; see :meth:`_views_key`."""
+        if self._reusable is not None and self._reusable[0] == key:
+            metrics = dict(self._reusable[1])
+        else:
+            with self._seeded():
+                metrics = _view_metrics(self.sim, views)
+            self._reusable = None if key is None else (key, dict(metrics))
         _add_metrics(metrics, other_metrics, "the strategy or the clients")
         self.add_row(progress, metrics)
         self.best.offer(dict(zip(self.log.columns, progress, strict=False)) | metrics, partial(self._kept, views))

@@ -19,6 +19,8 @@ from fedsim.communication import Channel
 from fedsim.communication.attacks import Attack
 from fedsim.communication.compression import Compression
 from fedsim.communication.privacy import Privacy
+from fedsim.core.checks import check_int, check_optional_seconds
+from fedsim.core.event_queue import SHORTEST
 from fedsim.core.randomness import Randomness, seeded
 from fedsim.devices import System
 from fedsim.pool import Pool
@@ -48,6 +50,7 @@ class Setup:
     cohort: int
     eval_every: int = 0
     client_eval_every: int = 0
+    eval_seconds: float | None = None
     selection: Selection | None = None
     compression: Compression = field(default_factory=Compression)
     attack: Attack = field(default_factory=Attack)
@@ -98,6 +101,7 @@ def connect(setup: Setup) -> dict[str, Any]:
     channel.poison(problem)  # some attacks change the training data of malicious clients
     given = ("strategy", "problem", "system", "pool", "stop", "eval_every", "client_eval_every", "selection")
     return {name: getattr(setup, name) for name in given} | {
+        "eval_seconds": setup.eval_seconds,
         "randomness": randomness,
         "cohort": cohort,
         "channel": channel,
@@ -135,6 +139,17 @@ def starting_model(initial: str | Path | None, problem: Problem) -> Tensor:
         return model
     problem.sharing.initial.copy_(model)  # also sets the private parameters, which the returned vector lacks
     return model[problem.sharing.shared_positions]
+
+
+def check_spacing(eval_every: Any, eval_seconds: Any) -> tuple[int, float | None]:
+    """Return the checked values of both settings. With ``eval_seconds``, ``eval_every=0`` becomes 1.
+
+    Raises:
+        ConfigError: naming the setting.
+    """
+    rounds = check_int("eval_every", eval_every)
+    seconds = check_optional_seconds("eval_seconds", eval_seconds, minimum=SHORTEST)
+    return rounds or int(seconds is not None), seconds
 
 
 def check_stop(problem: Problem, stop: Stop, eval_every: int) -> None:

@@ -274,6 +274,7 @@ def config_of(sim: Simulation, seed: int) -> dict[str, Any]:
         "clients": sim.clients,
         "cohort": sim.cohort,
         "eval_every": sim.evaluation.every,
+        "eval_seconds": sim.evaluation.seconds,
         "client_eval_every": sim.evaluation.client_every,
         **{name: _as_yaml(part) for name, part in parts.items()},
         "local": {name: _as_yaml(rule) for name, rule in sim.strategy.jobs.items()},
