@@ -27,6 +27,7 @@ from fedsim.runs import Run, main_metric, print_warning
 from fedsim.runs.grouping.groups import Groups, Interval, distinctions, over_seeds, without_references
 from fedsim.runs.grouping.labels import present_label
 from fedsim.runs.grouping.origins import named_groups
+from fedsim.runs.grouping.paired import Value
 from fedsim.runs.guarantee import Guarantee, guarantee_of
 from fedsim.runs.loading import Warn
 from fedsim.runs.parts import METHOD_PARTS
@@ -50,6 +51,8 @@ class Target:
     """Whether the level was computed from the results, and not set by the user."""
     better: str | None = None
     """Which values of the metric are better, ``"larger"`` or ``"smaller"``; None to decide by its name."""
+    in_a_row: int = 1
+    """The level is reached at the first of so many evaluations in a row that are at least as good."""
 
     @property
     def larger_is_better(self) -> bool:
@@ -219,8 +222,39 @@ def first_reaching(run: Run, target: Target) -> int | None:
         return None
     values: Floats = run.column(target.selection_column)
     # NumPy compares in the precision of the stored values, so an accuracy of 0.7 in single precision reaches 0.7.
-    rows = np.flatnonzero(values >= target.level if target.larger_is_better else values <= target.level)
-    return int(rows[0]) if rows.size else None
+    measured = np.flatnonzero(~np.isnan(values))
+    is_good = (values >= target.level if target.larger_is_better else values <= target.level)[measured]
+    so_far = np.concatenate([[0], np.cumsum(is_good)])
+    starts = np.flatnonzero(so_far[target.in_a_row :] - so_far[: -target.in_a_row] == target.in_a_row)
+    return int(measured[starts[0]]) if starts.size else None
+
+
+_BUDGET_OF = {"time": "time_limit", "round": "rounds", "bytes": "bytes", "joules": "joules"}
+
+
+def cost_to_target(run: Run, target: Target, column: str) -> Value | None:
+    """Return ``time``, ``round``, ``bytes`` or ``joules`` until a run reached the target; None without such a number.
+
+    For a miss, it is the cost of the whole run, or the budget if the run has given up earlier, as by ``patience``.
+    """
+    has_costs = not is_reference(run) and (column != "joules" or run.has_metric(column))
+    if target.level is None or not has_costs or not run.has_metric(target.selection_column):
+        return None
+    costs, row = run.column(column), first_reaching(run, target)
+    if row is not None:
+        return Value(float(costs[row]), step=float(costs[row] - costs[max(0, row - 1)]))
+    budget = run.setting(_BUDGET_OF[column])
+    gave_up = run.finished and run.summary.get("stopped") not in (*_BUDGET_OF.values(), "updates", "target")
+    least = budget if gave_up and isinstance(budget, (int, float)) else 0
+    return Value(max(float(costs[-1]), float(least)), missed=True)
+
+
+def late_mean(run: Run, column: str) -> float:
+    """Return the mean of a metric over the evaluations in the last fifth of a run's time."""
+    is_measured = ~np.isnan(run.column(column))
+    values, times = run.column(column)[is_measured], run.column("time")[is_measured]
+    # An evaluation at exactly four fifths is left out, however the product is rounded.
+    return float(values[times >= min(0.8 * times[-1] * (1 + 1e-9), times[-1])].mean())
 
 
 # ---- numbers of a group --------------------------------------------------------------------------------

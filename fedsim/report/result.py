@@ -26,11 +26,13 @@ from fedsim.report.caveats import divergence_warnings, run_warnings
 from fedsim.report.comparison import Comparison, check_level, choose_target, compare, find_baselines, unequal_conditions
 from fedsim.report.formats import TEXT_COLUMNS, as_csv, as_markdown
 from fedsim.report.latex import as_latex
+from fedsim.report.measures import deciding_measure, rankings
 from fedsim.report.page import as_cell, as_page
 from fedsim.report.tables import TextTable, text_tables
 from fedsim.report.terminal import as_text, print_rich, printable
 from fedsim.runs.grouping.groups import Labels, Runs, as_groups, prefer_evaluated, prefer_finished, relabelled
 from fedsim.runs.grouping.origins import origin_warnings
+from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.loading import Warn, print_warning
 
 if TYPE_CHECKING:
@@ -50,6 +52,17 @@ class Report:
     """Lines about how the runs came about, for the top of the page and for notebooks."""
     extra_tables: Sequence[TextTable] = ()
     """Tables that follow those of the comparison."""
+
+    @cached_property
+    def rankings(self) -> dict[str, Ranking]:
+        """The ranking by each measure: ``time``, ``rounds``, ``bytes`` and ``joules`` to the first target, and the
+        ``late`` and ``final`` metric. Measures that the runs do not have are left out."""
+        return rankings(self.comparison)
+
+    @cached_property
+    def measure(self) -> str | None:
+        """The key of the ranking that gives the verdict; None if the runs have nothing to compare."""
+        return deciding_measure(self.comparison, self.rankings)
 
     @cached_property
     def tables(self) -> list[TextTable]:

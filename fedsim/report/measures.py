@@ -1,0 +1,113 @@
+"""Reads from runs the numbers by which methods are ranked: their costs to a target, and the values of a metric."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Sequence
+
+import numpy as np
+
+from fedsim.report.comparison import Comparison, Target, cost_to_target, late_mean
+from fedsim.runs import Run
+from fedsim.runs.grouping.groups import Groups, prefer_finished, without_references
+from fedsim.runs.grouping.paired import Sample, Value
+from fedsim.runs.grouping.ranking import Ranking
+from fedsim.runs.reference import is_reference
+
+__all__: list[str] = []
+
+COSTS = {"time": "time", "rounds": "round", "bytes": "bytes", "joules": "joules"}
+"""The column of ``metrics`` for each cost."""
+
+_NAMES = {"time": "time", "rounds": "rounds", "bytes": "traffic", "joules": "energy"}
+
+_SPAN_DECADES = ("distance", "gap", "residual")
+"""The last words of metrics that fall by orders of magnitude, and are therefore compared as ratios."""
+
+
+def rankings(comparison: Comparison, target: Target | None = None) -> dict[str, Ranking]:
+    """Return the ranking by each measure that the runs have.
+
+    The keys are those of ``COSTS`` if there is a target (default: the first one), and ``late`` and ``final`` for the
+    metric. References and unfinished runs do not compete, and neither do diverged groups by their metric.
+    """
+    groups, target = comparison.groups, target or comparison.target
+    contestants = prefer_finished(without_references(groups))
+    outsiders = [label for label in groups if label not in contestants]
+    result = {}
+    if target.level is not None:
+        units = {"time": comparison.time_unit, "rounds": "", "bytes": "bytes", "joules": "J"}
+        methods = {label: runs for label, runs in groups.items() if not is_reference(runs[0])}
+        for cost, column in COSTS.items():
+            samples = _samples(methods, lambda run, column=column: cost_to_target(run, target, column))  # type: ignore[misc]
+            name = f"{_NAMES[cost]} to target"
+            result[cost] = Ranking(samples, name, units[cost], _is_positive(samples.values()), False, outsiders)
+    if target.metric != "round":
+        outsiders = [*outsiders, *comparison.diverged]
+        for kind in ("late", "final"):
+            samples = _samples(groups, lambda run, kind=kind: _metric(run, target.metric, kind))  # type: ignore[misc]
+            relative = target.metric.rpartition("_")[2] in _SPAN_DECADES and _is_positive(samples.values())
+            result[kind] = Ranking(samples, f"{kind} {target.metric}", "", relative, target.larger_is_better, outsiders)
+    return {key: each for key, each in result.items() if each.samples}
+
+
+def deciding_measure(comparison: Comparison, ranked: dict[str, Ranking]) -> str | None:
+    """Return the key of the ranking that gives the verdict; None if there is none.
+
+    It is the cost in which the budget is given. A budget of rounds or updates leaves the time to decide, unless a run
+    has used up its rounds before another one reached the target. If there is no target, or no run or every initial
+    model reaches it, the late metric decides.
+    """
+    runs = [run for runs in without_references(comparison.groups).values() for run in runs]
+    budgets = {"time": "time_limit", "bytes": "bytes", "joules": "joules"}
+    given = [cost for cost, key in budgets.items() if all(run.setting(key) is not None for run in runs)]
+    stops = [run.summary.get("stopped") for run in runs]
+    cost = max(given, key=lambda cost: stops.count(budgets[cost]), default="time")
+    if cost in ranked and ranked[cost].first and any(each.value for each in _values(ranked[cost].samples.values())):
+        use_rounds = "rounds" in ranked and _ends_early(ranked[cost]) and not _ends_early(ranked["rounds"])
+        return "rounds" if use_rounds and "rounds" in stops else cost
+    return "late" if "late" in ranked else None
+
+
+def by_seed(runs: Sequence[Run]) -> dict[str, Run]:
+    """Return runs by their seed. In a group that the user has put together, a seed may occur several times."""
+    result: dict[str, Run] = {}
+    for run in runs:
+        key = str(run.seed)
+        while key in result:
+            key += "'"
+        result[key] = run
+    return result
+
+
+def _samples(groups: Groups, value_of: Callable[[Run], Value | None]) -> dict[str, Sample]:
+    """Return the numbers of the groups in which every run has a finite one."""
+    samples: dict[str, Sample] = {}
+    for label, runs in groups.items():
+        values = {seed: value_of(run) for seed, run in by_seed(runs).items()}
+        finite = {seed: each for seed, each in values.items() if each is not None and math.isfinite(each.value)}
+        if len(finite) == len(values):
+            samples[label] = finite
+    return samples
+
+
+def _metric(run: Run, metric: str, kind: str) -> Value | None:
+    if not run.has_metric(metric):
+        return None
+    values = run.column(metric)
+    return Value(late_mean(run, metric) if kind == "late" else float(values[~np.isnan(values)][-1]))
+
+
+def _values(samples: Collection[Sample]) -> list[Value]:
+    return [each for sample in samples for each in sample.values()]
+
+
+def _is_positive(samples: Collection[Sample]) -> bool:
+    return all(each.value > 0 for each in _values(samples))
+
+
+def _ends_early(ranking: Ranking) -> bool:
+    """Return whether a run has ended without the target at a smaller cost than another run needed to reach it."""
+    values = _values([ranking.samples[label] for label in ranking.order])
+    longest = max((each.value for each in values if not each.missed), default=0.0)
+    return any(each.missed and each.value < longest for each in values)

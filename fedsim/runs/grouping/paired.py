@@ -1,0 +1,179 @@
+"""Statistics of one number per seed: means, paired comparisons of two methods, and Holm's correction.
+
+Costs are compared *relatively*: by their logarithms, so that means are geometric and differences become ratios. A seed
+with slow clients multiplies the times of all methods. A run that has missed its target has no cost, only a *bound*: its
+cost would have been larger than its budget. The bound takes the place of the cost, and the result is marked.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Literal, NamedTuple
+
+import numpy as np
+from scipy.special import stdtr, stdtrit
+
+__all__: list[str] = []
+
+ALPHA = 0.05
+"""The largest probability with which a comparison of equal methods claims any difference."""
+
+POWER = 0.8
+"""The probability with which the seeds of :func:`seeds_needed` decide a pair."""
+
+MOST_SEEDS = 1000
+
+
+class Value(NamedTuple):
+    """The number of one run."""
+
+    value: float
+    missed: bool = False
+    """Whether the run has missed its target, so that the true number is larger than ``value``."""
+    step: float = 0.0
+    """The distance from the evaluation before, within which the target was crossed."""
+
+
+Sample = Mapping[str, Value]
+"""The numbers of one method by seed."""
+
+Bound = Literal["", ">", "<", "~"]
+"""How the true number relates to an estimate: equal, larger, smaller, or unknown because both methods have misses."""
+
+
+class Estimate(NamedTuple):
+    """A mean, a ratio or a difference with its 95 % t-interval, whose ends are NaN for one seed."""
+
+    value: float
+    low: float
+    high: float
+    bound: Bound = ""
+
+
+class Pair(NamedTuple):
+    """The comparison of one method with another."""
+
+    estimate: Estimate
+    """The ratio of the first method to the second, or their difference; NaN if no seed says anything."""
+    wins: int
+    """Number of seeds with which the first method is better. A miss never wins."""
+    losses: int
+    seeds: int
+    """Number of common seeds; 0 if the comparison is not paired."""
+    p: float
+    """The two-sided p-value; 1 without a test. In a ranking it has Holm's correction."""
+    effect: float = math.nan
+    """The absolute mean difference in standard deviations of one seed; NaN if no test was possible."""
+
+
+def estimate(sample: Sample, relative: bool) -> Estimate:
+    """Return the mean of one method, which is geometric if ``relative``."""
+    values = _scaled(list(sample.values()), relative)
+    error = float(values.std(ddof=1)) / math.sqrt(len(values)) if len(values) > 1 else math.nan
+    bound: Bound = ">" if any(each.missed for each in sample.values()) else ""
+    return _estimate(float(values.mean()), error, len(values) - 1, relative, bound)
+
+
+def compare_pair(ours: Sample, theirs: Sample, *, relative: bool, larger_is_better: bool = False) -> Pair:
+    """Compare two methods by a t-test that is paired by seed. A seed with which both have missed says nothing.
+
+    If at most half of the seeds of the smaller sample are common, Welch's test takes all seeds instead.
+    """
+    common = [seed for seed in ours if seed in theirs]
+    is_paired = 2 * len(common) > min(len(ours), len(theirs))
+    if is_paired:
+        telling = [seed for seed in common if not (ours[seed].missed and theirs[seed].missed)]
+        first, second = [ours[seed] for seed in telling], [theirs[seed] for seed in telling]
+        meetings = list(zip(first, second, strict=True))
+    else:
+        first, second = list(ours.values()), list(theirs.values())
+        meetings = [(a, b) for a in first for b in second if not (a.missed and b.missed)]
+    seeds = len(common) if is_paired else 0
+    if not meetings:
+        return Pair(Estimate(math.nan, math.nan, math.nan), 0, 0, seeds, 1.0)
+    mean, error, freedom = (_paired if is_paired else _unpaired)(_scaled(first, relative), _scaled(second, relative))
+    bounds: list[Bound] = ["", ">", "<", "~"]
+    bound = bounds[any(each.missed for each in first) + 2 * any(each.missed for each in second)]
+    result = _estimate(mean, error, freedom, relative, bound)
+    wins = sum(_beats(a, b, larger_is_better) for a, b in meetings) if is_paired else 0
+    losses = sum(_beats(b, a, larger_is_better) for a, b in meetings) if is_paired else 0
+    # A run that ended without the target before the other one reached it only seems to be ahead.
+    ahead = meetings if mean < 0 else [(b, a) for a, b in meetings]
+    if math.isnan(error) or any(a.missed and a.value < b.value for a, b in ahead):
+        return Pair(result, wins, losses, seeds, 1.0)
+    count = min(len(first), len(second))
+    error = max(error, _rounding(first, second, relative) / math.sqrt(count))
+    t = abs(mean) / error if error else math.inf if mean else 0.0
+    return Pair(result, wins, losses, seeds, float(2 * stdtr(freedom, -t)), t / math.sqrt(count))
+
+
+def holm(p_values: Sequence[float]) -> list[float]:
+    """Return p-values with Holm's correction for the number of comparisons, in the same order."""
+    corrected, largest = [1.0] * len(p_values), 0.0
+    for rank, index in enumerate(sorted(range(len(p_values)), key=p_values.__getitem__)):
+        corrected[index] = largest = max(largest, min(1.0, (len(p_values) - rank) * p_values[index]))
+    return corrected
+
+
+def seeds_needed(effect: float, comparisons: int = 1) -> int | None:
+    """Return the seeds with which a new study probably decides a pair; None if ``MOST_SEEDS`` are too few.
+
+    Args:
+        effect: see :attr:`Pair.effect`, which is taken to be the true one.
+        comparisons: the number of undecided pairs, which share the level ``ALPHA``.
+    """
+    seeds = np.arange(2, MOST_SEEDS + 1)
+    needed = stdtrit(seeds - 1, 1 - ALPHA / (2 * comparisons)) + stdtrit(seeds - 1, POWER)
+    enough = seeds[effect * np.sqrt(seeds) >= needed]
+    return int(enough[0]) if enough.size else None
+
+
+def _scaled(values: Sequence[Value], relative: bool) -> np.typing.NDArray[np.float64]:
+    numbers = np.array([each.value for each in values], dtype=np.float64)
+    return np.log(numbers) if relative else numbers
+
+
+def _paired(first: np.typing.NDArray[np.float64], second: np.typing.NDArray[np.float64]) -> tuple[float, float, float]:
+    """Return the mean difference, its standard error, and the degrees of freedom."""
+    differences, n = first - second, len(first)
+    return float(differences.mean()), float(differences.std(ddof=1)) / math.sqrt(n) if n > 1 else math.nan, n - 1
+
+
+def _unpaired(*samples: np.typing.NDArray[np.float64]) -> tuple[float, float, float]:
+    """Return the same as :func:`_paired`, by the formulas of Welch."""
+    mean, fewest = float(samples[0].mean() - samples[1].mean()), min(map(len, samples))
+    if fewest < 2:
+        return mean, math.nan, 0
+    variances = [float(each.var(ddof=1)) / len(each) for each in samples]
+    total = sum(variances)
+    if not total:
+        return mean, 0.0, fewest - 1
+    shares = sum((variance / total) ** 2 / (len(each) - 1) for variance, each in zip(variances, samples, strict=True))
+    return mean, math.sqrt(total), 1 / shares
+
+
+def _estimate(mean: float, error: float, freedom: float, relative: bool, bound: Bound) -> Estimate:
+    half = float(stdtrit(freedom, 1 - ALPHA / 2)) * error if freedom else math.nan
+    ends = np.array([mean, mean - half, mean + half])
+    with np.errstate(over="ignore"):  # two seeds may give an infinite end
+        value, low, high = map(float, np.exp(ends) if relative else ends)
+    return Estimate(value, low, high, bound)
+
+
+def _beats(ours: Value, theirs: Value, larger_is_better: bool) -> bool:
+    if ours.missed or theirs.missed:
+        return not ours.missed and ours.value <= theirs.value
+    return ours.value > theirs.value if larger_is_better else ours.value < theirs.value
+
+
+def _rounding(first: Sequence[Value], second: Sequence[Value], relative: bool) -> float:
+    """Return the standard deviation that the spacing of evaluations hides, if all seeds have the same difference.
+
+    Equal methods often lie one evaluation apart with each of a few seeds. The t-test would take this for certainty.
+    """
+    gaps = [a.value - b.value for a, b in zip(first, second, strict=False)]
+    if max(gaps) - min(gaps) > 1e-9 * max(abs(each.value) for each in first):
+        return 0.0
+    steps = [[each.step / each.value if relative else each.step for each in values] for values in (first, second)]
+    return math.sqrt(sum(float(np.mean(np.square(each))) for each in steps) / 12)  # of a uniform distribution

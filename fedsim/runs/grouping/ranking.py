@@ -1,0 +1,105 @@
+"""Ranks methods by one measure: which is first, which are tied with it, and how many seeds would decide a tie."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import combinations
+
+from fedsim.runs.grouping.paired import ALPHA, Estimate, Pair, Sample, compare_pair, estimate, holm, seeds_needed
+
+__all__: list[str] = []
+
+
+@dataclass(frozen=True)
+class Ranking:
+    """The comparison of all methods by one measure.
+
+    The first method is chosen after the results are known, so Holm's correction covers all pairs of contestants.
+
+    Attributes:
+        samples: the finite numbers of each method by label and seed.
+        name: of the measure, such as ``time to target`` or ``late accuracy``.
+        unit: of the numbers, such as ``virtual s``; may be empty.
+        relative: whether means are geometric, and pairs have ratios instead of differences. All numbers must be > 0.
+        larger_is_better: which numbers are better.
+        outsiders: labels that have numbers but do not compete, such as references.
+    """
+
+    samples: Mapping[str, Sample] = field(repr=False)
+    name: str = ""
+    unit: str = ""
+    relative: bool = False
+    larger_is_better: bool = False
+    outsiders: Collection[str] = ()
+
+    @cached_property
+    def estimates(self) -> dict[str, Estimate]:
+        """The mean of each method, with its interval."""
+        return {label: estimate(sample, self.relative) for label, sample in self.samples.items()}
+
+    def reached(self, label: str) -> int:
+        """Return the number of seeds with which a method has not missed the target."""
+        return sum(not each.missed for each in self.samples[label].values())
+
+    @cached_property
+    def order(self) -> list[str]:
+        """The contestants, the best mean first. Here a miss counts at least as much as any run with its seed."""
+        labels = [label for label in self.samples if label not in self.outsiders]
+        largest: dict[str, float] = {}
+        for label in labels:
+            largest |= {
+                seed: max(each.value, largest.get(seed, -math.inf)) for seed, each in self.samples[label].items()
+            }
+
+        def key(label: str) -> tuple[bool, float, int]:
+            sample = {
+                seed: each._replace(value=largest[seed]) if each.missed else each
+                for seed, each in self.samples[label].items()
+            }
+            mean = estimate(sample, self.relative).value
+            return not self.reached(label), -mean if self.larger_is_better else mean, -self.reached(label)
+
+        order = sorted(labels, key=key)
+        # A method that lacks the hard seeds may have the best mean, although another one beats it.
+        unbeaten = [label for label in order if not any(self.beats(other, label) for other in labels)]
+        return [*unbeaten[:1], *(label for label in order if label not in unbeaten[:1])]
+
+    @cached_property
+    def _p_values(self) -> dict[frozenset[str], float]:
+        pairs = list(combinations((label for label in self.samples if label not in self.outsiders), 2))
+        return dict(zip(map(frozenset, pairs), holm([self._compare(*each).p for each in pairs]), strict=True))
+
+    def _compare(self, label: str, other: str) -> Pair:
+        ours, theirs = self.samples[label], self.samples[other]
+        return compare_pair(ours, theirs, relative=self.relative, larger_is_better=self.larger_is_better)
+
+    def pair(self, label: str, other: str) -> Pair:
+        """Return ``label`` over or less ``other``, with Holm's p-value; that is NaN for an outsider."""
+        return self._compare(label, other)._replace(p=self._p_values.get(frozenset((label, other)), math.nan))
+
+    def beats(self, label: str, other: str) -> bool:
+        """Return whether it is decided that ``label`` is better than ``other``."""
+        if self._p_values.get(frozenset((label, other)), 1.0) > ALPHA:
+            return False
+        return (self._compare(label, other).estimate.value > float(self.relative)) == self.larger_is_better
+
+    @cached_property
+    def first(self) -> list[str]:
+        """The best method, and those that it does not beat; empty if no contestant has reached the target."""
+        if not any(map(self.reached, self.order)):
+            return []
+        return [label for label in self.order if not self.beats(self.order[0], label)]
+
+    @property
+    def is_tested(self) -> bool:
+        """Whether the best method could be tested against any other. With one seed, ``first`` has all methods."""
+        return any(not math.isnan(self._compare(self.order[0], label).effect) for label in self.order[1:])
+
+    def seeds_to_decide(self, label: str, other: str) -> int | None:
+        """Return about how many seeds a new study needs to decide a tie; None if unknown, or if 1000 are too few."""
+        undecided = sum(p > ALPHA for p in self._p_values.values())
+        seeds = seeds_needed(self._compare(label, other).effect, max(1, undecided))
+        return seeds and max(seeds, min(len(self.samples[label]), len(self.samples[other])) + 1)
