@@ -10,6 +10,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from hydra.core.override_parser.types import IntervalSweep
+
 from fedsim.configuration.assemble import new_folder
 from fedsim.configuration.compose import Composer, parse, read_words, resolved, swept_values
 from fedsim.configuration.yaml_files import SUFFIXES, read_settings
@@ -49,7 +51,8 @@ def compare(
     Args:
         study: a study file, a mapping with the content of one, or ``methods`` for the study of the README.
         overrides: words such as ``clients=20``. They replace shared settings, the budget, ``target``, or with
-            ``seed=0,1`` the final seeds. ``hydra/launcher=...`` chooses a launcher.
+            ``seed=0,1`` the final seeds. Several values replace those under ``vary``.
+            ``hydra/launcher=...`` chooses a launcher.
         out: the study's folder; default: ``runs/NAME`` for the file ``NAME.yaml``, and a new folder for a mapping.
         jobs: number of runs at a time; default: one per core.
         address: a Ray cluster that makes the runs, ``host:port`` or ``auto``.
@@ -139,8 +142,10 @@ def _read_overrides(words: Sequence[str]) -> tuple[dict[str, Any], list[str]]:
             for_hydra.append(text)
         elif each.is_sweep_override() and key in ("seed", "seeds", "target"):
             changes[key] = [parse_scalar(value) for value in swept_values(each)]
-        elif each.is_sweep_override():
-            raise ConfigError(f"{text}: must be one value; write several into a grid, or run a study for each")
+        elif isinstance(each.value(), IntervalSweep) or (each.is_sweep_override() and key in ("out", "overwrite")):
+            raise ConfigError(f"{text}: must be one value; write several into a grid, or under vary")
+        elif each.is_sweep_override():  # a tuple, because a list is one value
+            changes[key] = tuple(parse([f"value={value}"])[0].value() for value in swept_values(each))
         elif key == "out" and "${" in text:  # such as ${oc.env:SCRATCH}, with the same meaning as for a run
             changes[key] = resolved(Composer()([text]))["out"]
         else:

@@ -6,7 +6,7 @@ import contextlib
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import product
 from math import prod
 from typing import Any, get_args
@@ -19,10 +19,14 @@ from fedsim.core.errors import ConfigError
 from fedsim.plots.curves import XAxis
 from fedsim.plots.options import CurveOptions, check_options
 from fedsim.report.choice import CRITERIA
+from fedsim.runs.grouping.cases import label_in
 from fedsim.runs.limits import BUDGETS
 from fedsim.studies.values import plain
 
-STUDY_KEYS = ("settings", "budget", "seeds", "tuning", "target", "metric", "better", "baseline", "figure", "methods")
+STUDY_KEYS = (
+    "settings", "budget", "seeds", "tuning", "target", "metric", "better", "baseline", "figure", "methods", "scenarios",
+    "vary", "chosen",
+)  # fmt: skip
 
 LIMITS = (*BUDGETS, "rounds")
 """The settings of which one is the budget."""
@@ -31,6 +35,7 @@ ELSEWHERE = {
     **dict.fromkeys(LIMITS, "all methods have the same limit; write it under budget"),
     "seed": "the study sets it; write seeds beside methods",
     "grid": "belongs to a method; write it under each label that is to be tuned",
+    **dict.fromkeys(("scenarios", "vary", "seeds", "methods"), "belongs to the whole study; write it beside budget"),
     "target": "would stop runs before their budget; write it beside methods",
     **dict.fromkeys(("out", "overwrite", "hydra"), "is not part of a study; give it on the command line"),
 }
@@ -48,12 +53,19 @@ class Method:
         settings: its own settings by dotted key, which take precedence over the shared ones.
         grid: the values to try, by dotted key.
         epochs: the budget of a reference line; None for other methods.
+        case: label of the case to which this copy of the method belongs.
     """
 
     label: str
     settings: Mapping[str, Any]
     grid: Mapping[str, Sequence[Any]]
     epochs: int | None = None
+    case: str = ""
+
+    @property
+    def name(self) -> str:
+        """The label together with that of the case."""
+        return label_in(self.label, self.case)
 
     @property
     def points(self) -> list[dict[str, Any]]:
@@ -68,7 +80,22 @@ class Method:
         except ConfigError as error:
             is_list = re.match(r"[\w.]+=\[.*\]: must be a (whole )?number", str(error))
             hint = "; to try several values, write the list under the method's grid" if is_list else ""
-            raise ConfigError(f"method {self.label}: {error}{hint}") from None
+            raise ConfigError(f"method {self.name}: {error}{hint}") from None
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """Conditions under which all methods run. Its settings, budget and targets replace those of the study."""
+
+    settings: Mapping[str, Any]
+    budget: Mapping[str, float] | None = None
+    targets: Sequence[float] | None = None
+
+    @property
+    def content(self) -> dict[str, Any]:
+        """The scenario as in a file."""
+        own = {"budget": self.budget, "target": self.targets}
+        return {**self.settings, **{key: value for key, value in own.items() if value is not None}}
 
 
 @dataclass(frozen=True)
@@ -86,20 +113,32 @@ class Study:
     better: str | None
     baseline: str | None
     figure: Mapping[str, Any]
+    scenarios: Mapping[str, Scenario] = field(default_factory=dict)
+    vary: Mapping[str, Sequence[Any]] = field(default_factory=dict)
+    chosen: Mapping[str, Mapping[str, Mapping[str, Any]]] = field(default_factory=dict)
 
-    def with_values(self, chosen: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
-        """Return the content of a file for this study, with the ``chosen`` values of each label in place of grids."""
-        methods = {
-            each.label: {**each.settings, **chosen[each.label], **({"epochs": each.epochs} if each.epochs else {})}
-            for each in self.methods
-            if each.label in chosen
-        }
+    def with_values(self, chosen: Mapping[str, Mapping[str, Any]], cases: Sequence[str] = ("",)) -> dict[str, Any]:
+        """Return the content of a file for this study, with ``chosen`` values in place of grids.
+
+        Args:
+            chosen: the values by :attr:`Method.name`. A method that lacks them in some case is left out.
+            cases: the labels of the cases.
+        """
+        methods, by_case = {}, dict[str, dict[str, Any]]()
+        for each in self.methods:
+            if all(label_in(each.label, case) in chosen for case in cases):
+                methods[each.label] = {**each.settings, **({"epochs": each.epochs} if each.epochs else {})}
+                for case in cases:
+                    own = {**self.chosen.get(case, {}).get(each.label, {}), **chosen[label_in(each.label, case)]}
+                    if not case:
+                        methods[each.label] |= own
+                    elif own:
+                        by_case.setdefault(case, {})[each.label] = own
         baseline = self.baseline if self.baseline in methods else None
         values = (dict(self.settings), dict(self.budget), list(self.seeds), None, list(self.targets))
-        content = zip(
-            STUDY_KEYS, (*values, self.metric, self.better, baseline, dict(self.figure), methods), strict=True
-        )
-        return {key: value for key, value in content if value}
+        of_cases = {label: each.content for label, each in self.scenarios.items()}, dict(self.vary), by_case
+        others = self.metric, self.better, baseline, dict(self.figure), methods
+        return {key: value for key, value in zip(STUDY_KEYS, (*values, *others, *of_cases), strict=True) if value}
 
 
 def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
@@ -107,12 +146,15 @@ def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
 
     Args:
         content: the mapping.
-        changes: values that replace shared settings, the budget, ``target``, or with ``seed`` the final seeds.
+        changes: values that replace shared settings, the budget, ``target``, ``scenarios``, ``vary``, the values of
+            the varied setting, or with ``seed`` the final seeds.
 
     Raises:
         ConfigError: naming the wrong key.
     """
     content, changes = _mapping("study", plain(content), STUDY_KEYS), dict(changes)
+    content |= {key: changes.pop(key) for key in ("scenarios", "vary") if key in changes}
+    vary, has_new_target = _vary(content.get("vary"), changes), "target" in changes
     for key, name in (("seed", "seeds"), ("seeds", "seeds"), ("target", "target")):
         if key in changes:
             value = changes.pop(key)
@@ -124,24 +166,37 @@ def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
         raise ConfigError("methods: must be given, such as methods: {FedAvg: {strategy: fedavg}}")
     seeds = _seeds("seeds", content.get("seeds", [0, 1, 2]))
     tuning = _mapping("tuning", content.get("tuning"), ("seeds", "by"))
-    target, metric, better = (content.get(key) for key in ("target", "metric", "better"))
-    levels = target if isinstance(target, list) else [] if target is None else [target]
+    metric, better = content.get("metric"), content.get("better")
+    scenarios = {
+        label: _scenario(label, each, vary, keeps_budget=not limits, keeps_target=not has_new_target)
+        for label, each in _mapping("scenarios", content.get("scenarios")).items()
+    }
+    budget, varied_limits = limits or content.get("budget"), vary.keys() & LIMITS
+    if varied_limits and (other := _mapping("budget", budget).keys() - varied_limits):
+        raise ConfigError(f"budget: has {other.pop()}, but vary sets the budget; leave out one of them")
+    has_budgets = varied_limits or (scenarios and all(each.budget for each in scenarios.values()))
     study = Study(
         settings=_settings("settings", content.get("settings")) | _settings("command line", changes),
-        budget=_budget(limits or content.get("budget")),
+        budget={} if has_budgets and budget is None else _budget(budget),
         methods=methods,
         seeds=seeds,
         tuning_seeds=_seeds("tuning.seeds", tuning.get("seeds", [max(FIRST_TUNING_SEED, max(seeds) + 1)])),
         by=check_choice("tuning.by", tuning.get("by", "final"), CRITERIA),
-        targets=[check_number("target", each) for each in levels],
+        targets=_targets(content.get("target")),
         metric=None if metric is None else str(metric),
         better=None if better is None else check_choice("better", better, DIRECTIONS),
         baseline=next((each.label for each in methods if not each.epochs), None),
         figure=_figure(content.get("figure")),
+        scenarios=scenarios,
+        vary=vary,
+        chosen=_chosen(content.get("chosen"), [each.label for each in methods]),
     )
     if content.get("baseline") is not None:
         labels = [each.label for each in methods]
         study = replace(study, baseline=check_choice("baseline", str(content["baseline"]), labels))
+    tuned = sum(len(each.points) for each in methods)
+    if (count := max(1, len(scenarios)) * prod(map(len, vary.values()))) > 1 and count * tuned > MAX_MEMBERS:
+        raise ConfigError(f"study: has more than {MAX_MEMBERS:,} combinations of scenarios and values, give fewer")
     _check_tuning(study)
     return study
 
@@ -178,13 +233,76 @@ def _settings(where: str, value: Any) -> dict[str, Any]:
     return dict(pairs)
 
 
-def _method(label: str, value: Any) -> Method:
-    where = f"method {label}"
+def _labelled(where: str, label: str, value: Any, example: str) -> dict[str, Any]:
+    """Check the label of a method or a scenario, and return its mapping."""
     if not label.strip() or not label.isprintable():
         raise ConfigError(f"{where}: a label must be one line of text")
     if value is not None and not isinstance(value, Mapping):
-        raise ConfigError(f"{where}: {value}: must be a mapping of settings, such as {{strategy: fedavg}}")
-    content = _mapping(where, value)
+        raise ConfigError(f"{where}: {value}: must be a mapping of settings, such as {{{example}}}")
+    return _mapping(where, value)
+
+
+def _scenario(label: str, value: Any, vary: Collection[str], keeps_budget: bool, keeps_target: bool) -> Scenario:
+    where = f"scenario {label}"
+    content = _labelled(where, label, value, "partition.alpha: 0.1")
+    budget, targets = content.pop("budget", None), content.pop("target", None)
+    # Both forms are accepted, because the study itself has its settings under this key.
+    pairs = [*_settings(where, content.pop("settings", None)).items(), *_settings(where, content).items()]
+    _check_distinct(where, [key for key, _ in pairs])
+    for key in vary:
+        if key in dict(pairs) or (key in LIMITS and budget is not None):
+            raise ConfigError(f"{where}: sets {key}, which vary sets, too; give it once")
+    try:
+        budget, targets = None if budget is None else _budget(budget), None if targets is None else _targets(targets)
+    except ConfigError as error:
+        raise ConfigError(f"{where}: {error}") from None
+    return Scenario(dict(pairs), budget if keeps_budget else None, targets if keeps_target else None)
+
+
+def _vary(value: Any, changes: dict[str, Any]) -> dict[str, list[Any]]:
+    """Return the varied setting with its values. Values of the command line move here from ``changes``."""
+    form = "one setting with a list of values, such as vary: {partition.alpha: [0.1, 1, 10]}"
+    if value is not None and not isinstance(value, Mapping):
+        raise ConfigError(f"vary={value}: must be {form}")
+    given = _mapping("vary", value)
+    vary = {key: given.pop(key) for key in LIMITS if key in given} | _settings("vary", given)
+    if len(vary) > 1:
+        raise ConfigError(f"vary: has {' and '.join(vary)}, but must be {form}; write other settings as scenarios")
+    for key, each in changes.items():
+        if isinstance(each, tuple) and key not in vary:
+            raise ConfigError(
+                f"{key}={','.join(map(str, each))}: must be one value; write several into a grid, or under vary"
+            )
+    for key, values in vary.items():
+        if not isinstance(values, list) or not values:
+            raise ConfigError(f"vary: {key}={values}: must be {form}")
+        if key in changes:
+            values = list(new) if isinstance(new := changes.pop(key), tuple) else [new]
+        _check_distinct(f"vary: {key}", [float(each) if type(each) is int else each for each in values])
+        for each in values if key in LIMITS else ():
+            _budget({key: each})
+        vary[key] = values
+    return vary
+
+
+def _chosen(value: Any, labels: Collection[str]) -> dict[str, dict[str, dict[str, Any]]]:
+    return {
+        case: {
+            label: _settings(f"chosen: {case}: {label}", each)
+            for label, each in _mapping(f"chosen: {case}", methods, labels).items()
+        }
+        for case, methods in _mapping("chosen", value).items()
+    }
+
+
+def _targets(value: Any) -> list[float]:
+    levels = value if isinstance(value, list) else [] if value is None else [value]
+    return [check_number("target", each) for each in levels]
+
+
+def _method(label: str, value: Any) -> Method:
+    where = f"method {label}"
+    content = _labelled(where, label, value, "strategy: fedavg")
     grid, epochs = _settings(f"{where}: grid", content.pop("grid", None)), content.pop("epochs", None)
     settings = _settings(where, content)
     for key, values in grid.items():
@@ -237,5 +355,6 @@ def _check_tuning(study: Study) -> None:
             f"tuning.seeds={list(study.tuning_seeds)}: {both[0]} is a final seed, too, on which the chosen settings "
             "would look too good; take other seeds"
         )
-    if study.by == "time" and not study.targets:
+    targets = [study.targets if each.targets is None else each.targets for each in study.scenarios.values()]
+    if study.by == "time" and not all(targets or [study.targets]):
         raise ConfigError("tuning.by=time: needs a target, such as target: 0.7")

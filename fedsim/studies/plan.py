@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from fedsim.configuration.assemble import Assembly
@@ -12,9 +12,11 @@ from fedsim.configuration.compose import Composer, choice_names, resolved
 from fedsim.core.errors import ConfigError
 from fedsim.plots.names import METHOD_NAMES
 from fedsim.runs import print_warning
+from fedsim.runs.grouping.cases import Case
 from fedsim.runs.limits import LIMITS
 from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.strategy import Reference
+from fedsim.studies.cases import cases_of
 from fedsim.studies.file import Method, Study
 from fedsim.studies.metric import check_metric
 from fedsim.studies.references import OF_CLIENT_MODELS, ONE_EPOCH, is_of_federations, without_federation
@@ -57,12 +59,16 @@ class Plan:
 
     def __init__(self, study: Study, hydra_overrides: Sequence[str], trust: bool, rerun: bool) -> None:
         self.study, self._rerun = study, rerun
+        self.cases = cases_of(study)
+        self.methods = [method for _, alone in self.cases for method in alone.methods]
+        """Each method once for each case."""
+        self._studies = {case.label: alone for case, alone in self.cases}
         self.has_workers = False
         """Whether some runs train in worker processes."""
         self._search_path = [each for each in hydra_overrides if each.startswith("hydra.searchpath")]
         self._composer = Composer() if trust else WaryComposer()
         self._fitted: dict[tuple[str, str], Fitted] = {}
-        """The overrides that a run uses and those that it leaves out, by label and values of the grid."""
+        """The overrides that a run uses and those that it leaves out, by name and values of the grid."""
         self._metrics: dict[str, dict[str, float]] = {}
         """The metrics of the initial model, by :func:`data_key`."""
         self._checks = MemberChecks()
@@ -70,11 +76,11 @@ class Plan:
         """Doubts about the methods, which also belong on the page of the report."""
         self.printed: list[str] = []
         """The warnings that the constructor has printed, for the report."""
-        points = [(method, point) for method in study.methods for point in method.points]
+        points = [(method, point) for method in self.methods for point in method.points]
         with LiveProgress("study") as progress:
             for method, point in progress.show_each(points, "checking"):
                 with method.named_in_errors():
-                    self._fitted[method.label, repr(point)] = self._fit(method, point)
+                    self._fitted[method.name, repr(point)] = self._fit(method, point)
                     self._check(method, point)
         self._checks.forget_data()
         self._check_shared()
@@ -83,7 +89,7 @@ class Plan:
         """Return a run for each seed, given a method and one combination of its grid."""
         runs = []
         for seed in seeds:
-            given = [*self._fitted[method.label, repr(point)].kept, f"seed={seed}"]
+            given = [*self._fitted[method.name, repr(point)].kept, f"seed={seed}"]
             composed = self._composer(given)
             config, choices = resolved(composed), choice_names(composed.hydra)
             words = [choices.get("strategy", "run"), *(f"{key.rpartition('.')[2]}-{point[key]}" for key in point)]
@@ -95,12 +101,13 @@ class Plan:
 
     def _fit(self, method: Method, point: Mapping[str, Any]) -> Fitted:
         """Return the overrides of a run, without its seed and without the shared settings that it has no use for."""
+        study = self._studies[method.case]
         own = {**(ONE_EPOCH if method.epochs else {}), **method.settings, **point}
-        own |= {"rounds": method.epochs} if method.epochs else self.study.budget
+        own |= {"rounds": method.epochs} if method.epochs else study.budget
         skipped = {*own, *(OF_CLIENT_MODELS if own.get("strategy") == "centralized" else ())}
         shared = {
             key: value
-            for key, value in self.study.settings.items()
+            for key, value in study.settings.items()
             if key not in skipped and not (method.epochs and is_of_federations(key))
         }
         no_limits = dict.fromkeys(LIMITS)  # an experiment may bring any of them
@@ -111,18 +118,70 @@ class Plan:
         return fit(overrides, self._composer, may_drop={key_of(key) for key in shared}.__contains__)
 
     def _check_shared(self) -> None:
-        """Reject a shared setting that no method can use, and name the methods that leave one out."""
-        for key, value in self.study.settings.items():
-            override = f"{key}={value_text(value)}"
-            errors = {label: fitted.dropped.get(override) for (label, _), fitted in self._fitted.items()}
-            errors = {label: error for label, error in errors.items() if error is not None}
-            if any(override in fitted.kept for fitted in self._fitted.values()):
-                if errors:
-                    self._warn_now(f"{override}: is left out for {', '.join(errors)}, where it has no effect")
-            elif errors:
-                raise ConfigError(str(next(iter(errors.values()))))
+        """Reject a setting of the study or a scenario that no method can use, and name those that leave one out."""
+        study, cases = self.study, [case for case, _ in self.cases]
+        for key, value in study.settings.items():
+            others = [case for case in cases if case.scenario and key in study.scenarios[case.scenario].settings]
+            if key not in study.vary:
+                self._check_use("", key, value, [case for case in cases if case not in others])
+        for label, scenario in study.scenarios.items():
+            for key, value in scenario.settings.items():
+                self._check_use(f"scenario {label}: ", key, value, [case for case in cases if case.scenario == label])
+        for key, values in study.vary.items():
+            if key not in LIMITS:
+                self._check_varied(key, values)
+
+    def _check_use(self, where: str, key: str, value: Any, cases: Sequence[Case]) -> None:
+        override, labels = f"{key}={value_text(value)}", {case.label for case in cases}
+        methods = [each for each in self.methods if each.case in labels]
+        errors = self._errors(override, methods)
+        if any(override in fitted.kept for each in methods for fitted in self._fitted_of(each)):
+            if errors:
+                who = self._who(errors, methods)
+                self._warn_now(f"{where}{override}: is left out for {who}, where it has no effect")
+        elif errors:
+            raise ConfigError(f"{where}{next(iter(errors.values()))}")
+        else:
+            owner = "method" if cases else "scenario"
+            self._warn_now(f"{where}{override}: has no effect, because every {owner} has its own value; leave it out")
+
+    def _check_varied(self, key: str, values: Sequence[Any]) -> None:
+        """Reject a value that changes no method, and name the methods that are the same for all values."""
+        fixed = [each for each in self.methods if key in (*each.settings, *each.grid)]
+        others = [each for each in self.methods if each not in fixed]
+        same = {each.name for each in fixed if not each.epochs}
+        for override in (f"{key}={value_text(value)}" for value in values):
+            errors = self._errors(override, others)
+            if not any(override in fitted.kept for each in others for fitted in self._fitted_of(each)):
+                reason = f"{key}: every method has its own value, which takes precedence; remove it from the methods"
+                raise ConfigError(f"vary: {next(iter(errors.values()), reason)}")
+            same |= errors.keys()
+        if same:
+            who = self._who(same, self.methods)
+            self._warn_now(f"vary: {key} does not change {who}, where it has no effect or a value of the method's own")
+
+    def _fitted_of(self, method: Method) -> list[Fitted]:
+        return [self._fitted[method.name, repr(point)] for point in method.points]
+
+    def _errors(self, override: str, methods: Sequence[Method]) -> dict[str, ConfigError]:
+        """Return for each method that leaves out an override the error that a single run would have, by name."""
+        found = ((each.name, fitted.dropped.get(override)) for each in methods for fitted in self._fitted_of(each))
+        return {name: error for name, error in found if error is not None}
+
+    def _who(self, names: Collection[str], methods: Sequence[Method]) -> str:
+        """Return a short text for those ``methods`` that have one of the names: whole methods, scenarios or cases."""
+        scenarios = {case.label: case.scenario for case, _ in self.cases}
+        others = [each for each in methods if each.name not in names and not each.epochs]
+        texts = []
+        for method in (each for each in methods if each.name in names):
+            if all(each.label != method.label or each.name in names for each in methods):
+                texts.append(method.label)
+            elif all(scenarios[each.case] != scenarios[method.case] for each in others):
+                texts.append(f"scenario {scenarios[method.case]}")
             else:
-                self._warn_now(f"{override}: has no effect, because every method has its own value; leave it out")
+                is_whole = all(each.case != method.case for each in others)
+                texts.append(method.case if is_whole else f"{method.label} ({method.case})")
+        return ", ".join(dict.fromkeys(texts))
 
     def _warn_now(self, line: str) -> None:
         self.printed.append(line)
@@ -144,14 +203,14 @@ class Plan:
         if key not in self._metrics:
             problem = self._checks.problem_of(assembly)
             self._metrics[key] = problem.evaluate(problem.initial())
-        check_metric(self.study, assembly, self._metrics[key], is_tuned)
+        check_metric(self._studies[method.case], assembly, self._metrics[key], is_tuned)
         self._checks.check(assembly)
         if point == method.points[0]:
             self._check_label(method, run.choices["strategy"])
 
     def _check_label(self, method: Method, strategy: str) -> None:
         """Warn of a method that has the name of a strategy, but does not choose it."""
-        if "strategy" in (*method.settings, *method.grid):
+        if "strategy" in (*method.settings, *method.grid, *self.study.vary):
             return
         for choice, name in METHOD_NAMES.items():
             if method.label.lower() in (choice, name.lower()) and choice != strategy:

@@ -18,9 +18,12 @@ from fedsim.report import Report, as_markdown
 from fedsim.report.choice import Choice, choice_table
 from fedsim.report.page import as_cell
 from fedsim.report.result import file_names
+from fedsim.report.scenarios import ScenarioReport
 from fedsim.runs import Run
+from fedsim.runs.grouping.cases import CASE_LIST, Case, case_list, label_in
 from fedsim.runs.grouping.group_list import GROUP_LIST
 from fedsim.runs.loading import MARKER
+from fedsim.studies.cases import cases_of
 from fedsim.studies.file import Study
 from fedsim.sweeps.index import check_folder
 
@@ -49,12 +52,14 @@ def check_study_folder(folder: Path, html: bool, overwrite: bool, beside_sweep: 
         raise ConfigError(f"out={folder}: has a sweep; give another directory, or overwrite=true to replace its report")
     for stage in (TUNING, FINAL):
         check_folder(folder / stage)
-    check_outputs(folder, [CHOSEN_FILE, TUNING_FILE, GROUP_LIST, *file_names(html, latex=True)], overwrite)
+    check_outputs(folder, [CHOSEN_FILE, TUNING_FILE, GROUP_LIST, CASE_LIST, *file_names(html, latex=True)], overwrite)
 
 
 @dataclass(frozen=True, repr=False)
 class StudyResult:
     """What :func:`fedsim.compare` returns. A notebook shows its tables and its figure.
+
+    With ``scenarios`` or ``vary``, the label of a method is followed by that of the case: ``FedAvg, Skewed``.
 
     Attributes:
         study: the study, with the changes of the command line.
@@ -63,19 +68,30 @@ class StudyResult:
         chosen: the chosen values of each method's grid, by label and key.
         choices: for each tuned method all tried settings with their runs, by label.
         failed: the runs that have failed, as paths within the folder.
+        cases: each scenario with each value of the varied setting, and its final runs.
     """
 
     study: Study
     path: Path
-    report: Report
+    report: Report | ScenarioReport
     chosen: Mapping[str, Mapping[str, Any]]
     choices: Mapping[str, Choice]
     failed: Sequence[str]
+    cases: Sequence[Case] = ()
+
+    @property
+    def reports(self) -> Mapping[str, Report]:
+        """The report of each case by its label, such as ``Skewed, privacy.epsilon=2``."""
+        return self.report.reports if isinstance(self.report, ScenarioReport) else {"": self.report}
 
     @property
     def groups(self) -> Mapping[str, Sequence[Run]]:
         """The final runs by label, as the functions of :mod:`fedsim.plots` take them."""
-        return self.report.comparison.groups
+        return {
+            label_in(label, case): runs
+            for case, report in self.reports.items()
+            for label, runs in report.comparison.groups.items()
+        }
 
     @property
     def table(self) -> pd.DataFrame:
@@ -94,7 +110,10 @@ class StudyResult:
         }
         texts = {
             GROUP_LIST: json.dumps(folders, indent=1) + "\n",
-            CHOSEN_FILE: yaml_text(self.study.with_values(self.chosen)),
+            CASE_LIST: case_list(self.cases),
+            CHOSEN_FILE: yaml_text(
+                self.study.with_values(self.chosen, [case.label for case, _ in cases_of(self.study)])
+            ),
         }
         if self.choices:
             texts[TUNING_FILE] = as_markdown([choice_table(self.choices)])

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from fedsim.core.errors import FedsimError
-from fedsim.report import make_report
 from fedsim.report.choice import Candidate, Choice, choose, criterion_for, values_text
+from fedsim.report.scenarios import report_of_cases
 from fedsim.runs import Run, print_warning
 from fedsim.studies.file import LIMITS
 from fedsim.studies.launch import complete_runs
@@ -47,36 +48,37 @@ class Stages:
         for line in self.plan.warnings:
             self._warn(line)
         study, choices = self.study, self._tune()
-        chosen = {each.label: each.points[0] for each in study.methods if each.label not in choices}
-        chosen |= {label: dict(each.best.values) for label, each in choices.items() if each.best is not None}
-        chosen = {each.label: chosen[each.label] for each in study.methods if each.label in chosen}
+        chosen = {}
+        for method in self.plan.methods:
+            if len(method.points) == 1:
+                chosen[method.name] = method.points[0]
+            elif method.name in choices and (best := choices[method.name].best) is not None:
+                chosen[method.name] = dict(best.values)
         groups = self._final_runs(chosen)
         if not groups:
             raise FedsimError(f"{self.folder}: no method has a complete run, because all have failed")
+        cases = [
+            replace(case, groups=own)
+            for case, alone in self.plan.cases
+            if (own := {each.label: groups[each.name] for each in alone.methods if each.name in groups})
+        ]
         seeds = f"seed{'s' if len(study.tuning_seeds) > 1 else ''} {', '.join(map(str, study.tuning_seeds))}"
-        report = make_report(
-            groups,
-            target=study.targets,
-            metric=study.metric,
-            better=study.better,
-            baseline=study.baseline if study.baseline in groups and len(groups) > 1 else None,
-            warnings=self.warnings,
-            notes=[
-                f"{label}: {values_text(chosen[label])}, chosen by {each.criterion} with {seeds}"
-                for label, each in choices.items()
-                if label in chosen
-            ],
-        )
-        return StudyResult(study, self.folder, report, chosen, choices, self.failed)
+        notes = [
+            f"{label}: {values_text(chosen[label])}, chosen by {each.criterion} with {seeds}"
+            for label, each in choices.items()
+            if label in chosen
+        ]
+        report = report_of_cases(cases, warnings=self.warnings, notes=notes)
+        return StudyResult(study, self.folder, report, chosen, choices, self.failed, cases)
 
     def _final_runs(self, chosen: Mapping[str, Mapping[str, Any]]) -> dict[str, list[Run]]:
-        """Run the chosen settings with the final seeds, and return the complete runs by label."""
+        """Run the chosen settings with the final seeds, and return the complete runs by the name of the method."""
         study = self.study
-        methods = [each for each in study.methods if each.label in chosen]
-        planned = {each.label: self.plan.runs(each, chosen[each.label], study.seeds) for each in methods}
+        methods = [each for each in self.plan.methods if each.name in chosen]
+        planned = {each.name: self.plan.runs(each, chosen[each.name], study.seeds) for each in methods}
         complete = self._sweep([run for runs in planned.values() for run in runs], FINAL)
         groups = {}
-        for label in (each.label for each in study.methods):
+        for label in (each.name for each in self.plan.methods):
             runs = [complete[each.name] for each in planned.get(label, ()) if each.name in complete]
             if not runs:
                 self._warn(f"{label}: is left out, because its runs have failed")
@@ -89,24 +91,28 @@ class Stages:
         return groups
 
     def _tune(self) -> dict[str, Choice]:
-        """Run all grids, and return the choice of each method that has one, by label."""
+        """Run the grids of all cases, and return the choice of each method that has one, by its name."""
         study = self.study
-        methods = [each for each in study.methods if len(each.points) > 1]
+        methods = [each for each in self.plan.methods if len(each.points) > 1]
         if not methods:
             return {}
-        planned = [[self.plan.runs(each, point, study.tuning_seeds) for point in each.points] for each in methods]
-        complete = self._sweep([run for of_method in planned for runs in of_method for run in runs], TUNING)
+        planned = {
+            each.name: [self.plan.runs(each, point, study.tuning_seeds) for point in each.points] for each in methods
+        }
+        complete = self._sweep([run for of_method in planned.values() for runs in of_method for run in runs], TUNING)
         if not complete:
             raise FedsimError(f"{self.folder / TUNING}: all runs have failed")
-        level = study.targets[0] if study.targets else None
-        criterion = criterion_for(list(complete.values()), study.by, study.metric, study.better, level, self._warn)
         choices = {}
-        for method, of_method in zip(methods, planned, strict=True):
-            candidates = []
-            for point, runs in zip(method.points, of_method, strict=True):
-                results = [complete[each.name] for each in runs if each.name in complete]
-                candidates.append(Candidate(point, results, failed=len(runs) - len(results)))
-            choices[method.label] = choose(method.label, candidates, criterion, self._warn)
+        for case, _ in self.plan.cases:
+            tried: dict[str, list[Candidate]] = {each.name: [] for each in methods if each.case == case.label}
+            for method in (each for each in methods if each.name in tried):
+                for point, runs in zip(method.points, planned[method.name], strict=True):
+                    results = [complete[each.name] for each in runs if each.name in complete]
+                    tried[method.name].append(Candidate(point, results, failed=len(runs) - len(results)))
+            if results := [run for candidates in tried.values() for each in candidates for run in each.runs]:
+                level = case.targets[0] if case.targets else None
+                criterion = criterion_for(results, study.by, study.metric, study.better, level, self._warn)
+                choices |= {name: choose(name, each, criterion, self._warn) for name, each in tried.items()}
         return choices
 
     def _sweep(self, runs: Sequence[PlannedRun], stage: str) -> dict[str, Run]:
@@ -115,8 +121,9 @@ class Stages:
         distinct = list({member_key(each.config, each.choices): each for each in runs}.values())
         kept = self._handle_outdated(distinct, stage)
         if distinct:
-            keys = {key.lstrip("+"): None for each in self.study.methods for key in (*each.settings, *each.grid)}
-            self.launch(distinct, self.folder / stage, list(keys))
+            keys = [key for each in self.plan.methods for key in (*each.settings, *each.grid)]
+            keys += [*(key for each in self.study.scenarios.values() for key in each.settings), *self.study.vary]
+            self.launch(distinct, self.folder / stage, list(dict.fromkeys(key.lstrip("+") for key in keys)))
         complete = complete_runs(runs, self.folder / stage)
         self.failed += [f"{stage}/{each.name}" for each in distinct if each.name not in complete]
         if late := {

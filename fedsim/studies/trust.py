@@ -31,16 +31,22 @@ def check_names(study: Study, given: Mapping[str, Any]) -> None:
         ConfigError: naming the setting.
     """
     _check((key, value) for key, value in study.settings.items() if key not in given)
+    for label, scenario in study.scenarios.items() if "scenarios" not in given else ():
+        _check(scenario.settings.items(), f"scenario {label}: ")
+    for key, values in study.vary.items() if "vary" not in given else ():
+        _check(((key, each) for each in values if key not in given), "vary: ")
+    for methods in study.chosen.values():
+        _check((pair for values in methods.values() for pair in values.items()), "chosen: ")
     for method in study.methods:
         with method.named_in_errors():
             _check(method.settings.items())
             _check((key, each) for key, values in method.grid.items() for each in values)
 
 
-def _check(settings: Iterable[tuple[str, Any]]) -> None:
+def _check(settings: Iterable[tuple[str, Any]], where: str = "") -> None:
     for key, value in settings:
         if reason := _danger(key.lstrip("+"), value):
-            raise ConfigError(f"{key}={value}: {reason}; {REMEDY}")
+            raise ConfigError(f"{where}{key}={value}: {reason}; {REMEDY}")
 
 
 def _danger(key: str, value: Any) -> str | None:

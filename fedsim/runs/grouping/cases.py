@@ -1,0 +1,105 @@
+"""The *cases* of a study: each is one scenario with one value of the varied setting, and has its own groups of runs.
+
+Methods are only compared within a case. A study without ``scenarios`` and ``vary`` has one case, without a label.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from fedsim.core.errors import ConfigError
+from fedsim.runs.grouping.group_list import GROUP_LIST
+from fedsim.runs.grouping.groups import Groups, Labels, as_groups, relabelled
+from fedsim.runs.loading import Warn, print_warning
+from fedsim.runs.results import read_mapping
+
+CASE_LIST = "cases.json"
+"""Name of the file in which a study lists its cases. Their runs are in ``GROUP_LIST``."""
+
+
+@dataclass(frozen=True)
+class Case:
+    """One column of a study's table.
+
+    Attributes:
+        scenario: label of the scenario; empty without scenarios.
+        setting: key of the varied setting; empty without one.
+        value: its value as text.
+        targets, metric, better, baseline: as in the study file.
+        groups: the final runs, by the label of the method.
+    """
+
+    scenario: str = ""
+    setting: str = ""
+    value: str = ""
+    targets: Sequence[float] = ()
+    metric: str | None = None
+    better: str | None = None
+    baseline: str | None = None
+    groups: Groups = field(default_factory=dict)
+
+    @property
+    def label(self) -> str:
+        """A text such as ``Skewed, privacy.epsilon=2``."""
+        return ", ".join(filter(None, (self.scenario, self.setting and f"{self.setting}={self.value}")))
+
+
+def label_in(method: str, case: str) -> str:
+    """Return the label that tells a method in one case from the same method in others."""
+    return f"{method}, {case}" if case else method
+
+
+def case_list(cases: Sequence[Case]) -> str:
+    """Return the content of ``CASE_LIST``."""
+    return json.dumps({"cases": [{**vars(each), "groups": list(each.groups)} for each in cases]}, indent=1) + "\n"
+
+
+def listed_cases(
+    directories: Sequence[str | Path], labels: Labels | None = None, warn: Warn = print_warning
+) -> list[Case]:
+    """Return the cases that have runs, if ``directories`` is the folder of one study; otherwise an empty list.
+
+    ``labels`` are new labels of methods.
+
+    Raises:
+        FedsimError: if the list is damaged.
+    """
+    folder = Path(directories[0])
+    if len(directories) > 1 or not all((folder / name).is_file() for name in (CASE_LIST, GROUP_LIST)):
+        return []
+    entries: Any = read_mapping(folder / CASE_LIST).get("cases")
+    if not isinstance(entries, list) or not all(map(_is_case, entries)):
+        raise ConfigError(f"{folder / CASE_LIST}: is not a list of cases; delete it, and run the study again")
+    groups, cases = as_groups(folder, warn), []
+    for entry in entries:
+        case = Case(**{**entry, "groups": {}})
+        own = {name: groups[label] for name in entry["groups"] if (label := label_in(name, case.label)) in groups}
+        cases += [replace(case, groups=own)] if own else []
+    methods = {name: runs for case in cases for name, runs in case.groups.items()}
+    names = dict(zip(methods, relabelled(methods, labels), strict=True)) if methods else {}
+    return [
+        replace(
+            each,
+            groups={names[name]: runs for name, runs in each.groups.items()},
+            baseline=names.get(each.baseline or ""),
+        )
+        for each in cases
+    ]
+
+
+def _is_case(entry: Any) -> bool:
+    """Return whether an entry has the keys and types of a case. The file of another person may contain anything."""
+    return (
+        isinstance(entry, dict)
+        and entry.keys() == vars(Case()).keys()
+        and all(isinstance(entry[key], str) for key in ("scenario", "setting", "value"))
+        and all(isinstance(entry[key], str | None) for key in ("metric", "better", "baseline"))
+        and all(
+            isinstance(entry[key], list) and all(isinstance(each, kind) for each in entry[key])
+            for key, kind in (("groups", (str,)), ("targets", (int, float)))
+        )
+    )

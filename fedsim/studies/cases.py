@@ -1,0 +1,55 @@
+"""Divides a study into its cases, one for each scenario and value of the varied setting. Each is tuned by itself."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import replace
+from itertools import product
+from typing import Any
+
+from fedsim.core.checks import suggest
+from fedsim.core.errors import ConfigError
+from fedsim.report.choice import values_text
+from fedsim.runs.grouping.cases import Case
+from fedsim.studies.file import LIMITS, Method, Scenario, Study, _budget
+
+
+def cases_of(study: Study) -> list[tuple[Case, Study]]:
+    """Return each case, without runs, together with the study that has only this case.
+
+    Raises:
+        ConfigError: if labels are ambiguous, or ``chosen`` names a case that does not exist.
+    """
+    cases = []
+    points = [{key: value} for key, values in study.vary.items() for value in values] or [{}]
+    for (name, scenario), point in product((study.scenarios or {"": Scenario({})}).items(), points):
+        setting, _, value = values_text(point).partition("=")
+        targets = study.targets if scenario.targets is None else scenario.targets
+        case = Case(name, setting.lstrip("+"), value, targets, study.metric, study.better, study.baseline)
+        is_budget = setting in LIMITS
+        alone = replace(
+            study,
+            settings={**study.settings, **scenario.settings, **({} if is_budget else point)},
+            budget=_budget(point) if is_budget else scenario.budget or study.budget,
+            methods=[_in_case(each, case.label, study.chosen.get(case.label, {})) for each in study.methods],
+            targets=targets,
+            scenarios={},
+            vary={},
+            chosen={},
+        )
+        cases.append((case, alone))
+    labels = [case.label for case, _ in cases]
+    for label in study.chosen:
+        if label not in labels:
+            raise ConfigError(f"chosen: {label}: is no case of the study, {suggest(label, labels)}")
+    label, count = Counter(each.name for _, alone in cases for each in alone.methods).most_common(1)[0]
+    if count > 1:
+        raise ConfigError(f"{label}: can be read as two pairs of a method and a scenario; change one of these labels")
+    return cases
+
+
+def _in_case(method: Method, case: str, chosen: Mapping[str, Mapping[str, Any]]) -> Method:
+    values = chosen.get(method.label, {})
+    grid = {key: each for key, each in method.grid.items() if key not in values}
+    return replace(method, case=case, settings={**method.settings, **values}, grid=grid)
