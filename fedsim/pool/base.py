@@ -11,8 +11,9 @@ from fedsim.core.checks import check_choice, check_int
 from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.core.randomness import Randomness
 from fedsim.problems import Problem
+from fedsim.problems.evaluator import Assistance
 from fedsim.training import TaskInput, TaskResult
-from fedsim.training.native import kernel_for
+from fedsim.training.native import NativeConvolution, kernel_for
 from fedsim.training.native.loading import KERNELS
 
 DEVICES = ("cpu", "cuda")
@@ -67,6 +68,11 @@ class Pool(ABC):
     def description(self) -> dict[str, Any]:
         """Return a description of this pool for the run's manifest, as plain values."""
         return {"name": self.name, "group": self.group}
+
+    def _assistance(self) -> Assistance:
+        """Return what this pool contributes to the evaluations of its next run."""
+        # Linear layers stay with torch, which is as fast as C for the batches of an evaluation.
+        return Assistance(NativeConvolution.put_into) if kernel_for(self.kernel) == "native" else Assistance()
 
     def tasks_at_once(self, model_bytes: int) -> int | None:
         """Return how many tasks of a large model keep this open pool busy; None to get all tasks that have started.

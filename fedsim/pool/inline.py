@@ -3,19 +3,32 @@
 from __future__ import annotations
 
 import copy
+import logging
+import math
+import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 import torch
 from typing_extensions import override
 
 from fedsim.client import LocalSGD
+from fedsim.core.checks import check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.process import return_freed_memory
+from fedsim.core.process.threads import Threads, free_cores
 from fedsim.core.randomness import Randomness
 from fedsim.pool.base import BYTES_AT_ONCE, Pool, no_result
 from fedsim.problems import Problem
+from fedsim.problems.evaluator import Assistance
 from fedsim.training import TaskInput, TaskResult, Trainer
 from fedsim.training.backend import trainer_for
+from fedsim.training.threads import ThreadedTrainer, threaded_trainer
+
+logger = logging.getLogger("fedsim")
+
+LONG_SECONDS, WORTHWHILE_GAIN = 60.0, 1.3
+"""After this time, a run on one thread says so if workers would train it faster by this factor."""
 
 
 class InlinePool(Pool):
@@ -26,6 +39,8 @@ class InlinePool(Pool):
             those of a large one a few at a time. On a CPU this never changes results.
         device: ``cpu`` or ``cuda``.
         kernel: the code for linear layers on a CPU: ``native``, ``torch``, or ``auto`` for native where it is built.
+        threads: largest number of threads that train and evaluate; None for the cores that this process may use, at
+            most ``OMP_NUM_THREADS``. It never changes results. Your own code runs on one thread.
 
     Raises:
         ConfigError: if a setting is wrong, the kernel is not built, or there is no GPU.
@@ -33,13 +48,25 @@ class InlinePool(Pool):
 
     name = "inline"
 
-    def __init__(self, group: int | str = "auto", device: str = "cpu", kernel: str = "auto") -> None:
+    def __init__(
+        self, group: int | str = "auto", device: str = "cpu", kernel: str = "auto", threads: int | None = None
+    ) -> None:
         super().__init__(group, device, kernel)
+        self.threads = check_optional_int("threads", threads, minimum=1, maximum=4096)
+        if self.device != "cpu" and (self.threads or 1) > 1:
+            raise ConfigError(f"threads={threads}: has no effect with device={self.device}; leave it out")
+        self._threads = Threads()
+        self._opened = self._spared_seconds = 0.0
+        """When the run began, or infinity after the hint at workers; and how much time these would have saved."""
         if self.device == "cuda" and not torch.cuda.is_available():
             raise ConfigError("device=cuda: torch finds no GPU here; use device=cpu")
         self._trainer: Trainer | None = None
         self._results: dict[int, TaskResult] = {}
         """Results that the simulation has not collected yet, by task id."""
+
+    @override
+    def _assistance(self) -> Assistance:
+        return replace(super()._assistance(), threads=self._threads)
 
     @override
     def open(self, problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness) -> None:
@@ -49,7 +76,12 @@ class InlinePool(Pool):
             copied_jobs = copy.deepcopy(dict(jobs))
         except TypeError as error:  # a rule contains a lock or an open file, for example
             raise ConfigError(f"a local rule must be plain settings: {error}") from None
-        self._trainer = trainer_for(problem, copied_jobs, randomness, self.device, self.kernel)
+        self._threads.count = (self.threads or free_cores()) if self.device == "cpu" else 1
+        self._trainer = threaded_trainer(
+            lambda each: trainer_for(each, copied_jobs, randomness, self.device, self.kernel),
+            problem, copied_jobs, self._threads,
+        )  # fmt: skip
+        self._opened, self._spared_seconds = time.monotonic(), 0.0
         self.how_trained = self._trainer.how_trained
 
     @override
@@ -57,16 +89,34 @@ class InlinePool(Pool):
         if self.device != "cpu":  # there the groups change the last bits
             return None
         # A stack of one task may be computed with a second row, see `SingleAsPair`.
-        return max(2 if getattr(self._trainer, "engines", ()) else 1, BYTES_AT_ONCE // model_bytes)
+        for_one = max(2 if getattr(self._trainer, "engines", ()) else 1, BYTES_AT_ONCE // model_bytes)
+        return for_one * self._trainer.threads_in_memory() if isinstance(self._trainer, ThreadedTrainer) else for_one
 
     @override
     def submit(self, tasks: Sequence[TaskInput]) -> None:
         assert self._trainer is not None, "submit before open"
         size = self.group if isinstance(self.group, int) else max(len(tasks), 1)
+        is_threaded, started = isinstance(self._trainer, ThreadedTrainer), time.monotonic()
         for first in range(0, len(tasks), size):
             group = tasks[first : first + size]
             for task, result in zip(group, self._trainer.train(group), strict=True):
                 self._results[task.id] = result
+        if self._threads.count > 1 and tasks and not is_threaded:
+            self._hint_at_workers(time.monotonic() - started, len(tasks), tasks[0].start.nbytes)
+
+    def _hint_at_workers(self, seconds: float, tasks: int, model_bytes: int) -> None:
+        """Count the time for which one thread has trained some tasks. A long run says once what workers would gain."""
+        cores = min(self._threads.count, free_cores())
+        # Tasks of a large model come a few at a time, and a pool with workers would get more.
+        workers = cores if tasks >= BYTES_AT_ONCE // max(model_bytes, 1) else min(cores, tasks)
+        self._spared_seconds += seconds * (1 - 1 / workers)
+        total = time.monotonic() - self._opened
+        if total >= LONG_SECONDS and (gain := total / (total - self._spared_seconds)) >= WORTHWHILE_GAIN:
+            self._opened = math.inf
+            logger.warning(
+                "this model or local rule is trained on one of %d cores; pool=ray would give the same results, by "
+                "estimate up to %.1f times as fast", cores, gain,
+            )  # fmt: skip
 
     @override
     def ready(self, task_ids: Sequence[int]) -> dict[int, TaskResult]:
@@ -85,5 +135,6 @@ class InlinePool(Pool):
     @override
     def close(self) -> None:
         self._trainer = None
+        self._threads.close()
         self._results.clear()
         return_freed_memory()

@@ -12,6 +12,7 @@ Groups and results are packed into **parts**, a list of byte arrays. A worker on
 with the driver through a **region**, a piece of shared memory (:mod:`fedsim.pool.transport`).
 
 Tasks whose total time is a few milliseconds are trained by the driver, because sending them would take longer.
+The batches of a long evaluation are divided among the workers.
 
 Workers keep no state from one group to the next. If a worker process dies, a new process is started, and the groups of
 the dead one are trained again. If Ray itself exits, the driver trains the remaining tasks; with GPUs the run ends.
@@ -27,9 +28,9 @@ import math
 import os
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
 from torch import Tensor
@@ -52,6 +53,7 @@ from fedsim.pool.transport import (
     unpack,
 )
 from fedsim.problems import Problem
+from fedsim.problems.evaluator import Assistance
 from fedsim.problems.modules import global_hook_state
 from fedsim.training import TaskInput, TaskResult, out_of_memory_message
 from fedsim.training.native import kernel_for
@@ -77,6 +79,9 @@ EXAMPLES = ("train_x", "val_x", "test_x", "features")
 
 SHORT_SECONDS = 0.008
 """Submitted tasks whose total time is shorter are trained by the driver."""
+
+SHORT_EVALUATION_SECONDS = 0.05
+"""Shorter evaluations are made by the driver, while the workers train."""
 
 MAXIMUM_RETRIES = 5
 """The largest number of times that a group is trained again after failures of its workers."""
@@ -214,10 +219,12 @@ class RayPool(Pool):
         """References to the large tensors that are stored in Ray. An entry disappears when its tensor is deleted."""
         self._results: dict[int, TaskResult] = {}
         """Results that the simulation has not collected yet, by task id."""
-        self._inline = InlinePool(group, kernel=kernel)
+        self._inline = InlinePool(group, kernel=kernel, threads=1)
         """Trains tasks in the driver."""
         self._step_seconds: dict[str, float] = {}
         """The last measured duration of a local step, by job: the name of a local rule."""
+        self._evaluation_seconds = 0.0
+        """The last measured duration of an evaluation by the driver; minus infinity if workers cannot evaluate."""
 
     @override
     def identity(self) -> dict[str, Any]:
@@ -304,6 +311,7 @@ class RayPool(Pool):
         self._unfinished.clear()
         self._results.clear()
         self._step_seconds.clear()
+        self._evaluation_seconds = 0.0
         self._inline.close()
 
     def _stop_workers(self, disconnects: bool = True) -> None:
@@ -566,6 +574,34 @@ class RayPool(Pool):
         self._ray.kill(worker.actor)
         worker.actor, worker.start_report = self._start_actor()
         worker.load, worker.shares_memory, worker.regions = 0, False, []
+
+    # ---- evaluation ------------------------------------------------------------------------------
+
+    @override
+    def _assistance(self) -> Assistance:
+        is_exact = self.device == "cpu" and not self.mixed
+        return replace(super()._assistance(), workers=self._evaluate if is_exact else None)
+
+    def _evaluate(self, model: Tensor, in_driver: Callable[[], Any]) -> list[Any]:
+        """Return the shares of an evaluation: one of each worker, or all as one by the driver."""
+        workers = [each for each in self._handles if each.start_report is None]
+        if len(workers) > 1 and self._evaluation_seconds >= SHORT_EVALUATION_SECONDS:
+            # A failure of Ray or of a worker is found by the next tasks; an error of user code occurs again below.
+            with suppress(PoolLostError, self._ray.exceptions.RayError):
+                self._check_ray()
+                stored = self._ray.put(pack(model))
+                calls = [each.actor.evaluate.remote(stored, n, len(workers)) for n, each in enumerate(workers)]
+                while self._ray.wait(calls, num_returns=len(calls), timeout=CHECK_SECONDS)[1]:
+                    self._check_ray()
+                shares = [unpack(each) for each in self._ray.get(calls)]
+                if all(each is not None for each in shares):
+                    return shares
+                self._evaluation_seconds = -math.inf
+        started = time.perf_counter()
+        share = in_driver()
+        if self._evaluation_seconds >= 0:
+            self._evaluation_seconds = time.perf_counter() - started
+        return [share]
 
     # ---- checks ----------------------------------------------------------------------------------
 

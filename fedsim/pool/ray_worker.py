@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import platform
 import time
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
@@ -62,6 +62,7 @@ class Worker:
             arguments = unpack_with_code(trainer_arguments, [view_of(each) for each in data])
             if len(arguments) > 5:
                 set_global_hook_state(arguments[5])
+            self._problem: Any = arguments[0]
             self._trainer = trainer_for(*arguments[:5])
         self._regions: dict[RegionAddress, Region] = {}
 
@@ -90,6 +91,10 @@ class Worker:
         started = time.perf_counter()
         results = self._trainer.train(tasks)
         return pack((results, time.perf_counter() - started))
+
+    def evaluate(self, model: Parts, share: int, shares: int) -> Parts:
+        """Return the packed result of ``Supervised._measure_share`` for a packed model."""
+        return pack(self._problem._measure_share(unpack(model), share, shares))
 
     def train_in_region(self, region_address: RegionAddress, places: Places) -> Places | Parts:
         """Train a group of tasks that is in a region, and write the result of :meth:`train` to the same region.

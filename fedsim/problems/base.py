@@ -20,6 +20,7 @@ from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import Layout, read_tensors, same_values
 from fedsim.data.hashing import content_sha256
+from fedsim.problems.evaluator import Assistance, ForwardCost
 from fedsim.problems.frozen import FROZEN_HASH, frozen_sha256, saved_state, tied_names
 from fedsim.problems.layers import Chain, ManualLayer
 from fedsim.problems.modules import StackableModule
@@ -243,6 +244,17 @@ class Problem(Overridable, ABC):
             convert: a function that returns the new layers, given all layers of a model in single precision.
         """
         return self
+
+    def _cost_in_threads(self) -> ForwardCost | None:
+        """The cost of an example, if copies by :meth:`_for_thread` can train at the same time; None otherwise."""
+        return None
+
+    def _for_thread(self) -> Problem:
+        """A copy that shares the data, and nothing that training changes."""
+        raise NotImplementedError
+
+    def _evaluate_with(self, assistance: Assistance) -> None:
+        """Let evaluations use the kernel, threads and workers of a run's pool, if this problem can use them."""
 
     def data_sha256(self) -> str:
         """SHA-256 of the data after :meth:`prepare`. A run is only resumed on data with the same hash.

@@ -17,7 +17,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeAlias
+from operator import itemgetter
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 import torch
@@ -28,7 +29,7 @@ from torch.nn import functional
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError, SimulationError, error_text
 from fedsim.data.labels import IGNORED
-from fedsim.problems.calls import PLAIN, ModuleCall
+from fedsim.problems.calls import PLAIN, Forward, ModuleCall
 from fedsim.problems.heap import release_after
 from fedsim.problems.predictions import Predictions
 
@@ -169,13 +170,28 @@ def measure_groups(
     Raises:
         SimulationError: if a loss or metric fails, such as a user's function.
     """
-    # The value of each example, for measures with by_example; and for the others, what is kept of each group.
+    forwards = (call(module, *each) for each in batches)
+    return finished(measures, [measure_batches(measures, forwards, sizes)], sizes)
+
+
+class Measured(NamedTuple):
+    """What an evaluation keeps of some consecutive batches."""
+
+    values: dict[str, list[Tensor]]
+    """For each measure with ``by_example``: the values of the examples of each batch."""
+    pieces: dict[str, list[list[Any]]]
+    """For the other measures: what is kept of each group."""
+    counts: list[Tensor]
+    """The :func:`label_counts` of each batch."""
+
+
+def measure_batches(measures: Mapping[str, Measure], forwards: Iterable[Forward], sizes: list[int]) -> Measured:
+    """The first half of :func:`measure_groups`, given the forward pass of each batch."""
     values: dict[str, list[Tensor]] = {name: [] for name, each in measures.items() if each.by_example}
     pieces: dict[str, list[list[Any]]] = {name: [[] for _ in sizes] for name in measures if name not in values}
     summaries = {name: Measure(name, each.summary) for name, each in measures.items() if each.summary is not None}
     group_of_example, counts, start = np.repeat(np.arange(len(sizes)), sizes), [], 0
-    for examples, given in batches:
-        outputs, targets, own_loss = call(module, examples, given)[:3]
+    for outputs, targets, own_loss in map(itemgetter(0, 1, 2), forwards):
         counts.append(label_counts(targets))
         for name, values_of_batches in values.items():
             with _naming_errors(name, measures[name], len(targets)):
@@ -193,14 +209,24 @@ def measure_groups(
         size = outputs.nbytes if isinstance(outputs, Tensor) else 0
         del outputs  # before the next batch's outputs are computed
         release_after(size)
-    weights = torch.cat(counts).numpy()
+    return Measured(values, pieces, counts)
+
+
+def finished(
+    measures: Mapping[str, Measure], parts: Sequence[Measured], sizes: list[int]
+) -> dict[str, NDArray[np.float64]]:
+    """The second half of :func:`measure_groups`, given the consecutive parts of all batches."""
+    group_of_example = np.repeat(np.arange(len(sizes)), sizes)
+    weights = torch.cat([each for part in parts for each in part.counts]).numpy()
     results: dict[str, NDArray[np.float64]] = {}
     for name, each in measures.items():
         if each.by_example:
-            results[name] = _group_means(torch.cat(values[name]).numpy(), weights, group_of_example)
+            values = torch.cat([each for part in parts for each in part.values[name]])
+            results[name] = _group_means(values.numpy(), weights, group_of_example)
         else:
             last = each if each.finish is None else Measure(each.name, each.finish)
-            results[name] = np.array([_measure_group(name, last, *_joined(group)) for group in pieces[name]])
+            groups = ([piece for part in parts for piece in part.pieces[name][group]] for group in range(len(sizes)))
+            results[name] = np.array([_measure_group(name, last, *_joined(group)) for group in groups])
     return results
 
 

@@ -126,6 +126,7 @@ class Simulation(RunState):
         for rule in strategy.jobs.values():
             rule.prepare(problem)
         check(Combination.of(self), "attacks", "noise", "compression")  # a prepared rule states what it sends
+        problem._evaluate_with(pool._assistance())
         self.evaluation = Evaluation(self, eval_every, client_eval_every, eval_seconds)
         self.tasks = Lifecycle(self, self.evaluation.finish_deferred)
         self.links = Links(self, self.tasks.server_link)

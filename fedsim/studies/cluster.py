@@ -22,6 +22,7 @@ from typing import Any
 from fedsim.configuration.assemble import Assembly
 from fedsim.core.errors import ConfigError, FedsimError, PoolLostError, error_text
 from fedsim.core.files import read_yaml, shown, yaml_text
+from fedsim.core.process.threads import limit_threads
 from fedsim.pool.connection import connect, endpoints, head_answers, import_ray, is_reachable
 from fedsim.runs import load, print_warning
 from fedsim.runs.parts import named_code, objects_of
@@ -154,6 +155,7 @@ def _incomplete(runs: Sequence[PlannedRun], paths: Mapping[str, Path], inputs: _
 
 def _run_on_node(config: Mapping[str, Any], choices: Mapping[str, str], start_folder: str) -> dict[str, bytes] | str:
     """Make a run, and return the content of its files by relative path; or the message if it fails."""
+    limit_threads(1)  # the task has reserved one core
     with contextlib.suppress(OSError):  # only runs with the user's data or code need the folder
         os.chdir(start_folder)
     with tempfile.TemporaryDirectory(prefix="fedsim-") as temporary:

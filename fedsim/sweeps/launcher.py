@@ -56,6 +56,7 @@ from fedsim.core.errors import ConfigError, FedsimError, Interrupted
 from fedsim.core.files import write
 from fedsim.core.process import cores, ending_signals, print_signal_help, release_terminal
 from fedsim.core.process.signals import SIGNALS, WARNING_SIGNALS
+from fedsim.core.process.threads import limit_threads
 from fedsim.core.shell import override as shell_word
 from fedsim.runs import is_complete, load, print_warning
 from fedsim.runs.monitoring.progress import LiveProgress, SweepProgress, completed_share, status_line
@@ -130,8 +131,8 @@ class ProcessLauncher(Launcher):
     several times, with some members each.
 
     Args:
-        processes: number of members that run at a time. None for one per core, or for a single one if members start
-            worker processes.
+        processes: number of members that run at a time. None for one per core, or per ``pool.threads`` cores; or for a
+            single one if members start worker processes.
     """
 
     def __init__(self, processes: int | None = None) -> None:
@@ -168,7 +169,8 @@ class ProcessLauncher(Launcher):
         self.waiting.extend(each for each in distinct if not each.complete)
         self.progress.total = max(self.progress.total, len(self.waiting))  # `setup` has set the total of a search
         have_workers = any(each.choices["pool"] != "inline" for each in distinct)
-        self.run_members(self.processes or (1 if have_workers else cores()))
+        threads = max((each.values["pool"].get("threads") or 1 for each in distinct), default=1)
+        self.run_members(self.processes or (1 if have_workers else max(1, cores() // threads)))
         results = [self._result(each) for each in members]
         outcomes = self.runner.outcomes
         outcomes |= {each.name: outcomes.pop(each.name) for each in distinct}  # in the order of the sweeper
@@ -260,7 +262,8 @@ class ProcessLauncher(Launcher):
             try:
                 while self._running or (self.waiting and not self._stop_signal):
                     while self.waiting and len(self._running) < processes and not self._stop_signal:
-                        self._start(self.waiting.popleft())
+                        at_once = min(processes, len(self._running) + len(self.waiting))
+                        self._start(self.waiting.popleft(), threads=cores() // at_once)
                     self._handle_events()
             finally:
                 while self._running:
@@ -272,12 +275,12 @@ class ProcessLauncher(Launcher):
                 self._stop_signal,
             )
 
-    def _start(self, member: Member) -> None:
-        """Start the process of a member."""
+    def _start(self, member: Member, threads: int) -> None:
+        """Start the process of a member, whose share of the cores is ``threads``."""
         context = process_context()
         receiver, sender = context.Pipe(duplex=False)
         runner = replace(self.runner, wait=member.wait, outcomes={})
-        arguments = (runner, member.name, member.config, self.hydra_context, sender)
+        arguments = (runner, member.name, member.config, self.hydra_context, sender, threads)
         process = context.Process(target=_run_member, args=arguments)
         process.start()
         sender.close()  # the process has its own copy
@@ -432,7 +435,7 @@ def _safe_path() -> Iterator[None]:
 
 
 def _run_member(
-    runner: MemberRunner, name: str, config: DictConfig, hydra_context: HydraContext, pipe: Connection
+    runner: MemberRunner, name: str, config: DictConfig, hydra_context: HydraContext, pipe: Connection, threads: int
 ) -> None:
     """Run one member and exit. This is the main function of the member's process.
 
@@ -443,6 +446,7 @@ def _run_member(
         signal.signal(number, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, ALL_SIGNALS)
     Thread(target=_stop_with_launcher, daemon=True).start()
+    limit_threads(threads)
     next_message = 0.0
 
     def send_progress(sim: Simulation) -> None:

@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.client.context import ExampleChoice
+from fedsim.core.process.threads import stop_if_cancelled
 from fedsim.core.randomness import Randomness
 
 Integers: TypeAlias = NDArray[np.int64]
@@ -139,11 +140,13 @@ class StackBatches:
         """Yield the batch of each step for the clients that still train, with the device and dtype of ``like``."""
         for examples, scale, running in self.blocks(like):
             for step, k in enumerate(running.tolist()):
+                stop_if_cancelled()
                 yield Batch(examples[step, :k], scale[step, :k])
 
     def blocks(self, like: Tensor) -> Iterator[Block]:
         """Yield all steps in blocks of consecutive steps, with the device and dtype of ``like``."""
         for examples, counts, running in self._array_blocks():
+            stop_if_cancelled()
             scale = self._scale(counts, like)
             yield Block(torch.from_numpy(examples).to(like.device), scale, torch.from_numpy(running))
 
@@ -151,6 +154,7 @@ class StackBatches:
         """Yield the examples of each step without padding, for a stack of one client."""
         for examples, counts, _ in self._array_blocks():
             for batch, count in zip(torch.from_numpy(examples[:, 0]), counts[:, 0].tolist(), strict=True):
+                stop_if_cancelled()
                 yield batch[:count]
 
     def _array_blocks(self) -> Iterator[tuple[Integers, Integers, Integers]]:

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Iterator
 from typing import Any
 
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_MMAP_MAX = -1, -3, -4
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_MMAP_MAX, M_ARENA_MAX = -1, -3, -4, -8
 """Option numbers in <malloc.h> of the GNU C library."""
 
 MAXIMUM_HEAP_BLOCK = 2**25
@@ -53,6 +53,13 @@ def keep_freed_vectors(vector_bytes: int) -> bool:
     if mallopt is None or vector_bytes < MAXIMUM_HEAP_BLOCK:
         return False
     return bool(mallopt(M_MMAP_MAX, 0) and mallopt(M_TRIM_THRESHOLD, min(KEPT_VECTORS * vector_bytes, 2**31 - 1)))
+
+
+def share_one_heap() -> None:
+    """Make new threads use the existing heap. A heap for each thread would return its memory after every round."""
+    mallopt = _heap_function("mallopt")
+    if mallopt is not None and "MALLOC_ARENA_MAX" not in os.environ:
+        mallopt(M_ARENA_MAX, 1)
 
 
 def return_freed_memory() -> None:

@@ -79,6 +79,19 @@ def usable_memory() -> float:
     return min(limits)
 
 
+def free_memory() -> float:
+    """Return how many more bytes this process can get, within its limits; infinity if unknown."""
+    try:
+        import resource
+
+        import psutil
+    except ImportError:
+        return math.inf
+    used, (addresses, _) = psutil.Process().memory_info(), resource.getrlimit(resource.RLIMIT_AS)
+    limits = [psutil.virtual_memory().available, usable_memory() - used.rss]
+    return max(0.0, float(min(limits if addresses == resource.RLIM_INFINITY else [*limits, addresses - used.vms])))
+
+
 def peak_memory() -> int:
     """Return the largest amount of main memory that this process has used so far, in bytes; 0 if unknown."""
     try:  # on Linux, where getrusage() would also count the parent process

@@ -1,0 +1,141 @@
+"""Threads for work whose results do not depend on the thread that does it."""
+
+from __future__ import annotations
+
+import contextvars
+import os
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from fedsim.core.process.memory import share_one_heap
+from fedsim.core.process.resources import cores, free_memory
+
+Item, Result = TypeVar("Item"), TypeVar("Result")
+
+SMALL_BYTES = 2**26
+"""If all threads together need less memory, the free memory is not looked up."""
+
+_CANCELLED: contextvars.ContextVar[threading.Event | None] = contextvars.ContextVar("cancelled", default=None)
+"""In a helper thread: an event that is set if the results of its work are no longer needed."""
+
+
+def free_cores() -> int:
+    """Return the :func:`cores` of this process, or fewer if ``OMP_NUM_THREADS`` says so."""
+    stated = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()  # further numbers are for nested loops
+    return min(cores(), int(stated)) if stated.isdecimal() and int(stated) else cores()
+
+
+def limit_threads(count: int) -> None:
+    """Lower :func:`free_cores` to ``count``, in a process that shares the machine with other runs."""
+    os.environ["OMP_NUM_THREADS"] = str(max(1, min(count, free_cores())))
+
+
+def stop_if_cancelled() -> None:
+    """In a helper thread, raise KeyboardInterrupt if the calling thread has stopped. Signals only reach that one."""
+    cancelled = _CANCELLED.get()
+    if cancelled is not None and cancelled.is_set():
+        raise KeyboardInterrupt
+
+
+class Threads:
+    """The calling thread and its helpers, which start when they are first needed. Torch uses one thread in each.
+
+    Args:
+        count: the largest number of threads, including the calling one.
+    """
+
+    def __init__(self, count: int = 1) -> None:
+        self.count = count
+        self._executor: ThreadPoolExecutor | None = None
+
+    def usable(self, wanted: int, bytes_each: int) -> int:
+        """Return how many of ``wanted`` threads may work now. Helpers get at most half of the free memory."""
+        count = min(wanted, self.count)
+        if count < 2 or not _computes_as_helpers():
+            return 1
+        if count * bytes_each > SMALL_BYTES:
+            return int(min(count, 1 + free_memory() / 2 / bytes_each))
+        return count
+
+    def map(self, functions: Sequence[Callable[[Item], Result]], items: Sequence[Item]) -> list[Result]:
+        """Return the result for each item, in their order. A thread takes the next item whenever it is free.
+
+        If a call raises an exception, all threads stop, and it is raised here.
+
+        Args:
+            functions: a function for each thread, at most :meth:`usable` many; all give the same result for an item.
+            items: the arguments.
+        """
+        import torch
+
+        if len(functions) == 1 or len(items) < 2:
+            return [functions[0](item) for item in items]
+        results: list[Any] = [None] * len(items)
+        waiting, cancelled = deque(enumerate(items)), threading.Event()
+        has_gradients, flushes = torch.is_grad_enabled(), _flushes_denormals()
+
+        def work(function: Callable[[Item], Result]) -> None:
+            while not cancelled.is_set():
+                try:
+                    position, item = waiting.popleft()
+                except IndexError:
+                    return
+                results[position] = function(item)
+
+        def help(function: Callable[[Item], Result]) -> None:
+            _CANCELLED.set(cancelled)
+            if _flushes_denormals() != flushes:
+                torch.set_flush_denormal(flushes)
+            try:
+                with torch.set_grad_enabled(has_gradients):
+                    work(function)
+            except BaseException:
+                cancelled.set()
+                raise
+
+        if self._executor is None:
+            share_one_heap()
+            self._executor = ThreadPoolExecutor(self.count - 1, "fedsim", torch.set_num_threads, (1,))
+        helpers: list[Future[None]] = []
+        try:
+            with suppress(RuntimeError):  # the system allows no more threads
+                for function in functions[1 : len(items)]:
+                    helpers.append(self._executor.submit(contextvars.copy_context().run, help, function))
+            work(functions[0])
+            # A helper that has not begun is not waited for: in a forked process, it never begins.
+            for helper in [each for each in helpers if not each.cancel()]:
+                helper.result()
+        finally:
+            cancelled.set()
+            wait([each for each in helpers if not each.cancel()])
+        return results
+
+    def close(self) -> None:
+        """End the helpers. Further work is done by the calling thread alone."""
+        executor, self._executor, self.count = self._executor, None, 1
+        if executor is not None:
+            executor.shutdown(cancel_futures=True)
+
+
+def _flushes_denormals() -> bool:
+    """Return whether ``torch.set_flush_denormal`` is on, which is a state of each thread."""
+    return sys.float_info.min / 2 == 0
+
+
+def _computes_as_helpers() -> bool:
+    """Return whether the calling thread has none of torch's modes, which other threads would lack."""
+    import torch
+
+    return torch.get_num_threads() == 1 and not (
+        torch._C._len_torch_function_stack()
+        or torch._C._len_torch_dispatch_stack()
+        or torch.is_autocast_enabled("cpu")
+        or torch.is_inference_mode_enabled()
+        or torch.autograd._profiler_enabled()
+        or torch._C._autograd._top_saved_tensors_default_hooks(True)
+    )

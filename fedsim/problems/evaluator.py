@@ -1,0 +1,159 @@
+"""Computes the forward passes of an evaluation quickly: by the kernel, in threads, and in batches that fit the cache.
+
+The batches depend on the model and the data only, so every number of threads and workers gives the same bits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from fedsim.core.process.threads import Threads
+from fedsim.core.randomness import needs_seeding
+from fedsim.data.batches import tensors_in
+from fedsim.problems.calls import Forward, ModuleCall
+from fedsim.problems.layers import ManualLayer, Views, _Dropout, is_altered, to_channels_last
+from fedsim.problems.modules import evaluation_mode
+
+BATCH_MULTIPLICATIONS, FEW_EXAMPLES = 2**26, 64
+"""A batch with more multiplications is halved for threads and workers, unless it has few examples: each batch reads all
+weights."""
+
+CACHED_BYTES, FEWEST_EXAMPLES = 2**23, 16
+"""The same for a batch with a larger tensor, which would not stay in the processor's cache."""
+
+THREAD_MULTIPLICATIONS = 2**22
+"""A batch keeps one thread busy for every so many multiplications. The rest of its time needs Python's lock."""
+
+BATCHES_PER_THREAD = 4
+"""How many batches for each thread are read before their forward passes."""
+
+
+@dataclass(frozen=True)
+class Assistance:
+    """What the pool of a run contributes to its evaluations.
+
+    Attributes:
+        kernel: replaces layers by those of the C kernel.
+        threads: compute batches at the same time.
+        workers: given a model, returns ``Supervised._measure_share`` of each of some workers. Its second argument
+            computes all batches as one share in this process.
+    """
+
+    kernel: Callable[[list[ManualLayer]], list[ManualLayer]] = list
+    threads: Threads = field(default_factory=Threads)
+    workers: Callable[[Tensor, Callable[[], Any]], list[Any]] | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Assistance, (self.kernel,)  # threads and workers belong to one process
+
+
+class ForwardCost(NamedTuple):
+    """Estimates for the forward pass of one example. They decide about speed only."""
+
+    multiplications: int
+    layers: int
+    """Number of calls of layers."""
+    bytes: int
+    """Size of the outputs of all layers."""
+    largest_bytes: int
+    """Size of the largest of them."""
+    is_separate: bool
+    """Whether the outputs of an example were found not to depend on the rest of its batch."""
+
+    def batch_size(self, largest: int) -> int:
+        """Return the number of examples in a batch of an evaluation, at most ``largest``."""
+        size = largest
+        while self.is_separate and (
+            (size > FEW_EXAMPLES and size * self.multiplications > BATCH_MULTIPLICATIONS)
+            or (size > FEWEST_EXAMPLES and size * self.largest_bytes > CACHED_BYTES)
+        ):
+            size = -(-size // 2)
+        return size
+
+
+def forward_cost(module: nn.Module, call: ModuleCall, inputs: Any, targets: Tensor) -> ForwardCost:
+    """Evaluate some examples, and return what one of them costs."""
+    sizes, products = [0], [0]
+
+    def record(layer: nn.Module, _: Any, returned: Any) -> None:
+        if (output := next(tensors_in(returned), None)) is None or output.is_nested:
+            return
+        sizes.append(output.numel() * output.element_size())
+        if not isinstance(layer, nn.Embedding):  # each row of a weight makes one number of the output
+            weights = (each for each in layer.parameters(recurse=False) if each.ndim > 1 and len(each))
+            products.extend(each.numel() // len(each) * output.numel() for each in weights)
+
+    layers = [each for each in module.modules() if not isinstance(each, torch.jit.ScriptModule)]  # these take no hooks
+    hooks = [each.register_forward_hook(record) for each in layers]
+    with evaluation_mode(module):
+        try:
+            outputs = call(module, _copy(inputs), targets).outputs
+        finally:
+            for hook in hooks:
+                hook.remove()
+        is_separate = False
+        if isinstance(inputs, Tensor) and len(inputs) > 1 and not call.own_loss:
+            with suppress(Exception):  # a user's module may need several examples
+                alone = call(module, inputs[-1:].clone(), targets[-1:]).outputs
+                is_separate = bool((alone - outputs[-1:]).abs().max() <= 1e-4 * outputs.abs().max())
+    is_separate &= not any(getattr(each, "track_running_stats", True) is False for each in _batch_norms(module))
+    n = len(targets)
+    return ForwardCost(sum(products) // n, len(sizes), sum(sizes) // n, max(sizes) // n, is_separate)
+
+
+def _copy(inputs: Any) -> Any:
+    return inputs.clone() if isinstance(inputs, Tensor) else inputs  # a module may overwrite its input
+
+
+def _batch_norms(module: nn.Module) -> Iterator[nn.Module]:
+    return (each for each in module.modules() if isinstance(each, nn.modules.batchnorm._BatchNorm))
+
+
+def has_only_known_layers(module: nn.Module) -> bool:
+    """Return whether a module runs only layers of ``torch.nn`` and fedsim, which keep nothing from a forward pass."""
+    return all(
+        type(part).__module__.startswith(("torch.nn.modules.", "fedsim.problems.models"))
+        and not is_altered(part)
+        and not needs_seeding(*filter(callable, vars(part).values()), *map(type, part.parameters(recurse=False)))
+        and getattr(part, "max_norm", None) is None  # such an embedding changes its weights
+        for part in module.modules()
+    )
+
+
+def layers_forward(layers: Sequence[ManualLayer], views: Views) -> Callable[[Tensor], Tensor]:
+    """Return the function from images to outputs that manual layers compute in evaluation mode."""
+    used = [each for each in layers if not isinstance(each, _Dropout)]
+
+    def forward(images: Tensor) -> Tensor:
+        outputs = to_channels_last(images) if images.ndim == 4 else images
+        for layer in used:
+            outputs = layer.forward(views, outputs, None)[0]
+        return outputs.contiguous()
+
+    return forward
+
+
+def forwards_in_threads(
+    module: Any, call: ModuleCall, batches: Iterable[tuple[Any, Tensor]], threads: Threads, cost: ForwardCost
+) -> Iterator[Forward]:
+    """Yield the forward pass of each batch, for a module without user code. Only the calling thread reads batches."""
+
+    def forward(batch: tuple[Any, Tensor]) -> Forward:
+        with torch.inference_mode():
+            outputs, targets = call(module, *batch)[:2]
+        # A user's metric could neither change nor differentiate tensors of inference mode.
+        return Forward(outputs.clone(), targets.clone(), None, None)
+
+    remaining = iter(batches)
+    for first in remaining:
+        size = len(first[1])
+        count = threads.usable(size * cost.multiplications // THREAD_MULTIPLICATIONS, size * cost.bytes)
+        window = [first, *islice(remaining, BATCHES_PER_THREAD * count - 1 if count > 1 else 0)]
+        yield from threads.map([forward] * count, window)
