@@ -6,9 +6,9 @@ clients send ``d`` to the server, and keep ``q``.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from fnmatch import fnmatchcase
-from itertools import accumulate
+from itertools import accumulate, groupby
 from math import prod
 
 import torch
@@ -101,11 +101,19 @@ class Sharing:
         trained = [name for name, at in zip(whole_layout.names, starts, strict=False) if at < self.parameter_count]
         self.private_parameters = tuple(name for name in trained if name in private_names)
         """Names of the private tensors, without running statistics."""
-        # Positions of the shared items among the parameters [p], and among the running statistics [b].
-        is_parameter = self.shared_positions < self.parameter_count
-        self._shared_parameters = self.shared_positions[is_parameter]
-        self._shared_statistics = self.shared_positions[~is_parameter] - self.parameter_count
-        all_shapes = zip(whole_layout.names, whole_layout.shapes, strict=True)
+        all_shapes = list(zip(whole_layout.names, whole_layout.shapes, strict=True))
+        # Stretches are copied ten times as fast as items by their positions.
+        self._stretches: list[tuple[slice, slice, bool]] = []
+        """For neighbouring tensors of one kind: their place in the whole vector, their place among the shared or the
+        private items, and whether they are private."""
+        counts = [0, 0]
+        for is_kept, tensors in groupby(all_shapes, lambda each: each[0] in private_names):
+            size, start, before = sum(prod(shape) for _, shape in tensors), sum(counts), counts[is_kept]
+            self._stretches.append((slice(start, start + size), slice(before, before + size), is_kept))
+            counts[is_kept] += size
+        shared_statistics = self.shared_positions[self.shared_positions >= self.parameter_count]
+        self._shared_statistics = shared_statistics - self.parameter_count
+        """Positions of the shared items among the running statistics ``[b]``."""
         shapes = {name: shape for name, shape in all_shapes if name not in private_names}
         statistics = len(self._shared_statistics)
         self.layout = Layout(tuple(shapes), tuple(shapes.values()), whole_layout.dtype, statistics=statistics)
@@ -122,11 +130,17 @@ class Sharing:
             shared: the shared items ``[d]``.
             private: the private items ``[q]``; None for their initial values.
         """
-        new = self.initial.clone()
-        new[self.shared_positions] = shared
-        if private is not None:
-            new[self.private_positions] = private
+        new = torch.empty_like(self.initial)
+        for place, among, is_private in self._stretches:
+            source = private if is_private else shared
+            new[place] = self.initial[place] if source is None else source[among]
         return new
+
+    def _shared_parameters(self) -> Iterator[tuple[slice, slice]]:
+        """Yield the place of each stretch of shared parameters among all parameters, and among the shared items."""
+        for place, among, is_private in self._stretches:
+            if not is_private and (size := min(place.stop, self.parameter_count) - place.start) > 0:
+                yield slice(place.start, place.start + size), slice(among.start, among.start + size)
 
     def to_client(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Convert named tensors from the server for a local rule, which needs one number for each trained parameter.
@@ -138,7 +152,8 @@ class Sharing:
         for name, tensor in tensors.items():
             if tensor.shape[-1:] == (self.layout.size,):
                 converted[name] = tensor.new_zeros(*tensor.shape[:-1], self.parameter_count)
-                converted[name][..., self._shared_parameters] = tensor[..., : len(self._shared_parameters)]
+                for place, among in self._shared_parameters():
+                    converted[name][..., place] = tensor[..., among]
         return converted
 
     def to_server(self, tensors: Mapping[str, Tensor], statistics: Tensor) -> dict[str, Tensor]:
@@ -156,5 +171,6 @@ class Sharing:
             if tensor.shape[-1:] == (self.parameter_count,):
                 shared_statistics = statistics[self._shared_statistics].to(tensor.dtype)
                 last = shared_statistics.expand(*tensor.shape[:-1], -1)
-                converted[name] = torch.cat((tensor[..., self._shared_parameters], last), dim=-1)
+                parts = [tensor[..., place] for place, _ in self._shared_parameters()]
+                converted[name] = torch.cat((*parts, last), dim=-1)
         return converted

@@ -28,6 +28,9 @@ from fedsim.training.native import NativeEngine
 from fedsim.training.stacks import on_device, stacked, start_vectors
 from fedsim.training.tasks import TaskInput
 
+_PIECE = 2**16
+"""Number of parameters of which a step computes all terms at once, so that they stay in the processor's cache."""
+
 
 class StackContext(Context):
     """The context of a stack: the inputs of its tasks, and the operations that a local rule needs to train them.
@@ -262,6 +265,42 @@ class ProblemContext(StackContext):
         whole = self._with_statistics(x, self.statistics)
         self._problem.descend(whole, self._task.client, batch, self._model_seed(), self.lr[0])
         x[0], self.statistics = whole[: x.shape[1]], whole[x.shape[1] :].clone().unsqueeze(0)
+
+    @override
+    def descend_all(self, x: Tensor, terms: StepTerms) -> Tensor | None:
+        # The steps of a large model, with the bits of LocalSGD.apply_gradient, but without its nine passes over new
+        # vectors. They take a tenth of the time of a ResNet-18, see experiments/benchmarks.
+        size, is_plain = x.shape[1], self._own_loss is None and terms.clip is None
+        if not (is_plain and size > 4 * _PIECE and x.is_cpu and x.dtype is self.lr.dtype is torch.float32):
+            return super().descend_all(x, terms)
+        if self.statistics is None and not terms:
+            return super().descend_all(x, terms)
+        whole = self._with_statistics(x, x[:, :0] if self.statistics is None else self.statistics)
+        self._buffer, x = None, whole[:size].unsqueeze(0)  # the vector belongs to the rule from now on
+        velocity = torch.empty_like(x) if terms.momentum else None
+        for batch in self.batches():
+            if terms:
+                gradient = self._problem.gradient(whole, self._task.client, batch, self._model_seed())
+                self._step_in_pieces(x, gradient[:size].unsqueeze(0), velocity, terms)
+            else:
+                self._problem.descend(whole, self._task.client, batch, self._model_seed(), self.lr[0])
+        if self.statistics is not None:
+            self.statistics = whole[size:].clone().unsqueeze(0)
+            self._statistics_step = self.step if terms else self._statistics_step
+        return x
+
+    def _step_in_pieces(self, x: Tensor, gradient: Tensor, velocity: Tensor | None, terms: StepTerms) -> None:
+        """Make one step in place; all tensors are ``[1, p]``."""
+        for begin in range(0, x.shape[1], _PIECE):
+            piece = slice(begin, begin + _PIECE)
+            own, g = x[:, piece], gradient[:, piece]
+            if terms.weight_decay:
+                g = (terms.weight_decay * own).add_(g)
+            if terms.prox:
+                g = (own - self._current_start()[..., piece]).mul_(terms.prox).add_(g)
+            if velocity is not None:
+                g = velocity[:, piece].mul_(terms.momentum).add_(g) if self.step else velocity[:, piece].copy_(g)
+            own.addcmul_(self.lr, g, value=-1.0)
 
     def _with_statistics(self, x: Tensor, statistics: Tensor) -> Tensor:
         """Return a client's parameters ``x [1, p]`` and statistics as one vector, which the next call overwrites."""
