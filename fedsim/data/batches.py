@@ -5,6 +5,7 @@ A *batch* is a pair ``(inputs, targets)``. The inputs are one tensor, or :class:
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -32,8 +33,32 @@ class Inputs:
 
     def to(self, device: torch.device) -> Inputs:
         """Return the inputs with all tensors on ``device``."""
-        moved: Inputs = map_tensors(self, lambda each: each.to(device))
-        return moved
+        inputs: Inputs = moved(self, device)
+        return inputs
+
+
+def moved(value: Any, device: torch.device) -> Any:
+    """Return the inputs of a module on a device: tensors, objects with a method ``to``, and containers of these.
+
+    Copies to a GPU do not wait for it, so that the next batch is read while the GPU computes.
+    """
+    if isinstance(value, Tensor):
+        if value.is_cpu and device.type == "cuda" and value.layout is torch.strided and torch.cuda.is_available():
+            return value.contiguous().pin_memory().to(device, non_blocking=True)
+        return value.to(device)
+    if isinstance(value, Inputs):
+        return Inputs(moved(value.args, device), moved(dict(value.kwargs), device))
+    if isinstance(value, dict):
+        return {key: moved(each, device) for key, each in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(moved(each, device) for each in value)
+    if callable(getattr(value, "to", None)):
+        other = copy.copy(value)  # BatchEncoding and graphs move themselves in place, and the data may keep them
+        result = other.to(device)
+        return other if result is None else result
+    if isinstance(value, tuple) and hasattr(value, "_make"):
+        return value._make(moved(each, device) for each in value)
+    return value
 
 
 def map_tensors(value: Any, change: Callable[[Tensor], Tensor]) -> Any:

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.randomness import seeded
-from fedsim.data.batches import Inputs, inputs_and_target, map_tensors, stacked, stacked_inputs
+from fedsim.data.batches import Inputs, inputs_and_target, map_tensors, moved, stacked, stacked_inputs
 from fedsim.data.hashing import content_sha256
 from fedsim.data.labels import IGNORED, as_labels, number_classes
 from fedsim.data.scaling import Moments, rescaled
@@ -101,10 +101,11 @@ class Examples:
         if self.moments is not None:
             values = (rescaled(values[0], None, self.moments),)
         is_one_tensor = len(values) == 1 and isinstance(values[0], Tensor)
-        return map_tensors(values[0] if is_one_tensor else inputs, self._placed), self._placed(targets)
+        batch: tuple[Any, Tensor] = map_tensors((values[0] if is_one_tensor else inputs, targets), self._converted)
+        return batch if self.device.type == "cpu" else moved(batch, self.device)
 
-    def _placed(self, tensor: Tensor) -> Tensor:
-        return tensor.to(self.device, self.dtype if tensor.is_floating_point() else None)
+    def _converted(self, tensor: Tensor) -> Tensor:
+        return tensor.to("cpu", self.dtype if tensor.is_floating_point() else None)
 
     def some_rows(self, count: int = 4) -> Tensor:
         """Rows from all parts of the examples, because these may be sorted."""

@@ -64,8 +64,10 @@ class Batch:
         """Return the problem's mean loss of a forward pass: ``forward.loss``, or if that is None, of its outputs."""
         if forward.loss is not None:
             # The mean over no labels is NaN, while torch's cross-entropy gives it the gradient 0.
-            is_empty = forward.targets.dtype is torch.int64 and bool((forward.targets == IGNORED).all())
-            return forward.loss.nan_to_num() * 0 if is_empty else forward.loss
+            if forward.targets.dtype is not torch.int64:
+                return forward.loss
+            is_empty = (forward.targets == IGNORED).all()  # stays a tensor, because reading it would wait for a GPU
+            return torch.where(is_empty, forward.loss.nan_to_num() * 0, forward.loss)
         outputs = forward.outputs.to(self._dtype)
         if outputs.is_meta or not torch.is_autocast_enabled(outputs.device.type):
             return self._loss.mean(outputs, forward.targets)

@@ -22,9 +22,8 @@ from __future__ import annotations
 
 import copy
 import math
-import os
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -35,7 +34,8 @@ from typing_extensions import override
 
 from fedsim.client import LocalSGD
 from fedsim.client.sgd import TRAINING_METHODS
-from fedsim.core.errors import ConfigError, TaskError, error_text
+from fedsim.core.errors import ConfigError, TaskError, error_text, warn_once
+from fedsim.core.gpu import reproducible
 from fedsim.core.process import keep_freed_vectors, return_freed_memory
 from fedsim.core.randomness import Randomness, has_drawn, needs_seeding, seeded
 from fedsim.problems import Problem
@@ -244,6 +244,9 @@ class GroupTrainer(Trainer):
         except (Exception, SystemExit) as error:
             if len(tasks) == 1:
                 return [self._failed_result(tasks[0], context.step + 1, error)]
+            if is_memory_error(error) and not self._exact:
+                warn_once(f"{out_of_memory_message(len(tasks))}; they are trained one by one, with other last bits")
+        del context  # its vectors may be what has filled the memory
         return [result for task in tasks for result in self._train_compatible([task])]
 
     def _needs_second_row(self, info: RuleInfo) -> bool:
@@ -265,8 +268,9 @@ class GroupTrainer(Trainer):
         sharing = self.problem.sharing
         if sharing is None:
             return self._context_of_models(tasks, batches)
-        wholes = torch.stack([sharing.whole(task.start, task.state.get(PRIVATE)) for task in tasks])
-        parameters, statistics = wholes[:, : sharing.parameter_count], wholes[:, sharing.parameter_count :]
+        wholes = [sharing.whole(task.start, task.state.get(PRIVATE)) for task in tasks]
+        parameters = [each[: sharing.parameter_count] for each in wholes]
+        statistics = torch.stack([each[sharing.parameter_count :] for each in wholes])
         tasks = [
             replace(
                 task,
@@ -279,7 +283,7 @@ class GroupTrainer(Trainer):
         context = self._context_of_models(tasks, batches)
         if statistics.numel():
             context.statistics = statistics.to(self.device)
-        if sharing.is_private.any():
+        if sharing.private_parameters:
             context.private = sharing.is_private.to(self.device)
         return context
 
@@ -441,33 +445,10 @@ class GroupTrainer(Trainer):
         return [*result.payload.values(), *result.state.values()]
 
 
-@contextmanager
-def reproducible(device: torch.device) -> Iterator[None]:
-    """Within the block, let operations of torch on a GPU compute the same bits each time.
-
-    Torch logs a warning for operations that cannot do this. On a CPU, the block changes nothing.
-    """
-    if device.type == "cpu":
-        yield
-        return
-    # Without this setting, cuBLAS may add in a different order each time.
-    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
-    before = torch.are_deterministic_algorithms_enabled()
-    warned_only = torch.is_deterministic_algorithms_warn_only_enabled()
-    torch.use_deterministic_algorithms(True, warn_only=True)
-    try:
-        with torch.backends.cudnn.flags(enabled=True, benchmark=False, deterministic=True, allow_tf32=False):
-            yield
-    finally:
-        torch.use_deterministic_algorithms(before, warn_only=warned_only)
-
-
 def _gains_from_reuse(rule: LocalSGD) -> bool:
-    """Return whether each step of a rule makes new vectors, while clients keep none that would fragment the heap."""
-    has_terms = rule.momentum or rule.weight_decay or rule.prox or rule.clip is not None
-    makes_vectors = has_terms or not rule.uses_sgd or rule.redefines(LocalSGD, "one_step", "direction")
+    """Return whether the clients of a rule keep no vectors, which would fragment the heap."""
     keeps_vectors = rule.keep_model or rule.keep_optimizer or rule.keeps_previous_model
-    return makes_vectors and not (keeps_vectors or rule.redefines(LocalSGD, "initial_state"))
+    return not (keeps_vectors or rule.redefines(LocalSGD, "initial_state"))
 
 
 def is_memory_error(error: BaseException) -> bool:

@@ -1,0 +1,71 @@
+"""Names of torch's devices, and the settings with which a GPU repeats its results."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+from torch.nn.attention import SDPBackend, sdpa_kernel
+
+from fedsim.core.checks import check_choice
+from fedsim.core.errors import ConfigError
+
+DEVICES = ("cpu", "cuda")
+
+
+def check_device(key: str, value: Any) -> str:
+    """Return the name of a device: ``cpu``, ``cuda``, or ``cuda:N`` for the GPU with the number ``N``.
+
+    Raises:
+        ConfigError: for any other value; the message begins with ``key``.
+    """
+    name = str(value) if isinstance(value, torch.device) else value
+    if not (isinstance(name, str) and name.startswith("cuda:")):
+        return check_choice(key, name, DEVICES)
+    if not re.fullmatch(r"cuda:(0|[1-9][0-9]?)", name):
+        raise ConfigError(f"{key}={name}: must be cpu, cuda, or cuda with the number of a GPU, such as cuda:1")
+    return name
+
+
+def available_device(key: str, value: Any) -> str:
+    """As :func:`check_device`, and also reject a GPU that this machine does not have."""
+    name = check_device(key, value)
+    if name != "cpu" and not torch.cuda.is_available():
+        raise ConfigError(f"{key}={name}: torch finds no GPU here; use {key}=cpu")
+    if (number := torch.device(name).index) and number >= (count := torch.cuda.device_count()):
+        raise ConfigError(f"{key}={name}: torch finds only {count} GPU{'s' * (count != 1)} here, numbered from 0")
+    return name
+
+
+@contextmanager
+def reproducible(device: torch.device) -> Iterator[None]:
+    """Within the block, let operations of torch on a GPU compute the same bits each time.
+
+    Torch logs a warning for operations that cannot do this. On a CPU, the block changes nothing.
+    """
+    if device.type == "cpu":
+        yield
+        return
+    # Without this setting, cuBLAS may add in a different order each time.
+    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+    cudnn: Any = torch.backends.cudnn
+    flags: list[tuple[Any, str, Any]] = [(cudnn, "benchmark", False), (cudnn, "deterministic", True)]
+    try:
+        flags += [(cudnn, "allow_tf32", False)] if cudnn.allow_tf32 else []
+    except RuntimeError:  # torch rejects the older flag once a program has set one of these
+        flags += [(each, "fp32_precision", "ieee") for each in (cudnn.conv, cudnn.rnn)]
+    with ExitStack() as restore:
+        before = torch.are_deterministic_algorithms_enabled()
+        warned_only = torch.is_deterministic_algorithms_warn_only_enabled()
+        restore.callback(torch.use_deterministic_algorithms, before, warn_only=warned_only)
+        torch.use_deterministic_algorithms(True, warn_only=warned_only or not before)
+        for owner, name, value in flags:
+            restore.callback(setattr, owner, name, getattr(owner, name))
+            setattr(owner, name, value)
+        if torch.is_grad_enabled():  # with warn_only, the fused kernels of attention add gradients in any order
+            restore.enter_context(sdpa_kernel(SDPBackend.MATH))
+        yield
