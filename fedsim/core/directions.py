@@ -41,7 +41,7 @@ _OWN_COLUMNS = {
 }  # fmt: skip
 """Directions of the columns of fedsim whose names have none of these words."""
 
-_PREFIXES = re.compile(r"^(?:(?:own|client|nodes|average|model_\d+|val)_)+")
+_PREFIXES = re.compile(r"^(?:(?:own|personal|client|nodes|average|model_\d+|val)_)+")
 """The beginning of a column that says on which models and examples a metric is computed."""
 
 

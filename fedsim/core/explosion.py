@@ -38,6 +38,8 @@ def watched(columns: Collection[str]) -> list[str]:
     """
     of_views = [name for name in columns if not {"client", "val"}.intersection(name.split("_"))]
     losses = [name for name in of_views if name.rpartition("_")[2] == "loss"]
+    if "loss" in losses:
+        losses = [name for name in losses if name not in ("personal_loss", "train_loss")]
     return losses or [name for name in of_views if name.rpartition("_")[2] == "distance"]
 
 

@@ -115,11 +115,14 @@ METRIC_COLUMNS = {
 One float64 column per metric follows. Strategies may add others, see :meth:`fedsim.Strategy.metrics`.
 
 - ``joules``: the energy that all clients have used so far, with ``costs=energy``
-- ``loss``, ``accuracy``: on the test examples, as are the other metrics of the problem (``problem.metrics``)
+- ``loss``, ``accuracy``: on the test set, as are the other metrics of the problem (``problem.metrics``). With private
+  layers there is no shared model, and they equal ``personal_loss`` and ``personal_accuracy``
 - ``distance``: squared distance from the optimum, if the problem has a known one
 - ``val_NAME``: a metric on the validation examples
 - ``client_NAME``: its mean over the held-out examples of the clients (``client_eval_every``)
 - ``own_client_NAME``: the same with the personal model of each client that has one
+- ``personal_NAME``: its mean over the clients, each with its own model, or else the shared one, on its test examples
+- ``personal_val_NAME``: the same on their validation examples
 - ``nodes_NAME``: its mean over the models of the peers; other :meth:`views <fedsim.Strategy.views>` have their prefixes
 - ``NAME_std``, ``NAME_worst``: with a mean over clients or peers, the deviation and the mean of the worst tenth
 - ``consensus``: mean squared distance of the peers' models from their mean
@@ -128,6 +131,9 @@ One float64 column per metric follows. Strategies may add others, see :meth:`fed
 
 JOULES = "joules"
 """The column of ``metrics`` that follows ``METRIC_COLUMNS`` in a run that counts energy."""
+
+PERSONAL = "personal_"
+"""The prefix of the personal measure in ``metrics`` and ``clients``."""
 
 Row = tuple[Any, ...]
 """The values of a row in the order of the columns; None for a missing value."""

@@ -144,7 +144,8 @@ class Supervised(LabelledProblem):
             not.
         label_smoothing: share of probability that cross-entropy spreads over all classes.
         validation: share of the training examples for validation of the server's model, 0 to 0.5. If clients have
-            personal models (``private`` or ``buffers=local``), each client holds out this share of its examples.
+            personal models (``private`` or ``buffers=local``), each client holds out this share of its examples,
+            unless ``client_validation`` is set.
         client_validation: share of its examples that each client holds out for validation, 0 to 0.5.
         client_test: share of its examples that each client holds out for test, 0 to 0.5.
         private: parameters that clients do not send to the server: ``none``; ``head``, the layer that makes the output;
@@ -159,6 +160,9 @@ class Supervised(LabelledProblem):
             compiler.
         better: which values of a metric are better, if its name does not tell: ``larger`` or ``smaller`` for the first
             metric, or a mapping from metrics to these words.
+        monitor: what ``target``, ``patience``, the best model and searches follow: ``shared``, the first metric of the
+            server's model on the validation set, or ``personal``, its mean over the clients, each with its own model
+            on its validation examples (``client_validation``).
 
     Raises:
         ConfigError: from the constructor for wrong arguments, from :meth:`prepare` if the model cannot take the data.
@@ -191,6 +195,7 @@ class Supervised(LabelledProblem):
     _augment: tuple[str, ...] | None = None
     """The data's random changes of training batches."""
 
+    monitor = "shared"  # for objects that an earlier release has pickled
     computed_by = "torch"
     _can_augment = True
     allowed_targets: ClassVar[tuple[str, ...]]
@@ -216,6 +221,7 @@ class Supervised(LabelledProblem):
         precision: str = "float32",
         compile: bool = False,
         better: Mapping[str, str] | str | None = None,
+        monitor: str = "shared",
     ) -> None:
         self.targets = check_choice("targets", targets or self.allowed_targets[0], self.allowed_targets)
         super().__init__(data, partition, self.targets)
@@ -247,12 +253,22 @@ class Supervised(LabelledProblem):
             raise ConfigError(f"model={model!r}: must be a torch module, a function that makes one, or have build()")
         self.better = type(self).better if better is None else better
         stated = self._stated_directions()
-        if type(self).target_metric is None and self.validation:  # otherwise a subclass has chosen the metric
+        self.client_parts = tuple(part for part, share in self._client_shares().items() if share)
+        self.monitor = check_choice("monitor", monitor, ("shared", "personal"))
+        is_personal = monitor == "personal"
+        if is_personal and "validation" not in self.client_parts:
+            raise ConfigError("monitor=personal: test data must not decide, set problem.client_validation=0.1")
+        is_validated = self.validation or (self._has_personal_models and self.client_validation)
+        # Otherwise a subclass has chosen the metric.
+        if is_personal or (type(self).target_metric is None and is_validated):
             first = next(iter(self._metrics), "loss")
             # Targets and searches warn if the direction is only assumed.
             side = "above" if assume_direction(first, stated, warn=None) == "larger" else "below"
-            self.target_metric = self._derived_target = (f"val_{first}", side)
-        self.client_parts = tuple(part for part, share in self._client_shares().items() if share)
+            self.target_metric = self._derived_target = (self._monitored(first), side)
+
+    def _monitored(self, metric: str) -> str:
+        """The column with a metric on the validation examples that ``monitor`` names."""
+        return f"personal_val_{metric}" if self.monitor == "personal" else f"val_{metric}"
 
     def _stated_directions(self) -> dict[str, str]:
         """The setting ``better`` by metric. A subclass that evaluates models itself may have any metrics."""
@@ -271,17 +287,12 @@ class Supervised(LabelledProblem):
             raise ConfigError(
                 f"{setting}: personal models are tested on examples of their clients, set problem.client_test=0.2"
             )
-        if self.client_validation:
-            raise ConfigError(
-                f"client_validation={self.client_validation}: must be 0 with {setting}, where each client holds out "
-                "the share problem.validation of its examples"
-            )
 
     def _client_shares(self) -> dict[str, float]:
         """The shares of its examples that each client holds out for test and for validation."""
         return {
             "test": self.client_test,
-            "validation": self.validation if self._has_personal_models else self.client_validation,
+            "validation": self.client_validation or (self.validation if self._has_personal_models else 0.0),
         }
 
     def __getstate__(self) -> dict[str, Any]:
@@ -363,7 +374,7 @@ class Supervised(LabelledProblem):
             raise ConfigError(f"problem.metrics={self.metrics}: {type(module).__name__} returns a loss, but no logits")
         self.metrics, self._metrics = [], {}
         if self._derived_target is not None and self.target_metric == self._derived_target:
-            self.target_metric = self._derived_target = ("val_loss", "below")
+            self.target_metric = self._derived_target = (self._monitored("loss"), "below")
         return call, False
 
     @property
@@ -379,8 +390,10 @@ class Supervised(LabelledProblem):
     def _prepare_examples(self, data: Dataset, randomness: Randomness) -> None:
         """Select validation examples, and distribute all other training examples over the clients."""
         n = len(data.train_y)
-        # Personal models are validated on held-out examples of their clients instead.
-        val_count = max(1, int(self.validation * n)) if self.validation and not self._has_personal_models else 0
+        # Personal models are validated on held-out examples of their clients instead. With `client_validation` the
+        # server's are still set aside, so that clients have the same examples as in methods with a shared model.
+        has_validation_set = self.validation and (self.client_validation or not self._has_personal_models)
+        val_count = max(1, int(self.validation * n)) if has_validation_set else 0
         if val_count >= n:
             raise ConfigError(f"problem.validation={self.validation}: leaves none of {n} training examples to train on")
         order = randomness("validation").permutation(n)

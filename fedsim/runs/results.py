@@ -14,8 +14,9 @@ from numpy.typing import NDArray
 
 from fedsim.core.errors import FedsimError, error_text
 from fedsim.core.files import read_json, shown
-from fedsim.core.log import JOULES, LINK_COLUMNS, METRIC_COLUMNS, read_table
+from fedsim.core.log import JOULES, LINK_COLUMNS, METRIC_COLUMNS, PERSONAL, read_table
 from fedsim.runs.guarantee import Guarantee, guarantee_of
+from fedsim.runs.meanings import has_private_layers, metric_title
 from fedsim.runs.settings import find_setting, is_from_python, recorded_attributes, settings_view
 
 if TYPE_CHECKING:
@@ -238,10 +239,12 @@ class Run:
         ]
         if JOULES in summary:
             parts.append(f"{summary[JOULES]:,.1f} J")
-        name = main_metric(summary["metrics"])
-        if name is not None:
-            value = summary["metrics"][name]
-            parts.append(f"{name} not finite" if value is None else f"{name} {value:.4g}")
+        main = main_metric(summary["metrics"])
+        # With private layers the two are equal.
+        for name in (main,) if has_private_layers(self) else (main, f"{PERSONAL}{main}"):
+            if name is not None and name in summary["metrics"]:
+                value = summary["metrics"][name]
+                parts.append(metric_title(name, [self], f"{name} {'not finite' if value is None else f'{value:.4g}'}"))
         if (best := summary.get("best")) and best["round"] != summary["round"]:
             parts.append(f"best {best['metric']} in round {best['round']}")
         if summary.get("diverged"):

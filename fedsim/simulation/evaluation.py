@@ -9,12 +9,16 @@ three kinds of metrics:
   for test and validation (``problem.client_test`` and ``problem.client_validation``).
 - metrics of *personal models* on the held-out examples of their clients. A personal model is trained by one client for
   itself.
+
+The *personal measure* joins the last two, so that all methods have it: each client's personal model, or else the
+server's, on the held-out examples of this client.
 """
 
 from __future__ import annotations
 
 import hashlib
 import math
+import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -30,7 +34,7 @@ from fedsim.core import explosion
 from fedsim.core.directions import assume_direction, direction, has_known_word, is_error
 from fedsim.core.errors import SimulationError, warn_once
 from fedsim.core.event_queue import to_ns
-from fedsim.core.log import JOULES, METRIC_COLUMNS, Log
+from fedsim.core.log import JOULES, METRIC_COLUMNS, PERSONAL, Log
 from fedsim.core.randomness import needs_seeding, seeded
 from fedsim.problems import Problem
 from fedsim.problems.sharing import PRIVATE
@@ -89,8 +93,11 @@ class Evaluation:
         """Moment of the newest evaluation."""
         self._clients_evaluated_at: Moment | None = None
         """Moment of the newest evaluation that included the held-out examples of clients."""
-        self._per_client: tuple[Moment, Columns] | None = None
-        """The newest result of :meth:`per_client` and its moment."""
+        self._per_client: tuple[object, Columns] | None = None
+        """The newest result of :func:`_client_metrics`, and a value that changes when the models do."""
+        followed = sim.problem.target_metric or ("",)
+        self._is_always_personal = _has_private_parameters(sim.problem) or followed[0].startswith(PERSONAL)
+        """Whether all rows have the personal measure, and not only the last one and those of ``client_every``."""
         self._deferred: Callable[[], None] | None = None
         """A function that makes the deferred evaluation; None if there is none. See :meth:`_evaluate`."""
         self._needs_seeds = needs_seeding(*sim.problem.computing_objects())
@@ -143,25 +150,44 @@ class Evaluation:
 
     def _evaluate_last(self) -> None:
         include_clients, moment = bool(self.client_every), self._moment()
-        if self._evaluated_at == moment:
-            if not include_clients or self._clients_evaluated_at == moment:
-                return
-            self.log.pop()  # the last row lacks the held-out examples of clients, so the new row replaces it
-        self._evaluate(include_clients)
-        self.finish_deferred()
+        if self._evaluated_at != moment:
+            self._evaluate(include_clients)
+            self.finish_deferred()
+        if not self.sim.problem.client_parts:
+            return
+        metrics, columns = dict(self.latest), self._client_columns()
+        if include_clients and self._clients_evaluated_at != moment:
+            _add_metrics(metrics, _client_summary(columns, self.sim.problem), "the clients")
+            self._clients_evaluated_at = moment
+        _add_new(metrics, _personal_summary(columns, self.sim.problem))
+        if len(metrics) > len(self.latest):  # the last row lacks the held-out examples of clients
+            self.log.pop()
+            self.add_row(self.progress(), metrics)
 
     def per_client(self) -> Columns:
         """Return the metrics of each client on its held-out examples, ``[clients]`` each.
 
         ``loss`` and ``accuracy`` are metrics of the current model on the client's test examples, ``val_loss`` and
         ``val_accuracy`` on its validation examples. Metrics of personal models have the same names with the prefix
-        ``own_``. The values are NaN for clients without held-out examples or without a personal model. The result is
-        empty if no client has held-out examples.
+        ``own_``. The values are NaN for clients without held-out examples or without a personal model. The prefix
+        ``personal_`` marks the personal measure. The result is empty if no client has held-out examples.
         """
-        moment = self._moment()
-        if self._per_client is None or self._per_client[0] != moment:
+        columns = self._client_columns()
+        personal = {PERSONAL + name: values for name, values in _personal(columns).items()}
+        return columns | {name: values for name, values in personal.items() if name not in columns}
+
+    def _client_columns(self) -> Columns:
+        """Return :meth:`per_client` without the personal measure."""
+        sim = self.sim
+        if not sim.problem.client_parts:
+            return {}
+        key: object = self._moment()
+        if self.due_time is not None:  # states of clients only change with the version
+            is_stored = not sim.strategy.redefines(Strategy, "own_models")
+            key = self._views_key(sim.strategy.views(sim)), is_stored or sim.queue.handled
+        if self._per_client is None or self._per_client[0] != key:
             with self._seeded():
-                self._per_client = moment, _client_metrics(self.sim) if self.sim.problem.client_parts else {}
+                self._per_client = key, _client_metrics(sim)
         return self._per_client[1]
 
     def reached(self, target: float) -> bool:
@@ -305,38 +331,43 @@ class Evaluation:
         earlier, accountant = sim.channel.inherited.releases, getattr(sim.strategy, "accountant", None)
         if earlier and isinstance(accountant, Accountant):  # a strategy with its own noise reports its run alone
             other_metrics["epsilon"] = accountant.epsilon(earlier)
+        is_personal = include_clients or self._is_always_personal
+        optional: dict[str, float] = {}
         if (
             sim.pool.trains_in_background
             and sim.limits.target is None
             and sim.limits.patience is None
             and self.best.copy_own_models is None
-            and not include_clients
-            and not _has_private_parameters(sim.problem)  # their values may change before the deferred evaluation
+            and not is_personal  # the states of clients may change before the deferred evaluation
             and all(vectors.ndim == 1 for vectors in views.values())  # the models of all clients are not copied
         ):
             copies = {name: vector.clone() for name, vector in views.items()}
-            self._deferred = partial(self._evaluate_views, progress, copies, other_metrics, key)
+            self._deferred = partial(self._evaluate_views, progress, copies, other_metrics, optional, key)
             return
         if include_clients:
-            _add_metrics(other_metrics, _client_summary(self.per_client(), sim.problem), "the clients")
+            _add_metrics(other_metrics, _client_summary(self._client_columns(), sim.problem), "the clients")
             self._clients_evaluated_at = self._evaluated_at
-        self._evaluate_views(progress, views, other_metrics, key)
+        if is_personal:
+            optional = _personal_summary(self._client_columns(), sim.problem) | optional
+        self._evaluate_views(progress, views, other_metrics, optional, key)
 
     def _evaluate_views(
         self,
         progress: tuple[Any, ...],
         views: Mapping[str, Tensor],
         other_metrics: dict[str, float],
+        optional: dict[str, float],
         key: tuple[str, int] | None,
     ) -> None:
-        """Evaluate views, and add a row with their metrics and ``other_metrics``; see :meth:`_views_key`."""
+        """Evaluate views, and add a row with their metrics and the others; see :func:`_add_new`, :meth:`_views_key`."""
         if self._reusable is not None and self._reusable[0] == key:
             metrics = dict(self._reusable[1])
         else:
             with self._seeded():
-                metrics = _view_metrics(self.sim, views)
+                metrics = _view_metrics(self.sim, views, self._client_columns)
             self._reusable = None if key is None else (key, dict(metrics))
         _add_metrics(metrics, other_metrics, "the strategy or the clients")
+        _add_new(metrics, optional)
         self.add_row(progress, metrics)
         self.best.offer(dict(zip(self.log.columns, progress, strict=False)) | metrics, partial(self._kept, views))
 
@@ -361,14 +392,21 @@ def _add_metrics(metrics: dict[str, float], more: Mapping[str, float], source: s
     metrics |= more
 
 
+def _add_new(metrics: dict[str, float], more: Mapping[str, float]) -> None:
+    """Add the metrics whose names are free. A user's strategy or problem may have had them before fedsim did."""
+    for name, value in more.items():
+        metrics.setdefault(name, value)
+
+
 # ---- metrics of the strategy's views -------------------------------------------------------------------
 
 
-def _view_metrics(sim: RunState, views: Mapping[str, Tensor]) -> dict[str, float]:
+def _view_metrics(sim: RunState, views: Mapping[str, Tensor], of_clients: Callable[[], Columns]) -> dict[str, float]:
     """Return the metrics of all views, with the names described at :meth:`fedsim.Strategy.views`.
 
     If clients have private parameters, the view is completed with the parameters of each client and evaluated on the
-    held-out examples of this client. The metrics are means over all clients.
+    held-out examples of this client. The metrics are means over all clients. ``of_clients`` returns
+    :func:`_client_metrics`, which has them for the current model already.
     """
     problem = sim.problem
     metrics: dict[str, float] = {}
@@ -379,7 +417,10 @@ def _view_metrics(sim: RunState, views: Mapping[str, Tensor]) -> dict[str, float
                     f"the view '{view}' has {len(vectors)} models: with private parameters it must have one, or one "
                     f"for each of the {sim.clients} clients"
                 )
-            columns = _evaluate_clients(sim, vectors)
+            if view == "global" and vectors.ndim == 1:
+                columns = {name: column for name, column in of_clients().items() if not name.startswith("own_")}
+            else:
+                columns = _evaluate_clients(sim, vectors)
             columns = {name: column[_evaluated(columns, name)] for name, column in columns.items()}
             view_metrics = _summary(columns, problem)
         elif vectors.ndim == 1:
@@ -493,15 +534,29 @@ def _client_summary(columns: Columns, problem: Problem) -> dict[str, float]:
 
     Clients without a personal model count with the metrics of the current model.
     """
-    values = Columns()
+    values, personal = Columns(), _personal(columns)
     for name, column in columns.items():
         if name.startswith("own_"):
             shared = name.removeprefix("own_")  # the same metric of the current model
-            completed = np.where(_evaluated(columns, name), column, columns[shared])
-            values[f"own_client_{shared}"] = completed[_evaluated(columns, shared)]
+            values[f"own_client_{shared}"] = personal[shared][_evaluated(columns, shared)]
         else:
             values[f"client_{name}"] = column[_evaluated(columns, name)]
     return _summary(values, problem)
+
+
+def _personal(columns: Columns) -> Columns:
+    """Return the personal measure of each client, without a prefix, given the result of :func:`_client_metrics`."""
+    return {
+        name: np.where(_evaluated(columns, own), columns[own], shared) if (own := f"own_{name}") in columns else shared
+        for name, shared in columns.items()
+        if not name.startswith("own_")
+    }
+
+
+def _personal_summary(columns: Columns, problem: Problem) -> dict[str, float]:
+    """Summarise :func:`_personal` over all clients with held-out examples."""
+    personal = _personal(columns)
+    return _summary({PERSONAL + name: each[_evaluated(columns, name)] for name, each in personal.items()}, problem)
 
 
 def _evaluated(columns: Columns, name: str) -> NDArray[np.bool_]:
@@ -532,7 +587,7 @@ def _summary(columns: Columns, problem: Problem) -> dict[str, float]:
         if not is_error(name):
             values = values[~np.isnan(values)]
         metrics[name] = float(values.mean()) if len(values) else math.nan
-        is_loss = name.removeprefix("own_").removeprefix("client_").removeprefix("val_") == "loss"
+        is_loss = re.fullmatch("(personal_|(own_)?(client_)?)(val_)?loss", name)
         if is_loss or not len(values) or not (direction(name, stated) or has_known_word(name)):
             continue
         ascending, count = np.sort(values), math.ceil(len(values) / 10)

@@ -14,7 +14,7 @@ from fedsim.runs.provenance.traits import has_known_solution
 from fedsim.strategy import Strategy
 from fedsim.studies.file import Study
 
-OF_CLIENTS = re.compile(r"(own_)?client_.*")
+OF_CLIENTS = re.compile(r"(personal|(own_)?client)_.*")
 """Metrics on the held-out examples of clients."""
 
 OF_THE_ENGINE = re.compile(r"(.*_)?(consensus|backdoor|epsilon)")
@@ -41,7 +41,11 @@ def check_metric(study: Study, assembly: Assembly, initial: Mapping[str, float],
     measured = next(
         (name for name in (metric, *initial) if name in initial and f"_{metric}".endswith(f"_{name}")), None
     )
-    if OF_CLIENTS.fullmatch(metric):
+    if OF_CLIENTS.fullmatch(metric) and metric not in initial:
+        if not assembly.problem.client_parts:
+            raise ConfigError(f"metric={metric}: clients hold out no examples; add problem.client_test=0.2")
+        if measured is None and not metric.endswith(("_std", "_worst")) and not metric.endswith("_backdoor"):
+            raise ConfigError(f"metric={metric}: is not measured, {suggest(metric.partition('_')[2], initial)}")
         if not assembly.client_eval_every:
             raise ConfigError(f"metric={metric}: needs client_eval_every=1 or more")
         if is_tuned and "validation" not in assembly.problem.client_parts:

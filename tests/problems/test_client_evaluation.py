@@ -253,8 +253,8 @@ def test_keeping_models_and_looking_at_clients_changes_nothing(method):
     ]
     for name in ("model_sha256", "events_sha256"):
         assert len({run.manifest[name] for run in runs}) == 1
-    plain = list(runs[0].metrics)
-    pd.testing.assert_frame_equal(runs[0].metrics, runs[1].metrics[plain], check_exact=True)
+    plain = [name for name in runs[0].metrics.columns if not name.startswith("personal_")]
+    pd.testing.assert_frame_equal(runs[0].metrics[plain], runs[1].metrics[plain], check_exact=True)
     assert runs[2].clients.own_accuracy.notna().any()  # the table is there without any evaluation
     pd.testing.assert_frame_equal(runs[1].clients, runs[2].clients, check_exact=True)
 

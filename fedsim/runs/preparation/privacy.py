@@ -131,7 +131,10 @@ def guarantee_so_far(sim: Simulation) -> Guarantee | None:
 
 def _validates_on_clients(sim: Simulation) -> bool:
     """Return whether the validation metric is measured on examples of clients, and not on those of the server."""
-    return "validation" in sim.problem.client_parts and not len(getattr(sim.problem, "val_y", ()))
+    problem = sim.problem
+    has_private_layers = problem.sharing is not None and len(problem.sharing.private_positions) > 0
+    is_personal = has_private_layers or getattr(problem, "monitor", None) == "personal"
+    return "validation" in problem.client_parts and (is_personal or not len(getattr(problem, "val_y", ())))
 
 
 def announce_privacy(sim: Simulation) -> None:

@@ -84,6 +84,7 @@ def client_table(sim: Simulation) -> pa.Table:
     - ``loss``, ``accuracy``: metrics of the final model on its held-out test examples; NaN if it has none
     - ``val_NAME``: the same on its validation examples
     - ``own_NAME``: the same for its personal model
+    - ``personal_NAME``: the personal measure: ``own_NAME`` if it has a personal model, otherwise ``NAME``
     """
     import pyarrow as pa
     import pyarrow.compute as pc

@@ -1,0 +1,67 @@
+"""Says on which examples a column of ``metrics`` is measured, and which column is its twin on validation examples."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any, Protocol
+
+TEST_SET, CLIENTS_TEST = "the test set", "the clients' test examples"
+
+_COLUMN = re.compile(
+    r"(?P<of>personal_|(own_)?client_|nodes_|average_|train_)?(?P<val>val_)?(?P<name>.*?)(_std|_worst)?"
+)
+
+
+class _Run(Protocol):
+    @property
+    def summary(self) -> Mapping[str, Any]: ...
+
+    def setting(self, key: str) -> Any: ...
+
+
+def validation_twin(metric: str, columns: Collection[str]) -> str | None:
+    """Return the column that has a metric on validation examples, such as ``nodes_val_loss``; None if there is none."""
+    words = metric.split("_")
+    twins = ("_".join([*words[:position], "val", *words[position:]]) for position in range(len(words)))
+    return next((name for name in twins if name in columns), None)
+
+
+def has_private_layers(run: _Run) -> bool:
+    """Return whether clients keep a part of the model. Columns such as ``accuracy`` are then the personal measure."""
+    return bool(run.summary.get("initial_in_model"))
+
+
+def examples_in(metric: str, run: _Run) -> str | None:
+    """Return the examples on which a run measures a column, such as ``the test set``.
+
+    The result is None for other columns than the metrics of a problem with examples, such as ``epsilon``.
+    """
+    parts, measured = _COLUMN.fullmatch(metric), run.summary.get("metrics") or ()
+    if parts is None or run.setting("problem.client_test") is None or "loss" not in measured:
+        return None
+    names = list(measured)
+    # Without validation examples, only the loss and the first metric are known to be the problem's.
+    if "val_loss" in names:
+        of_problem = f"val_{parts['name']}" in names
+    else:
+        of_problem = parts["name"] in ("loss", *names[1:2]) or f"personal_{parts['name']}" in names
+    if not of_problem:
+        return None
+    if parts["of"] == "train_":
+        return "the clients' mini-batches"
+    if parts["of"] in ("personal_", "client_", "own_client_") or has_private_layers(run):
+        return "the clients' validation examples" if parts["val"] else CLIENTS_TEST
+    return "the validation set" if parts["val"] else TEST_SET
+
+
+def examples_of(metric: str, runs: Iterable[_Run]) -> str | None:
+    """Return :func:`examples_in` for several runs; ``different examples`` if they disagree."""
+    found = {examples_in(metric, run) for run in runs} - {None}
+    return "different examples" if len(found) > 1 else next(iter(found), None)
+
+
+def metric_title(metric: str, runs: Iterable[_Run], name: str | None = None) -> str:
+    """Return a text such as ``accuracy on the test set``; ``name`` replaces the name of the column in it."""
+    examples = examples_of(metric, runs)
+    return (name or metric) + ("" if examples is None else f" on {examples}")
