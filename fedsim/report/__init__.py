@@ -5,6 +5,7 @@ group needs to reach a *target*, such as an accuracy of 0.8.
 
 ``command`` is the command, ``result`` a report as an object, and ``comparison`` computes the numbers. ``tables`` turns
 them into readable tables, which ``terminal``, ``formats`` (Markdown, CSV), ``latex`` and ``page`` (HTML) write.
+``measures`` ranks the groups, ``verdict`` says the result in sentences, and ``overview`` shows it in one short table.
 """
 
 from fedsim.report.command import main, parse_levels

@@ -17,7 +17,7 @@ from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
 from fedsim.core.explosion import explosion
 from fedsim.core.log import METRIC_COLUMNS
-from fedsim.report.comparison import choose_target
+from fedsim.report.comparison import Target, choose_target, first_reaching, late_mean
 from fedsim.report.tables import NONE, TextTable
 from fedsim.report.unpriced import unpriced_work
 from fedsim.runs import Run
@@ -66,12 +66,14 @@ class Criterion:
         larger_is_better: which values of the column are better.
         by: one of ``CRITERIA``.
         level: the target, for ``by="time"``.
+        in_a_row: the number of evaluations in a row that must reach it.
     """
 
     column: str
     larger_is_better: bool
     by: str = "final"
     level: float | None = None
+    in_a_row: int = 1
 
     def __str__(self) -> str:
         if self.by == "time":
@@ -85,11 +87,11 @@ class Criterion:
         is_measured = ~np.isnan(run.column(self.column))
         values, times = run.column(self.column)[is_measured], run.column("time")[is_measured]
         if self.by == "time":
-            assert self.level is not None
-            reached = times[values >= self.level if self.larger_is_better else values <= self.level]
-            return float(reached[0]) if reached.size else math.inf
-        if self.by == "late":  # an evaluation at exactly four fifths is left out, however the product is rounded
-            return float(values[times >= min(0.8 * times[-1] * (1 + 1e-9), times[-1])].mean())
+            better = "larger" if self.larger_is_better else "smaller"
+            row = first_reaching(run, Target(self.column, self.column, self.level, False, better, self.in_a_row))
+            return math.inf if row is None else float(run.column("time")[row])
+        if self.by == "late":
+            return late_mean(run, self.column)
         if self.by == "best":
             return float(values.max() if self.larger_is_better else values.min())
         if self.by == "mean" and times[-1] > times[0]:  # a value holds until the next evaluation
@@ -121,7 +123,13 @@ def _mean(values: Iterable[float]) -> float:
 
 
 def criterion_for(
-    runs: Sequence[Run], by: str, metric: str | None, better: str | None, level: float | None, warn: Warn
+    runs: Sequence[Run],
+    by: str,
+    metric: str | None,
+    better: str | None,
+    level: float | None,
+    warn: Warn,
+    in_a_row: int = 1,
 ) -> Criterion:
     """Return the criterion for complete runs. ``metric`` and ``better`` have the defaults of a report.
 
@@ -134,7 +142,7 @@ def criterion_for(
     target = choose_target({"": runs}, metric=metric, level=level, better=better, warn=warn)
     columns = {str(name): None for run in runs for name in run.history.columns}
     column = validation_column(target.metric, columns, runs[0].config, runs[0].manifest.get("known_solution") is True)
-    return Criterion(column, target.larger_is_better, by, level)
+    return Criterion(column, target.larger_is_better, by, level, in_a_row)
 
 
 class Candidate(NamedTuple):

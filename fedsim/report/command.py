@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Unpack
 
-from fedsim.core.checks import check_choice
+from fedsim.core.checks import check_choice, check_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.outputs import check_outputs
 from fedsim.plots.options import CurveOptions, check_options
@@ -20,7 +20,7 @@ from fedsim.runs.grouping.groups import Groups, Labels, as_groups, common_folder
 def main(
     directories: Sequence[str],
     *,
-    format: str = "rich",
+    format: str | None = None,
     out: str | None = None,
     target: float | Sequence[float] | None = None,
     metric: str | None = None,
@@ -31,16 +31,18 @@ def main(
     labels: Labels | None = None,
     best: Sequence[str] | None = None,
     by: str | None = None,
+    in_a_row: int = 1,
     **options: Unpack[CurveOptions],
 ) -> int:
-    """Print tables of the runs in ``directories``, and write them to files together with a figure.
+    """Print the verdict on the runs in ``directories``, and write it to files with all tables and a figure.
 
     Args:
         directories: run directories, or folders with runs.
-        format: ``rich``, ``markdown``, ``csv`` or ``latex``, which also writes ``report.tex``.
+        format: print all tables instead, as ``rich``, ``markdown``, ``csv`` or ``latex``, which also writes
+            ``report.tex``.
         out: folder for the files; default: the folder that contains the runs. If there is no such folder, no files are
             written.
-        target, metric, baseline, better, labels: see :func:`~fedsim.report.make_report`.
+        target, metric, baseline, better, labels, in_a_row: see :func:`~fedsim.report.make_report`.
         html: whether to write ``report.html``, too, a page with all tables and figures.
         overwrite: also replace files that the user has written or changed. Reports of fedsim are always replaced.
         best: tuned settings, such as ``local.lr``. Only the groups with their best values are reported.
@@ -54,7 +56,9 @@ def main(
         ConfigError: if an argument is wrong, there are no runs, or a file may not be replaced.
         FedsimError: if a file cannot be written.
     """
-    check_choice("format", format, FORMATS)
+    if format is not None:
+        check_choice("format", format, FORMATS)
+    check_int("in_a_row", in_a_row, minimum=1)
     check_options(options)
     if by is not None and not best:
         raise ConfigError(f"by={by}: has no effect without --best; add --best local.lr, or leave it out")
@@ -77,12 +81,12 @@ def main(
 
         runs = [run for each in prefer_finished(groups).values() for run in each]
         level = target[0] if isinstance(target, Sequence) else target
-        criterion = criterion_for(runs, by or "final", metric, better, level, warn)
+        criterion = criterion_for(runs, by or "final", metric, better, level, warn, in_a_row)
         groups, choices = keep_best(groups, ",".join(best).split(","), criterion, warn)
         tried = [choice_table(choices)] if choices else []
     report = make_report(
         groups, target=target, metric=metric, baseline=baseline, better=better, labels=labels, warnings=warnings,
-        extra_tables=tried,
+        extra_tables=tried, in_a_row=in_a_row,
     )  # fmt: skip
     report.print(format)
     if folder is None:
@@ -93,7 +97,7 @@ def main(
         others = f"report.pdf, report.csv, report.md{', report.tex' if format == 'latex' else ''}"
         message += f"figure: {folder / 'report.png'} (also {others})"
     # With the formats for other programs, standard output contains only the tables.
-    print(printable(message), file=sys.stdout if format == "rich" else sys.stderr)
+    print(printable(message), file=sys.stdout if format in (None, "rich") else sys.stderr)
     return 0
 
 

@@ -27,7 +27,7 @@ from fedsim.runs import Run, main_metric, print_warning
 from fedsim.runs.grouping.groups import Groups, Interval, distinctions, over_seeds, without_references
 from fedsim.runs.grouping.labels import present_label
 from fedsim.runs.grouping.origins import named_groups
-from fedsim.runs.grouping.paired import Value
+from fedsim.runs.grouping.paired import Value, bound_of
 from fedsim.runs.guarantee import Guarantee, guarantee_of
 from fedsim.runs.loading import Warn
 from fedsim.runs.parts import METHOD_PARTS
@@ -237,6 +237,7 @@ def cost_to_target(run: Run, target: Target, column: str) -> Value | None:
 
     For a miss, it is the cost of the whole run, or the budget if the run has given up earlier, as by ``patience``.
     """
+    # The time and traffic of a reference mean nothing.
     has_costs = not is_reference(run) and (column != "joules" or run.has_metric(column))
     if target.level is None or not has_costs or not run.has_metric(target.selection_column):
         return None
@@ -268,16 +269,18 @@ class Summary(NamedTuple):
     best: Interval
     """The metric at the evaluation with the best value of :attr:`Target.selection_column`."""
     time: Interval
-    """Seconds until the target was first reached. Seeds that have not reached the target are left out of this mean."""
+    """Seconds until the target was first reached. A seed that has missed it counts with its budget; the mean is then a
+    bound without an interval. ``n`` counts the seeds that have reached it, or the pairs in which one has."""
     rounds: Interval
-    """Rounds until the target was first reached, by the same seeds."""
+    """Rounds until the target was first reached, in the same way."""
     bytes: Interval
-    """Bytes sent in both directions until the target was first reached, by the same seeds."""
+    """Bytes sent in both directions until the target was first reached, in the same way."""
 
 
 def summarise(runs: Sequence[Run], target: Target) -> Summary:
     """Return the means over the runs of a group."""
-    return _means([_results(run, target) for run in runs])
+    costs = (mean_cost(runs, target, column) for column in _COST_COLUMNS)
+    return Summary(*_means([_results(run, target) for run in runs]), *costs)
 
 
 def difference(runs: Sequence[Run], baseline: Sequence[Run], target: Target) -> Summary:
@@ -288,26 +291,57 @@ def difference(runs: Sequence[Run], baseline: Sequence[Run], target: Target) -> 
         if run.seed in baseline_runs:
             ours, theirs = _results(run, target), _results(baseline_runs[run.seed], target)
             differences.append({name: ours[name] - theirs[name] for name in ours.keys() & theirs.keys()})
-    return _means(differences)
+    costs = (cost_difference(runs, baseline, target, column)[0] for column in _COST_COLUMNS)
+    return Summary(*_means(differences), *costs)
+
+
+_COST_COLUMNS = ("time", "round", "bytes")
+
+
+def mean_cost(runs: Sequence[Run], target: Target, column: str) -> Interval:
+    """Return the mean of :func:`cost_to_target`, as described for :attr:`Summary.time`."""
+    costs = list(_costs(runs, target, column).values())
+    mean, reached = over_seeds([each.value for each in costs]), sum(not each.missed for each in costs)
+    return mean if reached == len(costs) else Interval(mean.mean, math.nan, reached)
+
+
+def cost_difference(runs: Sequence[Run], baseline: Sequence[Run], target: Target, column: str) -> tuple[Interval, str]:
+    """Return the mean difference in a cost over the common seeds, and its sign as a bound, such as ``>``."""
+    ours, theirs = _costs(runs, target, column), _costs(baseline, target, column)
+    seeds = [seed for seed in ours if seed in theirs and not (ours[seed].missed and theirs[seed].missed)]
+    mean = over_seeds([ours[seed].value - theirs[seed].value for seed in seeds])
+    bound = bound_of([ours[seed] for seed in seeds], [theirs[seed] for seed in seeds])
+    return mean._replace(half=math.nan) if bound else mean, bound
+
+
+def _costs(runs: Sequence[Run], target: Target, column: str) -> dict[str, Value]:
+    return {seed: cost for seed, run in by_seed(runs).items() if (cost := cost_to_target(run, target, column))}
+
+
+def by_seed(runs: Sequence[Run]) -> dict[str, Run]:
+    """Return runs by their seed. In a group that the user has put together, a seed may occur several times."""
+    result: dict[str, Run] = {}
+    for run in runs:
+        key = str(run.seed)
+        while key in result:
+            key += "'"
+        result[key] = run
+    return result
 
 
 def _results(run: Run, target: Target) -> dict[str, float]:
-    """Return the fields of :class:`Summary` for one run. Without the metric or the target some fields are missing."""
+    """Return the fields ``final`` and ``best`` of :class:`Summary` for one run; none without the metric."""
     if not (run.has_metric(target.metric) and run.has_metric(target.selection_column)):
         return {}
     values, selection = run.column(target.metric), run.column(target.selection_column)
     best_row = np.nanargmax(selection) if target.larger_is_better else np.nanargmin(selection)
-    results = {"final": float(values[-1]), "best": float(values[best_row])}
-    row = first_reaching(run, target)
-    if row is not None and not is_reference(run):  # the time and traffic of a reference mean nothing
-        columns = {"time": "time", "rounds": "round", "bytes": "bytes"}
-        results |= {name: float(run.column(column)[row]) for name, column in columns.items()}
-    return results
+    return {"final": float(values[-1]), "best": float(values[best_row])}
 
 
-def _means(results: Sequence[Mapping[str, float]]) -> Summary:
-    """Return the means over seeds, given the fields of each seed. A mean is over the seeds that have the field."""
-    return Summary(*(over_seeds([each[name] for each in results if name in each]) for name in Summary._fields))
+def _means(results: Sequence[Mapping[str, float]]) -> tuple[Interval, Interval]:
+    """Return the means of :func:`_results` over the seeds that have them."""
+    final, best = (over_seeds([each[name] for each in results if name in each]) for name in ("final", "best"))
+    return final, best
 
 
 class Totals(NamedTuple):
@@ -531,7 +565,7 @@ def compare(groups: Groups, targets: Sequence[Target], baselines: Mapping[str, s
         ],
         totals={label: totals(runs) for label, runs in groups.items()},
         worst={label: interval for label, interval in worst.items() if interval.n},
-        diverged={label: by_seed for label, by_seed in diverged.items() if by_seed},
+        diverged={label: seeds for label, seeds in diverged.items() if seeds},
         guarantees={label: weakest for label, runs in groups.items() if (weakest := _weakest_guarantee(runs))},
     )
 

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from fedsim.plots.names import shown_label
 from fedsim.report.tables import NONE, TextTable
 from fedsim.runs import Run, parts
-from fedsim.runs.grouping.compared_settings import comparable_settings, short_name
-from fedsim.runs.grouping.groups import Groups, distinctions, without_references
+from fedsim.runs.grouping.compared_settings import UNSET, comparable_settings, short_name
+from fedsim.runs.grouping.groups import Groups, configuration_differences, distinctions, without_references
 from fedsim.runs.grouping.labels import is_within, strategy_name, unused_keys
 from fedsim.runs.limits import LIMITS
 from fedsim.runs.settings import settings_view
@@ -22,8 +22,16 @@ DEFAULT_CHOICES = ("none", "faults")
 
 def methods_table(groups: Groups) -> TextTable:
     """Return a table with the method, the seeds, the limits and the own settings of each group."""
-    rows = []
-    for (label, runs), own in zip(groups.items(), distinctions(groups).values(), strict=True):
+    rows, differences = [], configuration_differences(groups)
+    for index, ((label, runs), own) in enumerate(zip(groups.items(), distinctions(groups).values(), strict=True)):
+        # Labels only compare the settings of equal parts, so they leave out the rates of different methods.
+        skipped = {"strategy.name", *unused_keys(runs)}
+        own |= {
+            key: texts[index]
+            for key, texts in differences.items()
+            if is_within(key, parts.METHOD_PARTS) and not is_within(key, skipped)
+            if texts[index] != UNSET and not key.endswith("._target_") and key not in own
+        }
         limits = {key: runs[0].setting(key) for key in LIMITS}
         budget = ", ".join(f"{key}={str(value).removesuffix('.0')}" for key, value in limits.items() if value)
         endings = dict.fromkeys(str(run.summary.get("stopped", NONE)) if run.finished else "unfinished" for run in runs)

@@ -6,7 +6,7 @@ import csv
 import io
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fedsim.core.errors import one_line
@@ -16,7 +16,11 @@ from fedsim.report.comparison import (
     Target,
 )
 from fedsim.report.energy import ENERGY_FIELDS, energy_of, has_energy
+from fedsim.report.measures import COSTS, cost_ranking
+from fedsim.report.overview import compared_with
 from fedsim.report.tables import TextTable
+from fedsim.runs.grouping.groups import Interval
+from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.reference import is_reference
 
 MARKUP = re.compile(r"\\(?=[^\w\s])|\\(?=_|$)|\||&(?=#?\w+;)|](?=[(\[])|(?<![^\W_])_|_(?![^\W_])")
@@ -41,9 +45,9 @@ TEXT_COLUMNS = (
 )
 
 
-def as_markdown(tables: Sequence[TextTable]) -> str:
-    """Return tables as Markdown with aligned columns."""
-    texts = []
+def as_markdown(tables: Sequence[TextTable], verdict: Sequence[str] = ()) -> str:
+    """Return tables as Markdown with aligned columns, after a paragraph with the sentences of a ``verdict``."""
+    texts = [_markdown_line(" ".join(verdict)) + "\n"] if verdict else []
     for table in tables:
         rows = [[_markdown_text(text) for text in row] for row in [table.columns, *table.rows]]
         first_width, *widths = (max(3, *map(len, column)) for column in zip(*rows, strict=True))
@@ -104,7 +108,7 @@ def as_csv(comparison: Comparison, for_spreadsheets: bool = True, warnings: Sequ
         for label, summary in summaries.items():
             row = _csv_row(comparison, label, target, summary)
             for name, value in zip(energy, energy_of(comparison, label, target).values(), strict=False):
-                row |= {name: _raw(value.mean), f"{name}_half_width": _raw(value.half)}
+                row |= _fields(name, value)
             if label in comparison.baselines:
                 row["baseline"] = comparison.baselines[label]
                 for name, value in differences[label]._asdict().items():
@@ -113,9 +117,8 @@ def as_csv(comparison: Comparison, for_spreadsheets: bool = True, warnings: Sequ
                     row[f"{name}_pairs"] = value.n
             if warnings:
                 row["warnings"] = " | ".join(map(one_line, warnings))
-            for name in TEXT_COLUMNS:
-                if for_spreadsheets and str(row.get(name)).lstrip(" ").startswith(FORMULA_STARTS):
-                    row[name] = f"'{row[name]}"
+            if for_spreadsheets:
+                row |= {name: _inert(row[name]) for name in TEXT_COLUMNS if row.get(name)}
             writer.writerow(row)
     return stream.getvalue()
 
@@ -134,7 +137,7 @@ def _csv_row(comparison: Comparison, label: str, target: Target, summary: Summar
         "total_updates": _raw(total.updates.mean),
     }
     for name, value in summary._asdict().items():
-        row |= {name: _raw(value.mean), f"{name}_half_width": _raw(value.half)}
+        row |= _fields(name, value)
     if target.level is not None:
         row |= {
             "target": target.level,
@@ -150,6 +153,40 @@ def _csv_row(comparison: Comparison, label: str, target: Target, summary: Summar
     if comparison.diverged:
         row["diverged"] = len(comparison.diverged.get(label, ()))
     return row
+
+
+def _fields(name: str, value: Interval) -> dict[str, str]:
+    """Return a mean and its half-width by column. A cost is empty if no seed has reached the target."""
+    return {name: _raw(value.mean) if value.n else "", f"{name}_half_width": _raw(value.half)}
+
+
+def ranking_csv(comparison: Comparison, first: Mapping[str, Ranking]) -> str:
+    """Return the rankings as CSV, with a row for each measure, target and group; ``first`` has the first target's."""
+    stream = io.StringIO()
+    writer = csv.writer(stream, lineterminator="\n")
+    columns = "measure target group seeds reached first mean low high bound versus compared_by"
+    writer.writerow(f"{columns} estimate estimate_low estimate_high estimate_bound wins losses pairs p_holm".split())
+    ranked = [(key, comparison.target, each) for key, each in first.items()]
+    costs = [key for key in first if key in COSTS]
+    ranked += [(key, each, cost_ranking(comparison, each, key)) for each in comparison.targets[1:] for key in costs]
+    for key, target, ranking in ranked:
+        for label, mean in ranking.estimates.items():
+            level, reached = (target.level, ranking.reached(label)) if key in COSTS else ("", "")
+            is_first = str(label in ranking.first).lower()
+            row = [key, level, _inert(label), len(ranking.samples[label]), reached, is_first]
+            row += [*map(_raw, mean[:3]), mean.bound]
+            other = compared_with(comparison, ranking, label)
+            if other is not None:
+                pair = ranking.pair(label, other)
+                row += [_inert(other), "ratio" if ranking.relative else "difference", *map(_raw, pair.estimate[:3])]
+                row += [pair.estimate.bound, pair.wins, pair.losses, pair.seeds, _raw(pair.p)]
+            writer.writerow(row + [""] * (10 * (other is None)))
+    return stream.getvalue()
+
+
+def _inert(text: str) -> str:
+    """Return a text with an apostrophe in front if a spreadsheet would read it as a formula."""
+    return f"'{text}" if text.lstrip(" ").startswith(FORMULA_STARTS) else text
 
 
 def _raw(value: float) -> str:

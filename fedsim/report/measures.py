@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
+from functools import partial
 
 import numpy as np
 
-from fedsim.report.comparison import Comparison, Target, cost_to_target, late_mean
+from fedsim.report.comparison import Comparison, Target, by_seed, cost_to_target, late_mean
 from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Groups, prefer_finished, without_references
 from fedsim.runs.grouping.paired import Sample, Value
 from fedsim.runs.grouping.ranking import Ranking
-from fedsim.runs.reference import is_reference
 
 __all__: list[str] = []
 
@@ -31,24 +31,22 @@ def rankings(comparison: Comparison, target: Target | None = None) -> dict[str, 
     The keys are those of ``COSTS`` if there is a target (default: the first one), and ``late`` and ``final`` for the
     metric. References and unfinished runs do not compete, and neither do diverged groups by their metric.
     """
-    groups, target = comparison.groups, target or comparison.target
-    contestants = prefer_finished(without_references(groups))
-    outsiders = [label for label in groups if label not in contestants]
-    result = {}
-    if target.level is not None:
-        units = {"time": comparison.time_unit, "rounds": "", "bytes": "bytes", "joules": "J"}
-        methods = {label: runs for label, runs in groups.items() if not is_reference(runs[0])}
-        for cost, column in COSTS.items():
-            samples = _samples(methods, lambda run, column=column: cost_to_target(run, target, column))  # type: ignore[misc]
-            name = f"{_NAMES[cost]} to target"
-            result[cost] = Ranking(samples, name, units[cost], _is_positive(samples.values()), False, outsiders)
-    if target.metric != "round":
-        outsiders = [*outsiders, *comparison.diverged]
-        for kind in ("late", "final"):
-            samples = _samples(groups, lambda run, kind=kind: _metric(run, target.metric, kind))  # type: ignore[misc]
-            relative = target.metric.rpartition("_")[2] in _SPAN_DECADES and _is_positive(samples.values())
-            result[kind] = Ranking(samples, f"{kind} {target.metric}", "", relative, target.larger_is_better, outsiders)
+    target = target or comparison.target
+    result = {cost: cost_ranking(comparison, target, cost) for cost in COSTS}
+    outsiders = [*_outsiders(comparison.groups), *comparison.diverged]
+    for kind in ("late", "final") if target.metric != "round" else ():
+        samples = _samples(comparison.groups, partial(_metric, metric=target.metric, kind=kind))
+        relative = target.metric.rpartition("_")[2] in _SPAN_DECADES and _is_positive(samples.values())
+        result[kind] = Ranking(samples, f"{kind} {target.metric}", "", relative, target.larger_is_better, outsiders)
     return {key: each for key, each in result.items() if each.samples}
+
+
+def cost_ranking(comparison: Comparison, target: Target, cost: str) -> Ranking:
+    """Return the ranking by one of ``COSTS``. It has ratios, unless a run needs nothing to reach the target."""
+    samples = _samples(comparison.groups, partial(cost_to_target, target=target, column=COSTS[cost]))
+    unit = {"time": comparison.time_unit, "rounds": "", "bytes": "bytes", "joules": "J"}[cost]
+    relative = _is_positive(samples.values())
+    return Ranking(samples, f"{_NAMES[cost]} to target", unit, relative, outsiders=_outsiders(comparison.groups))
 
 
 def deciding_measure(comparison: Comparison, ranked: dict[str, Ranking]) -> str | None:
@@ -69,15 +67,9 @@ def deciding_measure(comparison: Comparison, ranked: dict[str, Ranking]) -> str 
     return "late" if "late" in ranked else None
 
 
-def by_seed(runs: Sequence[Run]) -> dict[str, Run]:
-    """Return runs by their seed. In a group that the user has put together, a seed may occur several times."""
-    result: dict[str, Run] = {}
-    for run in runs:
-        key = str(run.seed)
-        while key in result:
-            key += "'"
-        result[key] = run
-    return result
+def _outsiders(groups: Groups) -> list[str]:
+    contestants = prefer_finished(without_references(groups))
+    return [label for label in groups if label not in contestants]
 
 
 def _samples(groups: Groups, value_of: Callable[[Run], Value | None]) -> dict[str, Sample]:

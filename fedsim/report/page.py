@@ -44,7 +44,7 @@ tbody tr + tr td { border-top: 1px solid #e4e7eb; }
 .warnings { border-left: 4px solid #d55e00; background: #fdf3ec; padding: .5rem 1rem .5rem 1.8rem; margin: .8rem 0; }
 figure { margin: 1.4rem 0; } figure img { max-width: 100%; width: 44rem; height: auto; }
 figcaption { color: #5a6370; font-size: .9rem; }
-code { font-size: .85em; }
+code { font-size: .85em; } .verdict { font-size: 1.1rem; font-weight: 600; }
 """
 
 
@@ -55,8 +55,10 @@ def as_page(
     overview: Figure,
     notes: Sequence[str] = (),
     options: plots.CurveOptions | None = None,
+    verdict: Sequence[str] = (),
+    short_tables: Sequence[TextTable] = (),
 ) -> str:
-    """Return the HTML page of a report, a single file with all figures. It begins with what was run.
+    """Return the HTML page of a report, a single file with all figures. It begins with the verdict.
 
     Args:
         comparison: the numbers of the report.
@@ -65,19 +67,23 @@ def as_page(
         overview: the figure of the report. The page also has all other figures for which the runs have data.
         notes: lines about how the runs came about.
         options: those of the overview. All but ``xlim`` hold for the other curves of its metric, too.
+        verdict: its sentences.
+        short_tables: the tables between the verdict and the figure.
     """
     groups = comparison.groups
     runs = sum(map(len, groups.values()))
     count = f"{runs} run{'s' if runs > 1 else ''} in {len(groups)} group{'s' if len(groups) > 1 else ''}"
     title = " · ".join(groups) if len(groups) <= 4 else f"{comparison.target.metric} of {len(groups)} groups"
     body = [f"<h1>{escape(title)}</h1>", f'<p class="quiet">{count}; fedsim {escape(__version__)}</p>']
-    body += ["<h2>What was run</h2>", *(f"<p>{escape(note)}</p>" for note in notes)]
-    for table in (methods_table(groups), shared_table(groups)):
-        body += [_html_table(table.columns, table.rows, table.heading, left=True)] if table.rows else []
+    body += [f'<p class="verdict">{escape(" ".join(verdict))}</p>'] if verdict else []
+    body += [*_html_tables(short_tables), _html_figure(overview, comparison.target.metric)]
     if warnings:
         items = "".join(f"<li>{escape(line)}</li>" for line in warnings)
         body += ["<h2>Warnings</h2>", f'<ul class="warnings">{items}</ul>']
-    body += ["<h2>Results</h2>", _html_figure(overview, comparison.target.metric), *_html_tables(tables)]
+    body += ["<h2>Results</h2>", *_html_tables(tables)]
+    body += ["<h2>What was run</h2>", *(f"<p>{escape(note)}</p>" for note in notes)]
+    for table in (methods_table(groups), shared_table(groups)):
+        body += [_html_table(table.columns, table.rows, table.heading, left=True)] if table.rows else []
     body += ["<h2>Figures</h2>", *_other_figures(comparison, options or {})]
     body += ["<h2>Settings that differ between groups</h2>", _settings_table(groups)]
     body += ["<h2>Runs</h2>", _runs_table(groups)]
@@ -87,9 +93,20 @@ def as_page(
     return f'<!DOCTYPE html>\n<html lang="en">\n<head>{head}{viewport}</head>\n<body>\n{inner}\n</body>\n</html>\n'
 
 
-def as_cell(tables: Sequence[TextTable], notes: Sequence[str], figure: Figure) -> str:
-    """Return the output of a notebook's cell. It has no style sheet, which would change the whole notebook."""
-    parts = [*(f"<p>{escape(note)}</p>" for note in notes), *_html_tables(tables), _html_image(figure, "curves", 120)]
+def as_cell(
+    tables: Sequence[TextTable],
+    notes: Sequence[str],
+    figure: Figure,
+    verdict: Sequence[str] = (),
+    details: Sequence[TextTable] = (),
+) -> str:
+    """Return the output of a notebook's cell. It has no style sheet, which would change the whole notebook.
+
+    The ``verdict`` is at the top, and the tables in ``details`` are folded away at the end.
+    """
+    parts = [f"<p><b>{escape(' '.join(verdict))}</b></p>"] if verdict else []
+    parts += [*_html_tables(tables), *(f"<p>{escape(note)}</p>" for note in notes), _html_image(figure, "curves", 120)]
+    parts += ["<details><summary>all tables</summary>", *_html_tables(details), "</details>"] if details else []
     inner = "".join(parts)
     # The classes keep MathJax from reading the text between two dollar signs as a formula.
     return f'<div class="tex2jax_ignore mathjax_ignore">{inner}</div>'

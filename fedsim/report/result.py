@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Unpack
 from matplotlib.figure import Figure
 
 from fedsim import plots
-from fedsim.core.checks import check_choice
+from fedsim.core.checks import check_choice, check_int
 from fedsim.core.errors import one_line
 from fedsim.core.outputs import check_outputs, output
 from fedsim.plots import CurveOptions
@@ -24,12 +24,14 @@ from fedsim.plots.names import shown_label
 from fedsim.plots.style import save
 from fedsim.report.caveats import divergence_warnings, run_warnings
 from fedsim.report.comparison import Comparison, check_level, choose_target, compare, find_baselines, unequal_conditions
-from fedsim.report.formats import TEXT_COLUMNS, as_csv, as_markdown
+from fedsim.report.formats import TEXT_COLUMNS, as_csv, as_markdown, ranking_csv
 from fedsim.report.latex import as_latex
 from fedsim.report.measures import deciding_measure, rankings
+from fedsim.report.overview import overview_table
 from fedsim.report.page import as_cell, as_page
 from fedsim.report.tables import TextTable, text_tables
-from fedsim.report.terminal import as_text, print_rich, printable
+from fedsim.report.terminal import as_text, print_rich, print_verdict, printable
+from fedsim.report.verdict import verdict
 from fedsim.runs.grouping.groups import Labels, Runs, as_groups, prefer_evaluated, prefer_finished, relabelled
 from fedsim.runs.grouping.origins import origin_warnings
 from fedsim.runs.grouping.ranking import Ranking
@@ -40,10 +42,12 @@ if TYPE_CHECKING:
 
 FORMATS = ("rich", "markdown", "csv", "latex")
 
+RANKING_FILE = "report_ranking.csv"
+
 
 @dataclass(frozen=True, repr=False)
 class Report:
-    """The tables and the figure of a comparison, as :func:`make_report` returns them. A notebook shows both."""
+    """The verdict, tables and figure of a comparison, as :func:`make_report` returns them. A notebook shows them."""
 
     comparison: Comparison
     """All numbers."""
@@ -52,6 +56,8 @@ class Report:
     """Lines about how the runs came about, for the top of the page and for notebooks."""
     extra_tables: Sequence[TextTable] = ()
     """Tables that follow those of the comparison."""
+    failed: Sequence[str] = ()
+    """Labels of methods that have no complete run, for the verdict."""
 
     @cached_property
     def rankings(self) -> dict[str, Ranking]:
@@ -65,6 +71,16 @@ class Report:
         return deciding_measure(self.comparison, self.rankings)
 
     @cached_property
+    def verdict(self) -> list[str]:
+        """Two or three sentences: which groups are first, by how much, and how many seeds would decide a tie."""
+        return verdict(self.comparison, self.rankings, self.measure, self.failed)
+
+    @cached_property
+    def overview(self) -> TextTable:
+        """The short table below the verdict, with the best group first."""
+        return overview_table(self.comparison, self.rankings, self.measure) or self.tables[0]
+
+    @cached_property
     def tables(self) -> list[TextTable]:
         """The tables as texts."""
         return [*text_tables(self.comparison), *self.extra_tables]
@@ -73,7 +89,15 @@ class Report:
     def tables_with_warnings(self) -> list[TextTable]:
         """The tables, with the warnings below the first one."""
         first, *others = self.tables
-        return [replace(first, notes=[*first.notes, *(f"Warning: {line}" for line in self.warnings)]), *others]
+        return [self._with_warnings(first), *others]
+
+    def _with_warnings(self, table: TextTable) -> TextTable:
+        return replace(table, notes=[*table.notes, *(f"Warning: {line}" for line in self.warnings)])
+
+    @property
+    def _short_tables(self) -> list[TextTable]:
+        """The overview for a page that also has all other tables."""
+        return [] if self.measure is None else [replace(self.overview, notes=())]
 
     @property
     def frame(self) -> pd.DataFrame:
@@ -109,9 +133,12 @@ class Report:
             return as_latex([_renamed(table, names) for table in self.tables], self.warnings)
         return as_text(self.tables_with_warnings) if format == "rich" else as_markdown(self.tables_with_warnings)
 
-    def print(self, format: str = "rich") -> None:
-        """Print the tables in one of the formats of :meth:`text`."""
-        if format == "rich":
+    def print(self, format: str | None = None) -> None:
+        """Print the verdict and its table; or all tables, in one of the formats of :meth:`text`."""
+        if format is None:
+            table = self.overview if sys.stdout.isatty() else self._with_warnings(self.overview)
+            print_verdict(self.verdict, table, sys.stdout)
+        elif format == "rich":
             print_rich(self.tables if sys.stdout.isatty() else self.tables_with_warnings)  # a terminal has shown them
         else:
             sys.stdout.write(printable(self.text(format)))
@@ -126,7 +153,7 @@ class Report:
         x: Sequence[XAxis] = ("time", "bytes"),
         **options: Unpack[CurveOptions],
     ) -> None:
-        """Write ``report.png``, ``.pdf``, ``.csv`` and ``.md`` to a folder, and on request ``.html`` and ``.tex``.
+        """Write ``report.png``, ``.pdf``, ``.csv``, ``.md``, ``_ranking.csv``, and on request ``.html`` and ``.tex``.
 
         ``x`` and ``options`` are for :meth:`figure`.
 
@@ -141,18 +168,28 @@ class Report:
         save(figure, folder, "report.png", remarks)
         figure.set_layout_engine("none")  # keeps the layout, which takes half of the time of a drawing
         save(figure, folder, "report.pdf", remarks)
-        texts = {"csv": self.text("csv"), "md": self.text("markdown")} | ({"tex": self.text("latex")} if latex else {})
+        texts = {
+            "report.csv": self.text("csv"),
+            "report.md": as_markdown([*self._short_tables, *self.tables_with_warnings], self.verdict),
+            RANKING_FILE: ranking_csv(self.comparison, self.rankings),
+        }
+        if latex:
+            texts["report.tex"] = self.text("latex")
         if html:
-            texts["html"] = as_page(self.comparison, self.tables, self.warnings, figure, self.notes, options)
-        for kind, text in texts.items():
-            with output(folder, f"report.{kind}") as draft:
+            rest = (self.warnings, figure, self.notes, options, self.verdict, self._short_tables)
+            texts["report.html"] = as_page(self.comparison, self.tables, *rest)
+        for name, text in texts.items():
+            with output(folder, name) as draft:
                 draft.write_text(text, encoding="utf-8", newline="\n")
 
     def __repr__(self) -> str:
-        return "\n".join([*self.notes, self.text()]).rstrip()
+        stream = io.StringIO()
+        print_verdict(self.verdict, self._with_warnings(self.overview), stream)
+        return "\n".join([stream.getvalue().rstrip(), *self.notes])
 
-    def _repr_html_(self) -> str:
-        return as_cell(self.tables_with_warnings, self.notes, self.figure())
+    def _repr_html_(self, figure: Figure | None = None) -> str:
+        overview = self._with_warnings(self.overview)
+        return as_cell([overview], self.notes, figure or self.figure(), self.verdict, self.tables)
 
 
 def _renamed(table: TextTable, names: Mapping[str, str]) -> TextTable:
@@ -164,7 +201,9 @@ def _renamed(table: TextTable, names: Mapping[str, str]) -> TextTable:
 
 def file_names(html: bool, latex: bool) -> list[str]:
     """Return the names of the files that :meth:`Report.write` writes."""
-    return [f"report.{kind}" for kind in ("png", "pdf", "csv", "md", *["html"] * html, *["tex"] * latex)]
+    return [f"report.{kind}" for kind in ("png", "pdf", "csv", "md", *["html"] * html, *["tex"] * latex)] + [
+        RANKING_FILE
+    ]
 
 
 def make_report(
@@ -179,6 +218,8 @@ def make_report(
     warnings: Sequence[str] = (),
     notes: Sequence[str] = (),
     extra_tables: Sequence[TextTable] = (),
+    in_a_row: int = 1,
+    failed: Sequence[str] = (),
 ) -> Report:
     """Compare groups of runs. No files are written.
 
@@ -193,6 +234,8 @@ def make_report(
         warnings: earlier warnings for the report, which ``warn`` does not receive.
         notes: see :class:`Report`.
         extra_tables: see :class:`Report`.
+        in_a_row: a target is reached at the first of so many evaluations in a row that are at least as good.
+        failed: see :class:`Report`.
 
     Raises:
         ConfigError: if an argument is wrong, or there are no runs.
@@ -211,6 +254,11 @@ def make_report(
     complete = prefer_finished(groups)
     levels = target if isinstance(target, Sequence) else [] if target is None else [target]
     first = choose_target(complete, metric=metric, level=levels[0] if levels else None, better=better, warn=note)
+    first = replace(first, in_a_row=check_int("in_a_row", in_a_row, minimum=1))
+    if in_a_row > 1 and first.level is None:
+        note(f"in_a_row={in_a_row}: has no effect without a target; give one, such as 0.7")
+    elif in_a_row > 1 and any(run.summary.get("stopped") == "target" for runs in groups.values() for run in runs):
+        note(f"in_a_row={in_a_row}: some runs have stopped at their own target, and may miss it; run them without")
     targets = [first, *(replace(first, level=check_level(complete, first.metric, level)) for level in levels[1:])]
     # Groups that a study or the user has set were not compared by `as_groups`.
     for line in (*origin_warnings(found), *unequal_conditions(complete), *run_warnings(groups)):
@@ -219,4 +267,4 @@ def make_report(
     for line in divergence_warnings(comparison):
         note(line)
     prefer_evaluated(groups, note, first.metric)  # names the groups that the figure lacks
-    return Report(comparison, lines, notes, extra_tables)
+    return Report(comparison, lines, notes, extra_tables, failed)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import compress
 
@@ -12,6 +12,7 @@ from fedsim.report.comparison import (
     Comparison,
     Summary,
     Target,
+    cost_difference,
 )
 from fedsim.report.energy import energy_of, has_energy
 from fedsim.runs import Run
@@ -42,13 +43,13 @@ def text_tables(comparison: Comparison) -> list[TextTable]:
     return [_with_caveats(tables[0], comparison), *tables[1:]]
 
 
-def _with_caveats(table: TextTable, comparison: Comparison) -> TextTable:
+def _with_caveats(table: TextTable, comparison: Comparison, diverged_too: bool = True) -> TextTable:
     """Return a table of groups with the columns ``epsilon`` and ``diverged``, if any group has such a value."""
     epsilons = {
         label: f"{each.epsilon:.4g}{'*' if each.caveat else ''}" for label, each in comparison.guarantees.items()
     }
     diverged = {label: f"{len(seeds)}/{len(comparison.groups[label])}" for label, seeds in comparison.diverged.items()}
-    added = {name: texts for name, texts in (("epsilon", epsilons), ("diverged", diverged)) if texts}
+    added = {name: texts for name, texts in (("epsilon", epsilons), ("diverged", diverged_too and diverged)) if texts}
     rows = [[*row, *(texts.get(row[0], NONE) for texts in added.values())] for row in table.rows]
     notes = [f"{label}: {each.describe()}" for label, each in comparison.guarantees.items()]
     return TextTable(table.heading, [*table.columns, *added], rows, notes)
@@ -73,7 +74,16 @@ def _result_tables(comparison: Comparison) -> list[TextTable]:
             row.append(_metric(comparison.worst[label], target) if label in comparison.worst else NONE)
     effort_columns = [*_effort_columns(comparison), "reached"]
     if len(comparison.targets) > 1:
-        caption = "to each target, over the seeds that reached it"
+        misses = any(
+            each.time.n < len(groups[label]) and not math.isnan(each.time.mean)
+            for of_target in comparison.summaries
+            for label, each in of_target.items()
+        )
+        caption = (
+            "to each target; a seed that missed it counts with its budget"
+            if misses
+            else "to each target, over the seeds that reached it"
+        )
         effort_rows = [
             [label, f"{each.level:g}", *_effort(summaries[label], runs)]
             for label, runs in groups.items()
@@ -96,7 +106,20 @@ def _effort_columns(comparison: Comparison) -> list[str]:
 def _effort(summary: Summary, runs: Sequence[Run]) -> list[str]:
     """Return time, rounds and traffic until a group reached the target, and how many of its seeds did so."""
     reached = NONE if is_reference(runs[0]) else f"{summary.time.n}/{len(runs)}"
-    return [_seconds(summary.time), _count(summary.rounds), _megabytes(summary.bytes), reached]
+    costs = ((_seconds, summary.time), (_count, summary.rounds), (_megabytes, summary.bytes))
+    return [*(_cost(text, value, len(runs)) for text, value in costs), reached]
+
+
+def _cost(text: Callable[[Interval], str], value: Interval, seeds: int) -> str:
+    """Return a mean cost to the target, as in ``> 12.3`` if some of the ``seeds`` have missed it."""
+    return text(value) if value.n == seeds or math.isnan(value.mean) else f"> {text(value._replace(n=seeds))}"
+
+
+def _cost_difference(comparison: Comparison, label: str, target: Target, column: str) -> str:
+    """Return the difference of a group from its baseline in a cost, as a bound if seeds have missed the target."""
+    baseline = comparison.groups[comparison.baselines[label]] if label in comparison.baselines else []
+    value, bound = cost_difference(comparison.groups[label], baseline, target, column)
+    return f"{bound} {_difference(value, MEGABYTE if column == 'bytes' else 1)}".lstrip()
 
 
 def _totals_table(comparison: Comparison) -> TextTable:
@@ -132,11 +155,11 @@ def _difference_table(comparison: Comparison) -> TextTable:
     rows = []
     for label, baseline in comparison.baselines.items():
         for each, differences in zip(comparison.targets, comparison.differences, strict=True):
-            final, best, time, rounds, traffic = differences[label]
+            final, best, *_ = differences[label]
             row = [label, baseline, *([f"{each.level:g}"] if has_several else [])]
             row += [_difference(final, decimals=decimals), _difference(best, decimals=decimals)]
             if target.level is not None:
-                row += [_difference(time), _difference(rounds), _difference(traffic, MEGABYTE)]
+                row += [_cost_difference(comparison, label, each, column) for column in ("time", "round", "bytes")]
             rows.append(row)
     caption = "difference from the baseline, paired by seed: mean ± half-width of the 95 % t-interval (pairs)"
     return TextTable(caption, columns, rows)
@@ -156,9 +179,10 @@ def _energy_table(comparison: Comparison) -> TextTable:
     rows = []
     for label, runs in comparison.groups.items():
         for target in comparison.targets:
-            joules, total, wasted, largest, difference = energy_of(comparison, label, target).values()
+            joules, total, wasted, largest, _ = energy_of(comparison, label, target).values()
             reached = f"{joules.n}/{len(runs)}" if total.n else NONE
-            row = [label, f"{target.level or 0:g}", _seconds(joules), reached, _difference(difference)]
+            row = [label, f"{target.level or 0:g}", _cost(_seconds, joules, len(runs)), reached]
+            row.append(_cost_difference(comparison, label, target, "joules"))
             row += [_seconds(total), _interval(wasted, 1, 0.01), _seconds(largest)]
             rows.append(list(compress(row, shown.values())))
     caption = "energy of the clients, mean ± half-width of the 95 % t-interval over seeds"
@@ -178,7 +202,8 @@ def heading(comparison: Comparison) -> str:
         levels = ", ".join(f"{each.level:g}" for each in comparison.targets)
         chosen = " (target chosen from the data)" if target.is_automatic else ""
         sign = ">=" if target.larger_is_better else "<="
-        goal = f"target {target.selection_column} {sign} {levels}{chosen}"
+        streak = f" in {target.in_a_row} evaluations in a row" if target.in_a_row > 1 else ""
+        goal = f"target {target.selection_column} {sign} {levels}{streak}{chosen}"
     settings = list(dict.fromkeys(key for values in distinctions(groups).values() for key in values))
     differ = f"; groups differ in {', '.join(settings)}" if settings else ""
     return f"{prefix}{target.metric}, mean ± half-width of the 95 % t-interval over seeds; {goal}{differ}"

@@ -7,6 +7,8 @@ import re
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import compress
+from typing import TextIO
 
 from rich import box
 from rich.cells import cell_len
@@ -19,6 +21,9 @@ from fedsim.report.tables import TextTable
 
 MAXIMUM_WIDTH = 120
 """Maximum length of a line, in a pipe as well as in a terminal."""
+
+OVERVIEW_WIDTH = 100
+"""The same for a verdict and its table."""
 
 LONGEST_WORD = 28
 """Longer words of a label are broken."""
@@ -43,12 +48,29 @@ def as_text(tables: Sequence[TextTable]) -> str:
     return stream.getvalue()
 
 
-def _print(console: Console, tables: Sequence[TextTable], frame: box.Box) -> None:
+def print_verdict(verdict: Sequence[str], table: TextTable, file: TextIO) -> None:
+    """Print the sentences of a verdict and one table without a frame. The table's heading follows it."""
+    terminal = file.isatty()
+    console = Console(file=file, color_system="auto" if terminal else None, highlight=False, force_jupyter=False)
+    console.width = min(console.width, OVERVIEW_WIDTH) if terminal else OVERVIEW_WIDTH
+    for sentence in verdict:
+        console.print(Text(printable(one_line(sentence)), style="bold"))
+    # The files have all columns. Here the less important ones make way, so that the table stays in one piece.
+    for name in (*(name for name in table.columns[3:] if name.startswith("late ")), "wins", "p"):
+        if name in table.columns and len(fitted(table, console.width + 2, 2)) > 1:
+            kept = [each != name for each in table.columns]
+            rows = [list(compress(row, kept)) for row in table.rows]
+            table = replace(table, columns=list(compress(table.columns, kept)), rows=rows)
+    _print(console, [replace(table, heading="", notes=["", table.heading, *table.notes])], None)
+
+
+def _print(console: Console, tables: Sequence[TextTable], frame: box.Box | None) -> None:
     for whole in tables:
         console.print(Text(printable(whole.heading)))  # in a str, rich would read [brackets] as markup
         shown = replace(whole, rows=[[printable(text) for text in row] for row in whole.rows])
-        for each, widths in fitted(shown, console.width - 1, FRAME):
-            table = Table(box=frame, header_style="bold")
+        room, gap = (console.width - 1, FRAME) if frame else (console.width + 2, 2)
+        for each, widths in fitted(shown, room, gap):
+            table = Table(box=frame, header_style="bold", pad_edge=frame is not None)
             for index, (name, width) in enumerate(zip(each.columns, widths, strict=True)):
                 header = Text("\n".join(lines_of(printable(name), width)))
                 table.add_column(header, justify="right" if index else "left", overflow="fold", width=width)
@@ -97,7 +119,7 @@ def fitted(table: TextTable, width: int, gap: int) -> list[tuple[TextTable, list
 
 def _words(text: str) -> list[str]:
     """Return the pieces between which a line may break. Numbers with intervals, and [units], stay whole."""
-    if re.fullmatch(r"\S+( (±|\+/-) \S+)?( \(\d+\))?", text):
+    if re.fullmatch(r"([<>~] )?\S+( (±|\+/-) \S+)?( \((\d+(/\d+)?|\S+ to \S+)\))?|\d+ of \d+|tied first", text):
         return [text]
     return re.findall(r"\[[^]]{,20}](?!\S)|[\d.]+ [a-z]{,12}(?:,|$)(?!\S)|\S+", text) or [""]
 

@@ -93,9 +93,7 @@ def compare_pair(ours: Sample, theirs: Sample, *, relative: bool, larger_is_bett
     if not meetings:
         return Pair(Estimate(math.nan, math.nan, math.nan), 0, 0, seeds, 1.0)
     mean, error, freedom = (_paired if is_paired else _unpaired)(_scaled(first, relative), _scaled(second, relative))
-    bounds: list[Bound] = ["", ">", "<", "~"]
-    bound = bounds[any(each.missed for each in first) + 2 * any(each.missed for each in second)]
-    result = _estimate(mean, error, freedom, relative, bound)
+    result = _estimate(mean, error, freedom, relative, bound_of(first, second))
     wins = sum(_beats(a, b, larger_is_better) for a, b in meetings) if is_paired else 0
     losses = sum(_beats(b, a, larger_is_better) for a, b in meetings) if is_paired else 0
     # A run that ended without the target before the other one reached it only seems to be ahead.
@@ -108,11 +106,17 @@ def compare_pair(ours: Sample, theirs: Sample, *, relative: bool, larger_is_bett
     return Pair(result, wins, losses, seeds, float(2 * stdtr(freedom, -t)), t / math.sqrt(count))
 
 
-def holm(p_values: Sequence[float]) -> list[float]:
-    """Return p-values with Holm's correction for the number of comparisons, in the same order."""
-    corrected, largest = [1.0] * len(p_values), 0.0
+def bound_of(ours: Sequence[Value], theirs: Sequence[Value]) -> Bound:
+    """Return how misses make the true ratio or difference of two methods deviate from the computed one."""
+    bounds: list[Bound] = ["", ">", "<", "~"]
+    return bounds[any(each.missed for each in ours) + 2 * any(each.missed for each in theirs)]
+
+
+def holm(p_values: Sequence[float], comparisons: int | None = None) -> list[float]:
+    """Return p-values with Holm's correction, in the same order. Further ``comparisons`` have the p-value 1."""
+    corrected, largest, comparisons = [1.0] * len(p_values), 0.0, comparisons or len(p_values)
     for rank, index in enumerate(sorted(range(len(p_values)), key=p_values.__getitem__)):
-        corrected[index] = largest = max(largest, min(1.0, (len(p_values) - rank) * p_values[index]))
+        corrected[index] = largest = max(largest, min(1.0, (comparisons - rank) * p_values[index]))
     return corrected
 
 

@@ -47,7 +47,7 @@ class Ranking:
     @cached_property
     def order(self) -> list[str]:
         """The contestants, the best mean first. Here a miss counts at least as much as any run with its seed."""
-        labels = [label for label in self.samples if label not in self.outsiders]
+        labels = self._contestants
         largest: dict[str, float] = {}
         for label in labels:
             largest |= {
@@ -64,13 +64,19 @@ class Ranking:
 
         order = sorted(labels, key=key)
         # A method that lacks the hard seeds may have the best mean, although another one beats it.
-        unbeaten = [label for label in order if not any(self.beats(other, label) for other in labels)]
-        return [*unbeaten[:1], *(label for label in order if label not in unbeaten[:1])]
+        best = next((label for label in order if not any(self.beats(other, label) for other in labels)), None)
+        return sorted(order, key=lambda label: label != best)
 
     @cached_property
     def _p_values(self) -> dict[frozenset[str], float]:
-        pairs = list(combinations((label for label in self.samples if label not in self.outsiders), 2))
-        return dict(zip(map(frozenset, pairs), holm([self._compare(*each).p for each in pairs]), strict=True))
+        """The corrected p-values. Pairs that cannot be tested count, but are left out: a grid may have a million."""
+        pairs = list(combinations((label for label in self._contestants if len(self.samples[label]) > 1), 2))
+        p_values = holm([self._compare(*each).p for each in pairs], math.comb(len(self._contestants), 2))
+        return dict(zip(map(frozenset, pairs), p_values, strict=True))
+
+    @cached_property
+    def _contestants(self) -> list[str]:
+        return [label for label in self.samples if label not in self.outsiders]
 
     def _compare(self, label: str, other: str) -> Pair:
         ours, theirs = self.samples[label], self.samples[other]
@@ -78,7 +84,8 @@ class Ranking:
 
     def pair(self, label: str, other: str) -> Pair:
         """Return ``label`` over or less ``other``, with Holm's p-value; that is NaN for an outsider."""
-        return self._compare(label, other)._replace(p=self._p_values.get(frozenset((label, other)), math.nan))
+        untested = math.nan if label in self.outsiders or other in self.outsiders else 1.0
+        return self._compare(label, other)._replace(p=self._p_values.get(frozenset((label, other)), untested))
 
     def beats(self, label: str, other: str) -> bool:
         """Return whether it is decided that ``label`` is better than ``other``."""
@@ -93,13 +100,13 @@ class Ranking:
             return []
         return [label for label in self.order if not self.beats(self.order[0], label)]
 
-    @property
+    @cached_property
     def is_tested(self) -> bool:
         """Whether the best method could be tested against any other. With one seed, ``first`` has all methods."""
         return any(not math.isnan(self._compare(self.order[0], label).effect) for label in self.order[1:])
 
     def seeds_to_decide(self, label: str, other: str) -> int | None:
         """Return about how many seeds a new study needs to decide a tie; None if unknown, or if 1000 are too few."""
-        undecided = sum(p > ALPHA for p in self._p_values.values())
+        undecided = math.comb(len(self._contestants), 2) - sum(p <= ALPHA for p in self._p_values.values())
         seeds = seeds_needed(self._compare(label, other).effect, max(1, undecided))
         return seeds and max(seeds, min(len(self.samples[label]), len(self.samples[other])) + 1)

@@ -1,0 +1,174 @@
+"""The sentences with which a report begins: which groups are first, by how much, and what would decide a tie."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+
+from fedsim.report.comparison import Comparison
+from fedsim.report.measures import COSTS
+from fedsim.report.overview import estimate_text, estimate_texts
+from fedsim.runs.grouping.paired import MOST_SEEDS
+from fedsim.runs.grouping.ranking import Ranking
+from fedsim.runs.reference import is_reference
+
+__all__: list[str] = []
+
+MOST_NAMES = 4
+"""A list with more labels is shortened."""
+
+_MULTIPLES = {"time": "as long", "rounds": "as many rounds", "bytes": "as much traffic", "joules": "as much energy"}
+
+_QUALIFIERS = {"": "", ">": "more than ", "<": "less than ", "~": "about "}
+
+
+def verdict(
+    comparison: Comparison, ranked: Mapping[str, Ranking], measure: str | None, failed: Sequence[str] = ()
+) -> list[str]:
+    """Return at most three sentences.
+
+    Args:
+        comparison: the numbers of the report.
+        ranked: the rankings by measure.
+        measure: the key of the ranking that decides.
+        failed: labels of methods without a complete run.
+    """
+    if measure is None or not ranked[measure].order:
+        why = f"{_have(list(comparison.diverged))} diverged" if comparison.diverged else "the runs have no metric"
+        return [f"Nothing is ranked, because {why}."]
+    ranking = ranked[measure]
+    sentences = _Sentences(comparison, ranking, measure)
+    first = "; ".join([sentences.first(), *_remarks(comparison, ranking, failed)])
+    if measure not in COSTS and comparison.target.level is not None and "time" in ranked:
+        who = "The initial model already" if ranked["time"].first else "No method"
+        first = f"{who} reaches {sentences.goal}, and {first}"
+    return [f"{each}." for each in (first, sentences.margin(), sentences.outlook()) if each]
+
+
+class _Sentences:
+    def __init__(self, comparison: Comparison, ranking: Ranking, measure: str) -> None:
+        self.comparison, self.ranking, self.measure = comparison, ranking, measure
+        self.best, *self.others = ranking.order
+        self.tied = ranking.first[1:]
+        target = comparison.target
+        self.goal = f"{target.selection_column} {'>=' if target.larger_is_better else '<='} {target.level or 0:g}"
+        self.goal += f" in {target.in_a_row} evaluations in a row" if target.in_a_row > 1 else ""
+        self.criterion = ranking.name.replace("target", self.goal) if measure in COSTS else ranking.name
+
+    def first(self) -> str:
+        """Return which groups are first."""
+        ranking, best = self.ranking, _name(self.best)
+        if not self.others:
+            return f"{best} is the only method to rank, with {self._mean()} as its {self.criterion} ({self._seeds()})"
+        if not ranking.is_tested:
+            return f"{best} is ahead in {self.criterion} ({self._mean()}), but nothing is decided"
+        if not self.tied:
+            return f"{best} is first in {self.criterion} ({self._mean()}, {self._seeds()})"
+        if len(self.tied) == len(self.others) > 1:
+            return f"{best} is ahead in {self.criterion}, but all {len(ranking.first)} are tied ({self._seeds()})"
+        return f"{_names(ranking.first)} are tied for first in {self.criterion} ({self._seeds()})"
+
+    def margin(self) -> str:
+        """Return by how much the best group beats the best of the beaten ones, or else leads the second."""
+        if not self.others:
+            return "Add another method for a comparison"
+        ranking, best = self.ranking, _name(self.best)
+        other = next((label for label in self.others if label not in self.tied), self.others[0])
+        pair, name = ranking.pair(self.best, other), _name(other)
+        details = [f"{best} wins {pair.wins} of {_count(pair.seeds)}" if pair.seeds else "the seeds are not paired"]
+        if other not in self.tied and len(self.others) > len(self.tied) + 1:
+            name = f"The next, {name},"
+        if not ranking.reached(other) or math.isnan(pair.estimate.value):
+            reached = f"{ranking.reached(self.best)} of {_count(len(ranking.samples[self.best]))}"
+            how = "never reaches" if not ranking.reached(other) else "also misses"
+            return f"{name} {how} the target, which {best} reaches with {reached}"
+        pair = pair if ranking.larger_is_better else ranking.pair(other, self.best)  # so that a lead is positive
+        value, low, high = (text.removeprefix("+") for text in estimate_texts(ranking, pair.estimate))
+        if pair.estimate.bound:
+            details.insert(0, "a miss counts as its budget")
+        elif not math.isnan(pair.estimate.low):
+            details.insert(0, f"95 % interval {low} to {high}")
+        value = _QUALIFIERS[pair.estimate.bound] + value
+        if not ranking.relative:
+            claim = f"is {value}{self._unit()} behind {best}"
+        elif self.measure in COSTS:
+            claim = f"needs {value} times {_MULTIPLES[self.measure]} as {best}"
+        else:
+            claim = f"is behind {best} by a factor of {value}"
+        return f"{name} {claim} ({'; '.join(details)})"
+
+    def outlook(self) -> str:
+        """Return what would decide a tie, or the lead over the baseline if there is no tie."""
+        ranking, best = self.ranking, _name(self.best)
+        if not self.tied:
+            return self._over_baseline()
+        tested = [label for label in self.tied if not math.isnan(ranking.pair(self.best, label).effect)]
+        if not tested:
+            if min(len(ranking.samples[label]) for label in ranking.first) < 2:
+                return "One seed cannot show a difference; run at least 3, and 10 for close methods"
+            return "Too many runs miss the target; lower it, or raise the budget"
+        seeds = {label: ranking.seeds_to_decide(self.best, label) or math.inf for label in tested}
+        easiest, second = min(tested, key=seeds.__getitem__), tested[0]
+        if math.isinf(seeds[easiest]):
+            return f"A new study might need over {MOST_SEEDS} seeds to separate {best} from {_names(tested, 'or')}"
+        text = f"A new study would need about {_rounded(seeds[easiest])} seeds to separate {best} from {_name(easiest)}"
+        if _rounded(seeds[second]) == _rounded(seeds[easiest]):
+            return text
+        many = f"over {MOST_SEEDS}" if math.isinf(seeds[second]) else f"about {_rounded(seeds[second])}"
+        return f"{text}, and {many} for {_name(second)}"
+
+    def _over_baseline(self) -> str:
+        ranking, baseline = self.ranking, self.comparison.baselines.get(self.best)
+        if baseline not in self.others[1:] or not (ranking.relative and self.measure in COSTS):
+            return ""
+        assert baseline is not None
+        estimate = ranking.pair(baseline, self.best).estimate
+        value = _QUALIFIERS[estimate.bound] + estimate_texts(ranking, estimate)[0]
+        text = f"The baseline {_name(baseline)} needs {value} times {_MULTIPLES[self.measure]}"
+        return text if estimate.value > 1 else ""
+
+    def _mean(self) -> str:
+        return estimate_text(self.ranking, self.best).replace("> ", _QUALIFIERS[">"]) + self._unit()
+
+    def _unit(self) -> str:
+        return f" {self.ranking.unit.replace('bytes', 'MB')}".rstrip()
+
+    def _seeds(self) -> str:
+        fewest, *_, most = sorted([len(self.ranking.samples[label]) for label in self.ranking.order] * 2)
+        return _count(most) if fewest == most else f"{fewest} to {_count(most)}"
+
+
+def _remarks(comparison: Comparison, ranking: Ranking, failed: Sequence[str]) -> list[str]:
+    """Return clauses about the methods whose runs have gone wrong."""
+    methods = {label: runs for label, runs in comparison.groups.items() if not is_reference(runs[0])}
+    diverged = [label for label in comparison.diverged if label in methods]
+    unfinished = sum(not run.finished for label in methods if label not in ranking.order for run in methods[label])
+    remarks = [f"{_have(diverged)} diverged"] if diverged else []
+    remarks += [f"{_have(failed)} failed"] if failed else []
+    return remarks + ([f"{_count(unfinished, 'unfinished run')} left out"] if unfinished else [])
+
+
+def _name(label: str) -> str:
+    """Return a label, in quotation marks if it could be read as a part of the sentence."""
+    return f'"{label}"' if any(each in label for each in (",", ";", " and ", " or ")) else label
+
+
+def _names(labels: Sequence[str], conjunction: str = "and") -> str:
+    names = list(map(_name, labels))
+    if len(names) > MOST_NAMES:
+        names[MOST_NAMES - 1 :] = [f"{len(names) - MOST_NAMES + 1} others"]
+    return f"{', '.join(names[:-1])} {conjunction} {names[-1]}" if len(names) > 1 else names[0]
+
+
+def _have(labels: Sequence[str]) -> str:
+    return f"{_names(labels)} {'have' if len(labels) > 1 else 'has'}"
+
+
+def _count(number: int, noun: str = "seed") -> str:
+    return f"{number} {noun}{'' if number == 1 else 's'}"
+
+
+def _rounded(seeds: float) -> float:
+    """Round a number of seeds up to two digits that do not pretend precision: 7, 25, 40, 300."""
+    step = 1 if seeds <= 20 else 5 if seeds <= 50 else 10 if seeds <= 100 else 50
+    return seeds if math.isinf(seeds) else math.ceil(seeds / step) * step
