@@ -104,7 +104,7 @@ def as_cell(
 
     The ``verdict`` is at the top, and the tables in ``details`` are folded away at the end.
     """
-    parts = [f"<p><b>{escape(' '.join(verdict))}</b></p>"] if verdict else []
+    parts = [f"<p><strong>{escape(' '.join(verdict))}</strong></p>"] if verdict else []
     parts += [*_html_tables(tables), *(f"<p>{escape(note)}</p>" for note in notes), _html_image(figure, "curves", 120)]
     parts += ["<details><summary>all tables</summary>", *_html_tables(details), "</details>"] if details else []
     inner = "".join(parts)
