@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
+from fedsim.core.randomness import seeded
 from fedsim.data.batches import tensors_in
+from fedsim.data.examples import Examples
 from fedsim.problems.calls import ModuleCall
 from fedsim.problems.heap import release_after
+from fedsim.problems.huggingface_inputs import Tokenize
 from fedsim.problems.modules import evaluation_mode
 
 BATCH_BYTES = 2**27
@@ -21,6 +26,12 @@ COPIES_OF_OUTPUTS = 4
 
 READ_AT_ONCE = 64
 """Maximum number of lazy examples in a batch. Larger batches are no faster, and have more padding."""
+
+SORTED_AT_ONCE = 32
+"""The same for texts that are sorted by length."""
+
+_ORDERS: WeakKeyDictionary[Examples, Tensor] = WeakKeyDictionary()
+"""The rows of texts, sorted by their lengths."""
 
 
 class BatchLimit(NamedTuple):
@@ -53,6 +64,24 @@ def try_evaluation(module: nn.Module, call: ModuleCall, inputs: Any, targets: Te
     factor = BATCH_BYTES / max(*sizes, COPIES_OF_OUTPUTS * _largest(forward.outputs))
     limit = BatchLimit(max(1, int(factor * len(targets))), int(factor * _numbers(inputs)))
     return limit, forward.outputs is forward.returned
+
+
+def batch_rows(examples: Examples, limit: BatchLimit, may_sort: bool) -> list[Tensor]:
+    """Return the rows of each batch of lazy examples, for :func:`read_batches`.
+
+    With ``may_sort``, texts for a pretrained model share a batch with texts of like length, which saves padding. Other
+    examples keep their order, because a user's module may compute with its padding.
+    """
+    if not (may_sort and isinstance(examples.collate, Tokenize)):
+        return list(torch.arange(len(examples)).split(min(limit.examples, READ_AT_ONCE)))
+    if examples not in _ORDERS:
+        with seeded(0), examples.naming_errors():
+            parts = np.array_split(examples.rows, -(-len(examples) // READ_AT_ONCE))
+            lengths = [length for part in parts for length in examples.collate.lengths(examples.items(part))]
+        _ORDERS[examples] = torch.tensor(lengths).argsort(stable=True)
+    batches = _ORDERS[examples].split(min(limit.examples, SORTED_AT_ONCE))
+    # Steps of the golden ratio mix short and long batches evenly, so that the shares of workers take equally long.
+    return [batches[each] for each in sorted(range(len(batches)), key=lambda each: each * 0.618034 % 1)]
 
 
 def read_batches(

@@ -58,6 +58,12 @@ class Tokenize:
             labels = batch["input_ids"].masked_fill(batch["attention_mask"] == 0, IGNORED)
         return batch if labels is None else batch | {"labels": labels}
 
+    def lengths(self, items: list[Any]) -> list[int]:
+        """Return the number of tokens of each example, roughly."""
+        inputs, _ = self.examples.joined(items)
+        texts = [" ".join(parts) for parts in zip(*inputs.args, *inputs.kwargs.values(), strict=True)]
+        return [len(each) for each in self.tokenizer(texts, truncation=True, max_length=self.length)["input_ids"]]
+
 
 @dataclass(frozen=True)
 class FitImages:

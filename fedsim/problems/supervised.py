@@ -22,6 +22,7 @@ import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any, ClassVar
 from weakref import WeakSet
 
@@ -35,7 +36,7 @@ from fedsim.client.context import ExampleChange
 from fedsim.core.checks import check_bool, check_choice, check_number
 from fedsim.core.directions import assume_direction, check_better, direction_of_target
 from fedsim.core.errors import ConfigError, SimulationError, error_text, warn_once
-from fedsim.core.randomness import Randomness, torch_seeded
+from fedsim.core.randomness import Randomness, has_drawn, needs_seeding, torch_seeded
 from fedsim.data.augmentation import augmented
 from fedsim.data.batches import map_tensors
 from fedsim.data.dataset import Dataset
@@ -44,10 +45,18 @@ from fedsim.data.labels import IGNORED
 from fedsim.data.partitions import Partition
 from fedsim.problems.base import ModelMetric, Poison
 from fedsim.problems.batch import Batch, Objective
-from fedsim.problems.calls import ModuleCall
+from fedsim.problems.calls import Forward, ModuleCall
 from fedsim.problems.class_weights import cancelling_weights
 from fedsim.problems.client_split import ClientSplit
-from fedsim.problems.evaluation_batches import BatchLimit, read_batches, try_evaluation
+from fedsim.problems.evaluation_batches import BatchLimit, batch_rows, read_batches, try_evaluation
+from fedsim.problems.evaluator import (
+    Assistance,
+    ForwardCost,
+    forward_cost,
+    forwards_in_threads,
+    has_only_known_layers,
+    layers_forward,
+)
 from fedsim.problems.flat_module import FlatModule, aligned_vector
 from fedsim.problems.frozen import saved_state
 from fedsim.problems.interface import ModelInterface, interface_of
@@ -62,7 +71,16 @@ from fedsim.problems.layers import (
     sequence,
 )
 from fedsim.problems.losses import DEFAULTS, MODEL_LOSS, check_user_loss, loss_of
-from fedsim.problems.measures import HALF_PRECISION, Measure, MeasureFunction, has_ignored, measure_groups
+from fedsim.problems.measures import (
+    HALF_PRECISION,
+    Measure,
+    Measured,
+    MeasureFunction,
+    finished,
+    has_ignored,
+    measure_batches,
+    measure_groups,
+)
 from fedsim.problems.metrics import METRICS, metrics_of
 from fedsim.problems.models import Mlp, Model
 from fedsim.problems.module_checks import changed_tensors, check_compiler, check_module, restore_values, trained_values
@@ -89,6 +107,9 @@ DATA_KEY, AUGMENT_KEY = 0x5DEECE66D, 0x9E3779B9
 GRADIENT_METHODS = ("gradient", "descend", "examples", "rows")
 """Methods that determine a client's gradients. If a user's subclass overrides one of them, :meth:`Supervised.chain` and
 :meth:`Supervised.stackable_module` return None, because the engines would not call the new method."""
+
+_Forwards = Callable[[Iterable[tuple[Any, Tensor]]], Iterable[Forward]]
+"""Computes the forward pass of each batch of an evaluation."""
 
 _RETURNED_MODULES: WeakSet[nn.Module] = WeakSet()
 """The modules that users' functions have returned, to detect a function that returns a trained module again."""
@@ -176,6 +197,9 @@ class Supervised(LabelledProblem):
     """What computes gradients in training."""
     _limit: BatchLimit
     """How many examples fit into a batch of an evaluation."""
+    _cost: ForwardCost
+    _assistance = Assistance()
+    """What the pool of the latest run contributes to evaluations."""
     _returns_outputs: bool
     """Whether ``module(inputs)`` is the tensor that the loss takes, as the engines for several clients assume."""
     _split: ClientSplit
@@ -341,6 +365,7 @@ class Supervised(LabelledProblem):
                     check_user_loss(self._loss, outputs, aligned)
                     self.to_predictions = predictions_for(self._loss, outputs, aligned, data.outputs)
         self._limit, self._returns_outputs = try_evaluation(module, call, examples, targets)
+        self._cost = forward_cost(module, call, examples, targets)
         if changed_tensors(module, weights):
             # A change that is made only once, such as a limit or an initialisation from data, stays in the model.
             tried = trained_values(module)
@@ -586,6 +611,25 @@ class Supervised(LabelledProblem):
         other._backend = ManualSequential(layers, self._flat.layout)
         return other
 
+    @override
+    def _cost_in_threads(self) -> ForwardCost | None:
+        if needs_seeding(self, self.spread) or any(name in vars(self) for name in GRADIENT_METHODS):
+            return None
+        if isinstance(self._backend, ManualSequential) or self.chain() is not None:
+            return self._cost
+        # Under autograd, dropout draws from torch's global generator, and so may the reading of lazy examples.
+        is_serial = self.draws_random_numbers or self.compile or isinstance(self.train_x, Examples)
+        is_known = has_only_known_layers(self._flat.module) and not needs_seeding(self._loss.function)
+        return self._cost if is_known and not is_serial else None
+
+    @override
+    def _for_thread(self) -> Supervised:
+        self._flat.bind(self._flat.values)  # resets the counters, which the copy takes for initial values
+        other = copy.copy(self)
+        other._flat = copy.copy(self._flat)  # with a module of its own
+        other._backend = other._flat if self._backend is self._flat else self._backend
+        return other
+
     def with_data(self, data: Dataset, partition: Partition) -> Supervised:
         """A copy of this problem with other data, all of them for training. The copy must still be prepared."""
         other = copy.copy(self)
@@ -744,16 +788,60 @@ class Supervised(LabelledProblem):
     @override
     def evaluate(self, x: Tensor) -> dict[str, float]:
         """``loss`` and all metrics on the test set, and on the validation examples with the prefix ``val_``."""
-        with self._evaluating(x) as module:
-            test = self._evaluate_examples(module, self.test_x, self.test_y)
-            validation = self._evaluate_examples(module, self.val_x, self.val_y) if len(self.val_y) else {}
+        in_process, workers = partial(self._measure_sets, self._forwards()), self._assistance.workers
+        with self._evaluating(x):
+            shares = [in_process()] if workers is None else workers(x, in_process)
+            metrics = {
+                prefix + name: float(value)
+                for prefix, (_, targets) in self._sets().items()
+                for name, (value,) in finished(
+                    self._evaluated_measures(), [each[prefix] for each in shares], [len(targets)]
+                ).items()
+            }
             examples = self.test_x, self.test_y
             if self._model_metrics and isinstance(self.test_x, Examples):  # such metrics take all examples at once
                 examples = self.test_x.read(torch.arange(len(self.test_x)))
             added = {
                 name: each(self._predict, self._input_gradient, *examples) for name, each in self._model_metrics.items()
             }
-        return test | {f"val_{name}": value for name, value in validation.items()} | added
+        return metrics | added
+
+    @override
+    def _evaluate_with(self, assistance: Assistance) -> None:
+        self._assistance = assistance
+
+    def _sets(self) -> dict[str, tuple[Any, Tensor]]:
+        """The examples and targets that :meth:`evaluate` takes, by the prefix of their metrics."""
+        return {"": (self.test_x, self.test_y)} | ({"val_": (self.val_x, self.val_y)} if len(self.val_y) else {})
+
+    def _measure_sets(self, forwards: _Forwards, share: int = 0, shares: int = 1) -> dict[str, Measured]:
+        """Measure the loaded model on one of some equal shares of the batches of each of the :meth:`_sets`."""
+        measures = self._evaluated_measures()
+        return {
+            prefix: measure_batches(measures, forwards(self._batches(inputs, targets, share, shares)), [len(targets)])
+            for prefix, (inputs, targets) in self._sets().items()
+        }
+
+    def _measure_share(self, x: Tensor, share: int, shares: int) -> dict[str, Measured] | None:
+        """A worker's part of :meth:`evaluate`; None if a batch has drawn numbers or changed weights for the next."""
+        forwards = self._forwards()
+        with self._evaluating(x):
+            before = self._flat.values.clone()
+            measured = self._measure_sets(forwards, share, shares)
+            is_unchanged = self._flat._is_bound() and self._flat.values.equal(before)
+            return measured if is_unchanged and not has_drawn(0, x.device) else None
+
+    def _forwards(self) -> _Forwards:
+        """The fastest way to compute forward passes in :meth:`_evaluating`. The module must be in training mode now."""
+        module: Any = self._flat.module
+        call, values = self.call, self._flat.values
+        layers = self._manual_layers() if values.dtype is torch.float32 else None
+        if values.device.type != "cpu" or (layers is None and not has_only_known_layers(module)):
+            return lambda batches: (call(module, *each) for each in batches)
+        if layers is not None and any(len(shape) == 4 for shape in self._flat.layout.shapes):  # convolutions
+            module = layers_forward(self._assistance.kernel(layers), self._flat.layout.split(values))
+            call = ModuleCall()
+        return lambda batches: forwards_in_threads(module, call, batches, self._assistance.threads, self._cost)
 
     @override
     def example_losses(self, x: Tensor, client: int, batch: Tensor | None = None) -> Tensor:
@@ -808,11 +896,25 @@ class Supervised(LabelledProblem):
     def _at_once(self) -> int:
         return min(EVALUATED_AT_ONCE, self._limit.examples)
 
-    def _batches(self, inputs: Tensor | Examples, targets: Tensor) -> Iterable[tuple[Any, Tensor]]:
-        """The batches in which examples are evaluated."""
-        if isinstance(inputs, Examples):
-            return read_batches(inputs.read, torch.arange(len(inputs)), self._limit)
-        return zip(torch.split(inputs, self._at_once()), torch.split(targets, self._at_once()), strict=True)
+    def _batch_size(self) -> int:
+        """The number of examples in a batch of :meth:`evaluate` and :meth:`evaluate_clients`, unless they are lazy."""
+        return self._cost.batch_size(self._at_once()) if self._flat.values.device.type == "cpu" else self._at_once()
+
+    def _batches(
+        self, inputs: Tensor | Examples, targets: Tensor, share: int = 0, shares: int = 1
+    ) -> Iterable[tuple[Any, Tensor]]:
+        """The batches in which examples are evaluated; or one of some equal shares of these batches."""
+
+        def of_share(batches: Sequence[Any]) -> Sequence[Any]:
+            return batches[len(batches) * share // shares : len(batches) * (share + 1) // shares]
+
+        if not isinstance(inputs, Examples):
+            size = self._batch_size()
+            return of_share(list(zip(torch.split(inputs, size), torch.split(targets, size), strict=True)))
+        # A user's metric of all outputs may rely on their order.
+        may_sort = all(each.by_example or each in METRICS.values() for each in self.measures().values())
+        parts = of_share(batch_rows(inputs, self._limit, may_sort))
+        return (batch for rows in parts for batch in read_batches(inputs.read, rows, self._limit))
 
     def _held_out_batches(self, rows: Tensor, sizes: list[int]) -> Iterator[tuple[Any, Tensor]]:
         """The batches in which rows of the training set are evaluated, which belong to clients with these ``sizes``."""
@@ -822,27 +924,20 @@ class Supervised(LabelledProblem):
             if isinstance(self.train_x, Examples):
                 yield from read_batches(self.train_x.read, part, self._limit)
             else:
-                yield from map(self._held_out, torch.split(part, self._at_once()))
-
-    def _evaluate_examples(self, module: nn.Module, inputs: Tensor | Examples, targets: Tensor) -> dict[str, float]:
-        """The loss and the metrics of all these examples together."""
-        batches = self._batches(inputs, targets)
-        values = measure_groups(module, self._evaluated_measures(), batches, [len(targets)], self.call)
-        return {name: float(value) for name, (value,) in values.items()}
+                yield from map(self._held_out, torch.split(part, self._batch_size()))
 
     @override
     def evaluate_clients(self, x: Tensor, clients: NDArray[np.int64], part: str) -> dict[str, NDArray[np.float64]]:
         columns = {name: np.full(len(clients), np.nan) for name in self.measures()}
         with_examples = np.flatnonzero(self._split.held_out[part][clients])
-        with self._evaluating(x) as module:
+        measures, forwards = self._evaluated_measures(), self._forwards()
+        with self._evaluating(x):
             for start in range(0, len(with_examples), CLIENTS_AT_ONCE):
                 positions = with_examples[start : start + CLIENTS_AT_ONCE]
                 sizes = self._split.held_out[part][clients[positions]].tolist()
                 rows = self.part_rows(clients[positions], part)
-                batches = self._held_out_batches(rows, sizes)
-                for name, values in measure_groups(
-                    module, self._evaluated_measures(), batches, sizes, self.call
-                ).items():
+                measured = measure_batches(measures, forwards(self._held_out_batches(rows, sizes)), sizes)
+                for name, values in finished(measures, [measured], sizes).items():
                     columns[name][positions] = values
             if self._has_personal_models and part == "test":  # otherwise evaluate() computes the added metrics
                 for name, metric in self._model_metrics.items():
