@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Unpack
 
-from fedsim.core.checks import check_choice, check_int
+from fedsim.core.checks import check_choice, check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.outputs import check_outputs
 from fedsim.plots.options import CurveOptions, check_options
@@ -31,7 +31,7 @@ def main(
     labels: Labels | None = None,
     best: Sequence[str] | None = None,
     by: str | None = None,
-    in_a_row: int = 1,
+    in_a_row: int | None = None,
     **options: Unpack[CurveOptions],
 ) -> int:
     """Print the verdict on the runs in ``directories``, and write it to files with all tables and a figure.
@@ -58,7 +58,7 @@ def main(
     """
     if format is not None:
         check_choice("format", format, FORMATS)
-    check_int("in_a_row", in_a_row, minimum=1)
+    check_optional_int("in_a_row", in_a_row, minimum=1)
     check_options(options)
     if by is not None and not best:
         raise ConfigError(f"by={by}: has no effect without --best; add --best local.lr, or leave it out")
@@ -81,12 +81,12 @@ def main(
 
         runs = [run for each in prefer_finished(groups).values() for run in each]
         level = target[0] if isinstance(target, Sequence) else target
-        criterion = criterion_for(runs, by or "final", metric, better, level, warn, in_a_row)
+        criterion = criterion_for(runs, by or "final", metric, better, level, warn, in_a_row or 1)
         groups, choices = keep_best(groups, ",".join(best).split(","), criterion, warn)
         tried = [choice_table(choices)] if choices else []
     report = make_report(
         groups, target=target, metric=metric, baseline=baseline, better=better, labels=labels, warnings=warnings,
-        extra_tables=tried, in_a_row=in_a_row,
+        extra_tables=tried, in_a_row=in_a_row or 1,
     )  # fmt: skip
     report.print(format)
     if folder is None:

@@ -67,9 +67,9 @@ class ScenarioReport:
         """Return the tables."""
         return as_text(self.tables) if format == "rich" else as_markdown(self.tables)
 
-    def print(self, format: str = "rich") -> None:
+    def print(self, format: str | None = None) -> None:
         """Print the tables."""
-        sys.stdout.write(printable(self.text(format)))
+        sys.stdout.write(printable(self.text(format or "rich")))
 
     def write(self, folder: str | os.PathLike[str], **options: Any) -> None:
         """Write the files."""
@@ -93,6 +93,7 @@ def report_of_cases(
     def report(case: Case, **more: Any) -> Report:
         baseline = case.baseline if case.baseline in case.groups and len(case.groups) > 1 else None
         own = {"target": case.targets, "metric": case.metric, "better": case.better, "baseline": baseline}
+        own |= {"in_a_row": case.in_a_row, "failed": case.failed}
         return make_report(
             case.groups, **own | {key: each for key, each in options.items() if each is not None}, **more
         )

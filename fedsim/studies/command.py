@@ -42,6 +42,7 @@ def compare(
     allow_changes: bool = False,
     html: bool = False,
     overwrite: bool = False,
+    verbose: bool = False,
 ) -> StudyResult:
     """Tune the methods of a study, run them on new seeds, and write the tables and the figure.
 
@@ -61,6 +62,7 @@ def compare(
             have changed.
         html: also write ``report.html``.
         overwrite: also replace tables and figures that fedsim has not written.
+        verbose: print a line for each run that ends.
 
     Raises:
         ConfigError: before any run starts, if the study is wrong.
@@ -83,7 +85,8 @@ def compare(
     folder = None if out is None else check_path("out", out)
     if folder is not None:
         check_study_folder(folder, html, overwrite, beside_sweep=rerun is True)
-    launch = _launcher(hydra_overrides, check_optional_int("jobs", jobs, minimum=1), address, allow_changes)
+    jobs = check_optional_int("jobs", jobs, minimum=1)
+    launch = _launcher(hydra_overrides, jobs, address, allow_changes, verbose)
     plan = Plan(described, hydra_overrides, trust, check_bool("overwrite", rerun))
     if address is not None and plan.has_workers:
         raise ConfigError(f"address={address}: gives each run one core of the cluster; leave out pool=ray or address")
@@ -105,17 +108,19 @@ def compare(
     return result
 
 
-def main(study: str, overrides: Sequence[str], format: str = "rich", **options: Any) -> int:
+def main(study: str, overrides: Sequence[str], format: str | None = None, **options: Any) -> int:
     """Run ``fedsim compare`` with the ``options`` of :func:`compare`. Return 1 if a run has failed, else 0."""
-    check_choice("format", format, FORMATS)
+    if format is not None:
+        check_choice("format", format, FORMATS)
     # With the formats for other programs, standard output contains only the tables.
-    messages = sys.stdout if format == "rich" else sys.stderr
+    messages = sys.stdout if format in (None, "rich") else sys.stderr
     with contextlib.redirect_stdout(messages):
         result = compare(study, *overrides, **options)
     result.report.print(format)
     files = f"figure: {result.path / 'report.png'} (also report.pdf, report.csv, report.md, report.tex, {CHOSEN_FILE})"
     page = [f"page: {result.path / 'report.html'}"] if options.get("html") else []
-    print(printable("\n".join([*result.report.notes, *page, files])), file=messages)
+    notes = result.report.notes if format or options.get("verbose") else ()
+    print(printable("\n".join([*notes, *page, files])), file=messages)
     return 1 if result.failed else 0
 
 
@@ -153,9 +158,11 @@ def _read_overrides(words: Sequence[str]) -> tuple[dict[str, Any], list[str]]:
     return changes, for_hydra
 
 
-def _launcher(hydra_overrides: Sequence[str], jobs: int | None, address: str | None, allow_changes: bool) -> Launcher:
+def _launcher(
+    hydra_overrides: Sequence[str], jobs: int | None, address: str | None, allow_changes: bool, verbose: bool
+) -> Launcher:
     if address is None:
-        return Launch(hydra_overrides, jobs, allow_changes)
+        return Launch(hydra_overrides, jobs, allow_changes, verbose)
     if hydra_overrides:
         raise ConfigError(f"{hydra_overrides[0]}: has no effect with address={address}; leave out one of the two")
     return ClusterLaunch(address, jobs)

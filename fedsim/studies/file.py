@@ -25,7 +25,7 @@ from fedsim.studies.values import plain
 
 STUDY_KEYS = (
     "settings", "budget", "seeds", "tuning", "target", "metric", "better", "baseline", "figure", "methods", "scenarios",
-    "vary", "chosen",
+    "vary", "chosen", "in_a_row",
 )  # fmt: skip
 
 LIMITS = (*BUDGETS, "rounds")
@@ -116,6 +116,7 @@ class Study:
     scenarios: Mapping[str, Scenario] = field(default_factory=dict)
     vary: Mapping[str, Sequence[Any]] = field(default_factory=dict)
     chosen: Mapping[str, Mapping[str, Mapping[str, Any]]] = field(default_factory=dict)
+    in_a_row: int = 1
 
     def with_values(self, chosen: Mapping[str, Mapping[str, Any]], cases: Sequence[str] = ("",)) -> dict[str, Any]:
         """Return the content of a file for this study, with ``chosen`` values in place of grids.
@@ -138,7 +139,9 @@ class Study:
         values = (dict(self.settings), dict(self.budget), list(self.seeds), None, list(self.targets))
         of_cases = {label: each.content for label, each in self.scenarios.items()}, dict(self.vary), by_case
         others = self.metric, self.better, baseline, dict(self.figure), methods
-        return {key: value for key, value in zip(STUDY_KEYS, (*values, *others, *of_cases), strict=True) if value}
+        rule = self.in_a_row if self.in_a_row > 1 else None
+        entries = zip(STUDY_KEYS, (*values, *others, *of_cases, rule), strict=True)
+        return {key: value for key, value in entries if value}
 
 
 def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
@@ -153,7 +156,7 @@ def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
         ConfigError: naming the wrong key.
     """
     content, changes = _mapping("study", plain(content), STUDY_KEYS), dict(changes)
-    content |= {key: changes.pop(key) for key in ("scenarios", "vary") if key in changes}
+    content |= {key: changes.pop(key) for key in ("scenarios", "vary", "in_a_row") if key in changes}
     vary, has_new_target = _vary(content.get("vary"), changes), "target" in changes
     for key, name in (("seed", "seeds"), ("seeds", "seeds"), ("target", "target")):
         if key in changes:
@@ -190,6 +193,7 @@ def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
         scenarios=scenarios,
         vary=vary,
         chosen=_chosen(content.get("chosen"), [each.label for each in methods]),
+        in_a_row=check_int("in_a_row", content.get("in_a_row", 1), minimum=1),
     )
     if content.get("baseline") is not None:
         labels = [each.label for each in methods]

@@ -35,15 +35,16 @@ class Launch:
         overrides: settings of Hydra, such as ``hydra/launcher=submitit_slurm``.
         jobs: number of runs at a time; None for the launcher's default.
         allow_changes: resume stopped runs although code or versions have changed.
+        verbose: print a line for each run that ends.
 
     Raises:
         ConfigError: if there is no such launcher, or it has no such setting.
     """
 
-    def __init__(self, overrides: Sequence[str], jobs: int | None, allow_changes: bool) -> None:
+    def __init__(self, overrides: Sequence[str], jobs: int | None, allow_changes: bool, verbose: bool = True) -> None:
         overrides = ["hydra.mode=MULTIRUN", *overrides]
         self._overrides = [*overrides, *_plugin_settings(_compose_sweep(overrides), overrides, jobs)]
-        self._allow_changes = allow_changes
+        self._allow_changes, self._verbose = allow_changes, verbose
 
     def __call__(self, runs: Sequence[PlannedRun], folder: Path, columns: Sequence[str]) -> None:
         """Run what is not complete in ``folder``. ``columns`` are the settings for its ``index.csv``."""
@@ -51,7 +52,7 @@ class Launch:
         with open_dict(config):
             config.hydra.sweeper.params = dict.fromkeys(columns, "")
         paths = folders_of(runs, folder)
-        runner, checks = MemberRunner(self._allow_changes), MemberChecks()
+        runner, checks = MemberRunner(self._allow_changes, verbose=self._verbose), MemberChecks()
         for each in runs if plugin_choice(config, "launcher") != "fedsim" else ():  # fedsim's launcher does the same
             assembly = Assembly({**each.config, "out": None}, each.choices)
             checks.action_for(assembly, paths[each.name], runner, print_warning, whole=False)

@@ -57,7 +57,7 @@ def check_study_folder(folder: Path, html: bool, overwrite: bool, beside_sweep: 
 
 @dataclass(frozen=True, repr=False)
 class StudyResult:
-    """What :func:`fedsim.compare` returns. A notebook shows its tables and its figure.
+    """What :func:`fedsim.compare` returns. A notebook shows its verdict, tables and figure.
 
     With ``scenarios`` or ``vary``, the label of a method is followed by that of the case: ``FedAvg, Skewed``.
 
@@ -129,4 +129,6 @@ class StudyResult:
         return repr(self.report)
 
     def _repr_html_(self) -> str:
+        if isinstance(self.report, Report):
+            return self.report._repr_html_(self.figure())
         return as_cell(self.report.tables_with_warnings, self.report.notes, self.figure())

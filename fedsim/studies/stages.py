@@ -58,7 +58,7 @@ class Stages:
         if not groups:
             raise FedsimError(f"{self.folder}: no method has a complete run, because all have failed")
         cases = [
-            replace(case, groups=own)
+            replace(case, groups=own, failed=[each.label for each in alone.methods if each.label not in own])
             for case, alone in self.plan.cases
             if (own := {each.label: groups[each.name] for each in alone.methods if each.name in groups})
         ]
@@ -111,7 +111,9 @@ class Stages:
                     tried[method.name].append(Candidate(point, results, failed=len(runs) - len(results)))
             if results := [run for candidates in tried.values() for each in candidates for run in each.runs]:
                 level = case.targets[0] if case.targets else None
-                criterion = criterion_for(results, study.by, study.metric, study.better, level, self._warn)
+                criterion = criterion_for(
+                    results, study.by, study.metric, study.better, level, self._warn, study.in_a_row
+                )
                 choices |= {name: choose(name, each, criterion, self._warn) for name, each in tried.items()}
         return choices
 

@@ -222,6 +222,7 @@ class MemberRunner:
         optional_keys: keys that are left out for members that have no use for them.
         names: the folders of stored members, for launchers other than fedsim's.
         readings: chooses how each member reads its data.
+        verbose: print a line for each member that ends.
     """
 
     allow_changes: bool = False
@@ -230,6 +231,7 @@ class MemberRunner:
     optional_keys: Collection[str] = ()
     names: Mapping[MemberKey, str] = field(default_factory=dict)
     readings: Readings = field(default_factory=Readings)
+    verbose: bool = True
 
     def __call__(self, config: DictConfig, observer: Observer | None = None) -> float | None:
         """Execute the actions that :func:`next_action` returns, until the member is complete.
@@ -267,7 +269,8 @@ class MemberRunner:
                 if config.overwrite or next_action(assembly, path, self.allow_changes) is action:
                     raise
                 continue
-            print(run.describe())
+            if self.verbose:
+                print(run.describe())
             break
         is_search = hydra.runtime.choices["hydra/sweeper"] not in GRID_SWEEPERS
         return Objective.of(assembly).score(load(path)) if is_search else None

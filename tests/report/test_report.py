@@ -132,7 +132,7 @@ def test_rounds_may_be_the_metric_of_runs_with_others(tmp_path: Path) -> None:
         choose_target(groups, metric="round", level=2.5)
 
 
-def test_reached_counts_seeds_and_averages_over_those_alone(tmp_path: Path) -> None:
+def test_a_seed_that_misses_the_target_counts_with_its_budget(tmp_path: Path) -> None:
     for seed, top in enumerate([0.5, 0.9, 0.95, 0.9]):
         table = {"accuracy": [0.1, 0.2, top], "time": [0.0, 1.0, 10.0 + seed]}
         write_run(tmp_path / str(seed), seed=seed, table=table)
@@ -140,11 +140,11 @@ def test_reached_counts_seeds_and_averages_over_those_alone(tmp_path: Path) -> N
     aim = choose_target(groups, level=0.9)
     row = summarise(groups["fedavg"], aim)
     assert (row.time.n, row.final.n) == (3, 4)
-    assert row.time.mean == 12.0
-    assert row.time.half == pytest.approx(4.302653 / math.sqrt(3), rel=1e-6)
-    assert cells(groups, aim)[4:] == ["12.0 ± 2.5", "2.0 ± 0.0", "6.0 ± 0.0", "3/4"]
+    assert row.time.mean == 11.5
+    assert math.isnan(row.time.half)
+    assert cells(groups, aim)[4:] == ["> 11.5", "> 2", "> 6.0", "3/4"]
     never = choose_target(groups, level=1.0)
-    assert cells(groups, never)[4:] == ["-", "-", "-", "0/4"]
+    assert cells(groups, never)[4:] == ["> 11.5", "> 2", "> 6.0", "0/4"]
 
 
 def test_target_from_the_data_is_the_largest_multiple_every_group_reaches(tmp_path: Path) -> None:
@@ -485,7 +485,7 @@ def test_csv_and_markdown_say_the_same(sweep: Path, capsys: pytest.CaptureFixtur
 
 @pytest.mark.usefixtures("undrawn")
 def test_rich_table_is_whole_in_a_pipe(sweep: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    report.main([str(sweep)])
+    report.main([str(sweep)], format="rich")
     text = capsys.readouterr().out
     assert "\x1b" not in text
     assert "…" not in text

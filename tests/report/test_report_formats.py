@@ -44,13 +44,13 @@ def report(folder):
 
 
 def test_the_terminal_gets_every_number_within_120_columns(report, capsys):
-    report.print()
+    report.print("rich")
     text = capsys.readouterr().out
     assert max(map(len, text.splitlines())) <= 120
     numbers = [cell for table in report.tables for row in table.rows for cell in row if "±" in cell]
     assert len(numbers) > 100
     assert all(f" {number} |" in text for number in numbers)
-    assert repr(report) == text.rstrip()
+    assert report.text() == text
 
 
 def test_markdown_renders_labels_as_they_are(report):

@@ -70,7 +70,7 @@ def test_paired_differences_are_those_of_scipys_paired_t_test(sweep: Path) -> No
     assert (pair.rounds.mean, pair.bytes.mean) == (0.0, 0.0)
 
 
-def test_pairs_are_by_seed_and_of_seeds_that_both_have_and_reached(tmp_path: Path) -> None:
+def test_pairs_are_by_seed_and_of_seeds_that_both_have(tmp_path: Path) -> None:
     for seed, final in ((3, 0.9), (1, 0.5), (2, 0.8)):
         write_run(tmp_path / f"a{seed}", seed=seed, table={"accuracy": [0.1, final]})
     for seed, final in ((7, 0.0), (2, 0.85), (3, 0.6), (1, 0.9)):
@@ -80,7 +80,7 @@ def test_pairs_are_by_seed_and_of_seeds_that_both_have_and_reached(tmp_path: Pat
     wanted = [0.9 - 0.5, 0.85 - 0.8, 0.6 - 0.9]
     assert pair.final.n == 3
     assert pair.final.mean == pytest.approx(np.mean(wanted))
-    assert pair.time.n == 1  # seed 2 alone: of seed 1 FedAvg, of seed 3 FedBuff has not reached it
+    assert pair.time.n == 3  # although FedAvg has missed the target with seed 1, and FedBuff with seed 3
     assert math.isnan(pair.time.half)
 
 

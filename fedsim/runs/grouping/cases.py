@@ -29,8 +29,9 @@ class Case:
         scenario: label of the scenario; empty without scenarios.
         setting: key of the varied setting; empty without one.
         value: its value as text.
-        targets, metric, better, baseline: as in the study file.
+        targets, metric, better, baseline, in_a_row: as in the study file.
         groups: the final runs, by the label of the method.
+        failed: the labels of methods without a complete run.
     """
 
     scenario: str = ""
@@ -41,6 +42,8 @@ class Case:
     better: str | None = None
     baseline: str | None = None
     groups: Groups = field(default_factory=dict)
+    in_a_row: int = 1
+    failed: Sequence[str] = ()
 
     @property
     def label(self) -> str:
@@ -100,6 +103,6 @@ def _is_case(entry: Any) -> bool:
         and all(isinstance(entry[key], str | None) for key in ("metric", "better", "baseline"))
         and all(
             isinstance(entry[key], list) and all(isinstance(each, kind) for each in entry[key])
-            for key, kind in (("groups", (str,)), ("targets", (int, float)))
+            for key, kind in (("groups", (str,)), ("failed", (str,)), ("targets", (int, float)))
         )
     )
