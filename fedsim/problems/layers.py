@@ -2,7 +2,7 @@
 
 If a torch module is a sequence of common layers, :func:`manual_layers` converts each of them to a :class:`ManualLayer`,
 which has its own code for the forward and the backward pass. :class:`ManualSequential` runs these layers for one client
-at a time.
+at a time. :mod:`fedsim.problems.tracing` finds such layers in a user's class.
 
 If the module has only linear layers and activations, it is also described by a :class:`Chain`. This has no code, only
 the sizes of the layers, the loss and the examples, with which :mod:`fedsim.training` trains many clients at once.
@@ -182,6 +182,24 @@ class _Flatten(ManualLayer):
         return gradient.reshape(saved)
 
 
+class _Reshape(_Flatten):
+    def __init__(self, shape: tuple[int, ...]) -> None:
+        self.shape = shape
+
+    def forward(self, views: Views, inputs: Tensor, generator: torch.Generator | None) -> tuple[Tensor, Any]:
+        output = inputs.reshape(len(inputs), *self.shape)
+        return to_channels_last(output) if output.ndim == 4 else output, inputs.shape
+
+
+class _LogSoftmax(ManualLayer):
+    def forward(self, views: Views, inputs: Tensor, generator: torch.Generator | None) -> tuple[Tensor, Any]:
+        output = torch.log_softmax(inputs, 1)
+        return output, output
+
+    def backward(self, views: Views, saved: Any, gradient: Tensor, writer: GradientWriter, needed: bool) -> Tensor:
+        return gradient.addcmul_(saved.exp(), gradient.sum(1, keepdim=True), value=-1)
+
+
 class _Dropout(ManualLayer):
     def __init__(self, drop_probability: float) -> None:
         self.keep_probability = 1.0 - drop_probability
@@ -194,12 +212,20 @@ class _Dropout(ManualLayer):
         if keep == 0.0:
             return torch.zeros_like(inputs), 0.0
         # The random numbers are those of torch's dropout on a CPU, so that both give the same result for a seed.
-        factors = torch.empty_like(inputs, memory_format=torch.contiguous_format).bernoulli_(keep, generator=generator)
+        factors = inputs.new_empty(self._drawn(inputs)).bernoulli_(keep, generator=generator)
         factors.div_(keep)
         return inputs * factors, factors
 
     def backward(self, views: Views, saved: Any, gradient: Tensor, writer: GradientWriter, needed: bool) -> Tensor:
         return gradient.mul_(saved)
+
+    def _drawn(self, inputs: Tensor) -> tuple[int, ...]:
+        return inputs.shape
+
+
+class _ChannelDropout(_Dropout):
+    def _drawn(self, inputs: Tensor) -> tuple[int, ...]:
+        return (*inputs.shape[:2], 1, 1)
 
 
 class PooledConvolution(ManualLayer):
