@@ -126,6 +126,8 @@ One float64 column per metric follows. Strategies may add others, see :meth:`fed
 - ``nodes_NAME``: its mean over the models of the peers; other :meth:`views <fedsim.Strategy.views>` have their prefixes
 - ``NAME_std``, ``NAME_worst``: with a mean over clients or peers, the deviation and the mean of the worst tenth
 - ``consensus``: mean squared distance of the peers' models from their mean
+- ``train_loss``: mean loss of the mini-batches in the tasks whose updates have arrived since the row before; each task
+  counts equally. Only for models that learn from examples, and not with privacy, whose guarantee would not cover it
 - ``epsilon``: the privacy spent so far, with ``privacy``
 """
 

@@ -324,6 +324,9 @@ MIRRORED = "mirrored_state"
 """The name of an empty record in the reply to a task that has produced mirrored state, such as a control variate. It is
 no field of :class:`TaskReport`, so that servers and nodes of other releases can read each other's messages."""
 
+LOSS = "loss"
+"""The name of a record with the task's training loss as its ``value``, for the same reason. Private runs lack it."""
+
 
 # ---- Tensors ------------------------------------------------------------------------------------------------
 

@@ -40,7 +40,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 import torch
-from flwr.app import Message, RecordDict
+from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.serverapp import Grid
 from torch import Tensor
 from typing_extensions import override
@@ -57,6 +57,7 @@ from fedsim.flower.internals import ErrorCode
 from fedsim.flower.messages import (
     DESCRIBE,
     HUB_COMMIT,
+    LOSS,
     MIRRORED,
     PING,
     TRAIN,
@@ -509,7 +510,9 @@ class NodePool(Pool):
         node.next_steps = report.next_steps
         # The state stays at the node. This stand-in makes the server reject the task's successors with the task.
         state = {MIRRORED: torch.empty(0)} if MIRRORED in reply.content else {}
-        return TaskEnd(task.id, TaskResult(update, state, report.steps), report, message_id=sent.message_id)
+        loss = reply.content.config_records.get(LOSS, ConfigRecord()).get("value")
+        result = TaskResult(update, state, report.steps, loss=loss if isinstance(loss, float) else None)
+        return TaskEnd(task.id, result, report, message_id=sent.message_id)
 
     def _checked_content(self, node_id: int, reply: Message) -> RecordDict:
         """Return the records of a reply, if the reply comes from the node ``node_id`` and is not too large.

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from fedsim.core import step_losses
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import torch_seeded
 from fedsim.core.vectors import ALIGNED, Layout
@@ -206,7 +207,8 @@ class FlatModule:
             batch_size = next(size for size in count(2) if size not in sizes)
             rows = torch.zeros(batch_size, dtype=torch.int64, device=inputs.device)
             before = [view.clone() for view in self._views]
-            self._parameter_gradients(inputs[rows], targets[rows], seed)
+            with step_losses.collecting(None):
+                self._parameter_gradients(inputs[rows], targets[rows], seed)
             for view, values in zip(self._views, before, strict=True):
                 view.copy_(values)
         device, batch = targets.device, self.batch(inputs, targets)
@@ -214,6 +216,8 @@ class FlatModule:
         with generators, torch.enable_grad():
             with computing_in(self.precision, device):
                 loss = batch.loss(self._trained_module) if objective is None else objective(self.module, batch)
+            if collector := step_losses.wanted():
+                collector.add(loss.detach())
             if not self._has_searched_graph:  # only once, because a search would slow down every step
                 self._has_searched_graph = True
                 self._accumulates |= _has_reentrant_checkpoint(loss)

@@ -29,7 +29,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.communication.privacy import Accountant
+from fedsim.communication.privacy import Accountant, Privacy
 from fedsim.core import explosion
 from fedsim.core.directions import assume_direction, direction, has_known_word, is_error
 from fedsim.core.errors import SimulationError, warn_once
@@ -266,6 +266,7 @@ class Evaluation:
             "latest": self.latest,
             "due": self.due,
             "due_time": self.due_time,
+            "losses": (self.sim.loss_sum, self.sim.loss_count),
             "clients_due": self._clients_due,
             "evaluated_at": self._evaluated_at,
             "clients_evaluated_at": self._clients_evaluated_at,
@@ -279,6 +280,7 @@ class Evaluation:
         self.latest = snapshot["latest"]
         self.due, self._clients_due = snapshot["due"], snapshot["clients_due"]
         self.due_time = snapshot.get("due_time")  # earlier releases had no grid
+        self.sim.loss_sum, self.sim.loss_count = snapshot.get("losses", (0.0, 0))
         self._evaluated_at = snapshot["evaluated_at"]
         self._clients_evaluated_at = snapshot["clients_evaluated_at"]
         self.log.columns = snapshot["columns"]
@@ -332,7 +334,7 @@ class Evaluation:
         if earlier and isinstance(accountant, Accountant):  # a strategy with its own noise reports its run alone
             other_metrics["epsilon"] = accountant.epsilon(earlier)
         is_personal = include_clients or self._is_always_personal
-        optional: dict[str, float] = {}
+        optional = self._training_loss()
         if (
             sim.pool.trains_in_background
             and sim.limits.target is None
@@ -350,6 +352,12 @@ class Evaluation:
         if is_personal:
             optional = _personal_summary(self._client_columns(), sim.problem) | optional
         self._evaluate_views(progress, views, other_metrics, optional, key)
+
+    def _training_loss(self) -> dict[str, float]:
+        """Return ``train_loss`` of the updates since the last call, if there is one and the run is not private."""
+        sim = self.sim
+        total, count, sim.loss_sum, sim.loss_count = sim.loss_sum, sim.loss_count, 0.0, 0
+        return {"train_loss": total / count} if count and not hides_losses(sim.channel.privacy, sim.strategy) else {}
 
     def _evaluate_views(
         self,
@@ -390,6 +398,11 @@ def _add_metrics(metrics: dict[str, float], more: Mapping[str, float], source: s
                 f"metric '{name}' of {source}: the table metrics already has a column '{name}'; rename one"
             )
     metrics |= more
+
+
+def hides_losses(privacy: Privacy, strategy: Strategy) -> bool:
+    """Return whether clients must keep their training losses, which no guarantee of privacy covers."""
+    return type(privacy) is not Privacy or bool(strategy.adds_noise)
 
 
 def _add_new(metrics: dict[str, float], more: Mapping[str, float]) -> None:

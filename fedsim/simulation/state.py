@@ -57,6 +57,8 @@ class RunState(Federation):
     it."""
     samples_done = 0
     """Number of training examples processed for all received updates."""
+    loss_sum, loss_count = 0.0, 0
+    """Sum and number of the training losses of the updates that have arrived since the last evaluation."""
     staleness_sum = 0
     """Sum of the staleness of all applied updates."""
     stopped: str | None = None

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import nullcontext
 from functools import cached_property, partial
 from typing import Any
 from zlib import crc32
@@ -17,11 +18,12 @@ from typing_extensions import override
 from fedsim.client import Context, Correction, LocalSGD, StepTerms
 from fedsim.client.context import ConvexBound, ExampleChange, ExampleChoice
 from fedsim.core.randomness import Draw, Randomness
+from fedsim.core.step_losses import StepLosses, collecting
 from fedsim.core.vectors import aligned_stack, is_aligned
 from fedsim.optimizers import LayerInputs
 from fedsim.problems import Problem
 from fedsim.problems.client_loss import TaskLoss
-from fedsim.training.batches import Batch, Integers, StackBatches
+from fedsim.training.batches import Batch, Block, Integers, StackBatches
 from fedsim.training.engines import ClosedForm
 from fedsim.training.interfaces import Engine
 from fedsim.training.native import NativeEngine
@@ -74,6 +76,7 @@ class StackContext(Context):
         self.clients, self.samples = batches.clients, batches.samples
         self._stack_batches = batches
         self._randomness = randomness
+        self.step_losses = StepLosses(len(tasks))
 
     def run(self, rule: LocalSGD) -> dict[str, Tensor]:
         """Train the stack by a rule, and return what the clients upload."""
@@ -187,7 +190,7 @@ class ProblemContext(StackContext):
     @override
     def batches(self) -> Iterator[Any]:
         for step, batch in enumerate(self._stack_batches.unpadded()):
-            self.step, self._batch = step, batch
+            self.step, self._batch, self.step_losses.rows_in_step = step, batch, 1
             yield batch
 
     @override
@@ -197,7 +200,8 @@ class ProblemContext(StackContext):
 
     @override
     def grad(self, x: Tensor, batch: Any = None) -> Tensor:
-        return self._gradient(x, batch, (self._own_loss or self._problem).gradient)
+        with collecting(None) if batch is None else nullcontext():
+            return self._gradient(x, batch, (self._own_loss or self._problem).gradient)
 
     @override
     def loss(self, x: Tensor, batch: Any = None) -> Tensor:
@@ -330,7 +334,7 @@ class EngineContext(StackContext):
     def batches(self) -> Iterator[Batch]:
         for step, batch in enumerate(self._stack_batches.batches(self._downloaded)):
             self.step = step
-            self.running = batch.client_count
+            self.running = self.step_losses.rows_in_step = batch.client_count
             self._batch = batch
             yield batch
         self.running = len(self.clients)
@@ -373,7 +377,8 @@ class EngineContext(StackContext):
             examples = self._engine.examples_of(clients[row : row + 1])[part].to(x.device)
             if len(examples):
                 batch = Batch(examples.unsqueeze(0), x.new_full((1, len(examples), 1), 1.0 / len(examples)))
-                self._engine.gradient(x[row : row + 1], batch, out[row : row + 1])
+                with collecting(None):
+                    self._engine.gradient(x[row : row + 1], batch, out[row : row + 1])
 
     @override
     def layer_inputs(self, x: Tensor) -> Sequence[LayerInputs]:
@@ -396,7 +401,7 @@ class NativeContext(EngineContext):
         # With extra terms, train a copy: other contexts then make the steps one by one, which does not change `x`.
         if terms or not is_aligned(x):
             x = aligned_stack(len(x), x).copy_(x)
-        self._engine.descend_all(x, self._stack_batches.blocks(x), self.lr, self._start_like(x), terms)
+        self._engine.descend_all(x, self._blocks(x), self.lr, self._start_like(x), terms)
         self.step = int(self.steps[0]) - 1  # the first task has the most steps
         return x
 
@@ -408,7 +413,7 @@ class NativeContext(EngineContext):
         if correction is None or not self._engine.can_correct(x, terms, correction):
             return None
         x = aligned_stack(len(x), x).copy_(x)  # steps that are made one by one do not change `x` either
-        blocks = self._stack_batches.blocks(x)
+        blocks = self._blocks(x)
         self._engine.descend_corrected(x, blocks, self.lr, self._start_like(x), terms, correction)
         self.step = int(self.steps[0]) - 1
         return x
@@ -418,8 +423,13 @@ class NativeContext(EngineContext):
         if self.private is not None:  # the trainer reads private parameters from `end`, which this method does not set
             return None
         new = aligned_stack(len(self.clients), self._downloaded)
-        self.finite = self._engine.update(new, self._stack_batches.blocks(new), self.lr, self._start_like(new), terms)
+        self.finite = self._engine.update(new, self._blocks(new), self.lr, self._start_like(new), terms)
         return new
+
+    def _blocks(self, x: Tensor) -> Iterable[Block]:
+        """Return the examples of all steps. C adds the loss of each of these steps."""
+        self.step_losses.rows_in_step = len(x)
+        return self._stack_batches.blocks(x)
 
     def _start_like(self, x: Tensor) -> Tensor:
         """Return ``start`` as C needs it: ``[n, d]``, or ``[d]`` for all rows; contiguous, with the dtype of ``x``."""

@@ -66,6 +66,8 @@ class TaskResult:
     the task is cancelled before, the exception has no effect."""
     measured: Measurements | None = None
     """Examples and traffic of the task; None if the simulation has computed them before the training."""
+    loss: float | None = None
+    """The mean loss of the mini-batches, each before its step; None if it is not known."""
 
 
 def out_of_memory_message(tasks: int) -> str:

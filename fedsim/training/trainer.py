@@ -38,8 +38,10 @@ from fedsim.core.errors import ConfigError, TaskError, error_text, warn_once
 from fedsim.core.gpu import reproducible
 from fedsim.core.process import keep_freed_vectors, return_freed_memory
 from fedsim.core.randomness import Randomness, has_drawn, needs_seeding, seeded
+from fedsim.core.step_losses import collecting
 from fedsim.problems import Problem
 from fedsim.problems.sharing import PRIVATE
+from fedsim.problems.supervised import Supervised
 from fedsim.training.batches import StackBatches, padded_size
 from fedsim.training.contexts import EngineContext, NativeContext, ProblemContext, StackContext
 from fedsim.training.engines import ClosedForm, SingleAsPair
@@ -101,6 +103,8 @@ class GroupTrainer(Trainer):
         self._reuses_vectors = any(map(_gains_from_reuse, jobs.values())) and keep_freed_vectors(self._vector_bytes)
         self._tasks_since_return = 0
         self.engines = tuple(engines)
+        self._has_losses = isinstance(problem, Supervised)
+        """Whether steps compute losses. Other problems only compute gradients, or evaluate their training loss."""
         self._exact = all(engine.exact for engine in engines) and self.device.type == "cpu"
         """Whether a task must get the same result, to the bit, in any stack."""
         self._closed_form = next((engine for engine in engines if isinstance(engine, ClosedForm)), None)
@@ -234,7 +238,7 @@ class GroupTrainer(Trainer):
             batches = self._make_batches(rows)
         context = self._make_context(rows, batches)
         try:
-            with self._seeded(info, tasks):
+            with self._seeded(info, tasks), collecting(context.step_losses if self._has_losses else None):
                 rule = copy.copy(info.rule)  # if the rule changes its attributes, other tasks must not get them
                 payload = on_device(context.run(rule), "cpu")
                 drawn = len(tasks) > 1 and info.runs_user_code and has_drawn(STACK_SEED, self.device)
@@ -349,8 +353,10 @@ class GroupTrainer(Trainer):
                 payloads[row], states[row] = self._split_private(payloads[row], states[row], context, row)
         steps: list[int] = context.steps.tolist()
         group_size = max(len(tasks), self._minimum_group_size)
+        losses = context.step_losses.means() if self._has_losses else [None] * rows
         return [
-            TaskResult(payloads[row], states[row], steps[row], group_size, finite[row]) for row in range(len(tasks))
+            TaskResult(payloads[row], states[row], steps[row], group_size, finite[row], loss=losses[row])
+            for row in range(len(tasks))
         ]
 
     def _split_private(

@@ -16,6 +16,7 @@ def train(
     start: tuple[int, ...],
     extras: tuple[float, ...],
     correction: tuple[float, ...],
+    losses: int,
 ) -> None: ...
 
 LayerCall = tuple[str, tuple[int, int, int, int], int, int, tuple[int, int]]

@@ -4,7 +4,7 @@
 #include <stdint.h>
 
 /* Increase this number, and REVISION in loading.py, when the bits of results or a function's arguments change. */
-#define REVISION 6
+#define REVISION 7
 
 enum activation { NO_ACTIVATION, RELU, TANH };
 enum loss { CROSS_ENTROPY, BINARY, SQUARED };
@@ -59,6 +59,7 @@ typedef struct {
     const extras_t *extras;   /* NULL for plain steps */
     const correction_t *correction; /* NULL for none; needs `extras` without a limit of the norm */
     float *velocity;          /* [clients, x_stride], with momentum; 0 before a client's first step */
+    double *losses;           /* [clients, 2] or NULL: each step adds its mean loss, and 1 */
     int (*interrupted)(void); /* returns whether to stop */
 } training_t;
 

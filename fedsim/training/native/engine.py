@@ -11,6 +11,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.client import Correction, StepTerms
+from fedsim.core import step_losses
 from fedsim.problems.layers import Chain
 from fedsim.training.batches import Batch, Block
 from fedsim.training.interfaces import MAX_CLIENTS, MIN_CLIENTS, Engine
@@ -91,6 +92,8 @@ class NativeEngine(Engine):
     @override
     def gradient(self, x: Tensor, batch: Batch, out: Tensor) -> None:
         self._run(_one_step(batch), x, out=out)
+        if collector := step_losses.wanted():  # further gradients of this step do not count
+            collector.rows_in_step = 0
 
     @override
     def descend(self, x: Tensor, batch: Batch, lr: Tensor) -> None:
@@ -197,10 +200,12 @@ class NativeEngine(Engine):
         self._check(x, clients)
         rates = None if lr is None else lr[:clients].to(x.dtype).expand(clients, 1).contiguous()
         ends = from_start, finite is not None, 0 if finite is None else finite.data_ptr()
+        collector = step_losses.wanted()
+        fits = collector is not None and len(collector.totals) >= clients
         compiled().train(
             self._chain, tuple(examples.shape), (examples.data_ptr(), scale.data_ptr(), block.running.data_ptr()),
             0 if rates is None else rates.data_ptr(), _address(x), _address(out), (*_address(start), *ends), terms,
-            correction,
+            correction, collector.totals.ctypes.data if collector and fits else 0,
         )  # fmt: skip
 
     def _check(self, x: Tensor, clients: int) -> None:

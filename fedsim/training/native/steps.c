@@ -28,10 +28,27 @@ typedef struct {
     /* Addresses of the rows of W, and of the rows of an output's gradient. */
     const float **weight_rows, **gradient_rows;
     float *scale, *ones;
+    float *losses;   /* [size, 2]: the loss of an example is the first number plus the logarithm of the second */
     float *partial;  /* [outputs or size, BAND]: sums that lack some groups of terms */
     uint64_t *marks; /* [groups, outputs]: a bit for each example of a group, set if its term is not 0 */
     float *gradient; /* [parameters], for steps with extras */
 } scratch_t;
+
+/* Add the mean loss of the last step, and 1, to total [2]; it may be NULL. The examples that are no padding have the same
+ * scale. Logarithms are taken of products, because one for each example would slow down small models. */
+static void add_loss(double *total, const scratch_t *scratch, const float *scale, int64_t size) {
+    if (!total)
+        return;
+    double sum = 0, product = 1, weight = 0;
+    for (int64_t m = 0; m < size; m++) {
+        if (!scale[m])
+            continue;
+        weight = scale[m], sum += scratch->losses[2 * m], product *= scratch->losses[2 * m + 1];
+        if (product > 1e200)
+            sum += log(product), product = 1;
+    }
+    total[0] += weight * (sum + log(product)), total[1] += 1;
+}
 
 /* The same code is compiled for each instruction set: it is included after the header with the operations of this set.
  * VARIANT(name) adds the name of the instruction set to a function's name. FOR_VARIANT compiles a function for the
@@ -80,7 +97,7 @@ static void free_scratch(scratch_t *scratch, int64_t layers) {
     free(scratch->rows), free(scratch->outputs), free(scratch->output_gradients);
     free(scratch->weight_rows), free(scratch->gradient_rows), free(scratch->scale), free(scratch->ones),
         free(scratch->gradient);
-    free(scratch->partial), free(scratch->marks);
+    free(scratch->partial), free(scratch->marks), free(scratch->losses);
 }
 
 /* Allocate memory for batches of `size` examples, and for a gradient if needed. Returns 0 if there is not enough. */
@@ -109,11 +126,12 @@ static int make_scratch(scratch_t *scratch, const chain_t *chain, int64_t size, 
     scratch->weight_rows = calloc(widest, sizeof *scratch->weight_rows);
     scratch->gradient_rows = calloc(rows, sizeof *scratch->gradient_rows);
     scratch->scale = calloc(rows, sizeof *scratch->scale);
+    scratch->losses = calloc(2 * rows, sizeof *scratch->losses);
     scratch->ones = calloc(1, sizeof *scratch->ones);
     scratch->partial = aligned_alloc(64, (widest > rows ? widest : rows) * BAND * sizeof(float));
     scratch->marks = malloc((rows / GROUP + 1) * widest * sizeof *scratch->marks);
     if (!scratch->weight_rows || !scratch->gradient_rows || !scratch->scale || !scratch->ones || !scratch->partial ||
-        !scratch->marks)
+        !scratch->marks || !scratch->losses)
         return 0;
     scratch->ones[0] = 1.0f;
     if (gradient)
@@ -228,16 +246,16 @@ static int interrupted(void) {
 
 static PyObject *train(PyObject *module, PyObject *args) {
     PyObject *capsule;
-    unsigned long long rows, scale, running, rate, x, out, start, finite, velocity, minus, plus, total;
+    unsigned long long rows, scale, running, rate, x, out, start, finite, velocity, minus, plus, total, losses;
     long long clients, steps, size, x_stride, out_stride, start_stride, copies_start, subtracts_start, has_extras;
     long long is_corrected;
     float factor, uphill;
     extras_t extras;
-    if (!PyArg_ParseTuple(args, "O(LLL)(KKK)K(KL)(KL)(KLLLK)(LffffK)(LfKKKf)", &capsule, &steps, &clients, &size, &rows,
+    if (!PyArg_ParseTuple(args, "O(LLL)(KKK)K(KL)(KL)(KLLLK)(LffffK)(LfKKKf)K", &capsule, &steps, &clients, &size, &rows,
                           &scale, &running, &rate, &x, &x_stride, &out, &out_stride, &start, &start_stride,
                           &copies_start, &subtracts_start, &finite, &has_extras, &extras.clip, &extras.weight_decay,
                           &extras.prox, &extras.momentum, &velocity, &is_corrected, &factor, &minus, &plus, &total,
-                          &uphill)) {
+                          &uphill, &losses)) {
         return NULL;
     }
     const prepared_t *prepared = PyCapsule_GetPointer(capsule, CAPSULE_NAME);
@@ -265,6 +283,7 @@ static PyObject *train(PyObject *module, PyObject *args) {
         .extras = has_extras || is_corrected ? &extras : NULL,
         .correction = is_corrected ? &correction : NULL,
         .velocity = (float *)(uintptr_t)velocity,
+        .losses = (double *)(uintptr_t)losses,
         .interrupted = interrupted,
     };
     int64_t invalid = -1;
@@ -374,7 +393,7 @@ static PyMethodDef methods[] = {
      "train(chain, (steps, clients, size), (rows, scale, running), rate, (x, stride), (out, stride), (start, stride, "
      "copies_start, subtracts_start, finite), "
      "(has_extras, clip, weight_decay, prox, momentum, velocity), "
-     "(is_corrected, scale, minus, plus, total, uphill)): see training_t."},
+     "(is_corrected, scale, minus, plus, total, uphill), losses): see training_t."},
     {"forward", forward, METH_VARARGS,
      "forward((variant, (inputs, outputs, weight, bias), size, x, (a, stride)), out): out [size, padded outputs] = "
      "a W^T + b."},

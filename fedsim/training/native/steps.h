@@ -73,8 +73,9 @@ FOR_VARIANT static void VARIANT(activation_gradient)(float *d, const float *a, i
     }
 }
 
-/* d [columns] = scale * (softmax(a) - the target's unit vector). */
-INLINE void VARIANT(cross_entropy_gradient)(float *d, const float *a, int64_t columns, int64_t target, float scale) {
+/* d [columns] = scale * (softmax(a) - the target's unit vector). `loss` receives a row of scratch_t.losses. */
+INLINE void VARIANT(cross_entropy_gradient)(float *d, const float *a, int64_t columns, int64_t target, float scale,
+                                            float *loss) {
     float largest = a[0];
     for (int64_t n = 1; n < columns; n++)
         largest = a[n] > largest ? a[n] : largest;
@@ -84,7 +85,8 @@ INLINE void VARIANT(cross_entropy_gradient)(float *d, const float *a, int64_t co
         store_first(d + n, some, VARIANT(exponential)(subtract(load(a + n), broadcast(largest))));
         total = add(total, load_first(d + n, some));
     }
-    LANES whole = broadcast(lane_sum(total));
+    loss[0] = largest - a[target], loss[1] = lane_sum(total);
+    LANES whole = broadcast(loss[1]);
     for (int64_t n = 0; n < columns; n += 16)
         store(d + n, divide(load(d + n), whole));
     d[target] -= 1.0f;
@@ -92,16 +94,24 @@ INLINE void VARIANT(cross_entropy_gradient)(float *d, const float *a, int64_t co
         store(d + n, multiply(load(d + n), broadcast(scale)));
 }
 
-/* d = d loss / d a of a batch, each example by its scale, both [rows, columns]. */
+/* d = d loss / d a of a batch, each example by its scale, both [rows, columns]. Also writes scratch_t.losses. */
 FOR_VARIANT static void VARIANT(loss_gradient)(float *d, const float *a, int64_t rows, int64_t columns,
-                                               const chain_t *chain, const int64_t *example, const float *scale) {
+                                               const chain_t *chain, const int64_t *example, const float *scale,
+                                               float *loss) {
     int64_t stride = padded(columns);
-    for (int64_t m = 0; m < rows; m++, d += stride, a += stride) {
+    for (int64_t m = 0; m < rows; m++, d += stride, a += stride, loss += 2) {
         if (chain->loss == CROSS_ENTROPY) {
-            VARIANT(cross_entropy_gradient)(d, a, columns, ((const int64_t *)chain->targets)[example[m]], scale[m]);
+            const int64_t target = ((const int64_t *)chain->targets)[example[m]];
+            VARIANT(cross_entropy_gradient)(d, a, columns, target, scale[m], loss);
             continue;
         }
-        LANES value = load(a), target = broadcast(((const float *)chain->targets)[example[m]]);
+        const float y = ((const float *)chain->targets)[example[m]];
+        if (chain->loss == BINARY) {
+            loss[0] = (*a > 0 ? *a : 0) - y * *a, loss[1] = 1 + expf(-fabsf(*a));
+        } else {
+            loss[0] = (*a - y) * (*a - y) / 2, loss[1] = 1;
+        }
+        LANES value = load(a), target = broadcast(y);
         if (chain->loss == BINARY)
             value =
                 divide(broadcast(1.0f), add(broadcast(1.0f), VARIANT(exponential)(multiply(value, broadcast(-1.0f)))));
@@ -161,7 +171,7 @@ FOR_VARIANT static void VARIANT(step)(const chain_t *chain, float *x, float *out
     for (int64_t l = 0; l <= last; l++)
         VARIANT(forward)(chain->layer + l, x, scratch->rows[l], size, scratch->outputs[l]);
     VARIANT(loss_gradient)(scratch->output_gradients[last], scratch->outputs[last], size, chain->layer[last].outputs,
-                           chain, example, scale);
+                           chain, example, scale, scratch->losses);
     for (int64_t l = last; l >= 0; l--) {
         const layer_t *layer = chain->layer + l;
         const int64_t stride = padded(layer->outputs);
@@ -287,6 +297,7 @@ FOR_VARIANT static int VARIANT(train)(const chain_t *chain, const training_t *tr
               *out = training->out ? training->out + client * training->out_stride : 0;
         float *velocity = training->velocity ? training->velocity + client * training->x_stride : 0;
         const float *start = training->start + client * training->start_stride;
+        double *losses = training->losses ? training->losses + 2 * client : 0;
         if (training->copies_start)
             memcpy(x, start, (size_t)length * sizeof *x);
         for (int64_t step = 0; step < training->steps && client < training->running[step]; step++) {
@@ -299,6 +310,7 @@ FOR_VARIANT static int VARIANT(train)(const chain_t *chain, const training_t *tr
             }
             if (training->extras) {
                 VARIANT(step)(chain, x, scratch->gradient, training->rows + at, scale, size, scratch);
+                add_loss(losses, scratch, scale, size);
                 if (training->correction && training->correction->uphill) {
                     float *point = scratch->gradient;
                     VARIANT(move_uphill)(point, x, training->correction->uphill, length);
@@ -319,6 +331,7 @@ FOR_VARIANT static int VARIANT(train)(const chain_t *chain, const training_t *tr
                 scale = scratch->scale;
             }
             VARIANT(step)(chain, x, out, training->rows + at, scale, size, scratch);
+            add_loss(losses, scratch, training->scale + at, size);
         }
         if (training->subtracts_start)
             training->finite[client] = VARIANT(subtract_start)(x, start, length);

@@ -1,0 +1,64 @@
+"""Collects the losses that local steps compute on the way to their gradients, for the column ``train_loss``.
+
+:meth:`fedsim.Problem.gradient` returns no loss, and users override it. So the code that has a loss at hand passes it to
+the collector of the running thread, :func:`wanted`, and nothing between the two needs to handle it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+import numpy as np
+import torch
+from torch import Tensor
+
+
+class StepLosses:
+    """The mean loss of each task in a stack of ``rows`` tasks. Of several gradients in a step, the first counts."""
+
+    def __init__(self, rows: int) -> None:
+        self.totals = np.zeros((rows, 2))
+        """For each row the sum of the losses that C has added, and their number."""
+        self.rows_in_step = 0
+        """Number of rows that make the present step; 0 if its loss is there already."""
+        self._losses: list[Tensor] = []
+        """They stay tensors until the end, because reading a number would wait for a GPU."""
+
+    def add(self, losses: Tensor) -> None:
+        """Add the losses of the present step: one number, or ``[k]`` for at least the rows that make it."""
+        self._losses.append(losses[: self.rows_in_step] if losses.ndim else losses)
+        self.rows_in_step = 0
+
+    def means(self) -> list[float | None]:
+        """Return the mean loss of each row; None for rows without any."""
+        sums, counts = self.totals.T
+        if self._losses:
+            is_single = all(each.ndim == 0 for each in self._losses)
+            values = torch.stack(self._losses) if is_single else torch.cat([each.view(-1) for each in self._losses])
+            rows = [row for each in self._losses for row in range(each.numel())]
+            sums = sums + np.bincount(rows, values.cpu().double().numpy(), len(sums))
+            counts = counts + np.bincount(rows, minlength=len(sums))
+        with np.errstate(all="ignore"):  # rounded, because the last bits of a sum may depend on the size of a stack
+            means = (sums / counts).astype(np.float32).tolist()
+        return [mean if count else None for mean, count in zip(means, counts.tolist(), strict=True)]
+
+
+_COLLECTOR: ContextVar[StepLosses | None] = ContextVar("step losses", default=None)
+
+
+@contextmanager
+def collecting(collector: StepLosses | None) -> Iterator[None]:
+    """Within the block, let a collector receive the losses; None for gradients that are no local steps."""
+    token = _COLLECTOR.set(collector)
+    try:
+        yield
+    finally:
+        _COLLECTOR.reset(token)
+
+
+def wanted() -> StepLosses | None:
+    """Return the collector if it waits for the loss of a step, otherwise None."""
+    collector = _COLLECTOR.get()
+    return collector if collector is not None and collector.rows_in_step else None
