@@ -26,6 +26,11 @@ def write(name: str, result: StudyResult, folder: Path = FOLDER, page: Path = PA
         for values, score, remark in choice.rows()
     ]
     pd.DataFrame(scores).to_csv(folder / f"{name}_tuning.csv", index=False, float_format="%.4g")
+    replace_table(name, folder, page)
+
+
+def replace_table(name: str, folder: Path = FOLDER, page: Path = PAGE) -> None:
+    """Replace a study's table on the page by that of its stored numbers."""
     table = summary(pd.read_csv(folder / f"{name}.csv"), MEASURES[name])
     text = re.sub(rf"(<!-- {name}\.csv -->\n\n)(\|.*\n)+", lambda old: old[1] + table, page.read_text("utf-8"))
     page.write_text(text, "utf-8")
@@ -37,7 +42,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m experiments.which", description=__doc__)
     parser.add_argument("name", choices=MEASURES)
     parser.add_argument("--jobs", type=int, help="runs at a time; default: one per core")
+    parser.add_argument("--stored", action="store_true", help="run nothing, and write the table of NAME.csv")
     given = parser.parse_args()
+    if given.stored:
+        replace_table(given.name)
+        return
     try:
         result = fedsim.compare(
             FOLDER / f"{given.name}.yaml", out=f"runs/which/{given.name}", jobs=given.jobs, trust=True
@@ -46,6 +55,7 @@ def main() -> None:
         parser.exit(2, f"{error}\n")
     if result.failed:
         parser.exit(1, f"{len(result.failed)} runs have failed, so the page stays as it is\n")
+    print(*result.reports[""].verdict, sep="\n")
     write(given.name, result)
 
 

@@ -1,4 +1,4 @@
-"""What the page reports of each study: numbers of a run, and how two methods are compared by them."""
+"""The columns that the page shows for each study."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ import math
 from collections.abc import Callable
 from typing import NamedTuple
 
-from fedsim.report.choice import Criterion
+from fedsim.report.comparison import Target, cost_to_target, late_mean
 from fedsim.runs import Run
+from fedsim.runs.grouping.paired import Value
 
 
 class Measure(NamedTuple):
@@ -15,58 +16,43 @@ class Measure(NamedTuple):
 
     Attributes:
         name: its heading.
-        of: returns the number of a run, given the study's target; NaN if the run has missed the target.
-        compared_by: ``difference`` or ``ratio``, if another column compares each method with the baseline.
-        digits: decimal places in the table.
+        of: returns the number of a run, given the study's target.
+        compared_by: ``difference`` or ``ratio``, if further columns compare each method with the baseline.
+        digits: decimal places in the table, unless it has ratios.
+        larger_is_better: which numbers win.
     """
 
     name: str
-    of: Callable[[Run, float | None], float]
+    of: Callable[[Run, Target], Value | None]
     compared_by: str | None = None
     digits: int = 1
+    larger_is_better: bool = False
 
 
-def percent(column: str, by: str) -> Callable[[Run, float | None], float]:
-    """Return the function that gives a test accuracy in percent, ``by`` a criterion of tuning."""
-    return lambda run, _: 100 * Criterion(column, larger_is_better=True, by=by).score(run)
+def cost(name: str, column: str) -> Measure:
+    """Return the measure with a column's value at the target."""
+    return Measure(name, lambda run, target: cost_to_target(run, target, column), "ratio")
 
 
-def to_target(column: str) -> Callable[[Run, float | None], float]:
-    """Return the function that gives a column's value when the validation accuracy first reaches the target."""
-
-    def value(run: Run, target: float | None) -> float:
-        assert target is not None
-        reached = run.column(column)[run.column("val_accuracy") >= target]
-        return float(reached[0]) if reached.size else math.nan
-
-    return value
+def final_percent(name: str, column: str) -> Measure:
+    """Return the measure with an accuracy at the end of a run."""
+    return Measure(name, lambda run, _: Value(100 * run.column(column)[-1]), "difference", larger_is_better=True)
 
 
-def megabytes(run: Run, _: float | None) -> float:
-    """Return the traffic of a whole run, in both directions."""
-    return float(run.column("up_bytes")[-1] + run.column("down_bytes")[-1]) / 1e6
-
-
-def error(run: Run, _: float | None) -> float:
-    """Return the squared distance of the server's model from the optimum in the last fifth of a run, in decibels."""
-    return 10 * math.log10(Criterion("distance", larger_is_better=False, by="late").score(run))
-
-
-ACCURACY = Measure("accuracy [%]", percent("accuracy", "late"), "difference")
-TRAFFIC = Measure("traffic [MB]", megabytes, digits=0)
-DATA = (ACCURACY, Measure("rounds to target", to_target("round"), "ratio", 0))
-PEERS = (
-    Measure("peers' accuracy [%]", percent("nodes_accuracy", "final"), "difference"),
-    Measure("mean model [%]", percent("accuracy", "final"), "difference"),
+ACCURACY = Measure(
+    "accuracy [%]", lambda run, _: Value(100 * late_mean(run, "accuracy")), "difference", larger_is_better=True
 )
+TRAFFIC = Measure("traffic [MB]", lambda run, _: Value(run.column("bytes")[-1] / 1e6), digits=0)
+DATA = (ACCURACY, cost("rounds to target", "round"))
+PEERS = (final_percent("peers' accuracy [%]", "nodes_accuracy"), final_percent("mean model [%]", "accuracy"))
 
 MEASURES = {
-    "speeds": (Measure("seconds to target", to_target("time"), "ratio", 0), ACCURACY, TRAFFIC),
+    "speeds": (cost("seconds to target", "time"), ACCURACY, TRAFFIC),
     "participation": (ACCURACY,),
     "skewed": DATA,
     "alike": DATA,
     "rounds": (*PEERS, TRAFFIC),
-    "traffic": (*PEERS, Measure("rounds", lambda run, _: float(run.column("round")[-1]), digits=0)),
-    "noise": (Measure("error [dB]", error, "difference"),),
+    "traffic": (*PEERS, Measure("rounds", lambda run, _: Value(run.column("round")[-1]), digits=0)),
+    "noise": (Measure("error [dB]", lambda run, _: Value(10 * math.log10(late_mean(run, "distance"))), "difference"),),
 }
 """The columns of each study, by the name of its file."""

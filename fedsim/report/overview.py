@@ -29,7 +29,7 @@ def overview_table(comparison: Comparison, ranked: Mapping[str, Ranking], measur
         for each in comparison.targets:
             of_target = ranking if each is target else cost_ranking(comparison, each, measure)
             name = ranking.name.replace("target", f"{each.level:g}") + (f" [{unit}]" if unit else "")
-            columns[name] = [_cost_text(of_target, label) for label in labels]
+            columns[name] = [cost_text(of_target, label) for label in labels]
     else:
         columns[ranking.name] = [_metric_text(ranking, label, target) for label in labels]
     others = {label: compared_with(comparison, ranking, label) for label in labels}
@@ -77,7 +77,8 @@ def _heading(comparison: Comparison, ranking: Ranking, measure: str, has_tests: 
     return "; ".join([*parts, *["p has Holm's correction for all pairs"] * has_tests])
 
 
-def _cost_text(ranking: Ranking, label: str) -> str:
+def cost_text(ranking: Ranking, label: str) -> str:
+    """Return the mean cost of a group; with misses also the seeds that have reached the target: ``> 103 (5/10)``."""
     if label not in ranking.samples:
         return NONE
     reached, seeds = ranking.reached(label), len(ranking.samples[label])
@@ -135,7 +136,7 @@ def estimate_texts(ranking: Ranking, estimate: Estimate) -> list[str]:
     """Return a ratio or a difference, and the ends of its interval."""
     numbers = estimate[:3]
     if ranking.relative:
-        return [f"{each:.2f}" if 0.1 <= each < 10 else number_text(each) for each in numbers]
+        return [f"{each:.2f}" if 0.0995 <= each < 9.995 else number_text(each) for each in numbers]
     if "accuracy" in ranking.name:
         return [f"{each:+.4f}" for each in numbers]
     return [number_text(each / (MEGABYTE if ranking.unit == "bytes" else 1), "+") for each in numbers]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import re
 import sys
 from dataclasses import replace
@@ -12,6 +11,7 @@ import pandas as pd
 import pytest
 import torch
 import yaml
+from scipy import stats
 from support import ROOT
 
 import fedsim
@@ -47,9 +47,9 @@ def test_every_study_has_its_command() -> None:
 
 
 @pytest.mark.parametrize("name", REPORTED)
-def test_five_seeds_have_run_the_best_settings_of_equal_grids(name: str) -> None:
+def test_all_seeds_have_run_the_best_settings_of_equal_grids(name: str) -> None:
     study, final, tried = study_of(name), *(pd.read_csv(FOLDER / f"{name}{end}.csv") for end in ("", "_tuning"))
-    assert final.groupby("method").seed.agg(list).to_dict() == {each.label: [0, 1, 2, 3, 4] for each in study.methods}
+    assert final.groupby("method").seed.agg(list).to_dict() == {each.label: study.seeds for each in study.methods}
     tuned = [each for each in study.methods if each.grid]
     assert len({len(each.points) for each in tuned}) == 1
     for method in tuned:
@@ -62,13 +62,16 @@ def test_five_seeds_have_run_the_best_settings_of_equal_grids(name: str) -> None
             assert is_the_authors or min(method.grid[key]) < value < max(method.grid[key])
 
 
-def test_a_table_pairs_seeds_and_counts_those_that_reach_the_target() -> None:
-    rows = [("a", 0, 80, 10), ("a", 1, 70, 20), ("a", 2, 60, 40), ("a", 3, 70, 10)]
-    rows += [("b", 3, 72, math.nan), ("b", 2, 63, 40), ("b", 1, 71, 10), ("b", 0, 82, 2.5)]
-    frame = pd.DataFrame(rows, columns=["method", "seed", *(each.name for each in MEASURES["skewed"])])
-    # Differences 2, 1, 3, 2 with t = 3.182; ratios 1/4, 1/2, 1 with t = 4.303, so a factor of 2 ** 2.484.
-    last = "| b | 72.0 ± 12.4 | +2.0 ± 1.3 | 18 ± 49, 3 of 4 | 0.50 (0.09 to 2.80), 3 of 4 |"
-    assert summary(frame, MEASURES["skewed"]).splitlines()[-1] == last
+def test_a_table_pairs_seeds_and_counts_a_miss_as_the_budget() -> None:
+    rows = [("a", 0, 80, 10, False), ("a", 1, 70, 20, False), ("a", 2, 60, 40, False), ("a", 3, 70, 10, False)]
+    rows += [("b", 3, 72, 160, True), ("b", 2, 63, 40, False), ("b", 1, 71, 10, False), ("b", 0, 82, 40, False)]
+    frame = pd.DataFrame(rows, columns=["method", "seed", *(each.name for each in MEASURES["skewed"]), "missed"])
+    # Differences 2, 1, 3, 2 with t = 3.182; ratios 4, 1/2, 1, 16, whose product is 2 ** 5.
+    higher, slower = (stats.ttest_1samp(each, 0).pvalue for each in ([2, 1, 3, 2], [2, -1, 0, 4]))
+    assert summary(frame, MEASURES["skewed"]).splitlines()[-1] == (
+        f"| b | **72.0 ± 12.4** | +2.0 ± 1.3 | 4 of 4 | {higher:.3f} "
+        f"| **> 40.0 (3/4)** | > {2**1.25:.2f} | 1 of 4 | {slower:.2f} |"
+    )
 
 
 def test_without_noise_and_sampling_admm_is_rerce() -> None:
@@ -109,8 +112,8 @@ def test_a_study_replaces_its_table(tmp_path: Path) -> None:
     low, high = (100 * each.accuracy.iloc[-2:].mean() for each in (slow, fast))
     rounds = fast["round"][fast.val_accuracy >= 0.5].min()
     assert page.read_text("utf-8").splitlines()[4:] == [
-        f"| slow | {low:.1f} |  | -, 0 of 1 |  |",
-        f"| fast | {high:.1f} | {high - low:+.1f} | {rounds} | - |",
+        f"| slow | {low:.1f} |  |  |  | > 10.0 (0/1) |  |  |  |",
+        f"| fast | {high:.1f} | {high - low:+.1f} | 1 of 1 | - | {rounds:.2f} | < {rounds / 10:.2f} | 1 of 1 | - |",
         *("", "<!-- alike.csv -->", "", "| other |"),
     ]
     assert list(pd.read_csv(tmp_path / "skewed_tuning.csv").remark.fillna("")) == ["", "chosen"]
