@@ -114,7 +114,7 @@ class GroupTrainer(Trainer):
         """The local rules by the names of their jobs."""
         for name, rule in jobs.items():
             code = [*rule.training_functions()]
-            if not engines:
+            if not engines and problem._cost_in_threads() is None:  # otherwise its steps run no user code
                 code += problem.computing_objects()
             overrides_training = rule.redefines(LocalSGD, *TRAINING_METHODS)
             self._rules[name] = RuleInfo(rule, overrides_training, runs_user_code=needs_seeding(*code))
