@@ -23,6 +23,7 @@ from .communication.compression import Compression as Compression
 from .communication.compression import Quantiser as Quantiser
 from .communication.compression import RandomK as RandomK
 from .communication.compression import TopK as TopK
+from .communication.example_privacy import ExampleNoise as ExampleNoise
 from .communication.privacy import Accountant as Accountant
 from .communication.privacy import GaussianNoise as GaussianNoise
 from .core import __version__ as __version__

@@ -238,14 +238,20 @@ class LowRankSteps(LocalSGD):
 
     def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
         """Return the gradients s G A^T and s B^T G of B and A, with G the gradient of W + s B A."""
-        factors, s = self.factors(x), self.alpha / self.rank
-        gradient = super().direction(ctx, self.merged(self.base, x), batch)
+        model, inner = self.merged(self.base, x), super().direction
+        if getattr(inner, "__func__", None) is LocalSGD.direction:  # so that privacy clips the adapters' gradients
+            return ctx.projected_grad(model, batch, lambda gradient: self._of_adapters(x, gradient))
+        return self._of_adapters(x, inner(ctx, model, batch))
+
+    def _of_adapters(self, x: Tensor, gradient: Tensor) -> Tensor:
+        """Return the gradients of the adapters ``x``, given those of the models; zeros for a frozen A."""
+        factors, s, n = self.factors(x), self.alpha / self.rank, len(gradient)
         of_b, of_a = [], []
         for place, is_transposed, (b, a) in zip(self.places, self.is_transposed, factors, strict=True):
             g = s * gradient[:, place]
-            g = g.view(len(x), -1, b.shape[1]).mT if is_transposed else g.view(len(x), b.shape[1], -1)
+            g = g.view(n, -1, b.shape[1]).mT if is_transposed else g.view(n, b.shape[1], -1)
             of_b.append((g @ a.mT).flatten(1))
-            of_a.append((b.mT @ g).flatten(1))
+            of_a.append((b.mT @ g).flatten(1) if self.merge != "frozen_a" else g.new_zeros(n, a[0].numel()))
         return torch.cat([*of_b, *(gradient[:, place] for place in self.head_places), *of_a], dim=1)
 
     def apply_gradient(self, ctx: Context, x: Tensor, g: Tensor, memory: dict[str, Tensor]) -> Tensor:

@@ -122,6 +122,14 @@ class Context(ABC):
                 steps. None takes all examples of each client.
         """
 
+    def projected_grad(self, x: Tensor, batch: Any, project: Callable[[Tensor], Tensor]) -> Tensor:
+        """Return ``project(grad(x, batch))``, for rules whose ``origin`` returns other numbers than the model's.
+
+        With ``privacy=examples``, the projected gradients of examples are clipped and get the noise. ``project`` is
+        linear, and then maps any number of gradients ``[k, d]`` of one client to ``[k, m]``.
+        """
+        return project(self.grad(x, batch))
+
     @abstractmethod
     def grad_of_part(self, x: Tensor, client: int, begin: int, end: int) -> Tensor:
         """Return the gradients ``[n, d]`` at ``x [n, d]`` over the examples ``begin`` to ``end - 1`` of any client.

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from functools import cache, partial
 from inspect import isroutine
-from typing import Any, ClassVar, TypeGuard, TypeVar
+from typing import Any, ClassVar, TypeGuard, TypeVar, cast
 
 import numpy as np
 import torch
@@ -117,6 +117,8 @@ class LocalSGD(Overridable):
     """Methods that a user's rule must not override if a strategy changes it by :meth:`wrapping`. A user's ``run`` might
     not call the strategy's methods. The other names are methods that the strategy defines without ``super()``, so the
     user's versions would not be called."""
+    _private = cast(Any, None)  # without a type, which would make it a setting
+    """With ``privacy=examples``, the run's :class:`~fedsim.communication.example_privacy.PrivateSteps`."""
 
     def __post_init__(self) -> None:
         # In a subclass, `lr = 0.5` without a type creates a class attribute, but the dataclass still sets `self.lr` to
@@ -223,6 +225,8 @@ class LocalSGD(Overridable):
         """
         if self.batch_size is None:
             return steps * samples
+        if self._private is not None:  # the expected number, because the drawn one is private
+            return steps * np.minimum(samples, self.batch_size)
         per_epoch = np.maximum(self.batches_per_epoch(samples), 1)
         epochs, last_steps = np.divmod(steps, per_epoch)
         in_epoch = np.minimum(per_epoch * self.batch_size, samples)  # fewer only if a subclass omits batches

@@ -14,6 +14,7 @@ from torch import Tensor
 from fedsim.client import TensorSpec
 from fedsim.communication.attacks import Attack, Seen
 from fedsim.communication.compression import Compression, Message
+from fedsim.communication.example_privacy import ExampleAccountant
 from fedsim.communication.privacy import Accountant, GaussianNoise, Inherited, Privacy
 from fedsim.communication.sizes import tensor_bytes
 from fedsim.core.budget import MemoryBudget, tensor_of
@@ -99,6 +100,8 @@ class Channel:
         """Ids of the malicious clients."""
         self.clients_add_noise = isinstance(self.privacy, GaussianNoise) and self.privacy.noise_by == "client"
         self.accountant = Accountant(self.privacy, clients) if isinstance(self.privacy, GaussianNoise) else None
+        self.example_accountant: ExampleAccountant | None = None
+        """The accountant of ``privacy=examples``, which the preparation of a run sets."""
         self.inherited = Inherited()
         """What the privacy of the run inherits with its initial model."""
         self.noise_source = randomness
@@ -461,6 +464,8 @@ class Channel:
 
     def metrics(self) -> dict[str, float]:
         """Return the column ``epsilon`` of an evaluation; nothing without privacy."""
+        if self.example_accountant is not None:
+            return {"epsilon": float(self.example_accountant.epsilons.max())}
         return {} if self.accountant is None else {"epsilon": self.accountant.epsilon(self.inherited.releases)}
 
     # ---- checkpoints -------------------------------------------------------------------------------

@@ -32,6 +32,10 @@ client's epsilon grows with every release that depends on its data. :class:`Acco
 all clients. If the server draws clients independently and in secret, the guarantee is stronger (amplification by
 sampling). This only counts with ``round.sampling=binomial`` and clients that are always available and never drop out.
 
+Without this amplification, ``correlation`` (``lambda``) can help instead. The noise of model ``t`` is then
+``noise_multiplier * S * (N_t - lambda N_(t-1))``, so it cancels a part of the earlier noise. This is the matrix
+mechanism with ``C[t, s] = lambda^(t - s)``: a client with ``m_t`` updates in model ``t`` counts ``||C m||^2`` releases.
+
 Sources: McMahan et al. 2018 (arXiv 1710.06963); adaptive clipping, Andrew et al. 2021 (arXiv 1905.03871); accounting,
 Mironov et al. 2019 (arXiv 1908.10530), with the conversion to epsilon of Canonne et al. 2020 (arXiv 2004.00010).
 """
@@ -41,7 +45,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -113,6 +117,21 @@ def composed_epsilon(runs: Sequence[Releases], delta: float) -> float:
     return max(0.0, float((total + conversion).min()))
 
 
+def smallest_noise(epsilon_with: Callable[[float], float], target: float, key: str) -> float:
+    """Return the smallest noise multiplier, to 4 digits, for which ``epsilon_with`` returns at most ``target``.
+
+    Raises:
+        ConfigError: if there is none; the message names the setting ``key`` of the group ``privacy``.
+    """
+    low, high = NOISE_RANGE
+    if (smallest := epsilon_with(high)) > target:
+        raise ConfigError(f"privacy.{key}={target:g}: must be above {smallest:.2g}, or raise privacy.delta")
+    # Rounded, so that machines whose logarithms differ in the last bits choose the same noise.
+    while low < (middle := float(f"{math.sqrt(low * high):.4g}")) < high:
+        low, high = (middle, high) if epsilon_with(middle) > target else (low, middle)
+    return high
+
+
 @dataclass(frozen=True)
 class Privacy(Overridable):
     """No protection. Base class of the privacy mechanisms."""
@@ -141,6 +160,9 @@ class GaussianNoise(Privacy):
             client's updates and with zeros in their place, which is a weaker guarantee.
         epsilon: choose ``noise_multiplier`` so that the run ends with at most this epsilon; needs a synchronous
             strategy and a limit of rounds. None uses the given ``noise_multiplier``.
+        correlation: lambda, the share of the last model's noise that the server subtracts again, below 1. At equal
+            epsilon it leaves less noise in the model if clients take part seldom and random sampling does not count, as
+            with asynchronous servers.
     """
 
     noise_by: str = "server"
@@ -151,6 +173,7 @@ class GaussianNoise(Privacy):
     budget: float | None = None
     neighbours: str = "add_remove"
     epsilon: float | None = None
+    correlation: float = 0.0
 
     def __post_init__(self) -> None:
         check_choice("noise_by", self.noise_by, ("server", "client"))
@@ -161,6 +184,11 @@ class GaussianNoise(Privacy):
         check_optional_number("budget", self.budget, above=0)
         check_choice("neighbours", self.neighbours, ("add_remove", "zero_out"))
         check_optional_number("epsilon", self.epsilon, above=0)
+        if check_number("correlation", self.correlation, minimum=0, below=1):
+            if self.noise_by == "client":
+                raise ConfigError(f"correlation={self.correlation}: must be 0 with privacy.noise_by=client")
+            if self.quantile is not None:
+                raise ConfigError(f"correlation={self.correlation}: must be 0 with privacy.quantile, which changes S")
 
     @override
     def unused_settings(self) -> dict[str, str]:
@@ -231,6 +259,8 @@ class PrivateMean(Mean):
 
     # Public attributes are part of a run's configuration, which must be equal for all seeds. The chosen noise is not.
     _chosen: tuple[float, float] | None = None
+    _carried: tuple[int, Tensor] | None = None
+    """After a deployment has restarted with a new seed: ``calls`` at that time, and ``N`` of the model before."""
 
     def __init__(
         self, privacy: GaussianNoise, planned_updates: float, randomness: Randomness, chosen_noise: float | None = None
@@ -288,11 +318,21 @@ class PrivateMean(Mean):
                 total += clipped * factor
             balance += 0.5 if norm <= self.clip else -0.5
         drawn = self.randomness("private mean", self.calls).normal(len(total))
+        if self.privacy.correlation:
+            drawn -= self.privacy.correlation * self.last_noise(len(total)).numpy()
         total += self._noise[0] * self.clip * torch.from_numpy(drawn)
         if self.privacy.quantile is not None:
             self._adapt_clip(balance, self.privacy.quantile)
         self.calls += 1
         return (total / self.planned_updates).to(dtype)
+
+    def last_noise(self, size: int) -> Tensor:
+        """Return ``N`` of the last model in float64, ``[size]``; zeros before the first."""
+        if self._carried is not None and self._carried[0] == self.calls:
+            return self._carried[1]
+        if not self.calls:
+            return torch.zeros(size, dtype=torch.float64)
+        return torch.from_numpy(self.randomness("private mean", self.calls - 1).normal(size))
 
     def clipped(self, update: Tensor) -> tuple[Tensor, float]:
         """Return an update in float64, shortened to the length ``S``, and its length before."""
@@ -324,6 +364,7 @@ class Accountant:
         costs: for each client the sum of ``c^2`` over all releases, where ``c`` is the number of its updates in a
             release, ``[clients]``. Several updates of a client in one release are possible with asynchronous methods.
             They change the sum by up to ``c S``, which increases epsilon as much as ``c^2`` releases with one update.
+            With ``correlation``, they are ``||C m||^2`` over all models, also those that are still to come.
     """
 
     neighbours = "zero_out"  # for checkpoints of fedsim 0.1, whose accountants computed this epsilon
@@ -333,14 +374,33 @@ class Accountant:
         self.neighbours = check_choice("neighbours", neighbours, ("add_remove", "replace", "zero_out"))
         self.sampling_rate: float | None = None
         self.releases, self.costs = 0, np.zeros(clients)
+        if privacy.correlation:
+            self.traces, self.traced_at = np.zeros(clients), np.zeros(clients, dtype=np.int64)
+            """The entry of ``C m`` of each client at its last release, and the number of that release."""
         if privacy.delta * clients >= 1:
             warn_once(f"delta={privacy.delta:g}: allows the run to publish one client's data, take < 1 / {clients}")
 
     def count_release(self, clients: Sequence[int]) -> None:
         """Count a release. ``clients`` has a client id for each update that was used for it."""
-        self.releases += 1
         ids, updates = np.unique(np.asarray(clients, dtype=np.int64), return_counts=True)
-        self.costs[ids] += updates**2
+        self.costs[ids] += self._cost_of(ids, updates)
+        if self.privacy.correlation:
+            self.traces[ids], self.traced_at[ids] = self._next_traces(ids) + updates, self.releases + 1
+        self.releases += 1
+
+    def _next_traces(self, ids: Any) -> Any:
+        """Return what the earlier updates of some clients add to their entries of ``C m`` in the next release."""
+        return self.traces[ids] * self.privacy.correlation ** (self.releases + 1 - self.traced_at[ids])
+
+    def _cost_of(self, ids: Any, updates: Any) -> Any:
+        """Return by how much the costs of some clients grow if the next release has so many of their updates."""
+        if not self.privacy.correlation:
+            return updates**2
+        return (2 * updates * self._next_traces(ids) + updates**2) / (1 - self.privacy.correlation**2)
+
+    def cost_of_branch(self) -> Any:
+        """Return what it costs each client if a second sequence of models goes on from the present one."""
+        return self._next_traces(slice(None)) ** 2 / (1 - self.privacy.correlation**2)
 
     def epsilon(self, earlier: Sequence[Releases] = ()) -> float:
         """Return the epsilon of the run so far, together with the releases of ``earlier`` runs on the same clients."""
@@ -363,21 +423,14 @@ class Accountant:
         if self.privacy.budget != self.privacy.epsilon or self.privacy.epsilon is None:
             self.privacy = replace(self.privacy, budget=budget)
 
-    def noise_for(self, releases: int, target: float) -> float:
+    def noise_for(self, releases: float, target: float) -> float:
         """Return the smallest noise multiplier, to 4 digits, with which the epsilon of ``releases`` is <= ``target``.
 
         Raises:
             ConfigError: if there is none.
         """
-        low, high = NOISE_RANGE
-        smallest = self._epsilon_after(releases, high)
-        if smallest > target:
-            key = "epsilon" if target == self.privacy.epsilon else "budget"
-            raise ConfigError(f"privacy.{key}={target:g}: must be above {smallest:.2g}, or raise privacy.delta")
-        # Rounded, so that machines whose logarithms differ in the last bits choose the same noise.
-        while low < (middle := float(f"{math.sqrt(low * high):.4g}")) < high:
-            low, high = (middle, high) if self._epsilon_after(releases, middle) > target else (low, middle)
-        return high
+        key = "epsilon" if target == self.privacy.epsilon else "budget"
+        return smallest_noise(lambda noise: self._epsilon_after(releases, noise), target, key)
 
     def is_spent(self, next_clients: Callable[[], Sequence[int]] = tuple) -> bool:
         """Return whether the next release could exceed the budget.
@@ -391,4 +444,6 @@ class Accountant:
         if self.sampling_rate is not None:
             return self._epsilon_after(self.releases + 1) > self.privacy.budget
         updates = 1 + np.bincount(np.asarray(next_clients(), dtype=np.int64), minlength=len(self.costs))
-        return self._epsilon_after(float((self.costs + updates**2).max())) > self.privacy.budget
+        return (
+            self._epsilon_after(float((self.costs + self._cost_of(slice(None), updates)).max())) > self.privacy.budget
+        )

@@ -40,6 +40,14 @@ def divergences(sampling_rate: float, noise_multiplier: float) -> Floats:
     return np.maximum(moments, 0) / (ORDERS - 1)
 
 
+@lru_cache(maxsize=2**16)
+def divergence(q: float, z: float, a: float) -> float:
+    """Return the entry of :func:`divergences` for the order ``a``, without computing the others."""
+    if q == 1 or z < SMALLEST_INTEGRATED_NOISE:
+        return float(divergences(q, z)[np.searchsorted(ORDERS, a)])
+    return max(_log_sum(q, z, int(a)) if a.is_integer() else _log_integral(q, z, a), 0) / (a - 1)
+
+
 def _log_sum(q: float, z: float, a: int) -> float:
     """Return the log of the expectation for a whole order, by the binomial theorem."""
     k = np.arange(a + 1)

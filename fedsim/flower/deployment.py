@@ -132,20 +132,20 @@ class Deployment(RemoteRun):
         if isinstance(self.strategy.aggregator, PrivateMean):  # a reader of the file could subtract the noise
             public = copy.copy(self.strategy.aggregator)
             public.randomness = self.randomness
+            vars(public).pop("_carried", None)
             state["strategy"] = {**state["strategy"], "aggregator": public}
         measured = self._has_local_data, self._samples, self.speeds.seconds_per_step, self.speeds.overhead
         return state | {"started": self._started, "pool": self.pool.snapshot(), "measured": measured}
 
     @override
     def restore(self, snapshot: dict[str, Any], events: list[Any], links: list[Any]) -> None:
+        self._samples[:] = snapshot["measured"][1]  # who is retired depends on them
         super().restore(snapshot, events, links)
         # New noise: a step that is repeated with other updates and the old noise would reveal their difference.
         if isinstance(self.strategy.aggregator, PrivateMean):
             self.strategy.aggregator.randomness = self.channel.noise_source
         self.pool.restore(snapshot["pool"])
-        self._has_local_data, self._samples[:], self.speeds.seconds_per_step, self.speeds.overhead = snapshot[
-            "measured"
-        ]
+        self._has_local_data, _, self.speeds.seconds_per_step, self.speeds.overhead = snapshot["measured"]
         self._started = self._is_restored = snapshot["started"]
 
     @override
@@ -225,7 +225,7 @@ class Deployment(RemoteRun):
         elif not self.in_flight and self.queue.next_time() is None:
             quiet_seconds = (now - self._last_event) / NS
             if quiet_seconds >= self.settings.wait_seconds:
-                raise SimulationError(self._stuck_message(f"nothing has happened for {quiet_seconds:.0f} s"))
+                self._end_stuck(f"nothing has happened for {quiet_seconds:.0f} s")
         if not (self.stopped and self.tasks.cost_privacy):
             self.tasks.send(self.before_sending)
 
@@ -253,6 +253,8 @@ class Deployment(RemoteRun):
             self.speeds.seconds_per_step[node.client] = node.seconds_per_gradient
             self.connections.connected[node.client] = True
             self.connections.pause(node.client, self.queue.now, node.pause)
+            if self.channel.example_accountant is not None:
+                self.channel.example_accountant.review([node.client])
 
     @override
     def client_data(self) -> dict[str, NDArray[Any]]:

@@ -19,6 +19,7 @@ from typing_extensions import override
 
 from fedsim.client import LocalSGD
 from fedsim.communication import Channel
+from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import default_settings
 from fedsim.configuration.constructors import locate
@@ -42,6 +43,7 @@ from fedsim.problems.huggingface import at_commit
 from fedsim.problems.labelled import LabelledProblem
 from fedsim.problems.supervised import Supervised
 from fedsim.runs.parts import owned_by
+from fedsim.runs.preparation.example_privacy import private_jobs
 from fedsim.runs.preparation.noise_level import choose_noise
 from fedsim.runs.preparation.prepare import load_data
 from fedsim.training import TaskInput, Trainer
@@ -122,6 +124,9 @@ def _build_learner(
     if data_owner is not None and problem.samples[client] != problem.samples.sum():
         raise ConfigError(f"loader={config.loader}: all examples of its Problem must belong to client {client}")
     jobs = copy.deepcopy(dict(assembly.strategy.jobs))
+    if isinstance(privacy := assembly.privacy, ExampleNoise):
+        arguments = assembly.stop, assembly.cohort, assembly.clients
+        jobs = copy.deepcopy(private_jobs(assembly.strategy, privacy, *arguments, is_secret=True))
     for rule in jobs.values():
         rule.prepare(problem)
     channel = assembly.channel(problem.layout, randomness)

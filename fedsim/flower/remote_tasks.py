@@ -160,6 +160,8 @@ class RemoteTasks(Lifecycle):
     def cost_privacy(self) -> bool:
         """Whether each reply increases epsilon, even if it comes after the end of the run."""
         channel = self.sim.channel
+        if channel.example_accountant is not None:
+            return True
         return bool(channel.clients_add_noise and channel.accountant and channel.accountant.privacy.noise_multiplier)
 
     @override
@@ -189,6 +191,8 @@ class RemoteTasks(Lifecycle):
         if not tasks:
             return
         self.uncounted |= {task.id: task.client for task in tasks}
+        if self.sim.channel.example_accountant is not None:
+            self.sim.channel.example_accountant.count_reserved()
         before_sending()
         for task in tasks:
             pool.send(task)
@@ -199,10 +203,24 @@ class RemoteTasks(Lifecycle):
     def continue_restored(self) -> None:
         """Hand the running tasks of a checkpoint to the pool again, and end those whose nodes have not come back."""
         for task in list(self.of_client.values()):
-            if task.client not in self.sim.pool.nodes:
+            if task.client not in self.sim.pool.nodes or (task.input is not None and not self._reserve_again(task)):
                 self.interrupt(task.client)
             elif task.input is not None:
                 self.sim.pool.hold([task.input])
+
+    def _reserve_again(self, task: LiveTask) -> bool:
+        """Reserve the private steps of a repeated task, which draws new noise; False if too few are left."""
+        accountant, batch_size = (
+            self.sim.channel.example_accountant,
+            self.sim.strategy.jobs[task.arguments.job].batch_size,
+        )
+        if accountant is None:
+            return True
+        if task.steps > accountant.steps_left(task.client, batch_size):
+            return False
+        accountant.reserve(task.client, task.steps, batch_size)
+        accountant.review([task.client])
+        return True
 
     @override
     def restore(self, snapshot: dict[str, Any], rows: list[Any]) -> None:

@@ -20,9 +20,12 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
+from torch import Tensor
 from typing_extensions import override
 
-from fedsim.communication.privacy import Accountant
+from fedsim.communication.example_privacy import ExampleAccountant
+from fedsim.communication.privacy import Accountant, PrivateMean
 from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.core.files import read_json, sync, write
 from fedsim.flower.deployment import Deployment
@@ -38,6 +41,13 @@ logger = logging.getLogger("fedsim")
 
 RELEASES_FILE = "checkpoint/releases.json"
 """The counts of the privacy accountant, including the releases since the last checkpoint."""
+
+NOISE_FILE = "checkpoint/secret_noise"
+"""With ``privacy.correlation``: the number of models at the checkpoint and the last noise, which the next one cancels.
+Only its owner can read the file, and it is deleted with the checkpoints."""
+
+_COUNTS = ("steps", "tasks", "rates", "noises")
+"""What the file of releases has of the accountant of ``privacy=examples``."""
 
 
 class DeploymentRecorder(Recorder):
@@ -79,6 +89,12 @@ class DeploymentRecorder(Recorder):
                 sim.stop("privacy budget")
             if sim.stopped is not None:
                 sim.queue.now += 1  # so that the last evaluation is a new one, with the epsilon of all releases
+            if accountant.privacy.correlation and isinstance(mean := sim.strategy.aggregator, PrivateMean):
+                mean._carried = mean.calls, _saved_noise(self.directory.path / NOISE_FILE, mean.calls, sim.layout.size)
+        if (examples := sim.channel.example_accountant) is not None:
+            _count_recorded_steps(examples, self.directory.path / RELEASES_FILE)
+            if sim.stopped is not None:
+                sim.queue.now += 1
         self._attach(sim)
 
     def _attach(self, sim: Deployment) -> None:
@@ -92,12 +108,15 @@ class DeploymentRecorder(Recorder):
 
     def _write_releases(self, sim: Deployment) -> None:
         """Write the counts of the accountant. If clients add the noise, each task at a node counts as its update."""
-        accountant = sim.channel.accountant
-        if accountant is None:
+        accountant, examples = sim.channel.accountant, sim.channel.example_accountant
+        if examples is not None:
+            text = json.dumps({name: np.nan_to_num(getattr(examples, name)).tolist() for name in _COUNTS})
+        elif accountant is not None:
+            at_nodes = list(sim.tasks.uncounted.values()) if sim.channel.clients_add_noise else []
+            costs = accountant.costs + np.bincount(np.array(at_nodes, dtype=np.int64), minlength=sim.clients)
+            text = json.dumps({"releases": accountant.releases + len(at_nodes), "costs": costs.tolist()})
+        else:
             return
-        at_nodes = list(sim.tasks.uncounted.values()) if sim.channel.clients_add_noise else []
-        costs = accountant.costs + np.bincount(np.array(at_nodes, dtype=np.int64), minlength=sim.clients)
-        text = json.dumps({"releases": accountant.releases + len(at_nodes), "costs": costs.tolist()})
         if text != self._written_releases:
             with self._disk_errors(sim):
                 self._write(RELEASES_FILE, text)
@@ -120,6 +139,8 @@ class DeploymentRecorder(Recorder):
         self._saved_version = sim.version
         with self._disk_errors(sim):
             self._models.write_current()
+            if isinstance(mean := sim.strategy.aggregator, PrivateMean) and mean.privacy.correlation and can_resume:
+                _save_noise(self.directory.path / NOISE_FILE, mean.calls, mean.last_noise(sim.layout.size))
         return can_resume
 
     @override
@@ -143,12 +164,52 @@ def _count_recorded_releases(accountant: Accountant, path: Path) -> None:
         raise FedsimError(f"{path}: is missing or damaged, so the privacy that was spent is unknown") from None
     if releases <= accountant.releases:
         return
-    added, accountant.releases = releases - accountant.releases, releases
-    accountant.costs = np.maximum(accountant.costs, costs)
+    added, accountant.costs = releases - accountant.releases, np.maximum(accountant.costs, costs)
+    if accountant.privacy.correlation:  # the lost models and the new ones both go on from the checkpoint's noise
+        accountant.costs += accountant.cost_of_branch()
+        accountant.traced_at += added
+    accountant.releases = releases
     logger.warning("privacy: %d releases after the checkpoint count, too; epsilon is %.4g", added, accountant.epsilon())
     privacy = accountant.privacy
     if privacy.epsilon is not None:  # the noise was chosen for a run that repeats no round
         accountant.privacy = dataclasses.replace(privacy, budget=min(privacy.budget or np.inf, privacy.epsilon))
+
+
+def _count_recorded_steps(accountant: ExampleAccountant, path: Path) -> None:
+    """Raise the counts of a restored accountant of ``privacy=examples``; errors as for the function above."""
+    try:
+        recorded = read_json(path)
+        steps, tasks, rates, noises = counts = np.array([recorded[name] for name in _COUNTS], dtype=np.float64)
+        is_valid = steps.shape == accountant.steps.shape and np.isfinite(counts).all() and (counts >= 0).all()
+        if not is_valid or (rates > 1).any() or not rates[steps > 0].all():
+            raise ValueError
+    except (OSError, ValueError, LookupError, TypeError):
+        raise FedsimError(f"{path}: is missing or damaged, so the privacy that was spent is unknown") from None
+    later = steps > accountant.steps
+    added = int((steps - accountant.steps)[later].sum())
+    for name, values in zip(_COUNTS, (steps, tasks, rates, noises), strict=True):
+        getattr(accountant, name)[later] = values[later]
+    accountant.reserved = {}  # they may have been sent
+    accountant.recompute()
+    accountant.review()
+    if added:
+        largest = accountant.epsilons.max()
+        logger.warning("privacy: %d steps after the checkpoint count, too; epsilon is %.4g", added, largest)
+
+
+def _save_noise(path: Path, models: int, noise: Tensor) -> None:
+    path.unlink(missing_ok=True)
+    with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+        file.write(np.append(noise.numpy(), models).tobytes())
+
+
+def _saved_noise(path: Path, models: int, size: int) -> Tensor:
+    """Return the noise of the checkpoint's last model. Zeros if the file lacks it, which only cancels less noise."""
+    with contextlib.suppress(OSError, ValueError):
+        numbers = np.fromfile(path, dtype=np.float64)
+        if len(numbers) == size + 1 and numbers[-1] == models and np.isfinite(numbers).all():
+            return torch.from_numpy(numbers[:-1])
+    return torch.zeros(size, dtype=torch.float64)
 
 
 def read_start(path: Path, trust: bool) -> tuple[DeploymentConfig, Path]:

@@ -275,6 +275,8 @@ class _Client(LossContext):
     @override
     def class_counts(self) -> Tensor:
         task, problem = self._task, self._task.problem
+        if task.rule._private is not None:
+            task.rule._private.refuse("the client's class counts")
         if problem.targets != "classes":
             raise ConfigError(f"problem.targets={problem.targets}: must be classes, the loss counts their examples")
         if self.id not in task.class_counts:

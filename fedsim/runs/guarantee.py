@@ -7,10 +7,14 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
+EXAMPLE = "example"
+"""The neighbours of ``privacy=examples``."""
+
 NEIGHBOURS = {
     "add_remove": "a client is added or removed",
     "replace": "a client is replaced by another",
     "zero_out": "a client's updates are replaced by zeros",
+    EXAMPLE: "one example of a client is added or removed",
 }
 """The pairs of runs that an epsilon can refer to, see :mod:`fedsim.communication.privacy`."""
 
@@ -31,7 +35,8 @@ class Guarantee:
     neighbours: str | None
     """A key of ``NEIGHBOURS``; None if a stored epsilon does not hold, see ``TOO_SMALL``."""
     noise_multiplier: float
-    """The noise multiplier that was used. With ``privacy.epsilon`` it differs from the one in the configuration."""
+    """The noise multiplier that was used. With ``privacy.epsilon`` it differs from the one in the configuration, and
+    for single examples it is that of the client with the largest epsilon."""
     not_covered: tuple[str, ...] = ()
     """Results of the run that depend on the clients' data and have no noise, such as ``pooled scaling``."""
     earlier_runs: int = 0
@@ -66,7 +71,8 @@ def guarantee_of(config: Mapping[str, Any], summary: Mapping[str, Any]) -> Guara
         epsilon = math.inf if entry["epsilon"] is None else float(entry["epsilon"])
         neighbours = entry["neighbours"] if entry["neighbours"] in NEIGHBOURS else None
         not_covered = tuple(map(str, entry.get("not_covered", ())))
-        if config.get("initial") is not None and "releases" not in summary:  # fedsim 0.2 has not counted its run
+        # fedsim 0.2 has not counted the run of the initial model.
+        if config.get("initial") is not None and "releases" not in summary and neighbours != EXAMPLE:
             not_covered += ("the initial model",)
         noise, earlier_runs = float(entry["noise_multiplier"]), int(entry.get("earlier_runs", 0))
         return Guarantee(epsilon, float(entry["delta"]), neighbours, noise, not_covered, earlier_runs)

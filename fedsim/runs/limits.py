@@ -93,8 +93,11 @@ def check_new_limits(run: Run, config: Mapping[str, Any]) -> None:
         raise ConfigError(f"privacy.budget={now}: a resumed run can only raise its budget; must be {allowed}")
     old, new = settings_view(run.config), settings_view(config)
     epsilon = find_setting(config, "privacy.epsilon")
-    if epsilon is not None and old.get("rounds") != new.get("rounds"):
-        raise ConfigError(
-            f"rounds={new.get('rounds')}: the noise of {run.path} was chosen to spend privacy.epsilon={epsilon} in "
-            f"{old.get('rounds')} rounds; start a new run"
-        )
+    if epsilon is None or find_setting(config, "privacy.tasks") is not None:
+        return
+    for key in ("rounds", "updates") if "tasks" in config["privacy"] else ("rounds",):  # they give privacy.tasks
+        if old.get(key) != new.get(key):
+            raise ConfigError(
+                f"{key}={new.get(key)}: the noise of {run.path} was chosen to spend privacy.epsilon={epsilon} in "
+                f"{old.get(key) or 'any number of'} {key}; start a new run"
+            )

@@ -11,11 +11,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+from torch.nn.modules.batchnorm import _BatchNorm
+
 from fedsim.aggregation import Mean, PlainStep
 from fedsim.client import LocalSGD, TensorSpec
 from fedsim.client.sgd import TRAINING_METHODS
 from fedsim.communication.attacks import Attack
 from fedsim.communication.compression import Compression
+from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.communication.privacy import GaussianNoise, Privacy
 from fedsim.core.errors import ConfigError
 from fedsim.core.vectors import Layout
@@ -120,6 +123,26 @@ class Combination:
     def noise_by(self, where: str) -> bool:
         """Return whether ``privacy`` adds noise at the ``"server"``, or at the ``"client"``."""
         return isinstance(self.privacy, GaussianNoise) and self.privacy.noise_by == where
+
+    @property
+    def protects_examples(self) -> bool:
+        """Whether clients train by DP-SGD."""
+        return isinstance(self.privacy, ExampleNoise)
+
+    def has_batch_statistics(self) -> bool:
+        """Return whether the module has running statistics, or normalises by those of the batch."""
+        if not isinstance(self.problem, Supervised):
+            return False
+        flat = self.problem._flat
+        norms = [each for each in flat.module.modules() if isinstance(each, _BatchNorm)]
+        return bool(flat.layout.statistics) or any(each.training or not each.track_running_stats for each in norms)
+
+    def has_example_gradients(self) -> bool:
+        """Return whether the problem's gradient over a batch depends on the examples in this batch alone."""
+        problem = self.problem
+        is_users = not type(problem).__module__.startswith("fedsim.")  # its run lists it as not covered
+        has_batches = problem.trains and "local.batch_size" not in problem.unused_settings()
+        return has_batches and (is_users or isinstance(problem, Supervised) or problem.chain() is not None)
 
     def sends_vector(self, layout: Layout) -> bool:
         """Return whether the local rule sends a tensor with the size and dtype of a layout.
@@ -238,6 +261,11 @@ RULES: dict[str, tuple[Conflict, ...]] = {
     ),
     "running statistics": (
         Conflict(
+            lambda run: run.protects_examples and run.has_batch_statistics(),
+            "privacy=examples: the model has BatchNorm or other running statistics, which mix examples and get no "
+            "noise; use GroupNorm or LayerNorm",
+        ),
+        Conflict(
             lambda run: run.problem.layout.statistics and run.privacy.active,
             "privacy: must be none, the model's running statistics are sent without noise; or set "
             "problem.buffers=local",
@@ -347,6 +375,17 @@ RULES: dict[str, tuple[Conflict, ...]] = {
             "strategy.unbiased=true: must be false with privacy.noise_by=server, which needs equal weights",
         ),
     ),
+    "privacy of examples": (
+        Conflict(
+            lambda run: isinstance(run.strategy, ServerProgram),
+            "privacy=examples: the clients of a Flower app train in their own way; use Opacus in the ClientApp",
+        ),
+        Conflict(lambda run: run.strategy.adds_noise, "privacy=examples: {strategy} adds noise itself; leave it out"),
+        Conflict(
+            lambda run: not run.has_example_gradients(),
+            "privacy=examples: {problem} has no gradients of single examples; take classification or regression",
+        ),
+    ),
     "personal models": (
         Conflict(
             lambda run: run.saves_personal_models and not run.has_personal_models,
@@ -439,6 +478,10 @@ RULES: dict[str, tuple[Conflict, ...]] = {
             lambda run: type(run.local.schedule) is not Schedule and not run.has_lr_key,
             "lr_key=None: local.schedule changes the learning rate; name the config key from which the ClientApp "
             "reads it",
+        ),
+        Conflict(
+            lambda run: run.protects_examples,
+            "privacy=ExampleNoise: needs private local steps" + _OWN_CLIENT,
         ),
         Conflict(
             lambda run: run.privacy.active and not run.noise_by("server"),

@@ -96,6 +96,8 @@ class Simulation(RunState):
     clock: ClassVar[str] = "virtual"
     """``"virtual"``, or ``"wall"`` for the real clock of a deployment."""
     meter: Meter | None = None
+    _retired_instants = 0
+    """Number of instants since the last client has retired and ended its task."""
 
     def __init__(
         self,
@@ -173,7 +175,11 @@ class Simulation(RunState):
     @property
     @override
     def online(self) -> NDArray[np.bool_]:
-        return _read_only(self.system.availability.online)
+        online, accountant = self.system.availability.online, self.channel.example_accountant
+        # A retired client is gone for a server, but as a peer it still exchanges models.
+        return _read_only(
+            online if accountant is None or not self.strategy.has_server else online & ~accountant.retired
+        )
 
     @property
     @override
@@ -188,6 +194,8 @@ class Simulation(RunState):
     @override
     def idle(self) -> NDArray[np.int64]:
         free = np.flatnonzero(self.online & ~self.busy)
+        if (accountant := self.channel.example_accountant) is not None:
+            free = free[~accountant.retired[free]]
         return free[self.samples[free] > 0]
 
     @override
@@ -197,6 +205,8 @@ class Simulation(RunState):
             return self._select(k, among)
         if among is None and 0 < 4 * k <= self.clients:  # with fewer clients, many candidates would be the same
             online, busy = self.system.availability.online, self.tasks.of_client
+            if (accountant := self.channel.example_accountant) is not None:
+                online = online & ~accountant.retired
             clients = self._candidates.first_idle(self.picks, k, online, busy, self.samples)
             if clients is not None:
                 return clients
@@ -462,7 +472,10 @@ class Simulation(RunState):
         grid = self.evaluation.due_time
         due, limit = self.next_instant(grid), self.limits.time_limit
         if due is None:
-            raise SimulationError(self._stuck_message("nothing is left to happen"))
+            self._end_stuck("nothing is left to happen")
+            return
+        if self.channel.example_accountant is not None:
+            self.channel.example_accountant.count_reserved()
         if grid is not None and grid < due and (limit is None or grid <= to_ns(limit)):
             self.queue.now = grid
             self._evaluate_between_instants()
@@ -519,6 +532,8 @@ class Simulation(RunState):
             server.add(subject, self.queue) if server.waiting else self.strategy.on_timer(self, subject)
         elif kind == "availability":
             self._change_availability()
+        elif kind == "revived":
+            self._report_online(subject[self.online[subject]])
 
     def _conclude(self) -> bool:
         """After the last event of an instant, call ``schedule`` or start new tasks; return False if both are done."""
@@ -548,9 +563,7 @@ class Simulation(RunState):
         # The queue always has the next change of availability. Any other event or task might let the run go on.
         is_idle = not self.in_flight and len(self.queue) <= 1
         if self._idle_changes > MAXIMUM_IDLE_CHANGES and is_idle and self.tasks.server_link.next_time() is None:
-            raise SimulationError(
-                self._stuck_message(f"the last {MAXIMUM_IDLE_CHANGES} events only changed which clients are online")
-            )
+            self._end_stuck(f"the last {MAXIMUM_IDLE_CHANGES} events only changed which clients are online")
 
     def _report_online(self, clients: NDArray[np.int64]) -> None:
         if self.strategy.redefines(Strategy, "on_online"):
@@ -586,8 +599,32 @@ class Simulation(RunState):
         accountant = self.channel.accountant
         if why is None and accountant is not None and accountant.is_spent(self._waiting_clients):
             why = "privacy budget"
+        if why is None and self.channel.example_accountant is not None and self._all_have_retired():
+            why = "privacy budget"
         if why is not None:
             self.stop(why)
+
+    def _all_have_retired(self) -> bool:
+        """Return whether no client can train any more, and the strategy has had the time to use the last updates."""
+        accountant = self.channel.example_accountant
+        if accountant is None or self.in_flight or not accountant.is_spent:
+            return False
+        self._retired_instants += 1
+        # A gossip step or a timer may still use the waiting updates. A buffer that is not full never will.
+        events = len(self.queue) - (self.system.availability.next_change() is not None)
+        may_go_on = events > 0 or self.tasks.server_link.next_time() is not None
+        return not (may_go_on and self.tasks.waiting()) or self._retired_instants > MAXIMUM_IDLE_CHANGES
+
+    def _end_stuck(self, reason: str) -> None:
+        """End a run that cannot go on: by its privacy budget if clients have retired, else with an error."""
+        accountant = self.channel.example_accountant
+        if accountant is None or not accountant.retired.any():
+            raise SimulationError(self._stuck_message(reason))
+        logger.warning(
+            "privacy: %d of %d clients have retired, and %s cannot go on with the others",
+            accountant.retired.sum(), self.clients, type(self.strategy).__name__,
+        )  # fmt: skip
+        self.stop("privacy budget")
 
     def _waiting_clients(self) -> Sequence[int]:
         """Return the client of each update that will be in the next release, for ``Accountant.is_spent``.
@@ -637,6 +674,7 @@ class Simulation(RunState):
             "evaluation": self.evaluation.snapshot(),
             "statistics": self._statistics.snapshot(),
             **({} if self.meter is None else {"meter": self.meter.snapshot()}),
+            **({} if (examples := self.channel.example_accountant) is None else {"examples": examples.snapshot()}),
             "private_names": self._private_names(),
             "strategy": attributes_of(self.strategy),
             "selection": attributes_of(self.selection),
@@ -679,6 +717,11 @@ class Simulation(RunState):
             for name, value in snapshot[saved].items():
                 object.__setattr__(part, name, value)
         self._started = True
+        if (examples := self.channel.example_accountant) is not None and len(
+            back := examples.restore(snapshot["examples"])
+        ):
+            self.queue.add(self.queue.now + 1, Phase.TIMER, ("revived", back))  # by a larger privacy.budget
+            self.stopped = None if self.stopped == "privacy budget" else self.stopped
         if self.stopped in vars(self.limits):  # the run may have got other limits since
             self.stopped = None
             self.check_limits(self.round)

@@ -664,6 +664,9 @@ class Lifecycle:
             failed: id of the task whose error ended the run; this task gets the outcome ``failed``. None if the run
                 ended without such an error.
         """
+        if (accountant := self.sim.channel.example_accountant) is not None:
+            for client in accountant.reserved.keys() & self.of_client.keys():  # these tasks have had no time for a step
+                self.of_client[client].steps = self.of_client[client].samples = 0
         for task in list(self.open_tasks()):
             self._close(task, "failed" if task.id == failed else "pending")
 

@@ -15,6 +15,7 @@ from fedsim.training.batches import padded_size
 from fedsim.training.engines import ClosedForm, Vmapped, ZeroGradient
 from fedsim.training.interfaces import Engine, ProblemWithTrainer, Trainer
 from fedsim.training.native import NativeConvolution, NativeEngine, NativeLinear, kernel_for
+from fedsim.training.private import PrivateTrainer
 from fedsim.training.trainer import GroupTrainer
 
 
@@ -28,6 +29,7 @@ def trainer_for(
     problem                       device  how gradients are computed, and why
     ============================  ======  =================================================================
     defines a trainer             any     by this trainer
+    private steps (DP-SGD)        any     for each example, see :mod:`fedsim.training.private`
     rules that change examples    any     task by task, by the problem itself
     rules with their own loss     any     task by task, by autograd
     has no training               any     not at all: they are zero. Such problems only simulate times and traffic
@@ -56,6 +58,8 @@ def trainer_for(
     keep_freed_memory()  # getting memory from the system again would take as long as the training of small models
     if isinstance(problem, ProblemWithTrainer):
         return problem.trainer(randomness, device)
+    if any(rule._private is not None for rule in jobs.values()):
+        return PrivateTrainer(problem, jobs, randomness, device)
     engines: list[Engine] = []  # if it stays empty, the problem itself computes the gradients, task by task
     computed_by = problem.computed_by
     chain = problem.chain() if problem.trains else None

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-
-import numpy as np
+from collections.abc import Iterable, Iterator
+from typing import Any
 
 from fedsim.communication.privacy import Accountant
 from fedsim.core.errors import ConfigError
@@ -39,9 +39,11 @@ def choose_noise(accountant: Accountant, strategy: Strategy, stop: Stop, sim: Si
         raise ConfigError(f"privacy.epsilon={target:g}: {name} does not bound how often a client takes part; {remedy}")
     if stop.rounds is None:
         raise ConfigError(f"privacy.epsilon={target:g}: needs the length of the run; set rounds, or {remedy}")
-    releases = stop.rounds
+    releases: float = stop.rounds
     if accountant.sampling_rate is None and sim is not None and _draws_are_known(sim, strategy):
-        releases = _most_draws(sim, strategy, stop.rounds)
+        releases = _largest_cost(accountant, _draws(sim, strategy, stop.rounds))
+    elif accountant.privacy.correlation:
+        releases = _largest_cost(accountant, ([0] for _ in range(stop.rounds)))
     noise_multiplier = accountant.noise_for(releases, target)
     accountant.privacy = dataclasses.replace(accountant.privacy, noise_multiplier=noise_multiplier)
 
@@ -77,12 +79,18 @@ def _draws_are_known(sim: Simulation, strategy: Synchronous) -> bool:
     )
 
 
-def _most_draws(sim: Simulation, strategy: Synchronous, rounds: int) -> int:
-    """Return in how many rounds the run will draw its most frequent client. The draws follow from the seed."""
+def _draws(sim: Simulation, strategy: Synchronous, rounds: int) -> Iterator[Any]:
+    """Yield the clients that the run will draw in each round. The draws follow from the seed."""
     sim, strategy = copy.copy(sim), copy.copy(strategy)  # drawing changes their counters
     strategy.aggregator = copy.copy(strategy.aggregator)
-    draws = np.zeros(sim.clients, dtype=np.int64)
     for _ in range(rounds):
-        draws[strategy._draw_clients(sim)] += 1
+        yield strategy._draw_clients(sim)
         strategy.draws += 1
-    return int(draws.max())
+
+
+def _largest_cost(accountant: Accountant, releases: Iterable[Any]) -> float:
+    """Return the largest cost of a client after releases with these clients, without changing the accountant."""
+    accountant = copy.deepcopy(accountant)
+    for clients in releases:
+        accountant.count_release(clients)
+    return float(accountant.costs.max())

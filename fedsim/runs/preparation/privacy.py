@@ -7,10 +7,12 @@ from typing import Any
 
 import numpy as np
 
+from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.communication.privacy import Accountant, GaussianNoise, PrivateMean, composed_epsilon
 from fedsim.core.errors import ConfigError
 from fedsim.devices.availability import Always
 from fedsim.runs.guarantee import NEIGHBOURS, Guarantee
+from fedsim.runs.preparation import example_privacy as examples
 from fedsim.runs.preparation.noise_level import choose_noise, warn_of_spare_noise
 from fedsim.runs.provenance.initial_privacy import CHOICE, INITIAL_MODEL, OTHER_NEIGHBOURS, RELEASES, inherited_by
 from fedsim.simulation.compatibility import Combination, check
@@ -18,7 +20,7 @@ from fedsim.simulation.engine import Simulation
 from fedsim.simulation.state import logger
 from fedsim.strategy import Synchronous
 
-REMEDIES = {
+REMEDIES = examples.REMEDIES | {
     "pooled scaling": (
         "one client changes the inputs of all; for images give a public data.mean and data.std, else scale by public "
         "constants, and set data.scaling=none"
@@ -46,11 +48,13 @@ def prepare_privacy(sim: Simulation) -> None:
             too small for a single update, or if no noise can be chosen for ``privacy.epsilon``.
     """
     privacy, accountant = sim.channel.privacy, sim.channel.accountant
+    if isinstance(privacy, ExampleNoise):
+        examples.prepare_examples(sim, privacy)
     if not isinstance(privacy, GaussianNoise) or accountant is None:
         return
     check(Combination.of(sim), "privacy guarantees")
     accountant.neighbours = privacy.neighbours_if(sim.strategy.absence_leaves_gap)
-    if privacy.noise_by == "server":
+    if privacy.noise_by == "server" and not privacy.correlation:
         accountant.sampling_rate = _sampling_rate(sim)
     choose_noise(accountant, sim.strategy, sim.limits, sim)
     if privacy.noise_by == "server":
@@ -58,7 +62,7 @@ def prepare_privacy(sim: Simulation) -> None:
         chosen = None if privacy.epsilon is None else accountant.privacy.noise_multiplier
         sim.strategy.aggregator = PrivateMean(privacy, planned, sim.channel.noise_source, chosen)
     if accountant.is_spent():
-        least = accountant.noise_for(1, privacy.budget or 0)
+        least = accountant.noise_for(1 / (1 - privacy.correlation**2), privacy.budget or 0)
         raise ConfigError(
             f"privacy.budget={privacy.budget}: the first update would exceed it; it needs privacy.noise_multiplier="
             f"{least:g}, and k updates of one client need about sqrt(k) times as much"
@@ -69,11 +73,15 @@ def inherit_privacy(sim: Simulation, initial: str | Path | None, resumed: Any = 
     """Let the epsilon of a prepared run count the runs behind its ``initial`` model; ``resumed`` is its directory."""
     if initial is not None and (accountant := _accountant(sim)) is not None:
         sim.channel.inherited = inherited_by(sim, accountant.neighbours, initial, resumed)
+    if initial is not None and (of_examples := sim.channel.example_accountant) is not None:
+        sim.channel.inherited = examples.inherit_examples(sim, of_examples, initial, resumed)
 
 
 def privacy_summary(sim: Simulation) -> dict[str, Any]:
     """Return the entries of ``summary.json`` about privacy; none for a run without it."""
     accountant, guarantee = _accountant(sim), guarantee_so_far(sim)
+    if guarantee is not None and (of_examples := sim.channel.example_accountant) is not None:
+        return examples.example_summary(sim, of_examples, guarantee)
     if accountant is None or guarantee is None:
         return {}
     entry = guarantee.as_json()
@@ -108,14 +116,17 @@ def _accountant(sim: Simulation) -> Accountant | None:
 def guarantee_so_far(sim: Simulation) -> Guarantee | None:
     """Return the guarantee of a run up to now; None without privacy."""
     accountant, channel = _accountant(sim), sim.channel
-    if accountant is None:
+    if accountant is None and channel.example_accountant is None:
         return None
     has_own_data = getattr(sim.pool, "local_data", False)  # such nodes do not train on the data of the problem
     leaks = {
         **{f"pooled {name}": not has_own_data for name in sim.problem.pooled_statistics},
         **dict.fromkeys(sim.strategy.not_private, True),
         "the losses that select clients": sim.selection.reads_losses,
-        "colluding attackers": channel.attackers and channel.attack.colludes and not channel.clients_add_noise,
+        "colluding attackers": accountant
+        and channel.attackers
+        and channel.attack.colludes
+        and not channel.clients_add_noise,
         "early stopping": sim.limits.patience is not None and _validates_on_clients(sim),
         "the teacher's model": any(
             getattr(rule, "teacher_model", None) is not None for rule in sim.strategy.jobs.values()
@@ -124,6 +135,9 @@ def guarantee_so_far(sim: Simulation) -> Guarantee | None:
         "rounds without noise": sim.strategy.publishes_noise_alone and sim.version < sim.round,
     }
     leaks |= dict.fromkeys(channel.inherited.not_covered, True)
+    if channel.example_accountant is not None:
+        return examples.example_guarantee(sim, channel.example_accountant, leaks)
+    assert accountant is not None
     privacy, not_covered = accountant.privacy, tuple(name for name, leaks_data in leaks.items() if leaks_data)
     total, earlier_runs = accountant.epsilon(channel.inherited.releases), len(channel.inherited.releases)
     return Guarantee(total, privacy.delta, accountant.neighbours, privacy.noise_multiplier, not_covered, earlier_runs)
@@ -145,15 +159,20 @@ def announce_privacy(sim: Simulation) -> None:
     guarantee = guarantee_so_far(sim)
     if guarantee is None or guarantee.neighbours is None:
         return
+    of_examples = sim.channel.example_accountant
     logger.info(
-        "privacy: the noise multiplier is %g; epsilon holds with delta %g if %s",
-        guarantee.noise_multiplier, guarantee.delta, NEIGHBOURS[guarantee.neighbours],
+        "privacy: the noise multiplier is %s; epsilon holds with delta %g if %s",
+        examples.noise_text(of_examples) if of_examples else f"{guarantee.noise_multiplier:g}",
+        guarantee.delta, NEIGHBOURS[guarantee.neighbours],
     )  # fmt: skip
     if not guarantee.noise_multiplier:  # epsilon is infinite, and promises nothing
         return
     warn_of_spare_noise(sim)
     if accountant is not None and sim.channel.inherited.releases:
-        _announce_chain(sim, accountant.privacy)
+        before = composed_epsilon(sim.channel.inherited.releases, guarantee.delta)
+        _announce_chain(sim, accountant.privacy, before)
+    if of_examples is not None and of_examples.earlier is not None:
+        _announce_chain(sim, of_examples.privacy, examples.initial_epsilon(of_examples))
     for name in guarantee.not_covered:
         logger.warning("privacy: epsilon does not cover %s%s", name, f": {REMEDIES[name]}" if name in REMEDIES else "")
     if sim.evaluation.every and _validates_on_clients(sim):
@@ -164,13 +183,13 @@ def announce_privacy(sim: Simulation) -> None:
     if sim.channel.noise_source is sim.randomness:
         logger.warning(
             "privacy: the noise of a simulation follows from its seed and can be subtracted, so do not publish its "
-            "models as private; `fedsim deploy` with privacy=gaussian draws secret noise"
+            "models as private; `fedsim deploy` with privacy=%s draws secret noise",
+            "examples" if of_examples else "gaussian",
         )
 
 
-def _announce_chain(sim: Simulation, privacy: GaussianNoise) -> None:
+def _announce_chain(sim: Simulation, privacy: GaussianNoise | ExampleNoise, before: float) -> None:
     """Log that epsilon counts the runs behind the initial model, and warn of limits and noise that ignore them."""
-    before = composed_epsilon(sim.channel.inherited.releases, privacy.delta)
     logger.info("privacy: epsilon includes the training of the initial model, which alone has epsilon %.4g", before)
     for name, limit in (("budget", privacy.budget), ("epsilon", privacy.epsilon)):
         if limit is not None:

@@ -242,9 +242,18 @@ def _hashed(config: Mapping[str, Any]) -> Any:
     """Return the settings that :func:`config_sha256` covers."""
     # The path is `data.path`, or `problem.data.path` for runs that were started in Python.
     sections = {key: _without_data_path(value) for key, value in config.items() if key not in EXECUTION_KEYS}
+    sections = _without_correlation(sections)
     if isinstance(sections.get("stop"), Mapping):
         sections["stop"] = _without_later_defaults(sections["stop"])
     return _without_data_path(_without_later_defaults(sections))
+
+
+def _without_correlation(value: Any) -> Any:
+    """Return settings without ``privacy.correlation=0``, which 0.2.0 lacks. A strategy from Python has a copy of it."""
+    if not isinstance(value, Mapping):
+        return value
+    is_later = value.get("_target_") == "fedsim.communication.privacy.GaussianNoise" and not value.get("correlation")
+    return {key: _without_correlation(each) for key, each in value.items() if not (is_later and key == "correlation")}
 
 
 def _without_later_defaults(section: Mapping[str, Any]) -> dict[str, Any]:

@@ -11,7 +11,7 @@ import numpy as np
 
 from fedsim.communication.privacy import Inherited, Releases, composed_epsilon, epsilon
 from fedsim.core.errors import FedsimError
-from fedsim.runs.guarantee import Guarantee
+from fedsim.runs.guarantee import EXAMPLE, Guarantee
 from fedsim.runs.loading import load
 from fedsim.runs.provenance.identity import vector_sha256
 from fedsim.runs.results import Run
@@ -28,6 +28,9 @@ INITIAL_MODEL = "the initial model"
 OTHER_NEIGHBOURS = "the other neighbours of the initial model's run"
 CHOICE = "the choice of the initial model"
 
+UNREADABLE = (FedsimError, OSError, LookupError, TypeError, ValueError, ArithmeticError, AttributeError)
+"""What reading an earlier run may raise, whose files may have any content."""
+
 
 def inherited_by(sim: Simulation, neighbours: str, initial: str | Path, resumed: Any = None) -> Inherited:
     """Return what a private run inherits with its initial model.
@@ -39,27 +42,48 @@ def inherited_by(sim: Simulation, neighbours: str, initial: str | Path, resumed:
         resumed: its directory if it is resumed. The run of ``initial`` may have changed since, or have been deleted.
     """
     try:
+        return stored_with(resumed) or _from_run(sim, neighbours, Path(initial).expanduser().resolve())
+    except UNREADABLE:
+        return Inherited(not_covered=(INITIAL_MODEL,))
+
+
+def stored_with(resumed: Any) -> Inherited | None:
+    """Return what the run in a directory has inherited at its start; None if there is no such record."""
+    try:
         is_resumed = isinstance(resumed, Path) and (resumed / "config.yaml").exists()
-        if is_resumed and INHERITED in (manifest := load(resumed).manifest):
-            return _stored(manifest[INHERITED])
-        return _from_run(sim, neighbours, Path(initial).expanduser().resolve())
-    except (FedsimError, OSError, LookupError, TypeError, ValueError, ArithmeticError, AttributeError):  # any content
+        manifest = load(resumed).manifest if is_resumed else {}
+        return _stored(manifest[INHERITED]) if INHERITED in manifest else None
+    except UNREADABLE:
         return Inherited(not_covered=(INITIAL_MODEL,))
 
 
 def _from_run(sim: Simulation, neighbours: str, file: Path) -> Inherited:
     """Return what is inherited from the run in the folder of ``file``; raise an error if it cannot be read."""
+    run, guarantee = earlier_run(sim, file)
+    if guarantee.neighbours == EXAMPLE:  # it does not protect whole clients
+        return Inherited(not_covered=(INITIAL_MODEL,))
+    own = _checked(run.summary[RELEASES]) if RELEASES in run.summary else _recomputed(run, guarantee)
+    inherited = inherited_from(run, guarantee, file, sim, neighbours)
+    return inherited._replace(releases=(*inherited.releases, own))
+
+
+def earlier_run(sim: Simulation, file: Path) -> tuple[Run, Guarantee]:
+    """Return the run in the folder of ``file``; raise an error unless it is a private run on the same clients."""
     run = load(file.parent.parent if file.parent.name.endswith("own_models") else file.parent)
     guarantee = run.guarantee
     if guarantee is None or guarantee.neighbours is None or not math.isfinite(guarantee.epsilon):
-        return Inherited(not_covered=(INITIAL_MODEL,))
+        raise ValueError("the run has no guarantee")
     if not _has_same_clients(run, sim):
-        return Inherited(not_covered=(INITIAL_MODEL,))
+        raise ValueError("the run has other clients")
+    return run, guarantee
+
+
+def inherited_from(run: Run, guarantee: Guarantee, file: Path, sim: Simulation, neighbours: str = EXAMPLE) -> Inherited:
+    """Return what is inherited with a model of ``run``, without the releases of that run itself."""
     if INHERITED in run.manifest:
         before = _stored(run.manifest[INHERITED])
     else:
         before = Inherited(not_covered=() if run.config.get("initial") is None else (INITIAL_MODEL,))
-    own = _checked(run.summary[RELEASES]) if RELEASES in run.summary else _recomputed(run, guarantee)
     gaps = {
         INITIAL_MODEL: not _is_released_model(file, run, sim),
         OTHER_NEIGHBOURS: neighbours not in (guarantee.neighbours, "zero_out"),  # the others imply zero_out
@@ -67,7 +91,7 @@ def _from_run(sim: Simulation, neighbours: str, file: Path) -> Inherited:
     }
     not_covered = (*before.not_covered, *guarantee.not_covered, *(name for name, is_gap in gaps.items() if is_gap))
     seeds = before.seeds if run.manifest.get("clock") == "wall" else (*before.seeds, int(run.config["seed"]))
-    return Inherited((*before.releases, own), seeds, tuple(dict.fromkeys(not_covered)))
+    return Inherited(before.releases, seeds, tuple(dict.fromkeys(not_covered)))
 
 
 def _has_same_clients(run: Run, sim: Simulation) -> bool:

@@ -55,7 +55,7 @@ RUN_FILES = re.compile(
     rf"|(metrics|events|clients|links)\.parquet/{PART.pattern}"
     r"|checkpoint/(identity\.json|signature|reserve|tracked|checkpoint-\d{6,}|state-[0-9a-f]{32})"
     r"|logs/[^/]+\.log|tensorboard/events\.out\.tfevents\.[^/]+|(best_)?own_models/\d+\.safetensors"
-    r"|checkpoint/(deployment\.json|releases\.json|node-[0-9a-f]{32}-\d+\.safetensors)"
+    r"|checkpoint/(deployment\.json|releases\.json|secret_noise|node-[0-9a-f]{32}-\d+\.safetensors)"
     r"|best_model\.safetensors"
     # The files that transformers and peft write for a model and its tokenizer.
     r"|(best_)?pretrained/(README\.md|(\w+_)?config\.json|(adapter_)?model(-\d+-of-\d+)?\.safetensors(\.index\.json)?"

@@ -514,7 +514,15 @@ def _check_not_over(sim: Simulation) -> None:
         value = str(getattr(sim.limits, why)).removesuffix(".0")
         raise ConfigError(f"{why}={value}: the run has reached this limit already; raise it, or give {why}=null")
     if why == "privacy budget":
-        budget = getattr(sim.channel.privacy, "budget", None)
+        budget, examples = getattr(sim.channel.privacy, "budget", None), sim.channel.example_accountant
+        if (
+            examples is not None
+            and examples.private.tasks is not None
+            and examples.tasks.max() >= examples.private.tasks
+        ):
+            raise ConfigError(
+                f"privacy.tasks={examples.private.tasks}: the clients have retired; start a new run with initial="
+            )
         raise ConfigError(f"privacy.budget={budget}: the next update of the run could exceed it; raise privacy.budget")
     if why is not None:
         raise ConfigError(f"the run was stopped by '{why}', which a larger budget does not change; start a new run")

@@ -81,6 +81,9 @@ def client_table(sim: Simulation) -> pa.Table:
     - ``applied``: those with the outcome ``applied``
     - ``joules``, ``wasted_joules``: with ``costs=energy``, its energy, and the part in tasks that were not applied
     - ``idle_joules``: its idle power times its time online, which ``joules`` leaves out
+    - ``epsilon``: with ``privacy=examples``, the guarantee for each of its examples
+    - ``private_steps``, ``sampling_rate``, ``noise_multiplier``: the numbers from which its epsilon in this run follows
+    - ``retired``: whether it has reached ``privacy.budget``, ``privacy.epsilon`` or ``privacy.tasks``
     - ``loss``, ``accuracy``: metrics of the final model on its held-out test examples; NaN if it has none
     - ``val_NAME``: the same on its validation examples
     - ``own_NAME``: the same for its personal model
@@ -101,6 +104,7 @@ def client_table(sim: Simulation) -> pa.Table:
         "tasks": np.bincount(clients, minlength=sim.clients),
         "applied": np.bincount(clients[applied], minlength=sim.clients),
         **({} if sim.meter is None else sim.meter.per_client()),
+        **({} if (accountant := sim.channel.example_accountant) is None else accountant.columns()),
         **sim.evaluation.per_client(),
     }
     return pa.table({name: np.asarray(values) for name, values in columns.items()})

@@ -1,0 +1,267 @@
+"""Sets up ``privacy=examples``: checks that the guarantee holds, gives the local rules their noise, and states it."""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import math
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedsim.client import LocalSGD
+from fedsim.communication.example_privacy import ExampleAccountant, ExampleNoise, PrivateSteps, epsilon_of_steps
+from fedsim.communication.privacy import NOISE_RANGE, Inherited
+from fedsim.communication.renyi import ORDERS, divergences
+from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.randomness import needs_seeding
+from fedsim.data.partitions import Sampled
+from fedsim.devices.availability import LabelCorrelated
+from fedsim.problems.measures import has_ignored
+from fedsim.problems.modules import evaluation_mode
+from fedsim.problems.supervised import Supervised
+from fedsim.runs.guarantee import EXAMPLE, Guarantee
+from fedsim.runs.provenance.initial_privacy import INITIAL_MODEL, UNREADABLE, earlier_run, inherited_from, stored_with
+from fedsim.simulation import Stop
+from fedsim.simulation.compatibility import Combination, check
+from fedsim.simulation.engine import Simulation
+from fedsim.strategy import Strategy, Synchronous
+from fedsim.training.private import other_reads
+
+GROUPS = "several rows of a group together (the unit is the row)"
+CLIENT_METRICS = "the metrics of clients"
+SHARED_EXAMPLES = "examples that several clients hold"
+LABELS_ONLINE = "the labels that decide who is online"
+DATA_IN_MODEL = "the initialisation of the model from examples"
+
+REMEDIES = {
+    GROUPS: "data.group only keeps them in one split; to protect a person, give each person one row",
+    CLIENT_METRICS: "they are measured on the clients' examples without noise; publish the model alone",
+    SHARED_EXAMPLES: "each copy is protected by itself; take a partition that gives each example to one client",
+    LABELS_ONLINE: "take another availability",
+    DATA_IN_MODEL: "its first forward pass changes weights; initialise it with public data before the run",
+}
+"""What only the epsilon of examples may not cover, with the reason and the remedy."""
+
+
+def private_jobs(
+    strategy: Strategy, privacy: ExampleNoise, stop: Stop, cohort: int, clients: int, is_secret: bool
+) -> dict[str, LocalSGD]:
+    """Return copies of the strategy's local rules that train by DP-SGD, for a simulation, a server or a node.
+
+    Raises:
+        ConfigError: if ``privacy.epsilon`` is set, and the number of tasks is not known.
+    """
+    tasks = privacy.tasks
+    if tasks is None and privacy.epsilon is not None:
+        per_round = float(min(cohort, clients))
+        if isinstance(strategy, Synchronous):
+            is_online = strategy.sampling == "online"
+            per_round = clients if is_online else min(clients, per_round * strategy.round.over_selection)
+        per_round = clients if strategy.all_clients_participate else per_round
+        totals = [each for each in (stop.updates, stop.rounds and stop.rounds * per_round) if each is not None]
+        if not totals:
+            raise ConfigError(
+                f"privacy.epsilon={privacy.epsilon:g}: needs the length of the run; set privacy.tasks or rounds"
+            )
+        tasks = max(1, math.ceil(round(min(totals) / clients, 9)))
+    jobs = {name: copy.copy(rule) for name, rule in strategy.jobs.items()}  # other runs may use the same rules
+    private = PrivateSteps(privacy, tasks, copy.copy(jobs.get("train") or next(iter(jobs.values()))), is_secret)
+    for rule in jobs.values():
+        rule._private = private
+    return jobs
+
+
+def prepare_examples(sim: Simulation, privacy: ExampleNoise) -> None:
+    """Let the clients of a run train by DP-SGD, and give the run its accountant.
+
+    Raises:
+        ConfigError: if a part reads examples outside of the private steps, or the budget allows no task.
+    """
+    parts, strategy, is_deployed = Combination.of(sim), sim.strategy, sim.clock == "wall"
+    check(parts, "privacy of examples")
+    if isinstance(sim.problem, Supervised):
+        _check_separable(sim.problem)
+    # A node must find the same number of tasks, and may not know which other clients have examples.
+    clients = sim.clients if is_deployed else max(1, int(np.count_nonzero(sim.samples)))
+    strategy.jobs = private_jobs(strategy, privacy, sim.limits, sim.cohort, clients, is_secret=is_deployed)
+    for rule in strategy.jobs.values():
+        if reason := other_reads(sim.problem, rule):
+            raise ConfigError(
+                f"privacy=examples: the local rule {type(rule).__name__} of {type(strategy).__name__} {reason}; take a "
+                "method whose steps need one gradient each, such as strategy=fedavg local=sgd"
+            )
+    private: PrivateSteps = next(iter(strategy.jobs.values()))._private
+    accountant = ExampleAccountant(private, sim.samples, parts.needs_local_steps, strategy.clients_compute_model)
+    sim.channel.example_accountant = accountant
+    if (largest := int(sim.samples.max())) * privacy.delta >= 1:
+        warn_once(f"privacy.delta={privacy.delta:g}: allows the run to publish an example, take < 1 / {largest}")
+    if accountant.is_spent:
+        raise ConfigError(
+            f"privacy.budget={privacy.budget}: the first task of a client would exceed it; raise it or "
+            "privacy.noise_multiplier, or lower local.steps or local.batch_size"
+        )
+    if count := int(accountant.retired.sum()):
+        warn_once(
+            f"privacy.budget={privacy.budget}: {count} of {sim.clients} clients never take part, because one task "
+            "would exceed it; privacy.epsilon gives each client the noise that it needs"
+        )
+
+
+def _check_separable(problem: Supervised) -> None:
+    """Reject a module or a loss whose result for an example depends on the others in its batch.
+
+    Each example is a batch of its own, so the guarantee would hold, but the run would train something else.
+    """
+    if problem.class_weights is not None and not problem._loss.by_example:
+        raise ConfigError(
+            f"problem.class_weights={list(problem.class_weights)}: would cancel with privacy=examples, which takes the "
+            "loss of each example alone; set problem.loss=weighted_cross_entropy"
+        )
+    if not isinstance(problem.train_x, Tensor) or problem.layout.dtype.itemsize < 4:
+        return
+    rows = torch.linspace(0, len(problem.train_y) - 1, min(len(problem.train_y), problem._at_once(), 16)).long()
+    inputs, targets = problem.train_x[rows], problem.train_y[rows]
+    module, batch = problem.loaded_module(problem.initial().clone()), problem._flat.batch
+    batches = [batch(inputs, targets), *(batch(inputs[[i]], targets[[i]]) for i in range(len(rows)))]
+    name = type(module).__name__
+    with evaluation_mode(module), torch.random.fork_rng(devices=[]):
+        try:
+            forwards = [each.forward(module) for each in batches]
+            losses = torch.stack([each.loss_of(forward) for each, forward in zip(batches, forwards, strict=True)])
+            outputs, again = forwards[0].outputs, batches[0].forward(module).outputs
+            if isinstance(outputs, Tensor) and not torch.equal(outputs, again):
+                return  # random results cannot be compared
+            is_mixed = isinstance(outputs, Tensor) and _differ(outputs, torch.cat([f.outputs for f in forwards[1:]]))
+        except Exception as error:  # user code may raise anything
+            raise ConfigError(
+                f"privacy=examples: {name} or its loss fails for a batch of one example ({type(error).__name__}); "
+                "keep the first axis, for example by squeeze(1) in place of squeeze()"
+            ) from error
+    if is_mixed:
+        raise ConfigError(
+            f"privacy=examples: the model {name} mixes the examples of a batch; use LayerNorm or GroupNorm"
+        )
+    if not has_ignored(targets) and _differ(losses[0], losses[1:].mean()):
+        raise ConfigError(
+            f"problem.loss={problem._loss.name}: is no mean of losses of single examples, as privacy=examples needs; "
+            "return one number for each example that depends on no other"
+        )
+
+
+def _differ(one: Tensor, other: Tensor) -> bool:
+    return one.shape != other.shape or not float((one - other).norm()) <= 1e-3 * float(one.norm()) + 1e-6
+
+
+def _leaks(sim: Simulation) -> dict[str, object]:
+    """Return what may read examples outside of the private steps, each with whether the run has it."""
+    problem = sim.problem
+    users = {"strategy": [sim.strategy], "local rule": sim.strategy.jobs.values(), "selection": [sim.selection]}
+    return {
+        **{
+            f"what the {kind} {type(part).__name__} reads itself": True
+            for kind, parts in (users | {"problem": [problem]}).items()
+            for part in parts
+            if _has_user_code(part)
+        },
+        GROUPS: getattr(problem, "has_groups", False),
+        # Other problems evaluate the objective on the training examples.
+        CLIENT_METRICS: problem.client_parts or not isinstance(problem, Supervised),
+        SHARED_EXAMPLES: isinstance(getattr(problem, "partition", None), Sampled),
+        LABELS_ONLINE: isinstance(sim.system.availability, LabelCorrelated),
+        DATA_IN_MODEL: getattr(problem, "_initialised_from_data", False),
+    }
+
+
+def _has_user_code(part: object) -> bool:
+    """Return whether a part has a class or a method that is not fedsim's."""
+    classes = [each for each in type(part).__mro__ if each.__module__ not in ("abc", "typing")]
+    return needs_seeding(*classes, *(each for each in vars(part).values() if hasattr(each, "__code__")))
+
+
+def noise_text(accountant: ExampleAccountant) -> str:
+    """Return the range of the clients' noise multipliers, for the log."""
+    private, samples = accountant.private, accountant.samples
+    if private.privacy.epsilon is None:
+        return f"{private.privacy.noise_multiplier:g}"
+    noises = [private.noise_multiplier(client, samples.item(client)) for client in np.flatnonzero(samples).tolist()]
+    chosen = f"{min(noises):g} to {max(noises):g}, " if noises else ""  # nodes with own data have not connected yet
+    return f"{chosen}chosen for {private.tasks} tasks of each client"
+
+
+def example_guarantee(sim: Simulation, accountant: ExampleAccountant, leaks: Mapping[str, object]) -> Guarantee:
+    """Return the guarantee of the client with the largest epsilon; ``leaks`` are those of any kind of privacy."""
+    not_covered = tuple(dict.fromkeys(name for name, is_leak in (*leaks.items(), *_leaks(sim).items()) if is_leak))
+    client = int(np.where(accountant.samples > 0, accountant.epsilons, -1).argmax())
+    noise = accountant.private.noise_multiplier(client, max(1, accountant.samples.item(client)))
+    largest = float(accountant.epsilons.max())
+    return Guarantee(largest, accountant.privacy.delta, EXAMPLE, noise, not_covered, accountant.earlier_runs)
+
+
+def example_summary(sim: Simulation, accountant: ExampleAccountant, guarantee: Guarantee) -> dict[str, Any]:
+    """Return the entries of ``summary.json``; with the table ``clients``, a later run can count this one from them."""
+    entry = guarantee.as_json() | {"holders_sha256": _holders_sha256(sim)}
+    if accountant.earlier is not None:
+        own = max(accountant.epsilon_of(client, with_earlier=False) for client in range(sim.clients))
+        entry |= {
+            "initial_epsilon": initial_epsilon(accountant),
+            "own_epsilon": own if math.isfinite(own) else None,
+            "budget_includes_initial": False,
+            "initial_divergences": accountant.earlier.max(axis=0).tolist(),
+        }
+    return {"privacy": entry}
+
+
+def initial_epsilon(accountant: ExampleAccountant) -> float:
+    """Return the largest epsilon of the runs behind the initial model."""
+    rows = () if accountant.earlier is None else accountant.earlier
+    return max((epsilon_of_steps(0, 1.0, 1.0, accountant.privacy.delta, row) for row in rows), default=0.0)
+
+
+def _holders_sha256(sim: Simulation) -> str | None:
+    """Return a hash that is equal for runs in which each example has the same client; None if this is not known."""
+    problem = sim.problem
+    if getattr(sim.pool, "local_data", False) or not isinstance(problem, Supervised):
+        return None
+    if isinstance(problem.partition, Sampled):
+        return None
+    if (names := problem.client_table().get("natural_client")) is not None:
+        return hashlib.sha256(repr(names.tolist()).encode()).hexdigest()
+    rows = problem.training_rows(np.arange(sim.clients)).numpy()
+    return hashlib.sha256(rows.tobytes() + problem.samples.tobytes()).hexdigest()
+
+
+def inherit_examples(sim: Simulation, accountant: ExampleAccountant, initial: str | Path, resumed: Any) -> Inherited:
+    """Let the accountant count the runs behind the initial model; arguments and result as for ``inherited_by``."""
+    try:
+        inherited = _inherit(sim, accountant, Path(initial).expanduser().resolve())
+    except UNREADABLE:
+        inherited = Inherited(not_covered=(INITIAL_MODEL,))
+    return stored_with(resumed) or inherited  # a checkpoint has the divergences
+
+
+def _inherit(sim: Simulation, accountant: ExampleAccountant, file: Path) -> Inherited:
+    """If the examples may have had other clients, each client inherits the largest divergences of all."""
+    run, guarantee = earlier_run(sim, file)
+    if guarantee.neighbours != EXAMPLE:
+        return Inherited(not_covered=(INITIAL_MODEL,))
+    entry: Mapping[str, Any] = run.summary["privacy"]
+    columns = run.clients[["private_steps", "noise_multiplier", "sampling_rate"]].to_numpy(dtype=np.float64)
+    kinds, kind_of = np.unique(np.where(columns[:, :1] == 0, [0, 1, 1], columns), axis=0, return_inverse=True)
+    before = np.array(entry.get("initial_divergences", np.zeros(len(ORDERS))), dtype=np.float64)
+    is_valid = np.isfinite(kinds).all() and (kinds >= [0, NOISE_RANGE[0], 1e-300]).all() and (kinds[:, 2] <= 1).all()
+    if not (is_valid and len(columns) == sim.clients and (before >= 0).all() and np.isfinite(before).all()):
+        raise ValueError("these are no private steps")
+    earlier = before + np.array([steps * divergences(rate, noise) for steps, noise, rate in kinds.tolist()])
+    inherited, holders = inherited_from(run, guarantee, file, sim), _holders_sha256(sim)
+    if holders is not None and holders == entry["holders_sha256"]:
+        accountant.earlier, accountant.earlier_of = earlier, kind_of.ravel()
+    else:
+        accountant.earlier = earlier.max(axis=0, keepdims=True)
+    accountant.earlier_runs = guarantee.earlier_runs + 1
+    accountant.recompute()
+    return inherited
