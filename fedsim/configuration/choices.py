@@ -19,7 +19,8 @@ from __future__ import annotations
 import contextlib
 import filecmp
 import re
-from collections.abc import Mapping
+import tempfile
+from collections.abc import Iterator, Mapping
 from functools import cache
 from importlib import import_module
 from pathlib import Path
@@ -74,6 +75,25 @@ LATER_CHOICES = {
 """Choices that earlier releases lacked. A user's file of such a name takes precedence, as it ran before."""
 
 
+_EXTRA_FOLDERS: list[Path] = []
+"""The folders of :func:`extra_choices`."""
+
+
+@contextlib.contextmanager
+def extra_choices(targets: Mapping[tuple[str, str], str]) -> Iterator[None]:
+    """Within the block, groups have further choices; ``targets`` has the class of each, by group and name."""
+    with tempfile.TemporaryDirectory(prefix="fedsim-") if targets else contextlib.nullcontext("") as folder:
+        for (group, name), target in targets.items():
+            Path(folder, group).mkdir(exist_ok=True)
+            Path(folder, group, f"{name}.yaml").write_text(f"_target_: {target}\n", encoding="utf-8")
+        before = len(_EXTRA_FOLDERS)
+        _EXTRA_FOLDERS.extend([Path(folder)] if targets else [])
+        try:
+            yield
+        finally:
+            del _EXTRA_FOLDERS[before:]
+
+
 def choices(group: str, folder: Path) -> dict[str, Path]:
     """Return the yaml file of each choice in a group, by its name. If fedsim and the user have one, it is fedsim's.
 
@@ -120,6 +140,7 @@ def _user_folders(group: str, folder: Path) -> list[Path]:
     marker = folder / "conf/__init__.py"
     is_clone = marker.is_file() and filecmp.cmp(marker, CONFIG_FOLDER / "__init__.py", shallow=False)
     folders = [] if is_clone else [folder / "conf" / group]
+    folders += [each / group for each in _EXTRA_FOLDERS]
     return [*folders, folder] if group == "strategy" else folders
 
 

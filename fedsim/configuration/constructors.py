@@ -27,6 +27,7 @@ from fedsim.core.checks import parse_scalar, suggest
 from fedsim.core.errors import ConfigError, FedsimError, error_text
 from fedsim.core.introspection import signature
 from fedsim.legacy.migrations import UNHASHED_SETTINGS
+from fedsim.runs.provenance.given_code import given_object
 from fedsim.runs.trust import check_import
 
 # ---- checking and calling ------------------------------------------------------------------------
@@ -150,6 +151,8 @@ def locate(dotted: str, key: str) -> Any:
         ConfigError: if the module or the name does not exist, is not trusted, or the import fails.
     """
     check_import(dotted, key)
+    if (given := given_object(dotted)) is not None:
+        return given
     module_name, _, name = dotted.rpartition(".")
     if not module_name:
         raise ConfigError(f"{key}={dotted}: must be module.Name")
@@ -172,6 +175,11 @@ def locate(dotted: str, key: str) -> Any:
         raise ConfigError(f"{key}={dotted}: {error_text(error)}") from None
     except Exception as error:  # raised by the module's own code
         raise ConfigError(f"{key}={dotted}: {module_name} cannot be imported: {_raised(error)}") from error
+    if module_name == "__main__" and not hasattr(module, name):
+        raise ConfigError(
+            f"{key}={dotted}: was defined in a notebook or script; define it there again, and pass it to fedsim.sweep "
+            "or fedsim.compare with the same out"
+        )
     if not hasattr(module, name):
         names = [each for each in vars(module) if not each.startswith("_")]
         raise ConfigError(f"{key}={dotted}: {module_name} has no '{name}', {suggest(name, names)}")

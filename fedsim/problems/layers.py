@@ -22,6 +22,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from fedsim.core import step_losses
 from fedsim.core.vectors import Layout
 from fedsim.problems.modules import global_hooks
 
@@ -325,6 +326,8 @@ class ManualSequential:
             for layer in self.layers:
                 output, for_backward = layer.forward(views, output, generator)
                 saved.append(for_backward)
+            if collector := step_losses.wanted():
+                collector.add(nn.functional.cross_entropy(output, labels))
             # The gradient of the mean cross-entropy with respect to the logits: (softmax - one-hot labels) / n.
             gradient = torch.softmax(output, 1)
             gradient.scatter_add_(1, labels.unsqueeze(1), gradient.new_full((len(labels), 1), -1.0))

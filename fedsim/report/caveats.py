@@ -1,15 +1,22 @@
-"""Warnings about runs whose numbers do not mean what they seem to: budgets cut short, reversed metrics, divergence."""
+"""Warnings about runs whose numbers do not mean what they seem to: budgets cut short, rare evaluations, divergence."""
 
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Sequence
 
-from fedsim.report.comparison import Comparison, reversed_metrics
+import numpy as np
+
+from fedsim.report.comparison import Comparison, Target, first_reaching, reversed_metrics
 from fedsim.report.unpriced import unpriced_work
+from fedsim.runs import Run
 from fedsim.runs.grouping.corrections import correction_warnings
-from fedsim.runs.grouping.groups import Groups
+from fedsim.runs.grouping.groups import Groups, without_references
 from fedsim.runs.grouping.origins import named_groups
 from fedsim.runs.limits import cut_short
+
+NOTICEABLE, LARGE = 0.1, 0.25
+"""Shares of a cost by which late evaluations matter: if another group lies within this share, and in any case."""
 
 
 def run_warnings(groups: Groups) -> list[str]:
@@ -30,6 +37,44 @@ def run_warnings(groups: Groups) -> list[str]:
                 affected[line][label] = None
     lines = [f"{named_groups(list(labels))}: {line}" for line, labels in affected.items()]
     return [*lines, *unpriced_work(list(groups.values())), *correction_warnings(groups)]
+
+
+def spacing_warnings(comparison: Comparison) -> list[str]:
+    """Return a line if other times of evaluation could change the order of two groups, or much of their ratio."""
+    groups = without_references(comparison.groups)
+    periods = {run.setting("eval_seconds") for runs in groups.values() for run in runs}
+    is_shared = len(periods) == 1 and None not in periods  # then all groups are late by about the same time
+    for cost, name in (("time", "time"), ("bytes", "traffic")):
+        found = {label: _cost_and_excess(runs, comparison.target, cost) for label, runs in groups.items()}
+        means = {label: each for label, each in found.items() if each is not None}
+        for label, (mean, excess) in sorted(means.items(), key=lambda each: -each[1][1]):
+            others = [value for other, (value, _) in means.items() if other != label]
+            may_swap = excess > NOTICEABLE * mean and any(mean - excess < each <= mean for each in others)
+            if may_swap or (others and not is_shared and excess > LARGE * mean):
+                remedy = (
+                    "lower eval_seconds" if is_shared else "evaluate all at the same times, with a small eval_seconds"
+                )
+                return [
+                    f"group {label}: up to {excess / mean:.0%} of its {name} to the target is the wait for its next "
+                    f"evaluation, which may change the result; {remedy}"
+                ]
+    return []
+
+
+def _cost_and_excess(runs: Sequence[Run], target: Target, cost: str) -> tuple[float, float] | None:
+    """Return the mean cost of the runs that reach a target, and by how much more evaluations could lower it."""
+    pairs = []
+    for run in runs:
+        row = first_reaching(run, target) if target.level is not None and run.has_metric(target.selection_column) else 0
+        if row:
+            measured = np.flatnonzero(~np.isnan(run.column(target.selection_column)[:row]))
+            before = measured[-1] if len(measured) else 0
+            costs, versions = run.column(cost), run.column("version")
+            # An evaluation at the end of a round sees its model at once. One on a grid of time may be late for all.
+            steps = max(versions[row] - versions[before], 1)
+            unseen = 1 if run.setting("eval_seconds") else 1 - 1 / steps
+            pairs.append((costs[row], unseen * (costs[row] - costs[before])))
+    return (float(np.mean([each[0] for each in pairs])), float(np.mean([each[1] for each in pairs]))) if pairs else None
 
 
 def divergence_warnings(comparison: Comparison) -> list[str]:

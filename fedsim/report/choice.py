@@ -22,6 +22,7 @@ from fedsim.report.tables import NONE, TextTable
 from fedsim.report.unpriced import unpriced_work
 from fedsim.runs import Run
 from fedsim.runs.loading import Warn
+from fedsim.runs.meanings import validation_twin
 from fedsim.runs.reference import is_reference
 
 CRITERIA = ("final", "late", "best", "mean", "time")
@@ -45,15 +46,15 @@ def validation_column(
     Raises:
         ConfigError: if the metric is only measured on test data.
     """
+    if twin := validation_twin(metric, columns):
+        return twin
     words = metric.split("_")
-    for position in range(len(words)):
-        if (name := "_".join([*words[:position], "val", *words[position:]])) in columns:
-            return name
     is_convex = str((config.get("problem") or {}).get("_target_")).startswith("fedsim.problems.convex")
     if metric in columns and ("val" in words or words[-1] == "distance" or is_convex or known_solution):
         return metric
     others = [name.removeprefix("val_") for name in columns if name.startswith("val_")]
     remedy = f"take the metric {' or '.join(others)}" if others else "hold some out, as by problem.validation=0.1"
+    remedy = "add problem.client_validation=0.1" if words[0] == "personal" else remedy
     raise ConfigError(f"metric={metric}: is not measured on validation data, and test data must not decide; {remedy}")
 
 
@@ -107,7 +108,9 @@ class Criterion:
     def has_diverged(self, run: Run) -> bool:
         """Return whether a run has diverged according to its validation data."""
         names = [str(name) for name in run.history.columns if name not in METRIC_COLUMNS and run.has_metric(str(name))]
-        usable = [name for name in names if "val" in name.split("_") and "client" not in name.split("_")]
+        usable = [
+            name for name in names if "val" in name.split("_") and {"client", "personal"}.isdisjoint(name.split("_"))
+        ]
         # `explosion` skips columns with "val" in their names. Other than the last one, NaNs are missing evaluations.
         metrics = {
             name.replace("val_", ""): [*run.history[name][:-1].dropna(), run.column(name)[-1]]

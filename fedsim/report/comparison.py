@@ -22,7 +22,7 @@ from fedsim.core.checks import check_accuracy, check_choice, check_int, check_nu
 from fedsim.core.directions import DIRECTIONS, assume_direction, direction
 from fedsim.core.errors import ConfigError
 from fedsim.core.explosion import explosion
-from fedsim.core.log import METRIC_COLUMNS
+from fedsim.core.log import METRIC_COLUMNS, PERSONAL
 from fedsim.runs import Run, main_metric, print_warning
 from fedsim.runs.grouping.groups import Groups, Interval, distinctions, over_seeds, without_references
 from fedsim.runs.grouping.labels import present_label
@@ -30,6 +30,7 @@ from fedsim.runs.grouping.origins import named_groups
 from fedsim.runs.grouping.paired import Value, bound_of
 from fedsim.runs.guarantee import Guarantee, guarantee_of
 from fedsim.runs.loading import Warn
+from fedsim.runs.meanings import CLIENTS_TEST, DIFFERENT, examples_of, has_private_layers, validation_twin
 from fedsim.runs.parts import METHOD_PARTS
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats
@@ -103,7 +104,7 @@ def choose_target(
             raise ConfigError(f"metric={metric}: not in the metrics of every run, {suggest(metric, common)}")
         warn("some runs have no column backdoor; the baseline attack=backdoor attack.share=0 has it")
     main = main_metric(common)
-    metric = metric or main
+    metric = metric or _like_with_like(main, runs, warn)
     if metric is None and runs[0].evaluated:
         known = ", ".join(name for name in common if name not in METRIC_COLUMNS) or "there is none"
         raise ConfigError(f"report: the runs have no metric in common; name one with --metric ({known})")
@@ -111,17 +112,55 @@ def choose_target(
         if better == "smaller":
             raise ConfigError("better=smaller: the report compares rounds, not a metric; leave it out")
         return _choose_rounds(groups, runs, level)
-    column = f"val_{metric}" if f"val_{metric}" in common else metric
+    for line in _unlike_examples(metric, runs):
+        warn(line)
+    column = validation_twin(metric, common) or metric
     better = better or _direction_in(runs, metric, warn)
     if level is not None:
         return Target(metric, column, check_level(groups, metric, level), is_automatic=False, better=better)
     groups = without_references(groups)  # they need no time to reach a target
     setting, *other_settings = {run.setting("target") for run in runs if not is_reference(run)} or {None}
     setting_refers_to = "distance" if "distance" in common else main
-    if setting is not None and not other_settings and metric.removeprefix("val_") == setting_refers_to:
+    if all(run.setting("problem.monitor") == "personal" for run in runs):
+        setting_refers_to = f"{PERSONAL}{main}"
+    if setting is not None and not other_settings and metric.replace("val_", "", 1) == setting_refers_to:
         return Target(metric, column, check_number("target", setting), is_automatic=False, better=better)
     level = _highest_common_level(groups, column) if better == "larger" else None
     return Target(metric, column, level, is_automatic=level is not None, better=better)
+
+
+def _like_with_like(main: str | None, runs: Sequence[Run], warn: Warn) -> str | None:
+    """Return the personal measure if the runs follow it, or measure their main metric on different examples."""
+    personal = f"{PERSONAL}{main}"
+    # With only the last value, every run would seem to reach a target at its end.
+    if main is None or not all(run.has_metric(personal) and not np.isnan(run.column(personal)[0]) for run in runs):
+        return main
+    if examples_of(main, runs) == DIFFERENT:
+        warn(f"{personal} is compared, because {main} is measured on the clients' test examples with private layers, "
+             f"and otherwise on the test set; to tune on it, too, give a study 'metric: {personal}'")  # fmt: skip
+        return personal
+    return personal if all(run.setting("problem.monitor") == "personal" for run in runs) else main
+
+
+def _unlike_examples(metric: str, runs: Sequence[Run]) -> list[str]:
+    """Return a line if runs with and without private layers have measured a column on other examples."""
+    if examples_of(metric, runs) == DIFFERENT:
+        return [
+            f"{metric} cannot be compared: it is measured on the clients' own examples with private layers, and "
+            f"otherwise on the server's; compare {PERSONAL}{metric}, after running all groups with problem.client_test "
+            "and client_eval_every=1"
+        ]
+    set_aside = {
+        0 if has_private_layers(run) and not run.setting("problem.client_validation") else share
+        for run in runs
+        if isinstance(share := run.setting("problem.validation"), (int, float))
+    }
+    if len(set_aside) > 1 and 0 in set_aside and examples_of(metric, runs) == CLIENTS_TEST:
+        return [
+            f"{metric}: the clients' test examples differ, because only some groups set a validation set aside; give "
+            "all the same problem.validation, and problem.client_validation=0.1"
+        ]
+    return []
 
 
 def _stated_directions(run: Run) -> dict[str, str]:

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Protocol
 
 TEST_SET, CLIENTS_TEST = "the test set", "the clients' test examples"
+DIFFERENT = "different examples"
 
 _COLUMN = re.compile(
     r"(?P<of>personal_|(own_)?client_|nodes_|average_|train_)?(?P<val>val_)?(?P<name>.*?)(_std|_worst)?"
@@ -58,7 +59,7 @@ def examples_in(metric: str, run: _Run) -> str | None:
 def examples_of(metric: str, runs: Iterable[_Run]) -> str | None:
     """Return :func:`examples_in` for several runs; ``different examples`` if they disagree."""
     found = {examples_in(metric, run) for run in runs} - {None}
-    return "different examples" if len(found) > 1 else next(iter(found), None)
+    return DIFFERENT if len(found) > 1 else next(iter(found), None)
 
 
 def metric_title(metric: str, runs: Iterable[_Run], name: str | None = None) -> str:

@@ -375,6 +375,9 @@ class Lifecycle:
                 sim.warn(f"rejected the result of client {task.client}, task {task.id}: {reason}", "rejected results")
                 self._reject_unasked([task])
                 return
+            if result.loss is not None:
+                sim.loss_sum += result.loss
+                sim.loss_count += 1
             task.statistics = sim.channel.take_statistics(payload)
             if task.downloaded is not None:
                 payload = self._transmit(task, payload, task.downloaded)

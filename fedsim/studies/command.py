@@ -7,6 +7,7 @@ import os
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from fedsim.core.errors import ConfigError, Interrupted, PoolLostError
 from fedsim.core.shell import override
 from fedsim.report import printable
 from fedsim.report.result import FORMATS
+from fedsim.studies.classes import with_classes
 from fedsim.studies.cluster import ClusterLaunch
 from fedsim.studies.file import read_study
 from fedsim.studies.launch import Launch
@@ -50,7 +52,8 @@ def compare(
     since are set aside and made again.
 
     Args:
-        study: a study file, a mapping with the content of one, or ``methods`` for the study of the README.
+        study: a study file, a mapping with the content of one, or ``methods`` for the study of the README. In a
+            mapping, a value may be a class or function, also one of a notebook: ``{"strategy": Mine}``.
         overrides: words such as ``clients=20``. They replace shared settings, the budget, ``target``, or with
             ``seed=0,1`` the final seeds. Several values replace those under ``vary``.
             ``hydra/launcher=...`` chooses a launcher.
@@ -79,31 +82,35 @@ def compare(
     else:
         path = _study_file(check_path("study", study))
         content, out = read_settings(path), Path("runs", path.stem) if out is None else out
-    described = read_study(content, changes)
-    if not trust:
-        check_names(described, changes)
-    folder = None if out is None else check_path("out", out)
-    if folder is not None:
-        check_study_folder(folder, html, overwrite, beside_sweep=rerun is True)
-    jobs = check_optional_int("jobs", jobs, minimum=1)
-    launch = _launcher(hydra_overrides, jobs, address, allow_changes, verbose)
-    plan = Plan(described, hydra_overrides, trust, check_bool("overwrite", rerun))
-    if address is not None and plan.has_workers:
-        raise ConfigError(f"address={address}: gives each run one core of the cluster; leave out pool=ray or address")
-    folder = folder or new_folder()
-    try:
-        result = Stages(plan, folder, launch, allow_changes).run()
-    except Interrupted as interruption:
-        how = f"run the same command again with {override('out', folder)}"
-        raise Interrupted(f"interrupted; to continue, {how}", interruption.signal) from None
-    except PoolLostError as error:
-        how = f"fedsim.compare(..., out={str(folder)!r}) and the same other arguments"
-        if not isinstance(study, Mapping):
-            flags = {"--trust": trust, "--allow-changes": allow_changes, "--html": html, "--overwrite": overwrite}
-            words = [os.fspath(study), *(each for each in overrides if not each.startswith("out="))]
-            words += [f"--out={folder}", f"--address={address}", *([f"--jobs={jobs}"] if jobs else [])]
-            how = shlex.join(["fedsim", "compare", *words, *(flag for flag, is_set in flags.items() if is_set)])
-        raise PoolLostError(f"{error}; complete runs are kept; once Ray runs again, continue with: {how}") from None
+    # Only a program gives classes. A file that names one of the program's must not get it.
+    with with_classes(content) if isinstance(study, Mapping) else nullcontext(content) as content:
+        described = read_study(content, changes)
+        if not trust:
+            check_names(described, changes)
+        folder = None if out is None else check_path("out", out)
+        if folder is not None:
+            check_study_folder(folder, html, overwrite, beside_sweep=rerun is True)
+        jobs = check_optional_int("jobs", jobs, minimum=1)
+        launch = _launcher(hydra_overrides, jobs, address, allow_changes, verbose)
+        plan = Plan(described, hydra_overrides, trust, check_bool("overwrite", rerun))
+        if address is not None and plan.has_workers:
+            raise ConfigError(
+                f"address={address}: gives each run one core of the cluster; leave out pool=ray or address"
+            )
+        folder = folder or new_folder()
+        try:
+            result = Stages(plan, folder, launch, allow_changes).run()
+        except Interrupted as interruption:
+            how = f"run the same command again with {override('out', folder)}"
+            raise Interrupted(f"interrupted; to continue, {how}", interruption.signal) from None
+        except PoolLostError as error:
+            how = f"fedsim.compare(..., out={str(folder)!r}) and the same other arguments"
+            if not isinstance(study, Mapping):
+                flags = {"--trust": trust, "--allow-changes": allow_changes, "--html": html, "--overwrite": overwrite}
+                words = [os.fspath(study), *(each for each in overrides if not each.startswith("out="))]
+                words += [f"--out={folder}", f"--address={address}", *([f"--jobs={jobs}"] if jobs else [])]
+                how = shlex.join(["fedsim", "compare", *words, *(flag for flag, is_set in flags.items() if is_set)])
+            raise PoolLostError(f"{error}; complete runs are kept; once Ray runs again, continue with: {how}") from None
     result.write(html, overwrite)
     return result
 

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import Composer, choice_names, resolved
 from fedsim.core.errors import ConfigError
+from fedsim.core.log import PERSONAL
 from fedsim.plots.names import METHOD_NAMES
 from fedsim.runs import print_warning
 from fedsim.runs.grouping.cases import Case
@@ -110,6 +111,8 @@ class Plan:
             for key, value in study.settings.items()
             if key not in skipped and not (method.epochs and is_of_federations(key))
         }
+        if str(study.metric).startswith(PERSONAL) and "problem.client_test" in shared | own:
+            shared = {"client_eval_every": 1} | shared  # otherwise only the last row has the personal measure
         no_limits = dict.fromkeys(LIMITS)  # an experiment may bring any of them
         settings = {**no_limits, **shared, **own, "overwrite": self._rerun}
         overrides = [*self._search_path, *(f"{key}={value_text(value)}" for key, value in settings.items())]

@@ -9,6 +9,7 @@ from fedsim.core.checks import check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.shell import quoted
 from fedsim.runs import Run, load, load_all, print_warning
+from fedsim.studies.classes import with_classes
 from fedsim.studies.launch import without_main_script
 from fedsim.studies.values import plain, value_text
 from fedsim.sweeps.command import run_sweep
@@ -25,7 +26,7 @@ def sweep(
     Args:
         settings: words as for ``fedsim run -m``, such as ``"seed=0,1"``, or mappings such as
             ``{"local.lr": [0.03, 0.1]}``. A list or a range has the values to try, so a value that is itself a list
-            must be inside one.
+            must be inside one. A value may be a class or function, also one of a notebook: ``{"strategy": Mine}``.
         jobs: number of runs at a time; default: one per core.
         allow_changes: continue stopped runs although code or versions have changed.
         more: further settings, such as ``strategy=["fedavg", "fedbuff"]`` or ``out="runs/mine"``.
@@ -34,12 +35,13 @@ def sweep(
         ConfigError: before any run starts, if one of them cannot run.
         Interrupted: after a signal, when all runs have saved their state.
     """
-    words = []
-    for each in (*settings, more):
+    for each in settings:
         if not isinstance(each, (str, Mapping)):
             raise ConfigError(f"{each!r}: must be a word such as 'seed=0,1', or a mapping such as {{'seed': [0, 1]}}")
-        words += [each] if isinstance(each, str) else [_word(key, value) for key, value in each.items()]
-    with without_main_script():
+    with with_classes([*settings, more]) as named, without_main_script():
+        words = []
+        for each in named:
+            words += [each] if isinstance(each, str) else [_word(key, value) for key, value in each.items()]
         folder, outcomes, *_ = run_sweep(words, check_optional_int("jobs", jobs, minimum=1), allow_changes)
     if not outcomes:
         return load_all([folder])

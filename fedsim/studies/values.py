@@ -28,7 +28,10 @@ def plain(value: Any) -> Any:
         return value
     if isinstance(value, Path) or type(value).__module__ == "datetime":
         return str(value)
-    raise ConfigError(f"{value!r}: settings are names, numbers and lists, as on the command line, not objects")
+    raise ConfigError(
+        f"{value!r}: settings are names, numbers and lists, as on the command line, not objects; give the class of a "
+        "part, and its arguments as settings"
+    )
 
 
 def value_text(value: Any) -> str:

@@ -34,6 +34,7 @@ from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.frozen import FROZEN_HASH, frozen_sha256, huggingface_packages
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, find, named_code, objects_of, with_nested
 from fedsim.runs.provenance.added_settings import changed_settings, implied_settings
+from fedsim.runs.provenance.given_code import given_hashes
 from fedsim.runs.provenance.imported_files import imported_files
 from fedsim.runs.results import Run
 from fedsim.runs.settings import find_setting, settings_view
@@ -81,7 +82,7 @@ def identify(
     """
     parts = list(parts)
     objects = with_nested(parts)
-    code = source_hashes([*objects, *_named_modules(config)])
+    code = source_hashes([*objects, *_named_modules(config)]) | given_hashes([name for _, name in named_code(config)])
     # Some parts use another library, which their attribute `package` names. Device models may read their numbers from
     # files, called traces, and have the hash of these files as `sha256`.
     packages = {str(each.package) for each in parts if isinstance(getattr(each, "package", None), str)}

@@ -1,0 +1,204 @@
+"""Classes and functions that a program gives to a sweep or a study, and that other processes cannot import.
+
+Those of a notebook have no file. Configurations name them ``__main__.NAME``. They travel to the processes of the runs
+by value, and only in memory: a folder never contains them, so that reading or continuing it runs no code. Their hashes
+are part of each run's identity, as those of the user's files are.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dis
+import functools
+import hashlib
+import pickle
+import sys
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.introspection import attributes_of, is_user_code
+from fedsim.runs.provenance.imported_files import imported_files
+
+_BOOKKEEPING = {"__module__", "__doc__", "__firstlineno__", "__slotnames__", "_abc_impl", "__dataclass_fields__"}
+"""Attributes of classes that do not change what they compute, or that Python adds when they are used."""
+
+
+@dataclass(frozen=True)
+class GivenCode:
+    """Classes and functions in the form in which they are sent.
+
+    Attributes:
+        pickled: they and the classes that they use, by name.
+        hashes: the hash of each, by its name in configurations.
+    """
+
+    pickled: bytes
+    hashes: Mapping[str, str]
+
+
+_given: GivenCode | None = None
+_objects: dict[str, Any] = {}
+
+
+def has_file(value: Any) -> bool:
+    """Return whether another process can import a class or function."""
+    module = sys.modules.get(value.__module__)
+    return value.__module__ != "__main__" and getattr(module, value.__qualname__, None) is value
+
+
+@contextlib.contextmanager
+def giving(objects: Mapping[str, Any]) -> Iterator[None]:
+    """Within the block, configurations can name ``objects`` as ``__main__.NAME``.
+
+    Raises:
+        ConfigError: if one of them cannot be sent to other processes.
+    """
+    global _given, _objects
+    before = _given, _objects
+    if objects:
+        import cloudpickle
+
+        digests = {name: _Digest(value) for name, value in objects.items()}
+        # A checkpoint names the classes of its objects, so the classes that the given ones use need their names, too.
+        used = {each.__name__: each for digest in digests.values() for each in digest.classes} | dict(objects)
+        try:
+            pickled = cloudpickle.dumps(used)
+        except Exception as error:  # the objects that it uses may raise anything
+            raise ConfigError(
+                f"{', '.join(objects)}: cannot be sent to other processes ({error_text(error)}); "
+                "create such objects in a method, not in a global variable"
+            ) from None
+        hashes = {f"__main__.{name}": digest.sha256.hexdigest() for name, digest in digests.items()}
+        _given, _objects = GivenCode(pickled, hashes), used
+    try:
+        yield
+    finally:
+        _given, _objects = before
+
+
+def given_code() -> GivenCode | None:
+    """Return what the process of a run must :func:`receive`; None outside :func:`giving`."""
+    return _given
+
+
+def receive(code: GivenCode | None) -> None:
+    """In the process of a run, define the classes and functions that the starting process has sent."""
+    global _given, _objects
+    if code is not None and code != _given:
+        _given, _objects = code, pickle.loads(code.pickled)
+        vars(sys.modules["__main__"]).update(_objects)
+
+
+def given_object(dotted: str) -> Any:
+    """Return the class or function with a name such as ``__main__.Mine``; None if it is not given."""
+    return _objects.get(dotted.removeprefix("__main__.")) if _given and dotted in _given.hashes else None
+
+
+def given_hashes(names: list[str]) -> dict[str, str]:
+    """Return the hashes of those of the dotted ``names`` that are given."""
+    return {name: _given.hashes[name] for name in names if _given and name in _given.hashes}
+
+
+class _Digest:
+    """The hash of a class or function with all that it uses: other definitions, global values, and the user's files.
+
+    It is the same in another session. The hash of a pickle would not be, because that has the names of cells.
+    """
+
+    def __init__(self, value: Any) -> None:
+        self.sha256 = hashlib.sha256()
+        self.classes: list[type] = []
+        """The classes without a file that were found."""
+        self._seen: dict[int, tuple[int, Any]] = {}  # keeps the objects alive, so that their ids stay unique
+        self._add(value)
+
+    def _add(self, value: Any) -> None:
+        if isinstance(value, (bool, int, float, complex, str, bytes, type(None), type(...))):
+            self.sha256.update(f"{value!r};".encode())
+        elif isinstance(value, (tuple, frozenset)):  # whether equal ones are the same object differs between sessions
+            self._add_all(type(value).__name__, *(value if isinstance(value, tuple) else sorted(value, key=repr)))
+        elif id(value) in self._seen:
+            self._add(f"object {self._seen[id(value)][0]}")
+        else:
+            self._seen[id(value)] = len(self._seen), value
+            self._add_all(*self._parts(value))
+
+    def _add_all(self, *values: Any) -> None:
+        self._add(len(values))
+        for each in values:
+            self._add(each)
+
+    def _parts(self, value: Any) -> tuple[Any, ...]:
+        """Return the values on which the behaviour of an object depends."""
+        if isinstance(value, ModuleType):
+            return value.__name__, *_user_files(value)
+        if isinstance(value, (type, FunctionType)) and has_file(value):
+            return value.__qualname__, sys.modules[value.__module__]
+        if isinstance(value, type) and (value.__module__ == "__main__" or "<locals>" in value.__qualname__):
+            self.classes.append(value)
+            own = sorted((name, each) for name, each in vars(value).items() if name not in _BOOKKEEPING)
+            return value.__name__, value.__bases__, *own
+        if isinstance(value, FunctionType):
+            cells = [each.cell_contents for each in value.__closure__ or () if "empty" not in repr(each)[:30]]
+            names = sorted(_global_names(value.__code__) & value.__globals__.keys())
+            if (file := value.__globals__.get("__file__")) and not is_user_code(file):  # a library's decorator
+                return value.__qualname__, *(each for each in cells if isinstance(each, FunctionType))
+            used = [(name, value.__globals__[name]) for name in names]
+            return value.__code__, value.__defaults__, value.__kwdefaults__, *cells, *used
+        if isinstance(value, CodeType):
+            return value.co_code, value.co_consts, value.co_names, value.co_varnames, value.co_exceptiontable
+        if isinstance(value, (staticmethod, classmethod, MethodType)):
+            return value.__func__, getattr(value, "__self__", None)
+        if isinstance(value, property):
+            return value.fget, value.fset
+        if isinstance(value, functools.partial):
+            return value.func, value.args, value.keywords
+        if isinstance(value, Mapping):
+            return tuple(value.items())
+        if isinstance(value, (list, set)):
+            return (frozenset(value) if isinstance(value, set) else tuple(value),)
+        return _data_of(value)
+
+
+def _data_of(value: Any) -> tuple[Any, ...]:
+    """Return the content of an object that is neither code nor a container."""
+    if isinstance(value, Tensor) and not torch.nn.parameter.is_lazy(value):
+        memory = value.detach().cpu().to_dense().reshape(-1).contiguous().view(torch.uint8).numpy()
+        return str(value.dtype), tuple(value.shape), hashlib.sha256(memory.data).hexdigest()
+    if isinstance(value, (np.ndarray, np.generic)):
+        content = value.tolist() if value.dtype.hasobject else hashlib.sha256(value.tobytes()).hexdigest()
+        return str(value.dtype), value.shape, content
+    if isinstance(value, type):
+        return value.__module__, value.__qualname__
+    if type(value).__module__.startswith("pandas") and hasattr(value, "to_csv"):  # its attributes have caches
+        return (value.to_csv(),)
+    if type(value).__module__.partition(".")[0] in ("logging", "typing", "builtins"):
+        return type(value).__name__, getattr(value, "__name__", None)
+    attributes = attributes_of(value)
+    with contextlib.suppress(Exception):  # objects that are written in C; those without a pickle are rejected later
+        return type(value), attributes or value.__reduce_ex__(2)[1:3]
+    return (type(value),)
+
+
+def _global_names(code: CodeType) -> set[str]:
+    """Return the global names that code reads. ``co_names`` also has those of attributes."""
+    names = {each.argval for each in dis.get_instructions(code) if each.opname in ("LOAD_GLOBAL", "LOAD_NAME")}
+    return names.union(*(_global_names(each) for each in code.co_consts if isinstance(each, CodeType)))
+
+
+def _user_files(module: ModuleType) -> list[bytes]:
+    """Return the content of a user's module and of the files that it imports; nothing for libraries and fedsim."""
+    file = getattr(module, "__file__", None) or ""
+    if not file.endswith(".py") or not is_user_code(file) or module.__name__.partition(".")[0] == "fedsim":
+        return []
+    path, packages = Path(file), module.__name__.split(".")
+    name = "/".join([*(packages if path.stem == "__init__" else packages[:-1]), path.name])
+    return [each.read_bytes() for _, each in sorted({name: path, **imported_files(name, path)}.items())]

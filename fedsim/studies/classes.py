@@ -1,0 +1,64 @@
+"""Lets classes and functions be values of settings in ``fedsim.sweep`` and ``fedsim.compare``."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import sys
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from types import FunctionType
+from typing import Any
+
+from fedsim.configuration.choices import GROUPS, choices, extra_choices
+from fedsim.core.errors import ConfigError
+from fedsim.legacy.names import stored_name
+from fedsim.runs.provenance.given_code import giving, has_file
+
+
+@contextlib.contextmanager
+def with_classes(settings: Any) -> Iterator[Any]:
+    """Yield settings in which names replace all classes and functions; the names are valid within the block.
+
+    For a group, as in ``{"strategy": Mine}``, the class becomes the choice ``Mine``. Elsewhere, as in
+    ``{"problem.loss": focal}``, it becomes a section with a ``_target_``.
+
+    Args:
+        settings: mappings, lists and values that the user's program has passed, never the content of a file.
+
+    Raises:
+        ConfigError: if a name is taken, or the code cannot be sent to other processes.
+    """
+    without_file: dict[str, Any] = {}
+    targets: dict[tuple[str, str], str] = {}
+
+    def dotted(value: Any, key: str) -> str:
+        if has_file(value):
+            return stored_name(value)
+        name = value.__name__
+        if not name.isidentifier():
+            raise ConfigError(f"{key}={name}: needs a name; define the function with def")
+        if without_file.setdefault(name, value) is not value:
+            raise ConfigError(f"{key}={name}: two different definitions have this name; rename one")
+        return f"__main__.{name}"
+
+    def named(value: Any, key: str) -> Any:
+        if isinstance(value, Mapping):
+            return {name: named(each, str(name).lstrip("+")) for name, each in value.items()}
+        if isinstance(value, (list, tuple)):
+            return [named(each, key) for each in value]
+        if isinstance(value, str):
+            main = vars(sys.modules["__main__"])
+            without_file.update({name: main[name] for name in re.findall(r"\b__main__\.(\w+)", value) if name in main})
+        if not isinstance(value, (type, FunctionType)):
+            return value
+        target, name = dotted(value, key), value.__name__
+        if key not in GROUPS:
+            return target if key.endswith("_target_") else {"_target_": target}
+        if name in choices(key, Path.cwd()) or targets.setdefault((key, name), target) != target:
+            raise ConfigError(f"{key}={name}: there is another {key} of this name; rename yours")
+        return name
+
+    plain = named(settings, "")
+    with giving(without_file), extra_choices(targets):
+        yield plain
