@@ -20,10 +20,11 @@ from pathlib import Path
 from experiments.benchmarks import image_folders, language_model, large_model, tables, targets, training, whole_runs
 from experiments.benchmarks.contest import AVX2, Measured, contest, measure_in_turns, speed
 from experiments.benchmarks.gpu import measure_gpu
+from experiments.benchmarks.own_models import ROWS, measure_own_models
 from experiments.benchmarks.tables import Report
 from experiments.benchmarks.workloads import ASYNCHRONOUS, IN_FLIGHT, WORKLOADS, Workload
 
-PARTS = (*WORKLOADS, "async", "schedule", "link", "million", "start", "resnet", "distilgpt2", "folders")
+PARTS = (*WORKLOADS, *ROWS, "async", "schedule", "link", "million", "start", "resnet", "distilgpt2", "folders")
 
 LONG_ONLY = ("link", "resnet", "distilgpt2", "folders")
 """Parts that the short form measures only if ``--only`` names them."""
@@ -31,6 +32,7 @@ LONG_ONLY = ("link", "resnet", "distilgpt2", "folders")
 EXAMPLES = """examples:
   python -m experiments.benchmarks                          half an hour;  fails below 60 % of a target speed
   python -m experiments.benchmarks --only W1a,W3 --repeats 9
+  python -m experiments.benchmarks --only own_cnn,lstm --update experiments/benchmarks/report.md
   python -m experiments.benchmarks --avx2 --repeats 3       as on a processor without AVX-512
   python -m experiments.benchmarks --short                  a minute; fails only if the models disagree
   python -m experiments.benchmarks --flwr-python /path/to/venv/bin/python
@@ -212,6 +214,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--short", action="store_true", help="a minute; fails only if the models disagree")
     parser.add_argument("--avx2", action="store_true", help="limit torch and the C kernel to AVX2")
     parser.add_argument("--table", type=Path, metavar="FILE", help="also write the report to this file")
+    parser.add_argument("--update", type=Path, metavar="FILE", help="put the results into this report; keep its others")
     parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu", help="cuda measures the GPU workloads")
     parser.add_argument(
         "--flwr-python", metavar="PATH", help="Python of an environment with flwr[simulation] and torch"
@@ -228,6 +231,10 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
             parser.error(f"{python}: must be an executable Python")
     if given.table is not None and not given.table.absolute().parent.is_dir():
         parser.error(f"--table {given.table}: its folder does not exist")
+    if given.update is not None and not given.update.is_file():
+        parser.error(f"--update {given.update}: must be an existing report; --table writes a new one")
+    if given.update is not None and (given.short or given.device != "cpu"):
+        parser.error("--update: takes results of the long form on a CPU only")
     if not sys.platform.startswith("linux"):
         parser.error("needs Linux, to measure the time and memory of other processes")
     return given
@@ -253,10 +260,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
         effort = replace(effort, repeats=given.repeats)
     others = {"flwr": given.flwr_python, "pfl": given.pfl_python}
     began, report = time.monotonic(), Report()
-    report.add(f"# Benchmarks\n\n{tables.machine()}; medians of {effort.repeats} interleaved repeats.")
+    conditions = f"{tables.machine()}; medians of {effort.repeats} interleaved repeats."
+    report.add(f"# Benchmarks\n\n{conditions}")
     with tempfile.TemporaryDirectory() as folder:
         measure(report, given.only, effort, {name: path for name, path in others.items() if path}, Path(folder))
     report.add("## Targets", tables.target_table(report.results))
+    if given.update is not None:
+        report.update(given.update, f"Measured separately, `--only {','.join(given.only)}`: {conditions}")
     report.add(f"The whole benchmark took {time.monotonic() - began:.0f} s.")
     report.write(given.table)
     missed = [] if given.short else targets.missed(report.results)
@@ -269,6 +279,8 @@ def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mappin
     """Measure some of the ``PARTS``, in the order of the report."""
     if names := [name for name in WORKLOADS if name in parts]:
         measure_workloads(report, names, effort, others, folder)
+    if names := [name for name in ROWS if name in parts]:
+        measure_own_models(report, names, short=not effort.seconds)
     if "async" in parts:
         measure_asynchronous(report, effort, folder)
     if "schedule" in parts:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import platform
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -37,6 +38,35 @@ class Report:
         """Write the report to a file, unless ``path`` is None."""
         if path is not None:
             path.write_text("\n\n".join(self.sections) + "\n")
+
+    def update(self, path: Path, note: str) -> None:
+        """Put the sections into the report in a file, which keeps its other sections and rows, and add a note to it."""
+        old, new = _sections(path.read_text()), _sections("\n\n".join(self.sections))
+        old[""] = [each for each in old[""] if not each.startswith(note.partition(": ")[0])] + [note]
+        for key, paragraphs in list(new.items())[1:]:
+            if key in old and key.startswith(("Speed per core", "People's own models", "Targets")):
+                paragraphs = [paragraphs[0], _merged(old[key][1], paragraphs[1]), *old[key][2:]]
+            old[key] = paragraphs
+        ordered = sorted(old, key=lambda key: key == "Targets")
+        path.write_text("\n\n".join(each for key in ordered for each in old[key]) + "\n")
+
+
+def _sections(text: str) -> dict[str, list[str]]:
+    """Return the paragraphs of a report by their heading up to its colon; the first ones have the key ``""``."""
+    first, *others = (each.strip().split("\n\n") for each in re.split(r"^(?=## )", text, flags=re.MULTILINE))
+    return {"": first} | {each[0].removeprefix("## ").partition(":")[0]: each for each in others}
+
+
+def _merged(*tables: str) -> str:
+    """Return a table with the rows and columns of some tables. Later cells replace earlier ones."""
+    heads: dict[str, None] = {}
+    rows: dict[str, dict[str, str]] = {}
+    for table in tables:
+        columns, _, *lines = ([cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines())
+        heads |= dict.fromkeys(columns)
+        for cells in lines:
+            rows.setdefault(cells[0], {}).update(zip(columns, cells, strict=True))
+    return markdown(list(heads), [[row.get(head, "") for head in heads] for row in rows.values()])
 
 
 def markdown(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

@@ -38,8 +38,14 @@ SPEEDS = {
 }  # fmt: skip
 """Speed per core of one process, relative to the naive loop of the same method, by workload."""
 
+OWN_SPEEDS = {
+    "own_cnn": 2.0, "own_mlp": 3.0, "resnet_gn": 1.0, "resnet_bn": 1.0, "frozen": 4.0, "lstm": 1.0, "transformer": 1.0,
+}  # fmt: skip
+"""The same for people's own models, relative to a loop with ``torch.optim``."""
+
 TARGETS = (
     *(Target(name, f"{name} inline, speed per core", speed, "x naive") for name, speed in SPEEDS.items()),
+    *(Target(name, f"{name} inline, speed per core", speed, "x plain") for name, speed in OWN_SPEEDS.items()),
     Target("W1a ray", "W1a, Ray with 2 workers against 1, wall", 1.7, "x"),
     Target("W2a ray", "W2a, Ray with 2 workers against 1, wall", 1.7, "x"),
     Target("W2b ray", "W2b, Ray with 2 workers against 1, wall", 1.7, "x"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import os
+import re
 import subprocess
 import sys
 from dataclasses import replace
@@ -18,9 +19,21 @@ import fedsim
 
 sys.path.insert(0, str(ROOT))  # experiments/ is not installed
 
-from experiments.benchmarks import ours, plain, plain_methods, processes, tables, targets, tensors, training, whole_runs
+from experiments.benchmarks import (
+    ours,
+    own_models,
+    plain,
+    plain_methods,
+    processes,
+    tables,
+    targets,
+    tensors,
+    training,
+    whole_runs,
+)
 from experiments.benchmarks.__main__ import main, parse
 from experiments.benchmarks.contest import AVX2, Block, Contestant, Measured, contest, measure_in_turns, rounds_in
+from experiments.benchmarks.own_models import ROWS
 from experiments.benchmarks.workloads import GPU_WORKLOADS, WORKLOADS, Workload, from_json
 
 TINY = Workload("tiny", "mlp", clients=6, cohort=3, samples=8, batch=4, sets=6)
@@ -354,6 +367,33 @@ def test_avx2_sets_the_limits_before_anything_is_measured(monkeypatch: pytest.Mo
 
 def test_every_workload_has_a_target() -> None:
     assert targets.SPEEDS.keys() == WORKLOADS.keys()
+    assert targets.OWN_SPEEDS.keys() == ROWS.keys()
+
+
+def test_an_own_model_is_timed_only_if_it_is_the_loops(monkeypatch: pytest.MonkeyPatch) -> None:
+    row = replace(ROWS["own_mlp"], cohort=2, steps=2, rounds=1)
+    assert own_models.measure(row)["difference"] < 1e-3
+    plain_round = own_models.plain_round
+    monkeypatch.setattr(own_models, "plain_round", lambda model, batches, *more: plain_round(model, batches[:1], *more))
+    with pytest.raises(RuntimeError, match="the models differ"):
+        own_models.measure(row)
+
+
+def test_an_update_keeps_the_other_rows_and_sections(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    def measure(report: tables.Report, parts: list[str], *_: object) -> None:
+        report.add(*(f"## {part}: measured\n\namong {len(parts)}" for part in parts))
+        report.results |= dict.fromkeys(parts, 10.0 * len(parts))
+
+    monkeypatch.setattr("experiments.benchmarks.__main__.measure", measure)
+    path = tmp_path / "report.md"
+    main(["--only", "W1a,W3,lenet", "--table", str(path)])
+    for _ in range(2):
+        main(["--only", "W3,lstm", "--update", str(path)])
+    text = path.read_text()
+    expected = [("W1a", "3"), ("W3", "2"), ("lenet", "3"), ("lstm", "2")]
+    assert re.findall(r"## (\w+): measured\s+among (\d)", text) == expected
+    assert re.findall(r"\| (\w+) inline.* (\d)0.00 ", text) == expected
+    assert text.count("Measured separately") == text.count("The whole benchmark took") == 1
 
 
 def test_every_part_can_be_asked_for_and_no_other(capsys: pytest.CaptureFixture[str]) -> None:
