@@ -30,7 +30,7 @@ def methods_table(groups: Groups) -> TextTable:
             key: texts[index]
             for key, texts in differences.items()
             if is_within(key, parts.METHOD_PARTS) and not is_within(key, skipped)
-            if texts[index] != UNSET and not key.endswith("._target_") and key not in own
+            if texts[index] not in (UNSET, "null") and not key.endswith("._target_") and key not in own
         }
         limits = {key: runs[0].setting(key) for key in LIMITS}
         budget = ", ".join(f"{key}={str(value).removesuffix('.0')}" for key, value in limits.items() if value)

@@ -99,7 +99,7 @@ def _is_positive(samples: Collection[Sample]) -> bool:
 
 
 def _ends_early(ranking: Ranking) -> bool:
-    """Return whether a run has ended without the target at a smaller cost than another run needed to reach it."""
-    values = _values([ranking.samples[label] for label in ranking.order])
-    longest = max((each.value for each in values if not each.missed), default=0.0)
-    return any(each.missed and each.value < longest for each in values)
+    """Return whether a run has ended without the target at a smaller cost than another with its seed needed."""
+    values = [item for label in ranking.order for item in ranking.samples[label].items()]
+    longest = dict(sorted((seed, each.value) for seed, each in values if not each.missed))
+    return any(each.missed and each.value < longest.get(seed, 0) for seed, each in values)

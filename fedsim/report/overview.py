@@ -12,6 +12,7 @@ from fedsim.report.tables import NONE, TextTable, _decimals, _metric, _with_cave
 from fedsim.runs.grouping.groups import Interval
 from fedsim.runs.grouping.paired import Estimate
 from fedsim.runs.grouping.ranking import Ranking
+from fedsim.runs.meanings import metric_title
 from fedsim.runs.reference import is_reference
 
 __all__: list[str] = []
@@ -51,7 +52,8 @@ def overview_table(comparison: Comparison, ranked: Mapping[str, Ranking], measur
 def compared_with(comparison: Comparison, ranking: Ranking, label: str) -> str | None:
     """Return the group with which another is compared: its baseline, or without baselines the best group."""
     other = comparison.baselines.get(label) if comparison.baselines else next(iter(ranking.order), None)
-    return other if other != label and {label, other} <= ranking.samples.keys() else None
+    is_whole = label in ranking.order or all(run.finished for run in comparison.groups[label])
+    return other if is_whole and other != label and {label, other} <= ranking.samples.keys() else None
 
 
 def place_text(comparison: Comparison, ranking: Ranking, label: str) -> str:
@@ -73,7 +75,9 @@ def _heading(comparison: Comparison, ranking: Ranking, measure: str, has_tests: 
         parts.append(f"costs up to the first {streak} at the target{' (chosen from the data)' * target.is_automatic}")
         if any(ranking.reached(label) < len(sample) for label, sample in ranking.samples.items()):
             parts.append("a miss counts as its budget, (3/5): seeds without a miss")
-    parts += ["late: mean of a run's last fifth"] * (target.metric != "round")
+    if target.metric != "round":
+        runs = [run for runs in comparison.groups.values() for run in runs]
+        parts.append(f"late: {metric_title(target.metric, runs)} in the last fifth of a run")
     return "; ".join([*parts, *["p has Holm's correction for all pairs"] * has_tests])
 
 

@@ -10,6 +10,7 @@ from fedsim.report.measures import COSTS
 from fedsim.report.overview import estimate_text, estimate_texts
 from fedsim.runs.grouping.paired import MOST_SEEDS
 from fedsim.runs.grouping.ranking import Ranking
+from fedsim.runs.meanings import metric_title
 from fedsim.runs.reference import is_reference
 
 __all__: list[str] = []
@@ -53,7 +54,9 @@ class _Sentences:
         target = comparison.target
         self.goal = f"{target.selection_column} {'>=' if target.larger_is_better else '<='} {target.level or 0:g}"
         self.goal += f" in {target.in_a_row} evaluations in a row" if target.in_a_row > 1 else ""
-        self.criterion = ranking.name.replace("target", self.goal) if measure in COSTS else ranking.name
+        runs = [run for label in ranking.order for run in comparison.groups[label]]
+        title = metric_title(target.metric, runs, ranking.name)
+        self.criterion = ranking.name.replace("target", self.goal) if measure in COSTS else title
 
     def first(self) -> str:
         """Return which groups are first."""
@@ -71,7 +74,7 @@ class _Sentences:
     def margin(self) -> str:
         """Return by how much the best group beats the best of the beaten ones, or else leads the second."""
         if not self.others:
-            return "Add another method for a comparison"
+            return "There is nothing to compare it with"
         ranking, best = self.ranking, _name(self.best)
         other = next((label for label in self.others if label not in self.tied), self.others[0])
         pair, name = ranking.pair(self.best, other), _name(other)
@@ -95,7 +98,8 @@ class _Sentences:
             claim = f"needs {value} times {_MULTIPLES[self.measure]} as {best}"
         else:
             claim = f"is behind {best} by a factor of {value}"
-        return f"{name} {claim} ({'; '.join(details)})"
+        doubt = ", which may be chance" if other in self.tied and ranking.is_tested else ""
+        return f"{name} {claim}{doubt} ({'; '.join(details)})"
 
     def outlook(self) -> str:
         """Return what would decide a tie, or the lead over the baseline if there is no tie."""

@@ -172,12 +172,13 @@ def _beats(ours: Value, theirs: Value, larger_is_better: bool) -> bool:
 
 
 def _rounding(first: Sequence[Value], second: Sequence[Value], relative: bool) -> float:
-    """Return the standard deviation that the spacing of evaluations hides, if all seeds have the same difference.
+    """Return the standard deviation that the spacing of evaluations hides, if all seeds have the same gap or ratio.
 
     Equal methods often lie one evaluation apart with each of a few seeds. The t-test would take this for certainty.
     """
-    gaps = [a.value - b.value for a, b in zip(first, second, strict=False)]
-    if max(gaps) - min(gaps) > 1e-9 * max(abs(each.value) for each in first):
+    count = min(len(first), len(second))
+    gaps = (_scaled(first[:count], each) - _scaled(second[:count], each) for each in {False, relative})
+    if not any(np.ptp(each) <= 1e-9 * abs(each[0]) for each in gaps):
         return 0.0
     steps = [[each.step / each.value if relative else each.step for each in values] for values in (first, second)]
     return math.sqrt(sum(float(np.mean(np.square(each))) for each in steps) / 12)  # of a uniform distribution

@@ -1,0 +1,98 @@
+"""Paired statistics and rankings, against scipy and in simulations without training."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+import pytest
+from scipy import stats
+
+from fedsim.runs.grouping.paired import Value, compare_pair, estimate, holm, seeds_needed
+from fedsim.runs.grouping.ranking import Ranking
+
+
+def sample(values, budget=math.inf, first_seed=0, step=0.0):
+    return {str(seed): Value(min(each, budget), each > budget, step) for seed, each in enumerate(values, first_seed)}
+
+
+def times(rng, methods, seeds):
+    """Return equal methods: a factor for each seed, times one for each run."""
+    return 25 * rng.lognormal(0, 0.3, seeds) * rng.lognormal(0, 0.2, (methods, seeds))
+
+
+def test_a_ratio_has_the_paired_t_interval_of_the_logarithms():
+    ours, theirs = times(np.random.default_rng(0), 2, 7)
+    pair = compare_pair(dict(reversed(sample(ours).items())), sample(theirs), relative=True)
+    test = stats.ttest_rel(np.log(ours), np.log(theirs))
+    assert pair.estimate[:3] == pytest.approx([stats.gmean(ours / theirs), *np.exp(test.confidence_interval())])
+    assert (pair.wins, pair.losses, pair.seeds) == (sum(ours < theirs), sum(ours > theirs), 7)
+    assert pair.p == pytest.approx(test.pvalue)
+
+
+def test_other_seeds_get_the_test_of_welch():
+    ours, theirs = [1.0, 2.0, 4.0], [3.0, 9.0, 20.0, 7.0]
+    pair = compare_pair(sample(ours), sample(theirs, first_seed=2), relative=False)
+    test = stats.ttest_ind(ours, theirs, equal_var=False)
+    assert [*pair.estimate[1:3], pair.p] == pytest.approx([*test.confidence_interval(), test.pvalue])
+    assert (pair.wins, pair.seeds) == (0, 0)
+
+
+def test_misses_make_bounds_and_a_seed_that_both_miss_says_nothing():
+    slow, fast = sample([200, 50, 300], budget=100), sample([25, 50, 400], budget=100)
+    pair = compare_pair(slow, fast, relative=True)
+    assert (pair.estimate.value, pair.estimate.bound) == (pytest.approx(2), ">")
+    assert (pair.wins, pair.losses, pair.seeds) == (0, 1, 3)
+    assert compare_pair(fast, slow, relative=True).estimate.bound == "<"
+    assert compare_pair(sample([200, 50], 100), sample([50, 200], 100), relative=True).estimate.bound == "~"
+
+
+def test_a_method_that_ends_early_without_the_target_never_wins():
+    quitter = sample([1.0, 1.1, 9, 9, 9, 9], budget=2)
+    ranking = Ranking({"quitter": quitter, "steady": sample([50, 52, 51, 49, 53, 50])}, relative=True)
+    assert not ranking.beats("quitter", "steady")
+    assert ranking.pair("quitter", "steady").wins == 2
+    never = Ranking({"never": sample([9] * 3, budget=2), "steady": sample([50, 52, 51])}, relative=True)
+    assert never.order == ["steady", "never"]
+
+
+def test_holm_multiplies_by_the_remaining_comparisons_and_keeps_the_order():
+    assert holm([0.04, 0.01, 0.03, 0.5]) == pytest.approx([0.09, 0.04, 0.09, 0.5])
+    assert holm([0.01, 0.2], comparisons=6) == pytest.approx([0.06, 1])
+
+
+def test_one_evaluation_apart_with_every_seed_is_no_certainty():
+    close = compare_pair(sample([5, 5, 6], step=1), sample([6, 6, 7], step=1), relative=True)
+    far = compare_pair(sample([5, 5, 5], step=1), sample([50, 50, 50], step=1), relative=True)
+    assert far.p < 0.01 < 0.05 < close.p
+
+
+@pytest.mark.parametrize(("seeds", "budget", "step"), [(3, math.inf, 10), (10, 30, 0)])
+def test_eight_equal_methods_differ_in_at_most_one_study_of_twenty(seeds, budget, step):
+    rng, studies, false = np.random.default_rng(1), 200, 0
+    for _ in range(studies):
+        values = np.ceil(times(rng, 8, seeds) / step) * step if step else times(rng, 8, seeds)
+        ranking = Ranking({str(i): sample(row, budget, step=step) for i, row in enumerate(values)}, relative=True)
+        false += any(ranking.beats(a, b) for a in ranking.samples for b in ranking.samples)
+    assert false <= stats.binom.ppf(0.99, studies, 0.05)
+
+
+@pytest.mark.parametrize("seeds", [2, 3, 10])
+def test_intervals_cover_the_truth(seeds):
+    rng, studies, covered = np.random.default_rng(2), 1000, np.zeros(2)
+    for _ in range(studies):
+        ours, theirs = times(rng, 2, seeds)
+        ratio = compare_pair(sample(2 * ours), sample(theirs), relative=True).estimate
+        mean = estimate(sample(theirs), relative=True)
+        covered += (ratio.low < 2 < ratio.high, mean.low < 25 < mean.high)
+    low, high = stats.binom.interval(0.999, studies, 0.95)
+    assert all(low <= each <= high for each in covered)
+
+
+@pytest.mark.parametrize(("effect", "comparisons"), [(0.3, 1), (0.8, 28), (1.5, 3)])
+def test_the_needed_seeds_decide_four_studies_of_five(effect, comparisons):
+    def power(seeds):
+        return stats.nct.sf(stats.t.isf(0.025 / comparisons, seeds - 1), seeds - 1, effect * math.sqrt(seeds))
+
+    assert abs(seeds_needed(effect, comparisons) - next(n for n in range(2, 200) if power(n) >= 0.8)) <= 1
+    assert seeds_needed(0.01, comparisons) is None
