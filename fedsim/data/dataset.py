@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.core.checks import check_choice, check_int, suggest
@@ -25,8 +26,19 @@ from fedsim.data.augmentation import check_augment
 from fedsim.data.batches import LABEL_COLUMNS, inputs_and_target
 from fedsim.data.encoding import EARLIER, SCALINGS, Encoding, fit_and_scale, shaped_inputs
 from fedsim.data.examples import Collate, Examples, as_features, first_sha256, is_indexable
+from fedsim.data.findings import Findings
 from fedsim.data.hashing import content_sha256
-from fedsim.data.labels import IGNORED, TARGETS, ClientNames, as_labels, number_classes, number_clients, were_merged
+from fedsim.data.holding_out import Ties
+from fedsim.data.labels import (
+    IGNORED,
+    TARGETS,
+    ClientNames,
+    as_labels,
+    client_texts,
+    number_classes,
+    number_clients,
+    were_merged,
+)
 from fedsim.data.scaling import (
     Moments,
     channel_moments,
@@ -91,6 +103,11 @@ class Dataset:
         notes: what the reader of the files reports, such as the columns that it left out; see :meth:`described`.
         fitted: the part of :attr:`encoding` that the other attributes do not state.
         remake: makes the data set again, given ``encoding=``; None if the raw examples were not kept.
+        test_clients: name of each test example's natural client, as text, ``[m]``; empty where it is unknown. None if
+            it is unknown for all.
+        ties: groups and times of the training examples, by which a problem holds some of them out; None if any
+            example may be held out.
+        findings: what the reader has found for the check of the data.
 
     Raises:
         ConfigError: for empty, mismatched or non-finite arrays, and for labels outside the classes.
@@ -113,6 +130,9 @@ class Dataset:
     notes: tuple[str, ...] = field(default=(), compare=False)
     fitted: Encoding | None = field(default=None, compare=False, repr=False)
     remake: Callable[..., Dataset] | None = field(default=None, compare=False, repr=False)
+    test_clients: NDArray[Any] | None = field(default=None, compare=False, repr=False)
+    ties: Ties | None = field(default=None, repr=False)
+    findings: Findings | None = field(default=None, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         if check_choice("targets", self.targets, TARGETS) in ("classes", "sequence"):
@@ -247,11 +267,13 @@ class Dataset:
         for key, kind, values in (("y_train", "labels", labels[0]), ("clients", "ids", ids)):
             if values is not None and len(values) != len(inputs[0]):
                 raise ConfigError(f"{name}: x_train holds {len(inputs[0])} examples, {key} {len(values)} {kind}")
+        tested = None
         if x_test is None:
             train, test = split_rows(name, targets, labels[0], may_overlap=given is not None)
             inputs = [inputs[0][train], inputs[0][test]]
             labels = [labels[0][train], labels[0][test]]
-            ids = None if ids is None else ids[train]
+            if ids is not None:
+                ids, tested = ids[train], client_texts(ids[test], client_names)
         if given is None:
             x, fitted = fit_and_scale(name, inputs[0], inputs[1], scaling, mean, std)
             fitted = fitted if shape is None else replace(fitted, inputs={**fitted.inputs, "rows": list(shape)})
@@ -262,7 +284,7 @@ class Dataset:
         fields = classes, name, ids, targets, names, client_names, pooled, check_augment(augment), moments
         # Other arrays are not kept, because they may be large; with_encoding() undoes their scaling instead.
         remake = partial(cls.from_arrays, **arguments) if were_merged(names) or were_merged(client_names) else None
-        return cls(x[0], labels[0], x[1], labels[1], *fields, fitted=fitted, remake=remake)
+        return cls(x[0], labels[0], x[1], labels[1], *fields, fitted=fitted, remake=remake, test_clients=tested)
 
     @classmethod
     def from_examples(
@@ -463,7 +485,8 @@ class Dataset:
             client: column with the natural client of each example; None if there is none.
             features: columns with the inputs of the model; None for all other columns.
             options: other arguments of :meth:`from_arrays`; and ``exclude``, ``categories``, ``fill``, ``missing``,
-                ``skip_unlabelled`` and ``day_first`` of :class:`~fedsim.data.files.TableFile`.
+                ``skip_unlabelled``, ``day_first``, ``group``, ``time`` and ``hold_out`` of
+                :class:`~fedsim.data.files.TableFile`.
         """
         # Imported here because pandas takes half a second.
         from fedsim.data.tables.conversion import Conversion

@@ -238,3 +238,10 @@ def number_clients(where: str, ids: Any, merge: bool = False) -> tuple[Tensor, C
     number_of_sorted = np.argsort(order)  # the inverse permutation: the number of each id in `sorted_ids`
     names = tuple(written.get(each, each) for each in sorted_ids[order].tolist())
     return torch.from_numpy(number_of_sorted[positions]), names
+
+
+def client_texts(ids: Tensor, names: ClientNames | None) -> NDArray[Any]:
+    """Return the name of each client in the results of :func:`number_clients`, as text, ``[n]``."""
+    numbers, positions = np.unique(ids.numpy(), return_inverse=True)
+    texts = [str(each if names is None else names[each]) for each in numbers.tolist()]
+    return np.array(texts, dtype=object)[positions]

@@ -18,7 +18,7 @@ from fedsim.data.arrays import as_array, fixed_split
 from fedsim.data.batches import inputs_and_target
 from fedsim.data.examples import Examples, first_sha256, hashable
 from fedsim.data.hashing import content_sha256
-from fedsim.data.labels import as_labels, number_classes, number_clients
+from fedsim.data.labels import as_labels, client_texts, number_classes, number_clients
 
 
 class Scan(NamedTuple):
@@ -70,15 +70,17 @@ def lazy_fields(parts: list[Examples], labels: Sequence[Any], clients: Any, fing
         ).with_collate(part.collate)
         for part, scan, y in zip(parts, scans, ys, strict=True)
     ]
+    tested = None
     if len(parts) == 1:
         train, test = fixed_split(ys[0].numpy() if kind == "classes" else np.zeros(len(first), dtype=np.int64))
         if not len(test):
             raise ConfigError(f"{name}: every class has fewer than 5 examples, too few for a test set; give test")
         parts, ys = [parts[0].subset(train), parts[0].subset(test)], [ys[0][train], ys[0][test]]
-        ids = None if ids is None else ids[train]
+        if ids is not None:
+            ids, tested = ids[train], client_texts(ids[test], client_names)
     return {
         "train_x": parts[0], "train_y": ys[0], "test_x": parts[1], "test_y": ys[1], "classes": classes, "name": name,
-        "train_ids": ids, "targets": kind, "label_names": names, "client_names": client_names,
+        "train_ids": ids, "targets": kind, "label_names": names, "client_names": client_names, "test_clients": tested,
     }  # fmt: skip
 
 

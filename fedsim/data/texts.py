@@ -13,10 +13,11 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.batches import LABEL_COLUMNS
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
-from fedsim.data.labels import IGNORED, number_clients
+from fedsim.data.labels import IGNORED, number_classes, number_clients
 from fedsim.data.summary import listed
 from fedsim.data.tables.oddities import check_rows
-from fedsim.data.tables.settings import ColumnRoles, as_list
+from fedsim.data.tables.settings import ColumnRoles, as_list, reading_entry
+from fedsim.data.tables.splitting import Split, keep_placed_rows, sites_of_test_rows, split_findings, split_tables
 from fedsim.data.tables.table import Table
 from fedsim.data.tables.targets import check_classes, identifiers, keep_labelled_rows, label_columns, plain_labels
 
@@ -39,6 +40,8 @@ def text_dataset(
     for table in tables:
         keep_labelled_rows(table, labels, roles, targets)
         check_rows(table)
+        if table is train:
+            keep_placed_rows(table, roles)
         examples: list[dict[str, Any]] = text_examples(table, as_list(text))
         for example, label in zip(examples, _labels(table, labels, roles, targets), strict=False):
             example["label"] = label
@@ -52,9 +55,32 @@ def text_dataset(
     used = {*labels, *map(train.find, [*as_list(text), *as_list(roles.client)])}
     if others := [each for each in train.frame.columns if each not in used]:
         train.notes.append(f"left out: {listed(others, None)} (only the texts are inputs)")
-    data = _dataset(parts, text, labels, clients, targets, name)
-    data = data.described(*dict.fromkeys(note for each in tables for note in each.notes))
-    return data if encoding is None else data.with_encoding(encoding)
+    has_classes = targets == "classes" and len(labels) == 1 and not train.holds_lists(labels[0])
+    classes = train.texts(labels[0])[1].astype(np.int64) if has_classes else None
+    if (split := split_tables(tables, roles, classes)) is None:
+        data = _dataset(parts, text, labels, clients, targets, name)
+        lazy: Any = data.train_x, data.test_x
+        split = Split(lazy[0].rows, [lazy[1].rows])
+    else:
+        tested = [part[row] for part, rows in zip(parts, split.test, strict=True) for row in rows.tolist()]
+        # A class may have no training row, if it only occurs late or at a site that is held out.
+        names = None if len(tables) > 1 or classes is None else _class_names(name, parts[0])
+        clients = None if clients is None else clients[split.train]
+        data = _dataset(
+            [[parts[0][row] for row in split.train.tolist()], tested], text, labels, clients, targets, name, names
+        )
+        data = replace(data, test_clients=sites_of_test_rows(tables, roles, split), ties=split.ties)
+    data = replace(
+        data, findings=split_findings(tables, roles, split, labels, [str(train.find(each)) for each in as_list(text)])
+    )
+    data = data if encoding is None else data.with_encoding(encoding)
+    notes = dict.fromkeys(note for each in tables for note in each.notes)
+    return data.described(*notes, label=[str(each) for each in labels], **reading_entry())
+
+
+def _class_names(name: str, examples: list[dict[str, Any]]) -> Sequence[Any]:
+    _, count, names = number_classes(name, [each["label"] for each in examples], None, None)
+    return names or range(count)
 
 
 def earlier_text_dataset(
@@ -110,8 +136,10 @@ def _labels(table: Table, names: Sequence[Any], roles: ColumnRoles, targets: str
     return list(distinct[codes].tolist())
 
 
-def _dataset(parts: list[Any], text: Any, labels: list[Any], clients: Any, targets: str, name: str) -> Dataset:
-    options: dict[str, Any] = {"clients": clients, "targets": targets, "name": name}
+def _dataset(
+    parts: list[Any], text: Any, labels: list[Any], clients: Any, targets: str, name: str, classes: Any = None
+) -> Dataset:
+    options: dict[str, Any] = {"clients": clients, "targets": targets, "name": name, "label_names": classes}
     if targets == "sequence":
         options |= {"collate": _without_tokens, "classes": 2}
     if len(labels) > 1:

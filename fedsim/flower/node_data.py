@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import zipfile
 from collections.abc import Mapping
 from dataclasses import replace
@@ -16,11 +17,12 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset, load_and_hash
 from fedsim.data.encoding import Encoding
 from fedsim.data.examples import Examples
+from fedsim.data.tables.folders import find_files
 
 TABLE, IMAGES, ARRAYS = (f"fedsim.data.files.{name}" for name in ("TableFile", "ImageFolder", "NpzFile"))
 
-SERVER_ONLY = ("client", "clients")
-"""Settings of the server's data that divide them among clients. All examples of a node are one client's."""
+SERVER_ONLY = ("client", "clients", "group", "time", "hold_out")
+"""Settings of the server's data that divide them among clients and parts. All examples of a node are one client's."""
 
 
 def read_node_data(path: str, configured: Mapping[str, Any], encoding: Encoding) -> Dataset:
@@ -65,6 +67,9 @@ def _source_settings(file: Path, configured: Mapping[str, Any], encoding: Encodi
 def _has_test_part(file: Path) -> bool:
     """Return whether a folder or an npz file has a part for training and another one."""
     if file.is_dir():
+        with contextlib.suppress(ConfigError):  # it has no tables
+            if find_files(str(file)).test:
+                return True
         names = [each.name.lower() for each in file.iterdir()]
     elif file.suffix.lower() == ".npz":
         with zipfile.ZipFile(file) as archive:

@@ -18,6 +18,7 @@ from fedsim.flower.deployable import check_deployable
 from fedsim.flower.deployment import Deployment
 from fedsim.flower.messages import DeploymentConfig
 from fedsim.flower.restarts import DeploymentRecorder
+from fedsim.problems import LabelledProblem
 from fedsim.runs import Run
 from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.runs.preparation.prepare import complete, load_data
@@ -30,7 +31,7 @@ from fedsim.runs.simulate import (
     run_recorded,
 )
 from fedsim.runs.storage.resuming import check_resumable
-from fedsim.runs.trained.saved_encoding import recorded_commit
+from fedsim.runs.trained.saved_encoding import is_of_0_2, read_saved, recorded_commit
 
 logger = logging.getLogger("fedsim")
 
@@ -82,6 +83,9 @@ def deploy(
     with one_thread():
         # The encoding of the run of `initial` may have changed since the start.
         resumed = assembly.out if config.resume and assembly.initial is not None else None
+        if config.resume and assembly.out and isinstance(assembly.problem, LabelledProblem):
+            saved = read_saved(assembly.out)
+            assembly.problem.reads_as_0_2 = saved is not None and is_of_0_2(saved.encoding)
         with recorded_commit(assembly.problem, resumed=assembly.out if config.resume else None):
             load_data(assembly.problem, assembly.clients, assembly.seed, assembly.initial, resumed)
         check_deployable(assembly)

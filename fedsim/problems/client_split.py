@@ -6,9 +6,12 @@ from collections.abc import Mapping
 
 import numpy as np
 from numpy.typing import NDArray
+from typing_extensions import override
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
+from fedsim.data.holding_out import Ties
+from fedsim.data.partitions import Spread
 
 HELD_OUT_PARTS = ("test", "validation")
 """The parts into which a client's held-out examples are divided."""
@@ -67,3 +70,53 @@ class ClientSplit:
         }
         start, end = ranges[part]
         return np.sort(order[start:end])
+
+
+class TiedClientSplit(ClientSplit):
+    """Divides the examples of all clients together, because a group or a time may have examples at several of them.
+
+    Each example is in the same part at every client. A client may have no example in a part.
+
+    Args:
+        spread: the examples of each client.
+        ties: groups and times of all examples that were distributed.
+        classes: their classes; None if they have none.
+        shares, randomness: as for :class:`ClientSplit`.
+
+    Raises:
+        ConfigError: if no example can be held out.
+    """
+
+    PARTS = ("training", *HELD_OUT_PARTS)
+
+    def __init__(
+        self,
+        spread: Spread,
+        ties: Ties,
+        classes: NDArray[np.int64] | None,
+        shares: Mapping[str, float],
+        randomness: Randomness,
+    ) -> None:
+        self._spread, clients = spread, len(spread.sizes)
+        holder = np.full(len(ties), -1)
+        for client in range(clients):
+            holder[spread.of(client)] = client
+        self._parts = np.full(len(ties), len(self.PARTS), dtype=np.int8)
+        rows, remaining = np.flatnonzero(holder >= 0), 1.0
+        for part in (each for each in HELD_OUT_PARTS if shares[each]):
+            share, draw = min(0.9, shares[part] / remaining), randomness("tied client split", self.PARTS.index(part))
+            kept, held = ties.of(rows).split(
+                share, draw, holder[rows], None if classes is None else classes[rows], True
+            )
+            if not len(held):
+                raise ConfigError(f"problem.client_{part}={shares[part]}: cannot hold examples out: {ties.too_few}")
+            self._parts[rows[held]] = self.PARTS.index(part)
+            rows, remaining = rows[kept], remaining - shares[part]
+        self._parts[rows] = 0
+        counts = np.array([np.bincount(self._parts[spread.of(each)], minlength=4) for each in range(clients)]).T
+        self.training = counts[0].copy()
+        self.held_out = {part: counts[self.PARTS.index(part)].copy() for part in HELD_OUT_PARTS}
+
+    @override
+    def positions(self, client: int, part: str) -> NDArray[np.int64]:
+        return np.flatnonzero(self._parts[self._spread.of(client)] == self.PARTS.index(part))

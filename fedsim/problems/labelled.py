@@ -10,15 +10,18 @@ from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset, as_source, load_and_hash
 from fedsim.data.encoding import Encoding
 from fedsim.data.files import Femnist, ImageFolder, Leaf, NpzFile, TableFile
+from fedsim.data.findings import Findings
 from fedsim.data.images import Embedded
 from fedsim.data.overview import overview
 from fedsim.data.partitions import Dirichlet, DisjointSpread, FlwrDatasets, Iid, LabelTable, Natural, Partition, Spread
+from fedsim.data.sites import Sites
 from fedsim.data.summary import WARNING
+from fedsim.data.tables.settings import AS_IN_0_2, UNIFIED
 from fedsim.problems.base import Problem
 
 CLIENTS_AT_ONCE, EXAMPLES_AT_ONCE = 100, 10**6
@@ -52,6 +55,11 @@ class LabelledProblem(Problem):
     _label_names: tuple[Any, ...] | None = None
     _natural_clients: NDArray[Any] | None = None
     _absent_clients: tuple[int, ...] | None = None
+    _sites: Sites | None = None
+    _has_groups = False
+    _reads_as_0_2 = False
+    _checks_data: bool | None = None
+    _findings: Findings | None = None
     labels: NDArray[np.int64]
     outputs: int
     spread: Spread
@@ -82,7 +90,8 @@ class LabelledProblem(Problem):
 
     @override
     def prepare(self, clients: int, randomness: Randomness) -> None:
-        data, self._data_sha256 = load_and_hash(self.data, self._targets, self._given_encoding)
+        data, self._data_sha256 = self._load_data()
+        self._sites, self._has_groups = Sites.of(data), data.ties is not None and data.ties.groups is not None
         if data.augment and not self._can_augment:
             raise ConfigError(
                 f"data.augment={list(data.augment)}: has no effect with {type(self).__name__}; leave it out"
@@ -95,10 +104,61 @@ class LabelledProblem(Problem):
         self.prepare_data(data, randomness)
         is_users = isinstance(self.data, (TableFile, ImageFolder, NpzFile, Leaf, Femnist, Dataset))
         self._data_remarks = overview(data) if is_users else ()
+        self._findings = None
+        if self._checks_data or (self._checks_data is None and is_users and data.findings is not None):
+            self._data_remarks += tuple(f"  {WARNING}{each}" for each in self._check(data, is_users))
         self.data_summary = tuple(each for each in self._data_remarks if not each.lstrip().startswith(WARNING))
         self.remarks = (*self._data_remarks, *self.remarks)
 
-    # These two are properties, because a public attribute with an object of fedsim would count as a setting.
+    def _load_data(self) -> tuple[Dataset, str]:
+        token, source = AS_IN_0_2.set(self._reads_as_0_2), self.data
+        try:
+            is_frame = self._reads_as_0_2 and isinstance(source, Dataset)
+            if is_frame and any(each.startswith(UNIFIED) for each in source.notes):  # it was converted before
+                source = source.remake()
+            return load_and_hash(source, self._targets, self._given_encoding)
+        finally:
+            AS_IN_0_2.reset(token)
+
+    def _check(self, data: Dataset, is_users: bool) -> list[str]:
+        """Check the data, and log and return the warnings. fedsim's own data sets are known to be sound."""
+        from fedsim.data.checks import check_data  # late, because pandas takes half a second
+
+        found = self._findings = check_data(data, self._sites, "test" in self.client_parts) if is_users else Findings()
+        lines = [*found.lines, *([found.advice] if found.lines and found.advice else [])]
+        for line in lines:
+            warn_once(f"{data.name}: {line}")
+        return lines
+
+    def check_data(self, wanted: bool) -> None:
+        """Say whether :meth:`prepare` checks the data; otherwise it checks users' tables and texts."""
+        self._checks_data = wanted
+
+    # These are properties, because a public attribute would count as a setting.
+
+    @property
+    def findings(self) -> Findings | None:
+        """What the check of the data has found; None if :meth:`prepare` has not made it."""
+        return self._findings
+
+    @property
+    def sites(self) -> Sites | None:
+        """The natural client of each example and client, after :meth:`prepare`; None if the data name none."""
+        return self._sites
+
+    @property
+    def has_groups(self) -> bool:
+        """Whether several examples belong to one group, such as a patient (``data.group``); after :meth:`prepare`."""
+        return self._has_groups
+
+    @property
+    def reads_as_0_2(self) -> bool:
+        """Whether :meth:`prepare` reads tables as fedsim 0.2 did, for a run that it began."""
+        return self._reads_as_0_2
+
+    @reads_as_0_2.setter
+    def reads_as_0_2(self, wanted: bool) -> None:
+        self._reads_as_0_2 = wanted
 
     @property
     def encoding(self) -> Encoding | None:
@@ -126,6 +186,20 @@ class LabelledProblem(Problem):
     def training_rows(self, clients: NDArray[np.int64]) -> Tensor:
         """The rows ``[examples]`` of the training set on which ``clients [k]`` train, in the order of ``clients``."""
 
+    def _tied_validation(
+        self, data: Dataset, share: float, randomness: Randomness
+    ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+        """Return the rows to distribute and those for validation, for data with groups or times."""
+        assert data.ties is not None
+        sites = None if data.train_ids is None else data.train_ids.numpy()
+        classes = self.labels if data.targets == "classes" else None
+        kept, held = data.ties.split(share, randomness("validation"), sites, classes)
+        if not len(held):
+            raise ConfigError(
+                f"problem.validation={share}: cannot hold training rows out: {data.ties.too_few}; set it to 0"
+            )
+        return kept, held
+
     def distribute(self, data: Dataset, rows: NDArray[np.int64], randomness: Randomness) -> Spread:
         """Distribute some rows of the training set over the clients, by the partition.
 
@@ -139,7 +213,8 @@ class LabelledProblem(Problem):
         spread = self.partition.split(table, self.clients, randomness)
         if natural_ids is not None and isinstance(self.partition, Natural):
             # All examples of a client have the same natural client, so look at the first one.
-            ids = natural_ids[[examples[0] for examples in spread.each(np.arange(self.clients))]]
+            firsts = [examples[0] for examples in spread.each(np.arange(self.clients))]
+            ids, self._sites = natural_ids[firsts], self._sites and self._sites.with_clients(rows[firsts])
             names = data.client_names
             self._natural_clients = ids if names is None else np.array([names[each] for each in ids.tolist()])
             others = np.setdiff1d(np.asarray(data.train_ids), ids).tolist()

@@ -97,8 +97,9 @@ class MemberChecks:
             whole: False to check only the data and the folder.
         """
         if runner.readings.choose(assembly, path):
+            release = "0.2" if getattr(assembly.problem, "reads_as_0_2", False) else "0.1"
             warn(
-                f"{path or 'a new run'}: reads its data as fedsim 0.1 did, like the stored runs of this sweep; "
+                f"{path or 'a new run'}: reads its data as fedsim {release} did, like the stored runs of this sweep; "
                 "for the corrected reading give another directory or overwrite=true"
             )
         data = self.data_of(assembly)

@@ -82,7 +82,7 @@ def data_key(assembly: Assembly) -> str:
     The seed is left out, because most data do not depend on it. They are then loaded once for all seeds.
     """
     settings = [assembly.config[key] for key in DATA_KEYS]
-    return repr([*settings, getattr(assembly.problem, "given_encoding", None)])
+    return repr([*settings, *(getattr(assembly.problem, each, None) for each in ("given_encoding", "reads_as_0_2"))])
 
 
 class Action(Enum):
@@ -251,6 +251,8 @@ class MemberRunner:
         while True:
             assembly = Assembly({**resolved(config), "out": str(path)}, choices)
             self.readings.choose(assembly, path)
+            if isinstance(assembly.problem, LabelledProblem):  # the sweep has checked them once for all members
+                assembly.problem.check_data(False)
             action = next_action(assembly, path, self.allow_changes)
             if action is Action.SKIP:
                 break

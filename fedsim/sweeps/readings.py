@@ -1,4 +1,4 @@
-"""Lets a sweep of fedsim 0.1 go on with the reading of its data that it began with.
+"""Lets a sweep of fedsim 0.1 or 0.2 go on with the reading of its data that it began with.
 
 Later releases read some files differently: a column of ids, for example, is no feature any more. The runs of one sweep
 are compared with each other, so those that had not started get the earlier reading, too.
@@ -16,10 +16,11 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.constructors import defaults
 from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.data.encoding import EARLIER
+from fedsim.legacy.migrations import UNHASHED_SETTINGS
 from fedsim.problems import LabelledProblem
 from fedsim.runs import load
 from fedsim.runs.loading import MARKER
-from fedsim.runs.trained.saved_encoding import ENCODING_FILE
+from fedsim.runs.trained.saved_encoding import ENCODING_FILE, is_of_0_2, read_saved
 
 
 @dataclass
@@ -28,6 +29,8 @@ class Readings:
 
     _known: set[str] | None = None
     """The settings that data had when the sweep began; None if it began with the present reading."""
+    _sources_of_0_2: list[Any] = field(default_factory=list)
+    """The tables that stored runs have read as fedsim 0.2 did."""
     _differs: dict[str, bool] = field(default_factory=dict)
     """Whether the earlier reading gives other examples, by the settings of data and problem."""
 
@@ -38,6 +41,8 @@ class Readings:
             with contextlib.suppress(FedsimError, LookupError, TypeError, AttributeError):  # a run that cannot be read
                 if _lacks_encoding(marker.parent) and _source(data := load(marker.parent).config["data"]) in sources:
                     self._known = set(data) if self._known is None else self._known & set(data)
+                if _is_of_0_2(marker.parent):
+                    self._sources_of_0_2.append(_source(load(marker.parent).config["data"]))
 
     def choose(self, assembly: Assembly, path: Path | None) -> bool:
         """Give the earlier reading to the member in ``path`` if it needs it; return True if it is a new run with it."""
@@ -48,7 +53,19 @@ class Readings:
         is_earlier = _lacks_encoding(path) if path and is_stored else self._needs_earlier(assembly)
         if is_earlier:
             problem.given_encoding = EARLIER
-        return is_earlier and not is_stored
+        else:
+            problem.reads_as_0_2 = _is_of_0_2(path) if path and is_stored else self._needs_0_2(assembly)
+        return (is_earlier or problem.reads_as_0_2) and not is_stored
+
+    def _needs_0_2(self, assembly: Assembly) -> bool:
+        """As :meth:`_needs_earlier`, for the reading of fedsim 0.2."""
+        data = assembly.config["data"]
+        if _source(data) not in self._sources_of_0_2 or any(data.get(key) for key in UNHASHED_SETTINGS["data"]):
+            return False
+        key = repr([data, assembly.config["problem"], "0.2"])
+        if key not in self._differs:
+            self._differs[key] = _data_sha256(assembly, as_0_2=True) not in (None, _data_sha256(assembly))
+        return self._differs[key]
 
     def _needs_earlier(self, assembly: Assembly) -> bool:
         """Return whether a new member would have other examples than the stored runs of its sweep."""
@@ -74,11 +91,21 @@ def _lacks_encoding(path: Path) -> bool:
     return (path / "config.yaml").exists() and not (path / ENCODING_FILE).exists()
 
 
-def _data_sha256(assembly: Assembly, earlier: bool = False) -> str | None:
-    """Return the hash of a member's data in one of the two readings; None if this reading rejects them."""
+def _is_of_0_2(path: Path) -> bool:
+    """Return whether a folder has a run that has read tables as fedsim 0.2 did."""
+    try:
+        return (saved := read_saved(path)) is not None and is_of_0_2(saved.encoding)
+    except ConfigError:  # the run reports it if it needs the file
+        return False
+
+
+def _data_sha256(assembly: Assembly, earlier: bool = False, as_0_2: bool = False) -> str | None:
+    """Return the hash of a member's data in one of the readings; None if this reading rejects them."""
     other = Assembly(assembly.config, assembly.choices)
     assert isinstance(other.problem, LabelledProblem)
     other.problem.given_encoding = EARLIER if earlier else None
+    other.problem.reads_as_0_2 = as_0_2
+    other.problem.check_data(False)
     try:
         other.prepare()
     except ConfigError:

@@ -21,16 +21,17 @@ if TYPE_CHECKING:  # the modules that import pandas are imported on use, because
 
 
 class TableFile:
-    """A table with one row per example, in CSV, Excel or parquet files.
+    """A table with one row per example, in CSV, Excel, JSON or parquet files.
 
     A column of texts becomes one 0/1 feature for each of its values in the training rows, and a date the days since
     1970. Row numbers are no feature. Separator, decimal mark, character set and header are detected. Names of columns
     may differ in letter case and spaces.
 
     Args:
-        path: a file whose name ends in ``.csv``, ``.tsv``, ``.txt``, ``.data`` (also with ``.gz``), ``.xlsx`` or
-            ``.parquet``; a pattern such as ``sites/*.csv``; or a folder with files whose names begin with ``train`` and
-            ``test``. If there is no test file, a fifth of each class is for testing.
+        path: a file whose name ends in ``.csv``, ``.tsv``, ``.txt``, ``.data``, ``.jsonl``, ``.json`` (also with
+            ``.gz``), ``.xlsx`` or ``.parquet``; a pattern such as ``sites/*.csv``; or a folder with files whose names
+            begin with ``train`` and ``test``. ``north_test.csv`` beside ``north.csv`` is a test file, too. If there is
+            no test file, a fifth of each class is for testing.
         label: column that the model learns to predict, or a list of columns; None for the column ``label``, ``labels``,
             ``target`` or ``y``.
         client: column with the natural client of each example, for ``partition=natural``; ``file`` if each file is a
@@ -42,11 +43,12 @@ class TableFile:
         text: column with texts, or two columns with pairs of texts, for ``model=huggingface``. They are the only
             inputs. With ``problem.targets=sequence`` the model learns to continue them, and needs no label.
         exclude: columns that are no features.
-        categories: columns whose values are categories, although they look like numbers or dates.
+        categories: columns whose values are categories, although they look like numbers or dates, or have more than
+            100 values (up to 10,000).
         fill: what replaces a missing number: the ``median`` or ``mean`` of the training rows, or ``zero``; None
             rejects missing numbers.
         missing: values that stand for a missing one, such as ``-999``, in addition to empty cells, ``NA`` and ``?``.
-        skip_unlabelled: whether rows without a label are left out. Otherwise they are rejected.
+        skip_unlabelled: whether rows without a label, group or time are left out. Otherwise they are rejected.
         day_first: whether ``01/02/2024`` is in February; None if the dates show it.
         header: number of the row with the names of the columns; true finds it; false if there is none, and the columns
             are called 1, 2, 3.
@@ -55,6 +57,10 @@ class TableFile:
         decimal: the decimal mark, ``point`` or ``comma``; None detects it.
         charset: character set of the files, such as ``cp1250``; None detects it.
         sheet: name of the sheet in a workbook; None for the first one that has the label.
+        group: column, or several, whose rows with equal values stay on one side of every split, such as the patient.
+            It is no feature.
+        time: column of dates or numbers; every split holds the latest rows out, and equal values stay together.
+        hold_out: natural clients whose rows are all for testing, in place of a fifth of each class.
 
     Raises:
         ConfigError: if there is no such file; from :meth:`load` if the file cannot be read or lacks a column.
@@ -71,6 +77,9 @@ class TableFile:
     decimal: Any = None
     charset: Any = None
     sheet: Any = None
+    group: Any = None
+    time: Any = None
+    hold_out: Any = None
     skip_unlabelled = False
     header: bool | int = True
 
@@ -95,6 +104,9 @@ class TableFile:
         decimal: str | None = None,
         charset: str | None = None,
         sheet: str | None = None,
+        group: list[str] | str | None = None,
+        time: str | None = None,
+        hold_out: list[str] | str | None = None,
     ) -> None:
         if path is None:
             raise ConfigError("path=null: give a CSV or parquet file, or a folder with train.csv and test.csv, say")
@@ -111,6 +123,10 @@ class TableFile:
         self.day_first = None if day_first is None else check_bool("day_first", day_first)
         self.header = header if isinstance(header, bool) else check_int("header", header, minimum=1, maximum=10**6)
         self.sheet, self.charset = _check_names("sheet", sheet), _check_charset(charset)
+        self.group, self.hold_out = _check_names("group", group), _check_names("hold_out", hold_out)
+        if isinstance(time, (list, tuple)):
+            raise ConfigError(f"time={time}: must be one column")
+        self.time = _check_names("time", time)
         is_character = isinstance(separator, str) and len(separator) == 1 and separator not in '"\r\n'
         self.separator = (
             separator if separator is None or is_character else check_choice("separator", separator, SEPARATORS)
@@ -119,7 +135,8 @@ class TableFile:
         if text is not None:
             if isinstance(text, (list, tuple)) and len(text) not in (1, 2):
                 raise ConfigError(f"text={text}: must be one column, or two for pairs of texts")
-            unused = {key: getattr(self, key) for key in ("features", "shape", "exclude", "fill", "day_first")}
+            unused = {key: getattr(self, key) for key in ("features", "shape", "exclude", "fill")}
+            unused["day_first"] = day_first if time is None else None
             for key, value in (unused | {"scaling": None if scaling == "images" else scaling}).items():
                 if value is not None:
                     raise ConfigError(f"{key}={value}: has no effect with data.text")
@@ -143,10 +160,11 @@ class TableFile:
         form = self._format()
         texts = [*as_list(self.categories), *_categories_of(encoding)]
         tables = read_parts(self.path, form, roles, [*as_list(self.client), *as_list(self.text)], texts)
-        if self.text is not None:
-            return text_dataset(tables, self.text, roles, targets, name, encoding)
         try:
-            data = Dataset(**Conversion(roles, **options, encoding=encoding).fields(tables))
+            if self.text is not None:
+                data = text_dataset(tables, self.text, roles, targets, name, encoding)
+            else:
+                data = Dataset(**Conversion(roles, **options, encoding=encoding).fields(tables))
         except MemoryError:
             raise ConfigError(f"{name}: does not fit into memory; use fewer rows or columns") from None
         if form.header is False and form.columns is None:  # new rows may lack the label, which shifts the numbers
@@ -186,7 +204,7 @@ def _categories_of(encoding: Encoding | None) -> list[str]:
 
 
 def read_table(path: Path) -> pd.DataFrame:
-    """Read the table in a CSV, Excel or parquet file, without a column of row numbers that has no name.
+    """Read the table in a CSV, Excel, JSON or parquet file, without a column of row numbers that has no name.
 
     Raises:
         ConfigError: if the file cannot be read, or has no rows.
@@ -215,10 +233,12 @@ def encode_table(encoding: Encoding, rows: str | PathLike[str] | pd.DataFrame) -
     """
     from fedsim.data.tables.inputs import TableInputs
     from fedsim.data.tables.parts import read_new_rows
+    from fedsim.data.tables.ranges import warn_of_far_values
 
     inputs = TableInputs.of(encoding, "rows")
     table = read_new_rows(rows, encoding.inputs, [each.name for each in inputs.features], [], _categories_of(encoding))
     values = inputs.values(table)
+    warn_of_far_values(table, inputs.features, values, encoding)
     return inputs.widened(table, values).encoded(table.where, values, encoding)
 
 
@@ -229,3 +249,14 @@ def read_texts(encoding: Encoding, rows: str | PathLike[str] | pd.DataFrame) -> 
 
     names = [str(each) for each in as_list(encoding.inputs.get("text"))]
     return text_examples(read_new_rows(rows, encoding.inputs, names, names, []), names)
+
+
+def read_ids(encoding: Encoding, rows: str | PathLike[str] | pd.DataFrame, name: Any) -> list[Any]:
+    """Return a column of the rows that :func:`encode_table` or :func:`read_texts` takes, as it is written."""
+    from fedsim.data.tables.parts import read_new_rows
+
+    inputs = encoding.inputs
+    needed = [
+        str(each) for each in (*as_list(inputs.get("text")), *(each["name"] for each in inputs.get("columns", ())))
+    ]
+    return read_new_rows(rows, inputs, needed, [str(name)], []).column(name).tolist()

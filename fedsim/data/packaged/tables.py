@@ -13,6 +13,7 @@ from fedsim.core.checks import check_choice
 from fedsim.data.arrays import fixed_split
 from fedsim.data.dataset import SCALED, Dataset
 from fedsim.data.encoding import Encoding
+from fedsim.data.labels import client_texts
 from fedsim.data.packaged.reading import Features, read_bytes, read_csv, read_frame
 
 if TYPE_CHECKING:
@@ -129,6 +130,7 @@ def _two_class_dataset(
     return Dataset(
         inputs[train], labels[train], inputs[test], labels[test], 2, name, train_ids, pooled_statistics=SCALED,
         fitted=Encoding(scaling="features", moments=moments),
+        test_clients=None if ids is None else client_texts(torch.from_numpy(ids[test]), None),
     )  # fmt: skip
 
 

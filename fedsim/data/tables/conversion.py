@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
@@ -15,13 +16,22 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.encoding import SCALINGS, Encoding, fit_and_scale, fit_moments, shaped_inputs
 from fedsim.data.labels import TARGETS
 from fedsim.data.summary import counted, listed, shown
-from fedsim.data.tables.features import Feature, common_dtype, fit_feature, numbers_with_gaps, with_fill
+from fedsim.data.tables.codes import unify_codes
+from fedsim.data.tables.features import Feature, common_dtype, feature_values, fit_feature, numbers_with_gaps, with_fill
 from fedsim.data.tables.inputs import TableInputs
 from fedsim.data.tables.oddities import check_rows, names_rows, warn_of_counter
-from fedsim.data.tables.settings import FILLS, ColumnRoles, as_list
+from fedsim.data.tables.ranges import RANGES, ranges_of
+from fedsim.data.tables.settings import FILLS, READING, ColumnRoles, as_list, reading_entry
+from fedsim.data.tables.splitting import Split, keep_placed_rows, sites_of_test_rows, split_findings, split_tables
 from fedsim.data.tables.table import Table, plain_name
 from fedsim.data.tables.targets import keep_labelled_rows, label_columns, table_clients, table_labels
 from fedsim.data.targets import split_rows
+
+
+class ColumnsError(ConfigError):
+    """Some columns cannot be features."""
+
+    columns: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -60,22 +70,29 @@ class Conversion:
             keep_labelled_rows(table, labels, roles, self.targets)
             if roles.skip_unlabelled:
                 check_rows(table)
+            table.excluded = as_list(roles.exclude)
         train = tables[0]
+        keep_placed_rows(train, roles)
         label_names = None if self.label_names is None else tuple(self.label_names)
         y, classes, names = table_labels(tables, labels, roles, self.targets, label_names, given)
         ids, client_names = (None, None) if roles.client is None else table_clients(train, train.require(roles.client))
-        rows = [np.arange(len(each)) for each in tables]
-        if len(tables) == 1:
-            rows = self._split(train, labels, y[0])
-            y, ids = [y[0][each] for each in rows], None if ids is None else ids[rows[0]]
-        inputs, values = (self._fitted if given is None else self._given)(tables, labels, rows[0])
+        split = split_tables(tables, roles, y[0].numpy() if self.targets == "classes" else None)
+        split = split or self._split(train, labels, y[0])
+        y = [y[0][split.train], torch.cat([each[rows] for each, rows in zip(y, split.test, strict=True)])]
+        ids, test_clients = None if ids is None else ids[split.train], sites_of_test_rows(tables, roles, split)
+        inputs, values = (self._fitted if given is None else self._given)(tables, labels, split.train)
+        findings = split_findings(tables, roles, split, labels, [each.name for each in inputs.features])
         values = [
-            [column[each] for column in columns] for columns, each in zip((values[0], values[-1]), rows, strict=True)
+            [column[split.train] for column in values[0]],
+            [_test_rows(columns, split) for columns in zip(*values, strict=True)],
         ]
+        time = None if roles.time is None else str(train.find(roles.time))
+        own = {} if given else {RANGES: ranges_of(inputs.features, values[0], time)}
         for table in tables:
             table.keep(slice(0))
         x, fitted = self._scaled(inputs, values)
-        entries = {**fitted.inputs, **inputs.to_json(), "label": [str(each) for each in labels]}
+        entries = {key: value for key, value in fitted.inputs.items() if key != READING} | inputs.to_json() | own
+        entries |= {"label": [str(each) for each in labels], **reading_entry()}
         pooled = {
             "scaling": fitted.scaling not in ("none", "bytes") and self.mean is None,
             "categories": any(each.kind == "category" for each in inputs.features),
@@ -91,17 +108,19 @@ class Conversion:
             "train_ids": ids, "targets": self.targets, "label_names": names, "client_names": client_names,
             "pooled_statistics": tuple(key for key, is_pooled in pooled.items() if is_pooled), "augment": self.augment,
             "moments": fitted.moments if fitted.scaling == "images" else None, "notes": tuple(dict.fromkeys(notes)),
-            "fitted": replace(fitted, inputs=entries),
+            "fitted": replace(fitted, inputs=entries), "test_clients": test_clients, "ties": split.ties,
+            "findings": findings,
         }  # fmt: skip
 
-    def _split(self, table: Table, labels: list[Any], y: Tensor) -> list[NDArray[np.int64]]:
-        """Return the positions of the rows for training and for testing."""
+    def _split(self, table: Table, labels: list[Any], y: Tensor) -> Split:
+        """Split off a fifth of each class."""
         try:
-            return [each.numpy() for each in split_rows(self.name, self.targets, y, self.encoding is not None)]
+            train, test = split_rows(self.name, self.targets, y, self.encoding is not None)
         except ConfigError as error:
             self._fitted([table], labels, np.arange(len(table)))  # mistakes in the columns are reported first
             remedy = "a folder with train.csv and test.csv" if table.files else "test"
             raise ConfigError(str(error).replace("give x_test", f"give {remedy}")) from None
+        return Split(train.numpy(), [test.numpy()])
 
     def _fitted(
         self, tables: Sequence[Table], labels: list[Any], rows: NDArray[np.int64]
@@ -112,7 +131,24 @@ class Conversion:
         categories = [train.require(each) for each in as_list(roles.categories)]
         if unused := [each for each in categories if each not in (*names, *labels)]:
             raise train.error(unused[0], f"is no feature, so {train.setting('categories', unused[:1])} has no effect")
-        fitted = {name: fit_feature(train, name, rows, roles, name in categories) for name in names}
+
+        def fit(name: Any) -> Feature | None:
+            if name in categories:
+                unify_codes(tables, name)
+            feature = fit_feature(train, name, rows, roles, name in categories)
+            is_changed = feature is not None and feature.kind == "category" and unify_codes(tables, name)
+            return fit_feature(train, name, rows, roles, True) if is_changed else feature
+
+        try:
+            return self._fitted_columns(tables, {name: fit(name) for name in names}, left_out)
+        except ConfigError as error:
+            raise _with_all_columns(error, tables, names, fit, roles) from None
+
+    def _fitted_columns(
+        self, tables: Sequence[Table], fitted: dict[Any, Feature | None], left_out: dict[Any, str]
+    ) -> tuple[TableInputs, list[list[NDArray[Any]]]]:
+        """Return the result of :meth:`_fitted`, given the encoding of each column and why others are left out."""
+        train, roles = tables[0], self.roles
         left_out |= {name: "no value in the training rows" for name, each in fitted.items() if each is None}
         features = [each for each in fitted.values() if each is not None]
         for table in tables[1:]:
@@ -122,7 +158,7 @@ class Conversion:
             raise ConfigError(
                 f"{train.where}: there is no column of features" + (f"; {train.notes[-1]}" if left_out else "")
             )
-        if roles.day_first is not None and not any(each.kind == "date" for each in features):
+        if roles.day_first is not None and roles.time is None and not any(each.kind == "date" for each in features):
             train.warn("day_first has no effect, because no feature holds dates")
         inputs = TableInputs(features, roles.markers, np.dtype(np.float64))
         values = [inputs.values(each) for each in tables]
@@ -138,7 +174,9 @@ class Conversion:
         train, inputs = tables[0], TableInputs.of(self.encoding, self.name)
         used = [train.require(each.name) for each in inputs.features]
         chosen, left_out = self._feature_columns(train, labels)
-        if unwanted := [each for each in used if each in labels or left_out.get(each, "").startswith(("exc", "not"))]:
+        if unwanted := [
+            each for each in used if each in labels or left_out.get(each, "").startswith(("exc", "not", "group"))
+        ]:
             raise train.error(unwanted[0], "is an input of the model, but no feature with these settings")
         left_out |= dict.fromkeys(chosen, "no input of the model")
         _note_left_out(train, {name: reason for name, reason in left_out.items() if name not in used})
@@ -156,11 +194,12 @@ class Conversion:
         """Return the columns of the features, and why each other one is left out."""
         roles = self.roles
         taken = {*labels, *(table.require(each) for each in as_list(roles.client))}
+        groups = [each for each in map(table.require, as_list(roles.group)) if each not in taken]
         others = [each for each in table.frame.columns if each not in taken]
         # If an encoding names the inputs, a table need not have the excluded columns, such as another site's ids.
         named = [each for each in as_list(roles.exclude) if self.encoding is None or table.find(each) is not None]
         excluded = [table.require(each) if table.find(each) is None else table.find(each) for each in named]
-        left_out = {each: "excluded" for each in excluded if each not in taken}
+        left_out = {each: "excluded" for each in excluded if each not in taken} | dict.fromkeys(groups, "group")
         if needless := [each for each in excluded if each in taken]:
             table.warn(
                 f"{table.setting('exclude', needless)} has no effect, because labels and clients are no features"
@@ -169,6 +208,8 @@ class Conversion:
             names = [each for each in map(table.require, as_list(roles.features)) if each not in excluded]
             if in_both := [each for each in names if each in labels]:
                 raise table.error(in_both[0], "is the label, so leave it out of the features")
+            if in_both := [each for each in names if each in groups]:
+                raise table.error(in_both[0], "is the group, so leave it out of the features")
             return names, {each: "not among the features" for each in others if each not in names} | left_out
         left_out |= {each: why for each in others if each not in left_out and (why := names_rows(table, each))}
         names = [each for each in others if each not in left_out]
@@ -212,6 +253,40 @@ class Conversion:
             )
             del train  # twice as large as the standardised inputs
         return [inputs.encoded(name, each, fitted) for each in values], fitted
+
+
+def _test_rows(columns: Sequence[NDArray[Any]], split: Split) -> NDArray[Any]:
+    """Return the test rows of one column, given its values in each table."""
+    return np.concatenate([each[rows] for each, rows in zip(columns, split.test, strict=True) if len(rows)])
+
+
+def _with_all_columns(
+    error: ConfigError,
+    tables: Sequence[Table],
+    names: Sequence[Any],
+    fit: Callable[[Any], Feature | None],
+    roles: ColumnRoles,
+) -> ConfigError:
+    """Return an error about one column with the advice to leave out all columns that cannot be features."""
+    train, unusable = tables[0], []
+    if "leave it out by" not in str(error):
+        return error
+    for name in names:
+        try:
+            if (feature := fit(name)) is not None:
+                for table in tables:
+                    common_dtype(table, [feature], [feature_values(table, feature, roles.markers)])
+        except ConfigError:
+            unusable.append(name)
+    advice = (each.leave_out(name) for each in tables for name in each.unwanted[:])
+    own = next((each for each in advice if each in str(error)), None)
+    text = str(error)
+    if own is not None and len(unusable) > 1:
+        setting = train.setting("exclude", dict.fromkeys(map(str, [*train.excluded, *unusable])))
+        text = text.replace(own, f"leave out all {len(unusable)} columns that cannot be features by {setting}")
+    combined = ColumnsError(text)
+    combined.columns = [str(each) for each in unusable]
+    return combined
 
 
 def _check_twin(table: Table, name: Any, label: Any) -> None:

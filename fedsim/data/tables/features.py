@@ -16,10 +16,14 @@ from fedsim.data.arrays import as_array
 from fedsim.data.frames import MAXIMUM_CATEGORIES
 from fedsim.data.summary import counted, listed, shown
 from fedsim.data.tables import dates
+from fedsim.data.tables.codes import spelled_as
 from fedsim.data.tables.date_columns import column_days, holds_dates
 from fedsim.data.tables.numbers import FEW, GAPS, is_number
 from fedsim.data.tables.settings import MISSING, ColumnRoles
 from fedsim.data.tables.table import Table, as_text, plain_name
+
+MAXIMUM_NAMED_CATEGORIES = 10_000
+"""Maximum number of different values in a column that the setting ``categories`` names."""
 
 SYMBOLS = re.compile(r"[,%$€£\s]")
 NEGATIVE = r"^\(|\)$|(?<=\d)-$"
@@ -54,7 +58,7 @@ def fit_feature(
     kind = "category" if is_category else _kind(table, name, roles)
     feature = Feature(str(name), kind, day_first=roles.day_first if kind == "date" else None)
     if kind == "category":
-        categories = _categories(table, name, rows, roles.markers)
+        categories = _categories(table, name, rows, roles.markers, is_category)
         return replace(feature, width=len(categories), categories=categories)
     if kind == "list":
         return replace(feature, width=int(np.size(table.column(name).dropna().iloc[0])))
@@ -143,17 +147,19 @@ def _has_units(table: Table, name: Any, known: list[str]) -> bool:
     return False
 
 
-def _categories(table: Table, name: Any, rows: NDArray[np.int64], markers: Sequence[str]) -> list[str]:
+def _categories(table: Table, name: Any, rows: NDArray[np.int64], markers: Sequence[str], is_named: bool) -> list[str]:
     texts, codes = table.texts(name)
     found = {"" if texts[each] in markers else texts[each] for each in np.unique(codes[rows]).tolist()}
     dtype = table.column(name).dtype
     if isinstance(dtype, pd.CategoricalDtype) and not table.files and len(dtype.categories) < MAXIMUM_CATEGORIES:
         found |= {as_text(each) for each in dtype.categories} - set(markers)
-    if (count := len({"" if each in markers else each for each in texts})) > MAXIMUM_CATEGORIES:
+    limit = MAXIMUM_NAMED_CATEGORIES if is_named else MAXIMUM_CATEGORIES
+    if (count := len({"" if each in markers else each for each in texts})) > limit:
+        more = "" if is_named else f" ({MAXIMUM_NAMED_CATEGORIES:,} with {table.setting('categories', [name])})"
         raise table.error(
             name,
-            f"holds {count} different texts; up to {MAXIMUM_CATEGORIES} become features, so "
-            f"{table.leave_out(name)}, or give it to model=huggingface by data.text",
+            f"holds {count} different texts; up to {limit:,} become features{more}, so {table.leave_out(name)}, or "
+            "give it to model=huggingface by data.text",
         )
     if len(texts) == len(table) > 2 * FEW:
         table.warn(f"column {shown(name)} has another text in each row; {table.leave_out(name)}")
@@ -229,7 +235,7 @@ def warn_of_empty_rows(table: Table, features: Sequence[Feature], markers: Seque
 
 
 def _positions(table: Table, feature: Feature, markers: Sequence[str]) -> NDArray[np.int32]:
-    texts, codes = table.texts(feature.name)
+    texts, codes = spelled_as(table, feature.name, feature.categories), table.texts(feature.name)[1]
     known = {text: at for at, text in enumerate(feature.categories)}
     # A file has NA as a missing value, a data frame may have it as a text.
     gap = next((known[each] for each in MISSING if each in known), -1)

@@ -4,18 +4,24 @@ from __future__ import annotations
 
 import glob
 import os
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from fedsim.core.errors import ConfigError
 from fedsim.data.summary import listed
+from fedsim.data.tables.settings import AS_IN_0_2
 
 KINDS = {
     "csv": (".csv", ".tsv", ".txt", ".tab", ".data", ".dat"),
     "xlsx": (".xlsx", ".xlsm"),
     "parquet": (".parquet",),
+    "json": (".jsonl", ".ndjson", ".json"),
 }
+
+PART_WORD = re.compile(r"(?:(?<![^\W_])|(?<=[a-z])(?=T))(?i:(train|test)(?:ing)?(?:[ _-]?(?:set|data))?)(?![^\W\d_])")
+"""The word in a path that names a part, as in ``north_test.csv``, ``NorthTest.csv`` or ``test/north.csv``."""
 
 PREFERRED = (".csv", ".tsv", ".txt", ".parquet")
 """Beside such files, a workbook or a ``.data`` file is usually their source, with the same rows."""
@@ -27,12 +33,14 @@ class TableFiles(NamedTuple):
     train: list[Path]
     test: list[Path]
     left_out: str = ""
+    doubtful: Sequence[Path] = ()
+    """Training files that are named like test files."""
 
 
 def table_kind(path: Path) -> str:
     """Return a key of ``KINDS``, according to the end of the file's name; empty for files that are no tables."""
     name = path.name.lower()
-    return next((kind for kind, ends in KINDS.items() if _unpacked(name, kind == "csv").endswith(ends)), "")
+    return next((kind for kind, ends in KINDS.items() if _unpacked(name, kind in ("csv", "json")).endswith(ends)), "")
 
 
 def _unpacked(name: str, may_be_packed: bool = True) -> str:
@@ -59,24 +67,84 @@ def find_files(path: str, all_are_clients: bool = False) -> TableFiles:
     if root.is_dir():
         found = _entries(root)
         inner = [each for each in found if each.is_dir() and not table_kind(each)]
-        if not any(table_kind(each) and _part(each.name) == "train" for each in found):
-            found = [each for each in found if each not in inner] + [file for each in inner for file in _entries(each)]
-    tables = [each for each in found if table_kind(each)]
+        deep = [each for each in found if each not in inner]
+        if not any(_part(each.name) == "train" for each in deep if table_kind(each) not in ("", "json")):
+            deep += [file for each in inner for file in _entries(each)]
+            is_named = any(_part(each.name) == "train" for each in tables_among(deep) if each.parent == root)
+            found = found if is_named else deep
+    tables = tables_among(found)
     base = root if root.is_dir() else Path(os.path.commonpath([each.parent for each in found] or [Path()]))
     parts = {each: _part(each.name) or _part(each.relative_to(base).parts[0]) for each in tables}
     train, test = (_preferred([each for each in tables if parts[each] == part]) for part in ("train", "test"))
-    if not train and (all_are_clients or not root.is_dir()):
-        notes = [each for each in tables if each.stem.lower() in ("readme", "license", "licence")]
-        train, test = [each for each in tables if each not in notes], []
+    doubtful = []
+    if not train:
+        data = [each for each in tables if not _is_note(each)]
+        named = [] if AS_IN_0_2.get() else [each for each in data if _part_word(each.relative_to(base)) == "test"]
+        others = [each for each in data if each not in named]
+        twins = [each for each, twin in zip(named, twins_of(named, others, base), strict=True) if twin is not None]
+        if all_are_clients or not root.is_dir() or twins:
+            train, test = [each for each in data if each not in twins], twins
+            doubtful = [each for each in named if each not in twins]
     if not train:
         hint = "; for one file per client set data.client=file" if tables and root.is_dir() else ""
         raise ConfigError(f"data.path={path}: there is no table in it whose name begins with train{hint}")
     others = [each for each in found if each not in {*train, *test}]
     reasons = {"not named train or test": [each for each in others if each in parts and not parts[each]]}
     reasons["another table is preferred"] = [each for each in others if parts.get(each)]
-    reasons["no table"] = [each for each in others if each not in parts]
+    reasons["JSON beside other tables"] = [each for each in others if each not in parts and table_kind(each)]
+    reasons["no table"] = [each for each in others if not table_kind(each)]
     lines = [f"{listed(each.relative_to(base) for each in files)} ({why})" for why, files in reasons.items() if files]
-    return TableFiles(train, test, "; ".join(lines))
+    return TableFiles(train, test, "; ".join(lines), doubtful)
+
+
+def tables_among(files: Sequence[Path]) -> list[Path]:
+    """Return the tables among the files of a folder. A JSON file beside other tables usually describes them."""
+    tables = [each for each in files if table_kind(each)]
+    usual = [each for each in tables if table_kind(each) != "json"]
+    lines = [each for each in tables if _unpacked(each.name.lower()).endswith((".jsonl", ".ndjson"))]
+    parts = {_part(each.name) for each in usual if not _is_note(each)}
+    if AS_IN_0_2.get():
+        return usual
+    if not parts:
+        return lines or [each for each in tables if table_kind(each) == "json"] or usual
+    named = [each for each in lines if _stem(each).lower() in {"train", "test"} - parts and "" not in parts]
+    return [each for each in tables if each in {*usual, *named}] if named else usual
+
+
+def _is_note(file: Path) -> bool:
+    return file.stem.lower() in ("readme", "license", "licence")
+
+
+def _stem(file: Path) -> str:
+    return Path(_unpacked(file.name)).stem
+
+
+def _part_word(file: Path) -> str:
+    """Return ``train`` or ``test`` if a file's relative path has such a word, and otherwise the empty text."""
+    words = PART_WORD.findall(str(file.with_name(_stem(file))))
+    return str(words[-1]).lower() if words else ""
+
+
+def without_part(name: str) -> str:
+    """Return a name without its last word for a part: ``north`` for ``north_train``."""
+    found = [*PART_WORD.finditer(name)]
+    if not found:
+        return name
+    before, after = name[: found[-1].start()].rstrip("_-. /"), name[found[-1].end() :].lstrip("_-. /")
+    return f"{before}_{after}" if before and after else before + after
+
+
+def twins_of(test: Sequence[Path], train: Sequence[Path], base: Path | None = None) -> list[int | None]:
+    """Return for each test file the position of the training file that has its name, but for ``train`` and ``test``."""
+    base = base or Path(os.path.commonpath([each.parent for each in (*train, *test)]))
+
+    def key(file: Path, part: str) -> str:
+        name = str(file.relative_to(base).with_name(_stem(file)))
+        name = without_part(name) if _part_word(file.relative_to(base)) == part else name
+        return re.sub(r"[\W_]+", " ", name).casefold()
+
+    positions = {key(each, "train"): at for at, each in enumerate(train)}
+    return [positions.get(key(each, "test")) for each in test]
 
 
 def _entries(folder: Path) -> list[Path]:

@@ -36,6 +36,8 @@ class Cells(NamedTuple):
     """Arrays of pyarrow with the cells below the header; null where a row ends early."""
     notes: list[str]
     separator: str = ""
+    are_records: bool = False
+    """True for JSON, which has no notes below the table, and whose texts do not show the decimal mark of numbers."""
 
 
 def extent(row: Row) -> int:

@@ -14,7 +14,7 @@ import pandas as pd
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.data.batches import LABEL_COLUMNS
 from fedsim.data.summary import counted, listed
-from fedsim.data.tables.folders import client_names, find_files, table_kind
+from fedsim.data.tables.folders import client_names, find_files, table_kind, twins_of, without_part
 from fedsim.data.tables.oddities import check_rows
 from fedsim.data.tables.reading import read_file
 from fedsim.data.tables.settings import ColumnRoles, FileFormat, as_list
@@ -24,8 +24,8 @@ FILE = "file"
 """The value of ``data.client`` with which each file is a client, unless a column has this name."""
 
 APPLIES_TO = {
-    "header": ("csv", "xlsx"), "columns": ("csv", "xlsx"), "decimal": ("csv", "xlsx"),
-    "separator": ("csv",), "charset": ("csv",), "sheet": ("xlsx",),
+    "header": ("csv", "xlsx"), "columns": ("csv", "xlsx"), "decimal": ("csv", "xlsx", "json"),
+    "separator": ("csv",), "charset": ("csv", "json"), "sheet": ("xlsx",),
 }  # fmt: skip
 
 
@@ -37,13 +37,13 @@ def read_parts(
     ``verbatim`` and ``texts`` are those of :func:`~fedsim.data.tables.reading.read_file`. The labels are added.
     """
     where = f"data.path={Path(path)}"
-    train, test, left_out = find_files(path, roles.client == FILE)
+    train, test, left_out, doubtful = find_files(path, roles.client == FILE)
     files = [*train, *test]
     for key, kinds in APPLIES_TO.items():
         value = getattr(form, key)
         if value is not getattr(FileFormat, key) and not any(table_kind(each) in kinds for each in files):
             raise ConfigError(f"data.{key}={value}: has no effect with {table_kind(files[0])} files")
-    verbatim = [*verbatim, *as_list(roles.label)]
+    verbatim = [*verbatim, *as_list(roles.label), *as_list(roles.group)]
     default = LABEL_COLUMNS if roles.label is None else ()
     tables = [read_file(each, form, verbatim, texts, one_of=default) for each in files]
     # A file in which a column of categories happens to have only numbers has lost their spelling.
@@ -53,8 +53,8 @@ def read_parts(
             tables[at] = read_file(files[at], form, verbatim, [*texts, *mixed], one_of=default)
     for table, name in zip(tables, _short_names(files), strict=True):
         table.files = [name]
-    if roles.client == FILE and all(each.find(FILE) is None for each in tables):
-        for at, name in enumerate(client_names(train)):
+    if FILE in (roles.client, *as_list(roles.group)) and all(each.find(FILE) is None for each in tables):
+        for at, name in enumerate(_site_names(train, test)):
             tables[at] = replace(tables[at], frame=tables[at].frame.assign(**{FILE: name}))
     parts = [joined(where, each) for each in (tables[: len(train)], tables[len(train) :]) if each]
     if len(files) > 1:
@@ -62,9 +62,25 @@ def read_parts(
         tested = f"; for testing {listed(names[len(train) :])}" if test else ""
         parts[0].notes.insert(0, f"{counted(len(train), 'file')} for training ({listed(names[: len(train)])}){tested}")
         _warn_of_copies(parts[0], train)
+    for file in doubtful:
+        parts[0].warn(
+            f"{file.name} is named like a test file, but is trained on, because no training file has the rest of its "
+            "name; name them like north.csv and north_test.csv"
+        )
     if left_out:
         parts[0].notes.append(f"left out: {left_out}")
     return parts
+
+
+def _site_names(train: Sequence[Path], test: Sequence[Path]) -> list[str]:
+    """Return the site of each training file and of each test file; empty for a test file of no single site."""
+    names, twins = client_names(train), twins_of(test, train)
+    short = [each if each.lower().startswith("train") else without_part(each) for each in names]
+    if any(each is not None for each in twins) and all(short) and len(set(short)) == len(names):
+        names = short
+    # Beside other sites' own test files, test_west.csv is that of a site that does not train.
+    others = [without_part(each) for each in client_names(test)] if any(each is not None for each in twins) else None
+    return names + [names[twin] if twin is not None else others[at] if others else "" for at, twin in enumerate(twins)]
 
 
 def _short_names(files: Sequence[Path]) -> list[str]:

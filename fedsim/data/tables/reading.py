@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from fedsim.data.tables.delimited import read_delimited
 from fedsim.data.tables.folders import table_kind
 from fedsim.data.tables.layout import NUMBER, Cells, extent, too_long, unique_names
 from fedsim.data.tables.numbers import FEW, SAMPLE, as_numbers, decimal_marks, has, shown_marks, without
+from fedsim.data.tables.records import read_records
 from fedsim.data.tables.settings import DECIMALS, MISSING, FileFormat
 from fedsim.data.tables.spreadsheets import read_sheet
 from fedsim.data.tables.table import Table, plain_name
@@ -36,7 +38,7 @@ def read_file(
     one_of: Sequence[str] = (),
     expected: Iterable[Any] = (),
 ) -> Table:
-    """Read a CSV, Excel or parquet file. Columns in which all cells are numbers become numbers.
+    """Read a CSV, Excel, JSON or parquet file. Columns in which all cells are numbers become numbers.
 
     Args:
         path: the file.
@@ -53,17 +55,24 @@ def read_file(
     where, form, kind = where or f"data.path={path}", form or FileFormat(), table_kind(path)
     verbatim, texts = list(verbatim), list(texts)
     if not kind:
-        raise ConfigError(f"{where}: must end in .csv, .tsv, .txt, .data, .xlsx or .parquet")
+        raise ConfigError(f"{where}: must end in .csv, .tsv, .txt, .data, .xlsx, .jsonl, .json or .parquet")
     try:
         if kind == "parquet":
             table = Table(where, _read_parquet(where, path), [path.name])
         else:
             wanted = {plain_name(each) for each in (*verbatim, *one_of, *expected)}
-            cells = (read_sheet if kind == "xlsx" else read_delimited)(where, path, form, wanted)
+            lists: dict[str, list[Any]] = {}
+            if kind == "json":
+                cells, keys, lists = read_records(where, path, form)
+                form = replace(form, columns=keys)
+            else:
+                cells = (read_sheet if kind == "xlsx" else read_delimited)(where, path, form, wanted)
             names = Table(where, pd.DataFrame(columns=unique_names(form.columns or cells.header or ())[0]))
             found = [each for each in one_of if each in names.frame] or [each for each in one_of if names.find(each)]
             table = Table(where, pd.DataFrame(), [path.name], notes=cells.notes)
             _fill(table, cells, form, [*verbatim, *found[:1]], texts)
+            for name, values in lists.items():
+                table.frame[name] = pd.Series([values[row - 1] for row in table.frame.index], table.frame.index, object)
     except ConfigError:
         raise
     except MemoryError:
@@ -108,10 +117,12 @@ def _fill(table: Table, cells: Cells, form: FileFormat, verbatim: list[Any], tex
         table.notes.append(f"left out: {counted(len(titles), 'row')} above the header ('{shown(first)}')")
     named = _named_columns(table, cells, form, numbers)
     columns.clear()
-    _check_rows(table, named, cells.separator, numbers)
+    if not cells.are_records:
+        _check_rows(table, named, cells.separator, numbers)
     lookup = Table(table.where, pd.DataFrame(columns=list(named)))
     as_written, as_texts = ({lookup.find(each) for each in names} for names in (verbatim, texts))
     marks = shown_marks(column for name, column in named.items() if name not in as_written | as_texts)
+    marks = set() if cells.are_records else marks
     table.decimal = DECIMALS[form.decimal] if form.decimal else next(iter(marks)) if len(marks) == 1 else None
     if table.decimal is None and not marks and cells.separator == ";":
         _assume_decimal(table, {name: each for name, each in named.items() if name not in as_written | as_texts})

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,6 +14,16 @@ FILLS = ("median", "mean", "zero")
 
 SEPARATORS = {"comma": ",", "semicolon": ";", "tab": "\t", "bar": "|", "space": " "}
 DECIMALS = {"point": ".", "comma": ","}
+
+AS_IN_0_2: ContextVar[bool] = ContextVar("AS_IN_0_2", default=False)
+"""Whether tables are read as by fedsim 0.2, for the runs that it began: ``north_test.csv`` is trained on, ``1`` and
+``1.0`` are two categories, and JSON files in a folder are left out."""
+
+UNIFIED = "codes such as "
+"""The beginning of the note that ``1`` and ``1.0`` are one category."""
+
+READING = "reading"
+"""The key that ``Encoding.inputs`` of tables and texts has, unless they were read as by fedsim 0.2."""
 
 
 @dataclass(frozen=True)
@@ -40,11 +51,19 @@ class ColumnRoles:
     missing: Any = None
     day_first: bool | None = None
     skip_unlabelled: bool = False
+    group: Any = None
+    time: Any = None
+    hold_out: Any = None
 
     @property
     def markers(self) -> list[str]:
         """The texts that stand for missing values, in addition to the usual ones."""
         return [str(each) for each in as_list(self.missing)]
+
+
+def reading_entry() -> dict[str, Any]:
+    """Return the entry of ``Encoding.inputs`` that records how tables are read at present."""
+    return {} if AS_IN_0_2.get() else {READING: "0.3"}
 
 
 def as_list(names: Any) -> list[Any]:

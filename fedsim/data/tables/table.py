@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.core.shell import override
+from fedsim.data.findings import list_setting
 from fedsim.data.summary import WARNING, listed, shown
 from fedsim.data.tables.numbers import GAPS, as_numbers, is_number, without
 
@@ -51,6 +51,8 @@ class Table:
         decimal: the decimal mark of the files; None if unknown.
         notes: lines for the summary of the data.
         decimals: the decimal mark of each of several files.
+        excluded: the columns that the settings leave out.
+        unwanted: the columns that messages have advised to leave out.
     """
 
     where: str
@@ -61,6 +63,8 @@ class Table:
     decimal: str | None = None
     notes: list[str] = field(default_factory=list)
     decimals: Sequence[str | None] = ()
+    excluded: Sequence[Any] = ()
+    unwanted: list[str] = field(default_factory=list)
 
     def __len__(self) -> int:
         return len(self.frame)
@@ -202,6 +206,13 @@ class Table:
         self.file_of_row = None if self.file_of_row is None else self.file_of_row[rows]
         self._texts.clear()
 
+    def respell(self, name: Any, texts: Sequence[str]) -> None:
+        """Replace the different cells of a column, in the order of :meth:`texts`."""
+        cells = np.array([each or None for each in texts], dtype=object)[self.texts(name)[1]]
+        self.frame = self.frame.copy(deep=False)
+        self.frame[self.require(name)] = pd.Series(cells, self.frame.index, dtype=object)
+        self._texts.clear()
+
     def rows_by_file(self) -> list[slice]:
         """Return the rows of each file that has any."""
         starts = [] if self.file_of_row is None else (np.flatnonzero(np.diff(self.file_of_row)) + 1).tolist()
@@ -215,18 +226,14 @@ class Table:
 
     def setting(self, key: str, value: str | Iterable[Any]) -> str:
         """Return a setting as a word of the command line, or for a data frame as an argument."""
-        if not self.files:
-            return f"{key}={value if isinstance(value, str) else [shown(each) for each in value]!r}"
         if isinstance(value, str):
-            return f"data.{key}={value}"
-        names = [shown(each) for each in value]
-        if all(re.fullmatch(r"-?\w+", each, re.A) for each in names):
-            return f"'data.{key}=[{','.join(names)}]'"
-        return override(f"data.{key}", names[0])
+            return f"data.{key}={value}" if self.files else f"{key}={value!r}"
+        return list_setting(key, value if key == "exclude" else map(shown, value), bool(self.files))
 
     def leave_out(self, name: Any) -> str:
-        """Return the advice to leave a column out."""
-        return f"leave it out by {self.setting('exclude', [name])}"
+        """Add a column to ``unwanted``, and return the advice to leave it out with those that are excluded."""
+        self.unwanted.append(str(name))
+        return f"leave it out by {self.setting('exclude', dict.fromkeys(map(str, [*self.excluded, name])))}"
 
     def error(self, name: Any, text: str) -> ConfigError:
         """Return an error about a column."""

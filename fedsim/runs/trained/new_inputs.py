@@ -26,10 +26,10 @@ from fedsim.data.files.image_files import ImageFiles, raw_pixels
 from fedsim.data.files.image_paths import describe_left_out, find_images, visible_files
 from fedsim.data.files.npz import opened_arrays, read_arrays, standard_name
 from fedsim.data.files.pixels import is_image
-from fedsim.data.files.table import encode_table, read_table, read_texts
+from fedsim.data.files.table import encode_table, read_ids, read_table, read_texts
 from fedsim.data.scaling import rescaled
 from fedsim.data.summary import listed
-from fedsim.data.tables.folders import table_kind
+from fedsim.data.tables.folders import table_kind, tables_among
 from fedsim.problems.evaluation_batches import READ_AT_ONCE
 from fedsim.problems.interface import ModelInterface
 
@@ -87,6 +87,17 @@ def read_inputs(given: Any, encoding: Encoding, interface: ModelInterface, model
     return NewInputs(_array_batches(given, encoding, interface.batch))
 
 
+def ids_of(given: Any, encoding: Encoding, name: str) -> list[Any]:
+    """Return the column ``name`` of the table or tables that :func:`read_inputs` has read, as it is written."""
+    is_path = isinstance(given, (str, os.PathLike))
+    if encoding.inputs["kind"] not in ("table", "texts"):
+        raise ConfigError(f"--id={name}: needs a run that was trained on a table")
+    parts, _ = _of_each_table(
+        _existing(given) if is_path else given, lambda each: read_ids(encoding, _table(each), name)
+    )
+    return list(chain(*parts))
+
+
 def _existing(given: Any) -> Path:
     path = check_path("inputs", given if isinstance(given, str) else Path(given))
     if not os.path.exists(path):
@@ -99,7 +110,7 @@ def _of_each_table(given: Any, read: Callable[[Any], Any]) -> tuple[list[Any], l
     if not isinstance(given, (str, os.PathLike)) or not os.path.isdir(given):
         return [read(given)], None
     paths = list(visible_files(Path(given)))
-    tables = [each for each in paths if table_kind(each) and each.stem.lower() != "readme" and each.name[:2] != "~$"]
+    tables = [each for each in tables_among(paths) if each.stem.lower() != "readme" and each.name[:2] != "~$"]
     if not tables:
         raise ConfigError(f"{given}: holds no table, and the run was trained on one")
     if others := sorted(set(paths) - set(tables)):

@@ -15,6 +15,7 @@ from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.files import read_json, read_yaml
 from fedsim.core.randomness import Randomness
 from fedsim.data.encoding import EARLIER, Encoding
+from fedsim.data.tables.settings import READING
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.convex import LogisticRegression
 from fedsim.problems.huggingface import HuggingFace, at_commit
@@ -110,7 +111,11 @@ def _prepare_encoded(problem: Problem, clients: int, randomness: Randomness, ini
         saved = read_saved(resumed)
         # Without `initial`, the same data give the same encoding again, and other data are rejected by their hash.
         given = EARLIER if saved is None else None if initial is None else saved.encoding
-        _prepare_with(problem, clients, randomness, given)
+        before, problem.reads_as_0_2 = problem.reads_as_0_2, saved is not None and is_of_0_2(saved.encoding)
+        try:
+            _prepare_with(problem, clients, randomness, given)
+        finally:
+            problem.reads_as_0_2 = before  # the object may be used for another run
     elif (directory := _run_of(initial)) is None or (saved := read_saved(directory)) is None:
         problem.prepare(clients, randomness)
     else:
@@ -127,6 +132,11 @@ def _prepare_encoded(problem: Problem, clients: int, randomness: Randomness, ini
         for each in warnings:
             warn_once(each)
         problem.remarks = (*problem.remarks, *warnings)  # for run.log, which is not open yet
+
+
+def is_of_0_2(encoding: Encoding) -> bool:
+    """Return whether an encoding is that of tables which were read as fedsim 0.2 did."""
+    return encoding.inputs["kind"] in ("table", "texts") and READING not in encoding.inputs
 
 
 def recorded_commit(problem: Problem, initial: Any = None, resumed: Any = None) -> AbstractContextManager[None]:

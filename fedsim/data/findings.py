@@ -1,0 +1,60 @@
+"""The class :class:`Findings`: what is doubtful about some data, and the settings that mend it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+from fedsim.core.shell import override, quoted
+from fedsim.data.summary import shown
+
+
+@dataclass(frozen=True)
+class Findings:
+    """Doubts about a data set.
+
+    Attributes:
+        lines: one sentence for each.
+        excluded: the columns that the settings leave out already.
+        unwanted: further columns to leave out.
+        group: a column that should be ``data.group``; None if there is none.
+        of_files: whether the data were read from files, and not from a data frame.
+    """
+
+    ADVICE: ClassVar[str] = "to mend the findings about columns together, set "
+
+    lines: tuple[str, ...] = ()
+    excluded: tuple[str, ...] = ()
+    unwanted: tuple[str, ...] = ()
+    group: str | None = None
+    of_files: bool = True
+
+    @property
+    def remedy(self) -> str:
+        """The settings that mend all findings about columns; empty if there are none."""
+        words = []
+        if unwanted := [each for each in self.unwanted if each != self.group]:
+            words.append(list_setting("exclude", dict.fromkeys([*self.excluded, *unwanted]), self.of_files))
+        if self.group is not None:
+            words.append(override("data.group", self.group) if self.of_files else f"group={self.group!r}")
+        return (" " if self.of_files else ", ").join(words)
+
+    @property
+    def advice(self) -> str:
+        """A sentence with :attr:`remedy`; empty if there is none."""
+        return self.remedy and self.ADVICE + self.remedy
+
+
+def list_setting(key: str, values: Iterable[Any], of_files: bool) -> str:
+    """Return a setting of ``data`` that is a list, as one word of a shell, or for a data frame as an argument."""
+    names = [str(each) if str(each).isprintable() else shown(each) for each in values]
+    if not of_files:
+        return f"{key}={names!r}"
+    if len(names) == 1 and not re.fullmatch(r"-?\w+", names[0], re.A):
+        return override(f"data.{key}", names[0])
+    # Hydra would convert 007, 1e3 and null.
+    plain = re.compile(r"0|-?[1-9]\d*|(?!(null|true|false|nan|inf)$)[a-z_]\w*", re.A | re.I)
+    items = ",".join(each if plain.fullmatch(each) else quoted(each, literally=True) for each in names)
+    return "'" + f"data.{key}=[{items}]".replace("'", "'\"'\"'") + "'"

@@ -1,0 +1,72 @@
+"""Records the range of each feature in the training rows, and warns of new rows that are far outside it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.data.encoding import Encoding
+from fedsim.data.summary import listed, shown
+from fedsim.data.tables.features import Feature
+from fedsim.data.tables.table import Table
+
+RANGES = "ranges"
+"""The key of the result of :func:`ranges_of` in ``Encoding.inputs``."""
+
+
+def ranges_of(features: Sequence[Feature], values: Sequence[NDArray[Any]], time: str | None) -> dict[str, list[float]]:
+    """Return the smallest and largest value of the features of numbers, except ``time``, whose new values are later.
+
+    They are rounded outwards to three digits of their difference.
+    """
+    ranges = {}
+    for feature, column in zip(features, values, strict=True):
+        if feature.kind == "number" and feature.name != time:
+            low, high = float(column.min()), float(column.max())
+            if 1e-300 < high - low < 1e300:
+                scale = 10.0 ** (3 - math.ceil(math.log10(high - low)))
+                low, high = min(low, math.floor(low * scale) / scale), max(high, math.ceil(high * scale) / scale)
+            ranges[feature.name] = [low, high]
+    return ranges
+
+
+def _known_ranges(features: Sequence[Feature], encoding: Encoding) -> dict[str, tuple[float, float]]:
+    """Return the saved ranges; for a run of an earlier release, three deviations around the mean if it has these."""
+    with suppress(AttributeError, TypeError, ValueError):  # they may come from a damaged file
+        if RANGES in encoding.inputs:
+            return {name: (float(low), float(high)) for name, (low, high) in encoding.inputs[RANGES].items()}
+    if encoding.scaling != "features" or len(encoding.moments or ()) != sum(each.width for each in features):
+        return {}
+    starts = np.cumsum([0, *(each.width for each in features)])
+    moments = {each.name: (encoding.moments or ())[at] for each, at in zip(features, starts, strict=False)}
+    return {name: (mean - 3 * deviation, mean + 3 * deviation) for name, (mean, deviation) in moments.items()}
+
+
+def warn_of_far_values(
+    table: Table, features: Sequence[Feature], values: Sequence[NDArray[Any]], encoding: Encoding
+) -> None:
+    """Warn of each column with a value that is far outside its range in the training rows, or with most outside."""
+    ranges, lines = _known_ranges(features, encoding), {}
+    for feature, column in zip(features, values, strict=True):
+        if feature.kind != "number" or feature.name not in ranges:
+            continue
+        low, high = ranges[feature.name]
+        distance = np.maximum(low - column.astype(np.float64), column.astype(np.float64) - high)
+        is_far = distance > 2 * (high - low)
+        if (distance > (high - low) / 4).mean() > 0.5 or (len(column) >= 5 and (distance > 0).mean() >= 0.8):
+            is_far = distance > 0
+        if is_far.any():
+            lines[feature.name] = (
+                f"column {shown(feature.name)} is far outside the training range ({low:g} to {high:g}) in "
+                f"{is_far.sum():,} of {len(column):,} rows, such as {float(column[is_far][0]):g} in "
+                f"{table.place(is_far)}; check its unit"
+            )
+    for line in list(lines.values())[:5]:
+        table.warn(line)
+    if others := list(lines)[5:]:
+        table.warn(f"further columns are far outside the training range: {listed(others, 20)}")

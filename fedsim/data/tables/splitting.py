@@ -1,0 +1,289 @@
+"""Divides the rows of tables into those for training and for testing, by group, time and site."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Sequence
+from dataclasses import replace
+from decimal import Decimal
+from typing import Any, NamedTuple
+
+import numpy as np
+import pandas as pd
+from numpy.typing import NDArray
+
+from fedsim.core.checks import suggest
+from fedsim.core.errors import ConfigError
+from fedsim.core.randomness import Randomness
+from fedsim.data.findings import Findings
+from fedsim.data.holding_out import Indices, Mask, Ties
+from fedsim.data.summary import counted, listed, shown
+from fedsim.data.tables.date_columns import column_days, holds_dates
+from fedsim.data.tables.numbers import GAPS
+from fedsim.data.tables.settings import MISSING, ColumnRoles, as_list
+from fedsim.data.tables.table import Table, as_text, plain_name
+from fedsim.data.tables.targets import identifiers
+
+TEST_SHARE = 0.2
+
+PERSON = re.compile(
+    r"(patient|pat|subject|subj|person|participant|customer|cust|client|user|account|member|household|borrower|"
+    r"employee|student)[ .-]?(id|no\.?|nr\.?|nbr|num|number|code|key|name)?|mrn|pid|uid|ssn|iban"
+)
+"""Plain names of columns that identify a person."""
+
+ID = re.compile(r"(?i:(.*[\s_.-])?(id|nbr|uuid))|.*[a-z]I[dD]")
+"""Names of columns that identify something."""
+
+
+class Split(NamedTuple):
+    """Positions of rows.
+
+    Attributes:
+        train: the rows of the first table that are for training.
+        test: for each table, the rows that are for testing.
+        ties: groups and times of the training rows; None if there are none.
+    """
+
+    train: Indices
+    test: list[Indices]
+    ties: Ties | None = None
+
+
+def keep_placed_rows(table: Table, roles: ColumnRoles) -> None:
+    """Remove the rows that lack a group or a time, if ``roles`` allows this; otherwise reject such rows."""
+    for key, name in [*(("group", each) for each in as_list(roles.group)), *(("time", roles.time),)]:
+        if name is None:
+            continue
+        is_gap = np.isnan(_times(table, roles)) if key == "time" else _ids([table], name, roles.markers)[0] < 0
+        if is_gap.any() and (not roles.skip_unlabelled or is_gap.all()):
+            setting = "data.skip_unlabelled=true" if table.files else "skip_unlabelled=True"
+            raise table.error(
+                name,
+                f"has no {key} in {counted(int(is_gap.sum()), 'row')}, first in {table.place(is_gap)}; fill them in"
+                + ("" if is_gap.all() else f", or leave these rows out by {setting}"),
+            )
+        if is_gap.any():
+            table.notes.append(f"left out: {counted(int(is_gap.sum()), 'row')} without a {key}")
+            table.keep(~is_gap)
+
+
+def split_tables(tables: Sequence[Table], roles: ColumnRoles, classes: Indices | None) -> Split | None:
+    """Return the split that test rows or the settings determine; None if a fifth of each class is for testing.
+
+    Args:
+        tables: the table for training, and that for testing if there is one.
+        roles: the settings.
+        classes: the class of each row of the first table; None if there are no classes.
+    """
+    table, given = tables[0], [np.arange(len(each)) for each in tables[1:]]
+    groups = _groups(tables, roles)
+    ties = None
+    if groups or roles.time is not None:
+        ties = Ties(groups[0] if groups else None, None if roles.time is None else _times(table, roles))
+    is_held = _held_out_sites(table, roles)
+    if given or is_held.any():
+        is_kept = ~is_held
+        if groups and is_held.any():
+            is_kept &= ~np.isin(groups[0], groups[0][is_held])
+            _report_shared_groups(table, roles, int((~is_held).sum()), int(is_kept.sum()))
+        train, test = np.flatnonzero(is_kept), np.flatnonzero(is_held)
+    elif ties is None:
+        return None
+    else:
+        sites = None if roles.client is None else table.texts(roles.client)[1].astype(np.int64)
+        train, test = ties.split(TEST_SHARE, Randomness(0)("official split"), sites, classes)
+        if not len(test):
+            raise ConfigError(f"{table.where}: cannot be split into training and test rows: {ties.too_few}")
+        table.notes.append(_described(table, roles, ties, train, test))
+    return Split(train, [test, *given], None if ties is None else ties.of(train))
+
+
+def _described(table: Table, roles: ColumnRoles, ties: Ties, train: Indices, test: Indices) -> str:
+    parts = []
+    if ties.groups is not None:
+        count, tested = len(np.unique(ties.groups)), len(np.unique(ties.groups[test]))
+        parts.append(f"are of {tested:,} of {count:,} groups ({listed(as_list(roles.group))})")
+    if ties.times is not None:
+        first = table.column(roles.time).iloc[int(test[ties.times[test].argmin()])]
+        parts.append(f"begin at {shown(roles.time)} {shown(as_text(first))}")
+    lost = len(table) - len(train) - len(test)
+    reason = f"; left out: {counted(lost, 'row')} of groups that span this time" if lost else ""
+    return f"the test rows {' and '.join(parts)}{reason}"
+
+
+def _report_shared_groups(table: Table, roles: ColumnRoles, before: int, after: int) -> None:
+    hint = f"if each site numbers its own, set {table.setting('group', [roles.client, *as_list(roles.group)])}"
+    if not after:
+        raise ConfigError(f"{table.where}: all groups also have rows at the sites that are held out; {hint}")
+    if after < before:
+        table.warn(f"{counted(before - after, 'training row')} left out, of groups that a held-out site has; {hint}")
+
+
+def _held_out_sites(table: Table, roles: ColumnRoles) -> Mask:
+    """Return which rows are of the sites ``hold_out``."""
+    wanted = as_list(roles.hold_out)
+    if not wanted:
+        return np.zeros(len(table), dtype=bool)
+    setting = table.setting("hold_out", wanted).strip("'")
+    if roles.client is None:
+        raise ConfigError(f"{setting}: needs the sites of the rows; set {table.setting('client', 'COLUMN')}")
+    texts, codes = table.texts(roles.client)
+    positions = []
+    for name in map(as_text, wanted):
+        # Hydra reads 007 as the number 7.
+        found = [at for at, each in enumerate(texts) if each == name]
+        found = found or [at for at, each in enumerate(texts) if _plain_id(each) == _plain_id(name)]
+        if len(found) != 1:
+            raise ConfigError(f"{setting}: there is no site {shown(name)}, {suggest(name, map(shown, texts[:100]))}")
+        positions += found
+    is_held = np.isin(codes, positions)
+    if is_held.all():
+        raise ConfigError(f"{setting}: leaves no site to train on")
+    table.notes.append(f"held out for testing: all rows of {listed(texts[at] for at in dict.fromkeys(positions))}")
+    return is_held
+
+
+def _groups(tables: Sequence[Table], roles: ColumnRoles) -> list[Indices]:
+    """Return the group of each row, -1 for none, in the tables that have the columns; empty without groups."""
+    names = as_list(roles.group)
+    if not names:
+        return []
+    tables = [tables[0], *(each for each in tables[1:] if all(_has(each, name) for name in names))]
+    combined = np.zeros(sum(map(len, tables)), dtype=np.int64)
+    is_gap = np.zeros(len(combined), dtype=bool)
+    for name in names:
+        ids = np.concatenate(_ids(tables, name, roles.markers))
+        is_gap |= ids < 0
+        combined = pd.factorize(combined * (ids.max() + 2) + ids + 1)[0]
+    return np.split(np.where(is_gap, -1, combined), [len(tables[0])])[: len(tables)]
+
+
+def _has(table: Table, name: Any) -> bool:
+    return table.find(name) is not None and table.find(name) not in table.lacking
+
+
+def _ids(tables: Sequence[Table], name: Any, markers: Sequence[str]) -> list[Indices]:
+    """Return a number for the id in each row of each table, -1 for a missing one."""
+    numbers: dict[str, int] = {}
+    gaps, ids = {*MISSING, "?", "-", *markers}, []
+    for table in tables:
+        texts, codes = table.texts(name)
+        own = [-1 if each.strip() in gaps else numbers.setdefault(_plain_id(each), len(numbers)) for each in texts]
+        ids.append(np.array(own, dtype=np.int64)[codes])
+    return ids
+
+
+def _plain_id(text: str) -> str:
+    """Return the same text for the forms of one id, such as ``7``, ``007`` and ``7.0``, or ``P-01`` and ``p1``.
+
+    If this joins the ids of two persons, both are on one side, which does no harm.
+    """
+    if text.isdecimal():
+        return text.lstrip("0")
+    text = unicodedata.normalize("NFKC", text).strip().casefold()
+    if re.fullmatch(r"\+?\d{1,30}([.,]0{1,2}|(\.\d+)?e\+\d\d?)", text, re.A):
+        text = f"{Decimal(text.replace(',', '.')).to_integral_value():f}"
+    return re.sub(r"(?<!\d)0+|(?<![\d\s_-])[\s_-]+", "", text.removeprefix("'"))
+
+
+def _times(table: Table, roles: ColumnRoles) -> NDArray[np.float64]:
+    """Return the column ``time`` as days, or as the numbers that it has; NaN for gaps."""
+    name, kind = roles.time, table.column(roles.time).dtype.kind
+    if kind not in "fiubmM":
+        is_known = np.array([each.strip() not in (*GAPS, *roles.markers) for each in table.texts(name)[0]])
+        kind = "M" if holds_dates(table, name, is_known) else kind
+    try:
+        if kind in "mM":
+            return column_days(table, name, roles.markers, roles.day_first)[0]
+        return table.numbers(name, roles.markers).astype(np.float64)
+    except ConfigError as error:  # its advice is for features
+        if kind in "mM":
+            raise ConfigError(re.sub(r", or leave it out by .*", "", str(error))) from None
+        raise table.error(
+            name, "must hold dates or numbers to be the time of the rows; write dates as 2024-12-31"
+        ) from None
+
+
+def sites_of_test_rows(tables: Sequence[Table], roles: ColumnRoles, split: Split) -> NDArray[Any] | None:
+    """Return the name of each test row's site, spelled as in the training rows; None if there are no sites."""
+    if roles.client is None or tables[0].holds_lists(roles.client):
+        return None
+    own = identifiers(tables[0], roles.client, {"false": 0, "true": 1}).astype(str).tolist()
+    spelled = dict(zip(tables[0].texts(roles.client)[0], own, strict=True))
+    similar = {each.removesuffix(".0").casefold(): name for each, name in spelled.items()}
+    parts = []
+    for table, rows in zip(tables, split.test, strict=True):
+        if table.find(roles.client) is None:
+            parts.append(np.full(len(rows), "", dtype=object))
+            continue
+        texts, codes = replace(table, lacking={}).texts(roles.client)  # files without the column have empty cells
+        names = [spelled.get(each, similar.get(each.removesuffix(".0").casefold(), each)) for each in texts]
+        parts.append(np.array(names, dtype=object)[codes[rows]])
+    return np.concatenate(parts)
+
+
+def split_findings(
+    tables: Sequence[Table], roles: ColumnRoles, split: Split, labels: Sequence[Any], inputs: Sequence[str]
+) -> Findings:
+    """Return what is wrong with a split, and the columns that the reader has advised to leave out.
+
+    ``labels`` and ``inputs`` are the columns of the labels and of the model's inputs.
+    """
+    table, lines, group = tables[0], [], None
+    lacking = [each for each in (*as_list(roles.group), *as_list(roles.time)) if not _has(tables[-1], each)]
+    if lacking:
+        lines.append(f"the test rows have no column {listed(lacking)}, so it is not checked against the training rows")
+    groups = _groups(tables, roles) if len(tables) > 1 else []
+    if len(groups) > 1 and (count := int(np.isin(groups[1], groups[0][split.train]).sum())):
+        lines.append(
+            f"{count:,} of {len(tables[1]):,} test rows have a {listed(as_list(roles.group))} that training rows "
+            "have, too; the given test rows are used as they are, so move these groups to one side"
+        )
+    has_times = len(tables) > 1 and roles.time is not None and _has(tables[1], roles.time)
+    if has_times and (count := int((_times(tables[1], roles) <= _times(table, roles)[split.train].max()).sum())):
+        lines.append(
+            f"{count:,} of {len(tables[1]):,} test rows are not later than all training rows in "
+            f"{shown(roles.time)}; the given test rows are used as they are"
+        )
+    taken = {*labels, *map(table.find, [*as_list(roles.client), *as_list(roles.time)])}
+    others = [] if as_list(roles.group) else table.frame.columns.drop_duplicates(keep=False)
+    for name in sorted((each for each in others if each not in taken), key=lambda each: not _names_person(each)):
+        if count := _shared_ids(tables, name, split, str(name) in inputs, roles.markers):
+            group = group or str(name)
+            lines.append(
+                f"{count:,} of {sum(map(len, split.test)):,} test rows have a {shown(name)} that training rows have, "
+                "too, so the test may show how well known cases are recognised"
+            )
+    unwanted = dict.fromkeys(each for one in tables for each in one.unwanted)
+    excluded = tuple(map(str, as_list(roles.exclude)))
+    return Findings(tuple(lines), excluded, tuple(unwanted), group, bool(table.files))
+
+
+def _names_person(name: Any) -> bool:
+    return bool(PERSON.fullmatch(plain_name(name)))
+
+
+def _shared_ids(tables: Sequence[Table], name: Any, split: Split, is_input: bool, markers: Sequence[str]) -> int:
+    """Return the number of test rows whose id a training row has; 0 if the column holds no ids."""
+    table = tables[0]
+    if not _has(table, name) or not (_names_person(name) or not is_input) or table.holds_lists(name):
+        return 0
+    column = table.column(name)
+    if not (_names_person(name) or ID.fullmatch(str(name))):
+        cells = column.iloc[:100].tolist()
+        if not all(isinstance(each, str) and re.fullmatch(r"[A-Za-z]{1,4}[-_]?\d{1,20}", each) for each in cells):
+            return 0
+    if column.dtype.kind in "fiu" and (np.diff(column.to_numpy(np.float64, na_value=np.nan)) == 1).mean() > 0.9:
+        return 0  # each file numbers its rows
+    parts = [(each, rows) for each, rows in zip(tables, split.test, strict=True) if _has(each, name)]
+    try:
+        ids = _ids([each for each, _ in parts], name, markers)
+    except ConfigError:  # a column that is left out may hold anything
+        return 0
+    trained = np.unique(ids[0][split.train])
+    if len(trained) < max(10, len(split.train) / (1000 if _names_person(name) else 50)):  # they are categories
+        return 0
+    tested = np.concatenate([each[rows] for each, (_, rows) in zip(ids, parts, strict=True)])
+    return int(np.isin(tested[tested >= 0], trained).sum())
