@@ -6,7 +6,7 @@ import argparse
 
 
 def add_figure_flags(parser: argparse.ArgumentParser) -> None:
-    """Add the flags for the arguments ``labels``, ``band``, ``xlim``, ``ylim``, ``xscale`` and ``yscale``."""
+    """Add the flags for the arguments ``labels`` and those of :class:`~fedsim.plots.CurveOptions`."""
     parser.add_argument(
         "--label",
         action="append",
@@ -18,6 +18,12 @@ def add_figure_flags(parser: argparse.ArgumentParser) -> None:
         "--band",
         metavar="KIND",
         help="around a mean: range of the seeds (default), interval (95 %%), stderr, seeds (a line each) or none",
+    )
+    parser.add_argument(
+        "--smooth",
+        type=float,
+        metavar="SHARE",
+        help="each point of a curve is the mean over this last share of the run so far, such as 0.2",
     )
     for axis in "xy":
         parser.add_argument(

@@ -60,6 +60,21 @@ def evaluations(run: Run, x: str, metric: str) -> tuple[Floats, Floats]:
     return xs[is_last], values[is_last]
 
 
+def trailing_mean(xs: Floats, values: Floats, points: Floats, share: float, geometric: bool = False) -> Floats:
+    """Return at each of ``points`` the mean of a step function over the last ``share`` of the way from ``xs[0]``.
+
+    No later value counts, so nothing is shown too early. The window grows with x, so the fast start stays sharp. A
+    window of some evaluations would delay a method with long rounds more than others.
+    """
+    with np.errstate(all="ignore"):
+        heights = np.log(values) if geometric else values
+        areas = np.concatenate([[0.0], np.cumsum(heights[:-1] * np.diff(xs))])
+        starts = points - share * (points - xs[0])
+        means = (np.interp(points, xs, areas) - np.interp(starts, xs, areas)) / (points - starts)
+        means = np.where(points > starts, means, heights[np.searchsorted(xs, points, side="right") - 1])
+        return np.exp(means) if geometric else means
+
+
 def common_points(
     positions: Sequence[Floats],
     max_points: int | None = None,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Unpack
 
@@ -29,6 +29,7 @@ from fedsim.plots.curves import (
 from fedsim.plots.distributions import client_accuracy, staleness
 from fedsim.plots.names import shown_label
 from fedsim.plots.options import CurveOptions, check_options, set_limits
+from fedsim.plots.panels import case_curves
 from fedsim.plots.style import (
     CHARACTERS_PER_INCH,
     COLUMN,
@@ -42,6 +43,7 @@ from fedsim.plots.style import (
     wrapped,
 )
 from fedsim.plots.timeline import client_timeline, timeline_legend
+from fedsim.runs.grouping.cases import has_scenarios, listed_cases
 from fedsim.runs.grouping.groups import (
     Groups,
     Labels,
@@ -130,7 +132,7 @@ def main(
     *,
     out: str | None = None,
     metric: str | None = None,
-    width: float = COLUMN,
+    width: float | None = None,
     overwrite: bool = False,
     labels: Labels | None = None,
     **options: Unpack[CurveOptions],
@@ -143,7 +145,8 @@ def main(
         out: file that ends with .png, .pdf or .svg; default: ``figures/NAME.png`` and ``figures/NAME.pdf`` in the
             folder of the runs.
         metric: column to draw, for figures of a metric.
-        width: width of the figure in inches.
+        width: width of the figure in inches; default: a column of a paper. The curves of a study with scenarios have
+            a panel for each, and the width of a page.
         overwrite: also replace files that the user has written or changed. Figures of fedsim are always replaced.
         labels: new labels of groups.
         options: the band, and limits and scales of the axes.
@@ -156,11 +159,30 @@ def main(
         FedsimError: if the figure cannot be written.
     """
     check_choice("plot", name, FIGURES)
-    check_number("width", width, minimum=1.5, maximum=30)
+    if width is not None:
+        check_number("width", width, minimum=1.5, maximum=30)
     kind = FIGURES[name]
     if metric is not None and not kind.takes_metric:
         raise ConfigError(f"metric={metric}: the figure {name} does not show a metric; leave it out")
     _check_options(name, options)
+
+    def figure() -> Figure:
+        if kind.x and kind.takes_metric and len(directories) == 1 and has_scenarios(Path(directories[0])):
+            cases = [
+                replace(each, metric=metric or each.metric, targets=()) for each in listed_cases(directories, labels)
+            ]
+            if cases:
+                return case_curves(cases, [kind.x], options, width)
+        groups = relabelled(as_groups(directories, unfinished=not kind.needs_clients), labels)
+        return draw(name, groups, metric=metric, width=width or COLUMN, **options)
+
+    return write_figure(name, directories, out, overwrite, figure)
+
+
+def write_figure(
+    name: str, directories: Sequence[str], out: str | None, overwrite: bool, make: Callable[[], Figure]
+) -> int:
+    """Check the place for a figure, and then ``make`` and write it; other arguments and result as for :func:`main`."""
     if out is not None and Path(out).suffix.lower().lstrip(".") not in FORMATS:
         raise ConfigError(f"out={out}: must end with .png, .pdf or .svg")
     folder = common_folder(directories) if out is None else Path(out).parent
@@ -168,8 +190,7 @@ def main(
         raise ConfigError("out: the runs have no common folder; name a file for the figure with --out")
     names = [f"figures/{name}.png", f"figures/{name}.pdf"] if out is None else [Path(out).name]
     check_outputs(folder, names, overwrite)
-    groups = relabelled(as_groups(directories, unfinished=not kind.needs_clients), labels)
-    figure = draw(name, groups, metric=metric, width=width, **options)
+    figure = make()
     for each in names:
         save(figure, folder, each)
     print(f"figure: {' '.join(str(folder / each) for each in names)}")

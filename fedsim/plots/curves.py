@@ -10,13 +10,14 @@ from collections.abc import Sequence
 from typing import Any, Literal, Unpack, get_args
 
 import numpy as np
+from matplotlib.artist import Artist
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
-from fedsim.plots.bands import Band, band_name, common_points, evaluations, mean_and_band
+from fedsim.plots.bands import Band, band_name, common_points, evaluations, mean_and_band, trailing_mean
 from fedsim.plots.lines import group_lines
 from fedsim.plots.options import CurveOptions, check_options, set_limits
 from fedsim.plots.style import (
@@ -49,6 +50,9 @@ MAXIMUM_POINTS = 200
 MAXIMUM_VALUE = 1e60
 """Larger values are left out, because matplotlib cannot draw an axis for them. Runs that diverge have such values."""
 
+START = 0.2
+"""The share of a linear x axis in which curves may leave the frame. Their first rise would take half of its height."""
+
 MARKERS_PER_LINE = 4
 """Number of markers on a curve. They tell curves apart without colours, and do not mark evaluations."""
 
@@ -61,8 +65,8 @@ def metric_against(
 ) -> Axes:
     """Draw a line for each group: the mean of a metric over seeds, with a band around it that the figure names.
 
-    Evaluations are connected by straight lines. Groups of ``strategy=centralized`` and ``strategy=local`` are
-    horizontal lines at their final value.
+    A value holds until the next evaluation, so curves are steps. Groups of ``strategy=centralized`` and
+    ``strategy=local`` are horizontal lines at their final value.
 
     Metrics other than accuracies get a logarithmic axis if they change by more than a factor of 50. Their means on a
     logarithmic axis are geometric, which the label of the axis says.
@@ -72,7 +76,7 @@ def metric_against(
         x: column for the x axis: ``time`` (s), ``round``, ``updates``, or ``bytes`` (in both directions, MB).
         metric: column of ``metrics``; default: the first of accuracy, distance and loss that all runs have.
         ax: axes to draw on; default: a new figure with a legend.
-        options: ``band``, ``xlim``, ``ylim``, ``xscale`` and ``yscale``, see :class:`CurveOptions`.
+        options: ``band``, ``smooth``, ``xlim``, ``ylim``, ``xscale`` and ``yscale``, see :class:`CurveOptions`.
 
     Raises:
         ConfigError: if there is no such ``x``, an option is wrong, or a run does not have the metric.
@@ -89,8 +93,13 @@ def metric_against(
     return drawn
 
 
-def draw_curves(ax: Axes, groups: Groups, x: XAxis, metric: str | None, options: CurveOptions) -> str:
-    """Draw the figure of :func:`metric_against` without a legend, and return the name of its band."""
+def draw_curves(
+    ax: Axes, groups: Groups, x: XAxis, metric: str | None, options: CurveOptions, among: Groups | None = None
+) -> str:
+    """Draw the figure of :func:`metric_against` without a legend, and return the name of its band and smoothing.
+
+    ``among`` are the groups of all panels, if a label must have the same style in each.
+    """
     check_choice("x", x, get_args(XAxis))
     check_options(options)
     all_runs = [run for group in groups.values() for run in group]
@@ -105,19 +114,25 @@ def draw_curves(ax: Axes, groups: Groups, x: XAxis, metric: str | None, options:
     opacity = 0.16 if len(curves) <= 4 else 0.1  # many overlapping bands would hide the lines
     if options.get("xscale") == "log":
         ax.set_xscale("log")
-    means = []
-    for index, (label, line) in enumerate(group_lines(groups).items()):
+    means, positions, lines = [], [], group_lines(among or groups)
+    for index, (label, line) in enumerate((label, lines[label]) for label in groups):
         # Without other groups, a reference is a curve against rounds. Its time and traffic mean nothing.
         if not is_reference(groups[label][0]) or (label in curves and x == "round"):
-            points, by_run = _values_between_evaluations(groups[label], x, metric, options)
+            points, by_run = _values_between_evaluations(groups[label], x, metric, options, geometric)
             line.set_markevery(_marked(points, (index + 0.5) / len(groups), ax.get_xscale()))
+            # There is no model between two rounds, which a line could show too early.
+            if not options.get("smooth") and not (x == "round" and (np.diff(points) <= 1).all()):
+                line.set_drawstyle("steps-post")
+            positions.append(points)
         else:
             points = np.array([0.0, 1.0])
             by_run = np.array([[evaluations(run, "round", metric)[1][-1]] * 2 for run in groups[label]])
             line.set_transform(ax.get_yaxis_transform())  # x is a share of the width of the axes
+            positions.append(np.full(2, math.nan))
         means.append(_draw_group(ax, line, points, by_run, band, geometric, opacity))
     ax.margins(x=0.01)
-    _set_y_limits(ax, metric, np.concatenate(means), scale == "log")
+    is_linear = scale == ax.get_xscale() == "linear" and not options.get("xlim") and not options.get("ylim")
+    _set_y_limits(ax, metric, _after_start(positions, means) if is_linear else np.concatenate(means), scale == "log")
     clocks = {run.clock for run in all_runs}
     time_label = f"{clocks.pop()} time (s)" if len(clocks) == 1 else "time (s)"
     ax.set_xlabel(literal(X_LABELS.get(x, time_label)), fontsize=FONT)
@@ -126,18 +141,36 @@ def draw_curves(ax: Axes, groups: Groups, x: XAxis, metric: str | None, options:
     format_axes(ax)
     set_limits(ax, options)
     format_logarithmic_ticks(ax)
-    return band_name(groups, band)
+    share = options.get("smooth")
+    smoothed = f"smoothed over the last {100 * share:g} % of the run so far" if share else ""
+    return "; ".join(filter(None, (band_name(among or groups, band), smoothed)))
+
+
+def _after_start(positions: Sequence[Floats], means: Sequence[Floats]) -> Floats:
+    """Return values for the y axis to show: those from ``START`` on, and at least the nearer half of the others."""
+    start = START * max((float(xs[-1]) for xs in positions if xs.size and np.isfinite(xs[-1])), default=0.0)
+    firsts = [max(0, int((xs <= start).sum()) - 1) for xs in positions]  # the value that holds at the start
+    every, later = np.concatenate(means), np.concatenate([ys[first:] for ys, first in zip(means, firsts, strict=True)])
+    every, later = every[np.isfinite(every)], later[np.isfinite(later)]
+    if not later.size or 1.3 * np.ptp(later) >= np.ptp(every):
+        return every
+    half = np.ptp(every) / 2
+    return np.concatenate([later, np.clip([later.max() - half, later.min() + half], every.min(), every.max())])
 
 
 def _values_between_evaluations(
-    runs: Sequence[Run], x: XAxis, metric: str, options: CurveOptions
+    runs: Sequence[Run], x: XAxis, metric: str, options: CurveOptions, geometric: bool
 ) -> tuple[Floats, Floats]:
-    """Return points on the x axis, and the values ``[runs, points]`` of the lines between each run's evaluations."""
+    """Return points on the x axis, and the values ``[runs, points]`` of each run's latest or smoothed evaluations."""
     unit = MEGABYTE if x == "bytes" else 1.0
     by_run = [(xs / unit, values) for xs, values in (evaluations(run, x, metric) for run in runs)]
     limits, logarithmic = options.get("xlim") or (None, None), options.get("xscale") == "log"
     points = common_points([xs for xs, _ in by_run], MAXIMUM_POINTS, limits, logarithmic)
-    return points, np.stack([np.interp(points, xs, values) for xs, values in by_run])
+    if not (share := options.get("smooth")):
+        return points, np.stack([step_function(xs, values, points) for xs, values in by_run])
+    if points.size > 1:
+        points = (np.geomspace if logarithmic else np.linspace)(points[0], points[-1], MAXIMUM_POINTS)
+    return points, np.stack([trailing_mean(xs, values, points, share, geometric) for xs, values in by_run])
 
 
 def _marked(points: Floats, offset: float, scale: str) -> list[int]:
@@ -163,11 +196,14 @@ def _draw_group(
         line.set_marker("o")
     ax.add_line(line)
     shared: dict[str, Any] = {"color": line.get_color(), "transform": line.get_transform()}
+    step: Literal["post"] | None = "post" if line.get_drawstyle() == "steps-post" else None
     if len(by_run) > 1 and band == "seeds":
         for values in by_run:
-            ax.add_line(Line2D(points, values, linewidth=0.4, alpha=0.5, zorder=2, **shared))
+            ax.add_line(
+                Line2D(points, values, linewidth=0.4, alpha=0.5, zorder=2, drawstyle=line.get_drawstyle(), **shared)
+            )
     elif len(by_run) > 1 and band != "none":
-        ax.fill_between(points, low, high, alpha=opacity, linewidth=0, **shared)
+        ax.fill_between(points, low, high, step=step, alpha=opacity, linewidth=0, **shared)
     return mean
 
 
@@ -231,7 +267,22 @@ def overview(
         raise ConfigError(f"x={x}: must be a list with the axis of each panel, such as ['time']")
     groups = prefer_evaluated(as_groups(runs))
     figure = new_figure(COLUMN if len(x) == 1 else 2.75 * len(x), 2.35)
-    first, *others = panels = figure.subplots(1, len(x), sharey=True, squeeze=False)[0]
+    panels = figure.subplots(1, len(x), sharey=True, squeeze=False)[0]
+    add_legend(figure, *draw_overview(panels, groups, metric, targets, target_metric, x, options))
+    return figure
+
+
+def draw_overview(
+    panels: Sequence[Axes],
+    groups: Groups,
+    metric: str,
+    targets: Sequence[float],
+    target_metric: str | None,
+    x: Sequence[XAxis],
+    options: CurveOptions,
+) -> tuple[list[Artist], str]:
+    """Draw the panels of :func:`overview`, and return the entries and the title of their legend."""
+    first, *others = panels
     for panel, axis in zip(others, x[1:], strict=True):
         draw_curves(panel, groups, axis, metric, {**options, "xlim": None})
         panel.set_ylabel("")
@@ -240,15 +291,24 @@ def overview(
     if len(handles) > MAXIMUM_LEGEND:
         handles, name = [], f"{len(groups)} groups, too many for a legend" + (f"; {name}" if name else "")
     if targets:
-        thin: dict[str, Any] = {"color": GREY, "linestyle": (0, (6, 2, 1, 2)), "linewidth": 0.5}
-        for panel in panels:
-            for target in targets:
-                panel.axhline(target, zorder=1, **thin)
         remark = f" ({target_metric.replace('_', ' ')})" if target_metric and target_metric != metric else ""
-        label = literal(f"target {', '.join(f'{target:g}' for target in targets)}{remark}")
-        handles.append(Line2D([], [], label=label, **thin))
-    add_legend(figure, handles, name)
-    return figure
+        label = f"target {', '.join(f'{target:g}' for target in targets)}{remark}"
+        for panel in others:
+            mark_targets(panel, targets, label, options)
+        handles.append(mark_targets(first, targets, label, options))
+    return handles, name
+
+
+def mark_targets(ax: Axes, targets: Sequence[float], label: str, options: CurveOptions) -> Line2D:
+    """Draw a thin line at each level, and return an entry for a legend."""
+    thin: dict[str, Any] = {"color": GREY, "linestyle": (0, (6, 2, 1, 2)), "linewidth": 0.5}
+    for target in targets:
+        ax.axhline(target, zorder=1, **thin)
+        low, high = ax.get_ylim()
+        span = high - low
+        if not options.get("ylim") and ax.get_yscale() == "linear" and low - span < target < high + span:
+            ax.set_ylim(min(low, target - 0.03 * span), max(high, target + 0.03 * span))
+    return Line2D([], [], label=literal(label), **thin)
 
 
 def step_function(steps: Floats, values: Floats, points: Floats) -> Floats:

@@ -1,4 +1,4 @@
-"""What the user can choose in a figure: the band, and the limits and scales of the axes."""
+"""What the user can choose in a figure: the band, smoothing, and the limits and scales of the axes."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ class CurveOptions(TypedDict, total=False):
         ylim: limits of the y axis.
         xscale: default: ``linear``.
         yscale: default: ``log`` for metrics other than accuracies that change by more than a factor of 50.
+        smooth: a share from 0 (default, none) to 1. With 0.2, the point at 50 s is the mean from 40 s to 50 s.
     """
 
     band: Band | None
@@ -34,6 +35,7 @@ class CurveOptions(TypedDict, total=False):
     ylim: Limits | None
     xscale: Scale | None
     yscale: Scale | None
+    smooth: float | None
 
 
 def check_options(options: Mapping[str, Any]) -> None:
@@ -49,6 +51,9 @@ def check_options(options: Mapping[str, Any]) -> None:
             continue
         if name.endswith("lim"):
             _check_limits(name, value, logarithmic=options.get(f"{name[0]}scale") == "log")
+        elif name == "smooth":
+            if not 0 <= check_number(name, value) <= 1:
+                raise ConfigError(f"smooth={value}: must be a share from 0 to 1, such as 0.2 for the last fifth")
         else:
             check_choice(name, value, get_args(Band if name == "band" else Scale))
 

@@ -5,6 +5,7 @@ group needs to reach a *target*, such as an accuracy of 0.8.
 
 ``command`` is the command, ``result`` a report as an object, and ``comparison`` computes the numbers. ``tables`` turns
 them into readable tables, which ``terminal``, ``formats`` (Markdown, CSV), ``latex`` and ``page`` (HTML) write.
+``paper`` and ``figures`` make what a paper prints, and ``scenarios`` joins the reports of the cases of a study.
 ``measures`` ranks the groups, ``verdict`` says the result in sentences, and ``overview`` shows it in one short table.
 """
 
@@ -13,11 +14,13 @@ from fedsim.report.formats import as_csv, as_markdown
 from fedsim.report.latex import as_latex
 from fedsim.report.page import as_page
 from fedsim.report.result import Report, make_report
+from fedsim.report.scenarios import ScenarioReport, study_report
 from fedsim.report.tables import TextTable, heading, text_tables
 from fedsim.report.terminal import print_rich, printable
 
 __all__ = [
     "Report",
+    "ScenarioReport",
     "TextTable",
     "as_csv",
     "as_latex",
@@ -29,5 +32,6 @@ __all__ = [
     "parse_levels",
     "print_rich",
     "printable",
+    "study_report",
     "text_tables",
 ]

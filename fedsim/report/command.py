@@ -11,9 +11,12 @@ from fedsim.core.checks import check_choice, check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.outputs import check_outputs
 from fedsim.plots.options import CurveOptions, check_options
+from fedsim.report.figures import FIGURE_FILES
 from fedsim.report.result import FORMATS, file_names, make_report
+from fedsim.report.scenarios import study_report
 from fedsim.report.terminal import printable
 from fedsim.runs import print_warning
+from fedsim.runs.grouping.cases import has_scenarios
 from fedsim.runs.grouping.groups import Groups, Labels, as_groups, common_folder, prefer_finished
 
 
@@ -73,28 +76,36 @@ def main(
         warnings.append(line)
         print_warning(line)
 
-    groups: Groups = as_groups(directories, warn)
-    tried = []
-    if best:
-        from fedsim.report.best import keep_best  # imports torch, which takes seconds
-        from fedsim.report.choice import choice_table, criterion_for
+    if len(directories) == 1 and has_scenarios(Path(directories[0])):
+        if best:
+            raise ConfigError(f"best={best[0]}: the study has chosen its settings in each scenario; leave it out")
+        given = {"target": target, "metric": metric, "baseline": baseline, "better": better, "in_a_row": in_a_row}
+        report = study_report(directories[0], labels=labels, warn=warn, **given)
+        if folder is not None:
+            check_outputs(folder, FIGURE_FILES, overwrite)
+    else:
+        groups: Groups = as_groups(directories, warn)
+        tried = []
+        if best:
+            from fedsim.report.best import keep_best  # imports torch, which takes seconds
+            from fedsim.report.choice import choice_table, criterion_for
 
-        runs = [run for each in prefer_finished(groups).values() for run in each]
-        level = target[0] if isinstance(target, Sequence) else target
-        criterion = criterion_for(runs, by or "final", metric, better, level, warn, in_a_row or 1)
-        groups, choices = keep_best(groups, ",".join(best).split(","), criterion, warn)
-        tried = [choice_table(choices)] if choices else []
-    report = make_report(
-        groups, target=target, metric=metric, baseline=baseline, better=better, labels=labels, warnings=warnings,
-        extra_tables=tried, in_a_row=in_a_row or 1,
-    )  # fmt: skip
+            runs = [run for each in prefer_finished(groups).values() for run in each]
+            level = target[0] if isinstance(target, Sequence) else target
+            criterion = criterion_for(runs, by or "final", metric, better, level, warn, in_a_row or 1)
+            groups, choices = keep_best(groups, ",".join(best).split(","), criterion, warn)
+            tried = [choice_table(choices)] if choices else []
+        report = make_report(
+            groups, target=target, metric=metric, baseline=baseline, better=better, labels=labels, warnings=warnings,
+            extra_tables=tried, in_a_row=in_a_row or 1,
+        )  # fmt: skip
     report.print(format)
     if folder is None:
         message = "no figure: the runs have no common folder; name a folder with --out"
     else:
         report.write(folder, html=html, latex=format == "latex", overwrite=overwrite, **options)
         message = f"page: {folder / 'report.html'}\n" if html else ""
-        others = f"report.pdf, report.csv, report.md{', report.tex' if format == 'latex' else ''}"
+        others = f"report.pdf, report.csv, report.md{', report.tex, report_table.tex' if format == 'latex' else ''}"
         message += f"figure: {folder / 'report.png'} (also {others})"
     # With the formats for other programs, standard output contains only the tables.
     print(printable(message), file=sys.stdout if format in (None, "rich") else sys.stderr)

@@ -2,16 +2,36 @@
 
 from __future__ import annotations
 
+import math
 import re
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from fedsim.core.errors import one_line
-from fedsim.report.tables import TextTable
+from fedsim.report.tables import NONE, TextTable
 from fedsim.report.terminal import fitted, lines_of
 
 WIDTH = 118
 """Number of characters that fit across a page of a paper, 6.75 inches, in the size ``footnotesize``."""
+
+_NARROW_PAGE = 38.0
+"""Width of the text of the class ``article`` with one column, in em of the size ``footnotesize``."""
+
+_GAP = 1.0
+"""Space between two columns in em."""
+
+_LABEL, _HEADING = 11.0, 7.0
+"""Widths in em above which the label of a row, and another text, get line breaks."""
+
+_LINES, _WIDE_LINES = 32, 52
+"""Number of lines of a table that fit on a narrow page below a long caption, and on the page of ``WIDTH``."""
+
+_EMS = {
+    **dict.fromkeys("ijl.,:;!'|[] ", 0.32), **dict.fromkeys("frst()-I", 0.42), **dict.fromkeys("0123456789ace", 0.5),
+    **dict.fromkeys("mw%±<>=+#&", 0.85), **dict.fromkeys("MW@", 1.05),
+}  # fmt: skip
+"""Upper bounds for the widths of characters in LaTeX's default font, which is wider than Times."""
 
 SYMBOLS = {
     **{each: f"\\{each}" for each in "&%$#_{}"},
@@ -39,35 +59,174 @@ GREEK = re.compile(
 """Unicode names of the Greek letters that have a command."""
 
 
+class Cell(NamedTuple):
+    """A text in a :class:`PaperTable`."""
+
+    text: str
+    is_bold: bool = False
+
+
+class PaperTable(NamedTuple):
+    """A table for a paper. Its first column has the labels of the rows."""
+
+    name: str
+    """The end of its ``\\label``."""
+    caption: str
+    columns: Sequence[str]
+    sections: Mapping[str, Sequence[Sequence[Cell]]]
+    """The rows below each title, which may be empty."""
+    setting: str = ""
+    """A heading above all columns but the first."""
+
+
+def as_paper_latex(tables: Sequence[PaperTable], warnings: Sequence[str] = ()) -> str:
+    """Return a ``table*`` for each table. What does not fit a narrow page continues below, or in a further table."""
+    lines = _preamble(warnings)
+    for table in tables:
+        pages: list[list[list[str]]] = [[]]
+        used = 0
+        for tabular, height in _tabulars(table):
+            if pages[-1] and used + height > _LINES:
+                pages, used = [*pages, []], 0
+            pages[-1].append(tabular)
+            used += height + 1
+        for number, page in enumerate(pages):
+            label = f"tab:{table.name}"
+            caption = rf"Table~\ref{{{label}}}, continued." if number else _breakable(table.caption.strip(), _LABEL)
+            lines += [r"\begin{table*}", r"\centering", rf"\caption{{{caption}}}"]
+            lines += [rf"\label{{{label}{f'-{number + 1}' if number else ''}}}"]
+            lines += [r"\footnotesize", r"\setlength{\tabcolsep}{0.5em}"]
+            lines += [line for tabular in page for line in (r"\par\medskip", *tabular)]
+            lines.append(r"\end{table*}")
+    return "\n".join(lines) + "\n"
+
+
+def _tabulars(table: PaperTable) -> Iterator[tuple[list[str], int]]:
+    """Yield the pieces of a table, each as lines of code and its height in lines."""
+    rows = [row for rows in table.sections.values() for row in rows]
+    widths = []
+    for index, name in enumerate(table.columns):
+        cells = max(_ems(row[index].text) * (1.15 if row[index].is_bold else 1) for row in rows)
+        words = max(map(_ems, name.split()), default=0.0)
+        widths.append(min(_LABEL, max(cells, words, min(_ems(name), _HEADING if index else _LABEL))))
+    for count in range(1, len(widths)):  # as few pieces as fit, with about equally many columns
+        size = math.ceil((len(widths) - 1) / count)
+        pieces = [[0, *range(start, min(start + size, len(widths)))] for start in range(1, len(widths), size)]
+        if all(sum(widths[index] + _GAP for index in piece) <= _NARROW_PAGE for piece in pieces):
+            break
+    for piece in pieces:
+        own = [widths[index] for index in piece]
+        whole = max(sum(own) + _GAP * (len(own) - 1), 2 * _LABEL)
+        head, head_height = _paper_row([Cell(table.columns[index]) for index in piece], own, "b")
+        start = [rf"\begin{{tabular}}{{l{'r' * (len(piece) - 1)}}}", r"\toprule"]
+        if table.setting:
+            name, height = _box(table.setting, max(_LABEL, sum(own[1:])), r"\centering", "b")
+            start += [rf" & \multicolumn{{{len(piece) - 1}}}{{c}}{{{name}}} \\", rf"\cmidrule(lr){{2-{len(piece)}}}"]
+            head_height += height
+        body: list[str] = []
+        used = head_height + 1
+        for title, of_section in table.sections.items():
+            name, title_height = _box(title, whole, r"\raggedright", "t") if title else ("", 0)
+            heading = [r"\midrule", *[rf"\multicolumn{{{len(piece)}}}{{l}}{{\itshape {name}}} \\"] * bool(title)]
+            for number, row in enumerate(of_section):
+                code, height = _paper_row([row[index] for index in piece], own, "t")
+                if body and used + height + title_height * (not number) > _LINES:
+                    yield [*start, head, *body, r"\bottomrule", r"\end{tabular}"], used
+                    body, used = [], head_height + 1
+                if not number or not body:
+                    body, used = [*body, *heading], used + title_height + 1
+                body, used = [*body, code], used + height
+        yield [*start, head, *body, r"\bottomrule", r"\end{tabular}"], used
+
+
+def _paper_row(cells: Sequence[Cell], widths: Sequence[float], alignment: str) -> tuple[str, int]:
+    """Return the code of a row, and its height in lines."""
+    codes, heights = [], []
+    for index, (cell, width) in enumerate(zip(cells, widths, strict=True)):
+        code, height = _box(cell.text, width, r"\raggedleft" if index else r"\raggedright", alignment)
+        codes.append(rf"\textbf{{{code}}}" if cell.is_bold else "--" if cell.text == NONE and index else code)
+        heights.append(height)
+    return " & ".join(codes) + r" \\", max(heights)
+
+
+def _box(text: str, width: float, ragged: str, alignment: str) -> tuple[str, int]:
+    """Return the code of a text that is at most ``width`` em wide, and a bound for its number of lines."""
+    if _ems(text) <= width:
+        return latex_text(text), 1
+    code = rf"\parbox[{alignment}]{{{width:.1f}em}}{{{ragged}\strut {_breakable(text, width)}\strut}}"
+    return code, math.ceil(1.5 * _ems(text) / width)
+
+
+def _breakable(text: str, width: float) -> str:
+    """Return code in which words that are wider than ``width`` em may break, best after punctuation."""
+    words = []
+    for word in unicodedata.normalize("NFC", one_line(text)).split(" "):
+        pieces = (latex_text(each) + (r"\allowbreak{}" if each in "-_.,=/" else r"\penalty300{}") for each in word)
+        words.append(latex_text(word) if _ems(word) <= width else "".join(pieces))
+    return " ".join(words).replace(r" \%", r"\,\%")
+
+
+def _ems(text: str) -> float:
+    """Return a bound for the printed width of a text."""
+    return sum(
+        _EMS.get(each) or (0.8 if each.isupper() else 0.57)
+        if each.isascii() or each in _EMS
+        else 0.7 * len(code) if (code := _character(each)).startswith("(U+") else 0.9
+        for each in one_line(text)
+    )  # fmt: skip
+
+
+def _preamble(warnings: Sequence[str]) -> list[str]:
+    comments = [f"% Warning: {one_line(line).encode('ascii', 'backslashreplace').decode()}" for line in warnings]
+    return [r"% Needs \usepackage{booktabs}.", *comments]
+
+
 def as_latex(tables: Sequence[TextTable], warnings: Sequence[str] = ()) -> str:
     """Return a ``table*`` for each table, with its heading and notes as the caption. Warnings are comments."""
-    lines = [r"% Needs \usepackage{booktabs}."]
-    lines += [f"% Warning: {one_line(line).encode('ascii', 'backslashreplace').decode()}" for line in warnings]
+    lines = _preamble(warnings)
     for table in tables:
-        caption = ". ".join(latex_text(text) for text in (table.heading, *table.notes))
-        lines += [r"\begin{table*}", r"\centering", rf"\caption{{{caption}.}}"]
-        lines += [r"\footnotesize", r"\setlength{\tabcolsep}{4pt}"]
+        caption = ". ".join(_caption_text(text) for text in (table.heading, *table.notes))
+        style = [r"\footnotesize", r"\setlength{\tabcolsep}{4pt}"]
+        lines += [r"\begin{table*}", r"\centering", rf"\caption{{{caption}.}}", *style]
+        further = [r"\end{table*}", r"\begin{table*}", r"\centering", r"\caption{Continued.}", *style]
+        used = len(caption) // 80
         for number, (piece, widths) in enumerate(fitted(table, WIDTH, gap=2)):
-            lines += [r"\par\medskip"] if number else []
-            lines += [
-                rf"\begin{{tabular}}{{l{'r' * (len(widths) - 1)}}}",
-                r"\toprule",
-                _row(piece.columns, widths, "b"),
-            ]
-            lines += [r"\midrule", *(_row(row, widths, "t") for row in piece.rows), r"\bottomrule", r"\end{tabular}"]
+            head, head_height = _row(piece.columns, widths, "b")
+            start = [rf"\begin{{tabular}}{{l{'r' * (len(widths) - 1)}}}", r"\toprule", head, r"\midrule"]
+            end = [r"\bottomrule", r"\end{tabular}"]
+            if number:
+                lines += [r"\par\medskip"] if used < _WIDE_LINES - 8 else further
+                used = used if used < _WIDE_LINES - 8 else 0
+            lines, used = [*lines, *start], used + head_height + 2
+            for index, (code, height) in enumerate(_row(row, widths, "t") for row in piece.rows):
+                if index and used + height > _WIDE_LINES:
+                    lines, used = [*lines, *end, *further, *start], head_height + 2
+                lines, used = [*lines, code], used + height
+            lines += end
         lines.append(r"\end{table*}")
     return "\n".join(lines) + "\n"
 
 
-def _row(texts: Sequence[str], widths: Sequence[int], alignment: str) -> str:
-    """Return a row. Texts that are wider than their column have several lines, aligned at the top or the bottom."""
-    cells = []
+def _caption_text(text: str) -> str:
+    return latex_text(text) if max(map(_ems, text.split()), default=0) < _NARROW_PAGE else _breakable(text, _LABEL)
+
+
+def _row(texts: Sequence[str], widths: Sequence[int], alignment: str) -> tuple[str, int]:
+    """Return a row and its number of lines. Texts that are wider than their column are aligned at the top or bottom."""
+    cells, heights = [], []
     for index, (text, width) in enumerate(zip(texts, widths, strict=True)):
-        lines = [latex_text(line) for line in lines_of(text, width)]
-        stack = r"\\".join(lines)
+        lines = lines_of(text, width)
+        stack, height = r"\\".join(map(latex_text, lines)), len(lines)
         column = f"@{{}}{'r' if index else 'l'}@{{}}"
-        cells.append(stack if len(lines) == 1 else rf"\begin{{tabular}}[{alignment}]{{{column}}}{stack}\end{{tabular}}")
-    return " & ".join(cells) + r" \\"
+        if max(map(_ems, lines)) > width / 2 + 3:  # one long word, or wide letters
+            stack, height = _box(
+                text, max(_HEADING, width / 2), r"\raggedleft" if index else r"\raggedright", alignment
+            )
+        elif height > 1:
+            stack = rf"\begin{{tabular}}[{alignment}]{{{column}}}{stack}\end{{tabular}}"
+        cells.append(stack)
+        heights.append(height)
+    return " & ".join(cells) + r" \\", max(heights)
 
 
 def latex_text(text: str) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from html import escape
 from itertools import islice
 
@@ -77,16 +77,42 @@ def as_page(
     body = [f"<h1>{escape(title)}</h1>", f'<p class="quiet">{count}; fedsim {escape(__version__)}</p>']
     body += [f'<p class="verdict">{escape(" ".join(verdict))}</p>'] if verdict else []
     body += [*_html_tables(short_tables), _html_figure(overview, comparison.target.metric)]
-    if warnings:
-        items = "".join(f"<li>{escape(line)}</li>" for line in warnings)
-        body += ["<h2>Warnings</h2>", f'<ul class="warnings">{items}</ul>']
+    others = ["<h2>Figures</h2>", *_other_figures(comparison, options or {})]
+    return _document(title, [*body, *_sections(groups, warnings, tables, notes, others)])
+
+
+def cases_page(
+    groups: Groups,
+    verdicts: Sequence[str],
+    summaries: Sequence[TextTable],
+    figures: Mapping[str, Figure],
+    warnings: Sequence[str],
+    details: Sequence[TextTable],
+    notes: Sequence[str],
+) -> str:
+    """Return the page of a study with several cases: their verdicts, the tables and figures of all, and details."""
+    title = f"methods in {len(verdicts)} case{'s' * (len(verdicts) > 1)}"
+    body = [f"<h1>{title}</h1>", f'<p class="quiet">fedsim {escape(__version__)}</p>']
+    body += [*(f"<p>{escape(each)}</p>" for each in verdicts), *_html_tables(summaries)]
+    body += [_html_figure(figure, name) for name, figure in figures.items()]
+    return _document(title, [*body, *_sections(groups, warnings, details, notes, [])])
+
+
+def _sections(
+    groups: Groups, warnings: Sequence[str], tables: Sequence[TextTable], notes: Sequence[str], figures: Sequence[str]
+) -> list[str]:
+    """Return what follows the first screen of a page."""
+    items = "".join(f"<li>{escape(line)}</li>" for line in warnings)
+    body = ["<h2>Warnings</h2>", f'<ul class="warnings">{items}</ul>'] if warnings else []
     body += ["<h2>Results</h2>", *_html_tables(tables)]
     body += ["<h2>What was run</h2>", *(f"<p>{escape(note)}</p>" for note in notes)]
     for table in (methods_table(groups), shared_table(groups)):
         body += [_html_table(table.columns, table.rows, table.heading, left=True)] if table.rows else []
-    body += ["<h2>Figures</h2>", *_other_figures(comparison, options or {})]
-    body += ["<h2>Settings that differ between groups</h2>", _settings_table(groups)]
-    body += ["<h2>Runs</h2>", _runs_table(groups)]
+    body += [*figures, "<h2>Settings that differ between groups</h2>", _settings_table(groups)]
+    return [*body, "<h2>Runs</h2>", _runs_table(groups)]
+
+
+def _document(title: str, body: Sequence[str]) -> str:
     head = f'<meta charset="utf-8"><title>fedsim report: {escape(title)}</title><style>{STYLE}</style>'
     viewport = '<meta name="viewport" content="width=device-width, initial-scale=1">'
     inner = "\n".join(body)
@@ -129,7 +155,11 @@ def _other_figures(comparison: Comparison, options: plots.CurveOptions) -> list[
         shown = dict(islice(groups.items(), MAXIMUM_PANELS if kind.one_group else MAXIMUM_LEGEND))
         metric = comparison.target.metric if name in ("rounds", "updates") else None
         own: plots.CurveOptions = (
-            {**options, "xlim": None} if metric else {"band": options.get("band")} if kind.x else {}
+            {**options, "xlim": None}
+            if metric
+            else {"band": options.get("band"), "smooth": options.get("smooth")}
+            if kind.x
+            else {}
         )
         try:
             figure = plots.draw(name, shown, metric=metric, width=5.5, **own)

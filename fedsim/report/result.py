@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Unpack
+from typing import TYPE_CHECKING, Unpack, cast
 
 from matplotlib.figure import Figure
 
@@ -19,19 +19,20 @@ from fedsim.core.checks import check_choice, check_int
 from fedsim.core.errors import one_line
 from fedsim.core.outputs import check_outputs, output
 from fedsim.plots import CurveOptions
-from fedsim.plots.curves import XAxis
 from fedsim.plots.names import shown_label
-from fedsim.plots.style import save
 from fedsim.report.caveats import divergence_warnings, run_warnings
 from fedsim.report.comparison import Comparison, check_level, choose_target, compare, find_baselines, unequal_conditions
+from fedsim.report.figures import RATIOS, Panel, curves_with_ratios, has_ratios, save_both
 from fedsim.report.formats import TEXT_COLUMNS, as_csv, as_markdown, ranking_csv
-from fedsim.report.latex import as_latex
+from fedsim.report.latex import as_latex, as_paper_latex
 from fedsim.report.measures import deciding_measure, rankings
 from fedsim.report.overview import overview_table
 from fedsim.report.page import as_cell, as_page
+from fedsim.report.paper import Outcome, paper_tables
 from fedsim.report.tables import TextTable, text_tables
 from fedsim.report.terminal import as_text, print_rich, print_verdict, printable
 from fedsim.report.verdict import verdict
+from fedsim.runs.grouping.cases import Case, has_scenarios
 from fedsim.runs.grouping.groups import Labels, Runs, as_groups, prefer_evaluated, prefer_finished, relabelled
 from fedsim.runs.grouping.origins import origin_warnings
 from fedsim.runs.grouping.ranking import Ranking
@@ -40,9 +41,11 @@ from fedsim.runs.loading import Warn, print_warning
 if TYPE_CHECKING:
     import pandas as pd
 
+    from fedsim.plots.curves import XAxis
+
 FORMATS = ("rich", "markdown", "csv", "latex")
 
-RANKING_FILE = "report_ranking.csv"
+RANKING_FILE, TABLE_FILE = "report_ranking.csv", "report_table.tex"
 
 
 @dataclass(frozen=True, repr=False)
@@ -111,16 +114,28 @@ class Report:
             table[name] = [int(text) if text.isdigit() else float(text or "nan") for text in table[name]]
         return table
 
-    def figure(self, x: Sequence[XAxis] = ("time", "bytes"), **options: Unpack[CurveOptions]) -> Figure:
-        """Return the metric against each of ``x``, with lines at the targets; see :func:`fedsim.plots.overview`."""
+    @property
+    def _outcome(self) -> Outcome:
+        return Outcome(Case(groups=self.comparison.groups), self.comparison, self.rankings, self.measure)
+
+    def figure(self, x: Sequence[Panel] = ("time", "bytes"), **options: Unpack[CurveOptions]) -> Figure:
+        """Return the metric against each of ``x``, with lines at the targets; see :func:`fedsim.plots.overview`.
+
+        With ``ratios`` in ``x``, a last panel ranks the groups by their ratio to the baseline, if there are several.
+        """
         comparison, target = self.comparison, self.comparison.target
         levels = [each.level for each in comparison.targets if each.level is not None]
         groups = {
             f"{shown_label(label, runs)} (diverged)" if label in comparison.diverged else label: runs
             for label, runs in prefer_evaluated(comparison.groups, lambda _: None, target.metric).items()
         }
+        if not isinstance(x, str) and RATIOS in x:
+            if has_ratios(self._outcome):
+                return curves_with_ratios(self._outcome, groups, x, options)
+            x = [each for each in x if each != RATIOS] or ["time"]
+        axes = cast("Sequence[XAxis]", x)
         return plots.overview(
-            groups, target.metric, targets=levels, target_metric=target.selection_column, x=x, **options
+            groups, target.metric, targets=levels, target_metric=target.selection_column, x=axes, **options
         )
 
     def text(self, format: str = "rich") -> str:
@@ -150,12 +165,12 @@ class Report:
         html: bool = False,
         latex: bool = False,
         overwrite: bool = False,
-        x: Sequence[XAxis] = ("time", "bytes"),
+        x: Sequence[Panel] = ("time", "bytes"),
         **options: Unpack[CurveOptions],
     ) -> None:
         """Write ``report.png``, ``.pdf``, ``.csv``, ``.md``, ``_ranking.csv``, and on request ``.html`` and ``.tex``.
 
-        ``x`` and ``options`` are for :meth:`figure`.
+        ``latex`` also writes ``report_table.tex``, one table for a paper. ``x`` and ``options`` are for :meth:`figure`.
 
         Raises:
             ConfigError: if a file exists that the user has written or changed, unless ``overwrite`` is set.
@@ -164,10 +179,7 @@ class Report:
         folder = Path(folder)
         check_outputs(folder, file_names(html, latex), overwrite)
         figure = self.figure(x, **options)
-        remarks = " | ".join(f"Warning: {one_line(line)}" for line in self.warnings)
-        save(figure, folder, "report.png", remarks)
-        figure.set_layout_engine("none")  # keeps the layout, which takes half of the time of a drawing
-        save(figure, folder, "report.pdf", remarks)
+        save_both(figure, folder, "report", " | ".join(f"Warning: {one_line(line)}" for line in self.warnings))
         texts = {
             "report.csv": self.text("csv"),
             "report.md": as_markdown([*self._short_tables, *self.tables_with_warnings], self.verdict),
@@ -175,6 +187,7 @@ class Report:
         }
         if latex:
             texts["report.tex"] = self.text("latex")
+            texts[TABLE_FILE] = as_paper_latex(paper_tables([self._outcome]), self.warnings)
         if html:
             rest = (self.warnings, figure, self.notes, options, self.verdict, self._short_tables)
             texts["report.html"] = as_page(self.comparison, self.tables, *rest)
@@ -201,9 +214,8 @@ def _renamed(table: TextTable, names: Mapping[str, str]) -> TextTable:
 
 def file_names(html: bool, latex: bool) -> list[str]:
     """Return the names of the files that :meth:`Report.write` writes."""
-    return [f"report.{kind}" for kind in ("png", "pdf", "csv", "md", *["html"] * html, *["tex"] * latex)] + [
-        RANKING_FILE
-    ]
+    kinds = ("png", "pdf", "csv", "md", *["html"] * html, *["tex"] * latex)
+    return [*(f"report.{kind}" for kind in kinds), RANKING_FILE, *[TABLE_FILE] * latex]
 
 
 def make_report(
@@ -248,6 +260,8 @@ def make_report(
             warn(line)
 
     found = as_groups(runs, note)
+    if isinstance(runs, str | os.PathLike) and has_scenarios(Path(runs)):
+        note(f"{runs}: its scenarios are ranked against each other here; fedsim.report.study_report keeps them apart")
     groups = relabelled(found, labels)
     if baseline not in groups:  # the label from before the renaming
         baseline = dict(zip(found, groups, strict=True)).get(baseline or "", baseline)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import csv
+import io
 import os
 import sys
 from collections import defaultdict
@@ -9,73 +11,206 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Unpack
 
 from matplotlib.figure import Figure
 
-from fedsim.core.outputs import output
-from fedsim.report.formats import as_markdown
-from fedsim.report.result import Report, make_report
+from fedsim.core.checks import check_choice, parse_scalar
+from fedsim.core.errors import ConfigError, one_line
+from fedsim.core.outputs import check_outputs, output
+from fedsim.plots.options import CurveOptions
+from fedsim.report.comparison import choose_target, compare
+from fedsim.report.figures import FIGURE_FILES, Panel, curve_panels, save_both, write_figures
+from fedsim.report.formats import _inert, as_csv, as_markdown, ranking_csv
+from fedsim.report.latex import as_paper_latex
+from fedsim.report.page import as_cell, cases_page
+from fedsim.report.paper import Outcome, as_text_table, paper_tables
+from fedsim.report.result import FORMATS, RANKING_FILE, TABLE_FILE, Report, file_names, make_report
 from fedsim.report.tables import TextTable
-from fedsim.report.terminal import as_text, printable
-from fedsim.runs.grouping.cases import Case
+from fedsim.report.terminal import as_text, print_rich, print_verdict, printable
+from fedsim.runs.grouping.cases import Case, label_in, listed_cases
+from fedsim.runs.grouping.groups import Labels
 from fedsim.runs.loading import Warn, print_warning
 
 if TYPE_CHECKING:
     import pandas as pd
 
+__all__: list[str] = []
+
+WHOLE_VERDICTS = 4
+"""With more cases, a terminal shows only the first sentence of each verdict."""
+
 
 @dataclass(frozen=True, repr=False)
 class ScenarioReport:
-    """The reports of several cases, with the methods of a :class:`~fedsim.report.Report`."""
+    """The report of a study with ``scenarios`` or ``vary``. It is used like a :class:`~fedsim.report.Report`."""
 
     cases: Sequence[Case]
     reports: Mapping[str, Report]
+    """The report of each case by its label, such as ``Skewed, privacy.epsilon=2``."""
     warnings: Sequence[str] = ()
     notes: Sequence[str] = ()
 
+    @property
+    def _outcomes(self) -> list[Outcome]:
+        return [self.reports[case.label]._outcome._replace(case=case) for case in self.cases]
+
+    @property
+    def verdict(self) -> list[str]:
+        """The verdict on each case, after its label."""
+        return [f"{label}: {' '.join(each.verdict)}" for label, each in self.reports.items()]
+
     @cached_property
-    def tables(self) -> list[TextTable]:
-        """The tables as texts."""
+    def _summaries(self) -> list[TextTable]:
+        """The tables of methods by cases."""
+        return [as_text_table(each) for each in paper_tables(self._outcomes)]
+
+    @cached_property
+    def _details(self) -> list[TextTable]:
         return [
-            replace(t, heading=f"{label}: {t.heading}") for label, each in self.reports.items() for t in each.tables
+            replace(table, heading=f"{label}: {table.heading}")
+            for label, each in self.reports.items()
+            for table in (*each._short_tables, *each.tables)
         ]
 
     @property
+    def overview(self) -> TextTable:
+        """The table of methods by cases for the measure that decides all verdicts; otherwise for the metric."""
+        has_one_measure = len({each.measure for each in self.reports.values()}) == 1
+        return self._summaries[-1 if has_one_measure else 0] if self._summaries else self._details[0]
+
+    @property
+    def tables(self) -> list[TextTable]:
+        """The tables of methods by cases, and then all tables of each case."""
+        return [*self._summaries, *self._details]
+
+    @property
     def tables_with_warnings(self) -> list[TextTable]:
-        """The tables."""
-        return self.tables
+        """The tables, with the warnings below the first one."""
+        first, *others = self.tables
+        return [self._with_warnings(first), *others]
+
+    def _with_warnings(self, table: TextTable) -> TextTable:
+        return replace(table, notes=[*table.notes, *(f"Warning: {line}" for line in self.warnings)])
 
     @property
     def frame(self) -> pd.DataFrame:
-        """The numbers with the columns of ``report.csv``."""
+        """The numbers with the columns of ``report.csv``: the scenario, the varied setting, and those of a report."""
         import pandas as pd
 
-        frames = [self.reports[case.label].frame for case in self.cases]
+        frames = [replace(self.reports[case.label], warnings=self.warnings).frame for case in self.cases]
         for case, frame in zip(self.cases, frames, strict=True):
-            if case.setting:
-                frame.insert(0, case.setting, case.value, allow_duplicates=True)
-            if case.scenario:
-                frame.insert(0, "scenario", case.scenario)
+            for name, text in reversed(_case_fields(case).items()):
+                frame.insert(0, name, text if name == "scenario" else parse_scalar(text))
         return pd.concat(frames, ignore_index=True)
 
-    def figure(self, **options: Any) -> Figure:
-        """Return the figure."""
-        return next(iter(self.reports.values())).figure(**options)
+    def _joined(self, texts: Sequence[str]) -> str:
+        """Return one CSV text, given that of each case."""
+        rows = []
+        for case, text in zip(self.cases, texts, strict=True):
+            fields = _case_fields(case).items()
+            own = {_inert(name): _inert(each) if isinstance(parse_scalar(each), str) else each for name, each in fields}
+            rows += [own | row for row in csv.DictReader(io.StringIO(text))]
+        columns = sorted({name: None for row in rows for name in row}, key="warnings".__eq__)
+        stream = io.StringIO()
+        writer = csv.DictWriter(stream, columns, lineterminator="\n")
+        writer.writeheader()
+        writer.writerows(rows)
+        return stream.getvalue()
+
+    def figure(self, x: Sequence[Panel] | None = None, **options: Unpack[CurveOptions]) -> Figure:
+        """Return a panel of curves for each case and each of ``x``; default: time, or traffic if that is the budget."""
+        return curve_panels(self._outcomes, x, options)
 
     def text(self, format: str = "rich") -> str:
-        """Return the tables."""
-        return as_text(self.tables) if format == "rich" else as_markdown(self.tables)
+        """Return the tables as ``rich``, ``markdown`` or ``csv``; as ``latex`` only those of methods by cases."""
+        check_choice("format", format, FORMATS)
+        if format == "csv":
+            return self._joined([as_csv(each.comparison, warnings=self.warnings) for each in self.reports.values()])
+        if format == "latex":
+            return as_paper_latex(paper_tables(self._outcomes), self.warnings)
+        return as_text(self.tables_with_warnings) if format == "rich" else as_markdown(self.tables_with_warnings)
 
     def print(self, format: str | None = None) -> None:
-        """Print the tables."""
-        sys.stdout.write(printable(self.text(format or "rich")))
+        """Print the verdicts and one table; or all tables, in one of the formats of :meth:`text`."""
+        if format is None:
+            table = self.overview if sys.stdout.isatty() else self._with_warnings(self.overview)
+            print_verdict(self._short_verdict, table, sys.stdout, all_columns=True)
+        elif format == "rich":
+            print_rich(self.tables if sys.stdout.isatty() else self.tables_with_warnings)  # a terminal has shown them
+        else:
+            sys.stdout.write(printable(self.text(format)))
 
-    def write(self, folder: str | os.PathLike[str], **options: Any) -> None:
-        """Write the files."""
-        for name, text in {"report.md": self.text("markdown"), "report.csv": self.frame.to_csv(index=False)}.items():
-            with output(Path(folder), name) as draft:
+    @property
+    def _short_verdict(self) -> list[str]:
+        firsts = [f"{label}: {each.verdict[0]}" for label, each in self.reports.items()]
+        return self.verdict if len(self.cases) <= WHOLE_VERDICTS else firsts
+
+    def write(
+        self,
+        folder: str | os.PathLike[str],
+        *,
+        html: bool = False,
+        latex: bool = False,
+        overwrite: bool = False,
+        x: Sequence[Panel] | None = None,
+        **options: Unpack[CurveOptions],
+    ) -> None:
+        """Write the files of :meth:`Report.write`, and the figures of ratios, costs and the varied setting."""
+        folder = Path(folder)
+        check_outputs(folder, [*file_names(html, latex), *FIGURE_FILES], overwrite)
+        figure = self.figure(x, **options)
+        save_both(figure, folder, "report", " | ".join(f"Warning: {one_line(line)}" for line in self.warnings))
+        figures = {"curves": figure, **write_figures(self._outcomes, folder)}
+        verdicts = [as_markdown([], [each]) for each in self.verdict]
+        texts = {
+            "report.csv": self.text("csv"),
+            "report.md": "\n".join([*verdicts, self.text("markdown")]),
+            RANKING_FILE: self._joined([ranking_csv(each.comparison, each.rankings) for each in self.reports.values()]),
+        }
+        if latex:
+            texts |= dict.fromkeys(("report.tex", TABLE_FILE), self.text("latex"))
+        if html:
+            groups = {label_in(name, case.label): runs for case in self.cases for name, runs in case.groups.items()}
+            parts = self._summaries, figures, self.warnings, self._details, self.notes
+            texts["report.html"] = cases_page(groups, self.verdict, *parts)
+        for name, text in texts.items():
+            with output(folder, name) as draft:
                 draft.write_text(text, encoding="utf-8", newline="\n")
+
+    def __repr__(self) -> str:
+        stream = io.StringIO()
+        print_verdict(self._short_verdict, self._with_warnings(self.overview), stream, all_columns=True)
+        return "\n".join([stream.getvalue().rstrip(), *self.notes])
+
+    def _repr_html_(self, figure: Figure | None = None) -> str:
+        overview = self._with_warnings(self.overview)
+        return as_cell([overview], self.notes, figure or self.figure(), self._short_verdict, self.tables)
+
+
+def _case_fields(case: Case) -> dict[str, str]:
+    """Return the fields that name a case in a CSV file. ``rounds`` and ``bytes`` are also the names of results."""
+    setting = f"budget.{case.setting}" if case.setting in ("rounds", "bytes", "joules") else case.setting
+    return ({"scenario": case.scenario} if case.scenario else {}) | ({setting: case.value} if setting else {})
+
+
+def study_report(
+    folder: str | os.PathLike[str], *, labels: Labels | None = None, warn: Warn = print_warning, **options: Any
+) -> Report | ScenarioReport:
+    """Return the report of a finished study, with its scenarios, targets and baseline. No files are written.
+
+    Args:
+        folder: the folder of the study.
+        labels: new labels of methods.
+        warn: receives each warning.
+        options: ``target``, ``metric``, ``baseline``, ``better`` or ``in_a_row`` in place of those of the study.
+
+    Raises:
+        ConfigError: if the folder has no study, or an argument is wrong.
+    """
+    if not (cases := listed_cases([Path(folder)], labels, warn)):
+        raise ConfigError(f"{folder}: has no list of cases; run fedsim compare again, or take make_report")
+    return report_of_cases(cases, warn, **options)
 
 
 def report_of_cases(
@@ -89,18 +224,19 @@ def report_of_cases(
 
     A study without scenarios and without a varied setting gets a plain report.
     """
+    given = {key: each for key, each in options.items() if each is not None}
 
     def report(case: Case, **more: Any) -> Report:
         baseline = case.baseline if case.baseline in case.groups and len(case.groups) > 1 else None
-        own = {"target": case.targets, "metric": case.metric, "better": case.better, "baseline": baseline}
-        own |= {"in_a_row": case.in_a_row, "failed": case.failed}
-        return make_report(
-            case.groups, **own | {key: each for key, each in options.items() if each is not None}, **more
-        )
+        own: dict[str, Any] = {"target": case.targets, "metric": case.metric, "better": case.better}
+        if "metric" in given and given["metric"] != (case.metric or choose_target(case.groups, warn=_ignore).metric):
+            own = {}  # the study's target is a level of its own metric
+        own |= {"baseline": baseline, "in_a_row": case.in_a_row, "failed": case.failed}
+        return make_report(case.groups, **own | given, **more)
 
     if not cases[0].label:
         return report(cases[0], warn=warn, warnings=warnings, notes=notes)
-    reports = {case.label: report(case, warn=lambda _: None) for case in cases}
+    reports = {case.label: _without_automatic_target(report(case, warn=_ignore)) for case in cases}
     places = defaultdict(list)
     for label, each in reports.items():
         for line in each.warnings:
@@ -110,3 +246,16 @@ def report_of_cases(
     for line in lines:
         warn(line)
     return ScenarioReport(cases, reports, [*warnings, *lines], notes)
+
+
+def _ignore(line: str) -> None:
+    """Drop a warning, which the report keeps."""
+
+
+def _without_automatic_target(report: Report) -> Report:
+    """Return a report without a target that was chosen from its results. Each case would have another one."""
+    comparison, target = report.comparison, report.comparison.target
+    if not target.is_automatic or target.metric == "round":
+        return report
+    targets = [replace(target, level=None, is_automatic=False)]
+    return replace(report, comparison=compare(comparison.groups, targets, comparison.baselines))

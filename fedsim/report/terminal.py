@@ -48,7 +48,7 @@ def as_text(tables: Sequence[TextTable]) -> str:
     return stream.getvalue()
 
 
-def print_verdict(verdict: Sequence[str], table: TextTable, file: TextIO) -> None:
+def print_verdict(verdict: Sequence[str], table: TextTable, file: TextIO, all_columns: bool = False) -> None:
     """Print the sentences of a verdict and one table without a frame. The table's heading follows it."""
     terminal = file.isatty()
     console = Console(file=file, color_system="auto" if terminal else None, highlight=False, force_jupyter=False)
@@ -57,7 +57,7 @@ def print_verdict(verdict: Sequence[str], table: TextTable, file: TextIO) -> Non
         console.print(Text(printable(one_line(sentence)), style="bold"))
     # The files have all columns. Here the less important ones make way, so that the table stays in one piece.
     for name in (*(name for name in table.columns[3:] if name.startswith("late ")), "wins", "p"):
-        if name in table.columns and len(fitted(table, console.width + 2, 2)) > 1:
+        if not all_columns and name in table.columns and len(fitted(table, console.width + 2, 2)) > 1:
             kept = [each != name for each in table.columns]
             rows = [list(compress(row, kept)) for row in table.rows]
             table = replace(table, columns=list(compress(table.columns, kept)), rows=rows)

@@ -19,6 +19,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.plots.curves import XAxis
 from fedsim.plots.options import CurveOptions, check_options
 from fedsim.report.choice import CRITERIA
+from fedsim.report.figures import RATIOS
 from fedsim.runs.grouping.cases import label_in
 from fedsim.runs.limits import BUDGETS
 from fedsim.studies.values import plain
@@ -338,7 +339,7 @@ def _figure(value: Any) -> dict[str, Any]:
     check_options({key: each for key, each in figure.items() if key != "x"})
     if "x" in figure:
         axes = figure["x"] if isinstance(figure["x"], list) and figure["x"] else [figure["x"]]
-        figure["x"] = [check_choice("figure.x", each, get_args(XAxis)) for each in axes]
+        figure["x"] = [check_choice("figure.x", each, (*get_args(XAxis), RATIOS)) for each in axes]
     return figure
 
 

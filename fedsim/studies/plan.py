@@ -152,16 +152,17 @@ class Plan:
         """Reject a value that changes no method, and name the methods that are the same for all values."""
         fixed = [each for each in self.methods if key in (*each.settings, *each.grid)]
         others = [each for each in self.methods if each not in fixed]
-        same = {each.name for each in fixed if not each.epochs}
+        unused: set[str] = set()
         for override in (f"{key}={value_text(value)}" for value in values):
             errors = self._errors(override, others)
             if not any(override in fitted.kept for each in others for fitted in self._fitted_of(each)):
                 reason = f"{key}: every method has its own value, which takes precedence; remove it from the methods"
                 raise ConfigError(f"vary: {next(iter(errors.values()), reason)}")
-            same |= errors.keys()
-        if same:
-            who = self._who(same, self.methods)
-            self._warn_now(f"vary: {key} does not change {who}, where it has no effect or a value of the method's own")
+            unused |= errors.keys()
+        if unused:
+            self._warn_now(f"vary: {key}: is left out for {self._who(unused, self.methods)}, where it has no effect")
+        if who := self._who({each.name for each in fixed if not each.epochs}, self.methods):
+            self._warn_now(f"vary: {key}: is not varied for {who}, whose own value takes precedence")
 
     def _fitted_of(self, method: Method) -> list[Fitted]:
         return [self._fitted[method.name, repr(point)] for point in method.points]

@@ -16,7 +16,7 @@ from fedsim.core.files import yaml_text
 from fedsim.core.outputs import check_outputs, is_output, output
 from fedsim.report import Report, as_markdown
 from fedsim.report.choice import Choice, choice_table
-from fedsim.report.page import as_cell
+from fedsim.report.figures import FIGURE_FILES, RATIOS, has_ratios, main_axis, write_figures
 from fedsim.report.result import file_names
 from fedsim.report.scenarios import ScenarioReport
 from fedsim.runs import Run
@@ -52,7 +52,8 @@ def check_study_folder(folder: Path, html: bool, overwrite: bool, beside_sweep: 
         raise ConfigError(f"out={folder}: has a sweep; give another directory, or overwrite=true to replace its report")
     for stage in (TUNING, FINAL):
         check_folder(folder / stage)
-    check_outputs(folder, [CHOSEN_FILE, TUNING_FILE, GROUP_LIST, CASE_LIST, *file_names(html, latex=True)], overwrite)
+    names = [CHOSEN_FILE, TUNING_FILE, GROUP_LIST, CASE_LIST, *FIGURE_FILES, *file_names(html, latex=True)]
+    check_outputs(folder, names, overwrite)
 
 
 @dataclass(frozen=True, repr=False)
@@ -100,7 +101,14 @@ class StudyResult:
 
     def figure(self, **options: Any) -> Figure:
         """Return the figure. ``options`` replace those under ``figure`` in the study."""
-        return self.report.figure(**{**self.study.figure, **options})
+        return self.report.figure(**self._figure_options(options))
+
+    def _figure_options(self, changes: Mapping[str, Any]) -> dict[str, Any]:
+        """By default, the figure of a single comparison has the curves and the ratios."""
+        options: Any = {**self.study.figure, **changes}
+        if isinstance(self.report, Report) and has_ratios(self.report._outcome):
+            return {"x": [main_axis([self.report._outcome], options), RATIOS], **options}
+        return dict(options)
 
     def write(self, html: bool = False, overwrite: bool = False) -> None:
         """Write all files but those of the runs. None that an earlier study has written stays as it is."""
@@ -123,12 +131,13 @@ class StudyResult:
             with output(self.path, name) as draft:
                 draft.write_text(text, encoding="utf-8", newline="\n")
         html = html or is_output(self.path, "report.html")
-        self.report.write(self.path, html=html, latex=True, overwrite=overwrite, **self.study.figure)
+        options = self._figure_options({})
+        self.report.write(self.path, html=html, latex=True, overwrite=overwrite, **options)
+        if isinstance(self.report, Report):
+            write_figures([self.report._outcome], self.path, with_ratios=RATIOS not in options.get("x", ()))
 
     def __repr__(self) -> str:
         return repr(self.report)
 
     def _repr_html_(self) -> str:
-        if isinstance(self.report, Report):
-            return self.report._repr_html_(self.figure())
-        return as_cell(self.report.tables_with_warnings, self.report.notes, self.figure())
+        return self.report._repr_html_(self.figure())

@@ -26,8 +26,8 @@ from fedsim.strategies.fedbuff import FedBuff
 
 NINE = ["fedavg", "fedau", "dfedsam_mgs", "fedadmm", "afa_cd", "fedcompass", "scaffold_m", "fedbuff", "fedasync"]
 
-BY_SEED = np.array([[0.0, 0.4, 0.6, 0.8], [0.1, 0.3, 0.4, 0.9], [0.2, 0.3, 0.35, 0.4]])
-"""The values of the runs of ``seeds`` at the times 0, 2, 3 and 4, interpolated by hand."""
+BY_SEED = np.array([[0.0, 0.4, 0.4, 0.8], [0.1, 0.1, 0.4, 0.9], [0.2, 0.2, 0.2, 0.2]])
+"""The values of the runs of ``seeds`` at the times 0, 2, 3 and 4, each from the evaluation before."""
 
 
 @pytest.fixture(scope="module")
@@ -59,14 +59,16 @@ def legend_of(figure):
         ("interval", "95 % t-interval", stats.t.interval(0.95, 2, BY_SEED.mean(0), stats.sem(BY_SEED))),
     ],
 )
-def test_a_curve_is_the_mean_of_lines_with_the_band_that_it_names(seeds, band, name, ends):
+def test_a_curve_is_the_mean_of_steps_with_the_band_that_it_names(seeds, band, name, ends):
     ax = plots.metric_against_time(seeds, band=band)
     (line,) = ax.lines
-    assert line.get_drawstyle() == "default"
+    assert line.get_drawstyle() == "steps-post"
     np.testing.assert_allclose(line.get_data(), [[0, 2, 3, 4], BY_SEED.mean(0)])
     corners = ax.collections[0].get_paths()[0].vertices
-    heights = [corners[corners[:, 0] == x, 1] for x in (0, 2, 3, 4)]
-    np.testing.assert_allclose([list(map(min, heights)), list(map(max, heights))], ends, atol=1e-12)
+    flat = corners[:-1][corners[:-1, 0] != corners[1:, 0]]  # the band's horizontal edges
+    lefts = np.minimum(corners[:-1, 0], corners[1:, 0])[corners[:-1, 0] != corners[1:, 0]]
+    heights = [flat[lefts == x, 1] for x in (0, 2, 3)]
+    np.testing.assert_allclose([list(map(min, heights)), list(map(max, heights))], np.array(ends)[:, :3], atol=1e-12)
     assert name in ax.figure.legends[0].get_title().get_text()
 
 
@@ -75,6 +77,27 @@ def test_single_seeds_are_lines_and_the_band_is_named_on_the_axes_of_the_user(se
     np.testing.assert_allclose([line.get_ydata() for line in ax.lines[1:]], BY_SEED)
     assert not ax.collections
     assert [text.get_text() for text in ax.texts] == ["mean of 3 seeds; thin lines: single seeds"]
+
+
+def test_a_smoothed_curve_is_a_mean_over_the_past_and_says_so(seeds):
+    ax = plots.metric_against_time(seeds["fedavg"][1], smooth=0.5)
+    times, values = ax.lines[0].get_data()
+    # The run has 0.1 until the time 3, and 0.4 from then on.
+    np.testing.assert_allclose(values[1:], 0.1 + 0.3 * np.maximum(times[1:] - 3, 0) / (times[1:] / 2))
+    assert "smoothed over the last 50 %" in ax.figure.legends[0].get_title().get_text()
+
+
+def test_the_first_rise_does_not_take_most_of_the_height(tmp_path):
+    write_run(tmp_path / "a", table={"accuracy": [0.1, 0.7, 0.8, 0.9], "time": [0.0, 2.0, 50.0, 100.0]})
+    assert 0.4 < plots.metric_against_time(tmp_path).get_ylim()[0] < 0.7
+    assert plots.overview(tmp_path, "accuracy", targets=[0.3], x=["time"]).axes[0].get_ylim()[0] < 0.3
+
+
+def test_no_two_methods_have_the_same_marker(nine, tmp_path):
+    others = [FEDAVG | {"name": "fednova"}, FEDAVG | {"name": "mifa"}, {"_target_": "mine.A"}, {"_target_": "mine.B"}]
+    more = {str(number): write_run(tmp_path / str(number), strategy=each) for number, each in enumerate(others)}
+    lines = plots.metric_against_time(nine | more).lines
+    assert len({str(line.get_marker()) for line in lines}) == len({line.get_color() for line in lines}) == 13
 
 
 def test_limits_and_scales(seeds):
@@ -92,6 +115,7 @@ def test_limits_and_scales(seeds):
     ("words", "said"),
     [
         ("time --band rnage", "did you mean 'range'"),
+        ("time --smooth 5", "must be a share from 0 to 1"),
         ("time --xlim 3", "must be LOW,HIGH"),
         ("time --xlim 3,1", "the lower limit must be less"),
         ("time --ylim nan,1", "ylim=nan"),

@@ -72,11 +72,8 @@ def listed_cases(
         FedsimError: if the list is damaged.
     """
     folder = Path(directories[0])
-    if len(directories) > 1 or not all((folder / name).is_file() for name in (CASE_LIST, GROUP_LIST)):
+    if len(directories) > 1 or not (entries := _entries(folder)):
         return []
-    entries: Any = read_mapping(folder / CASE_LIST).get("cases")
-    if not isinstance(entries, list) or not all(map(_is_case, entries)):
-        raise ConfigError(f"{folder / CASE_LIST}: is not a list of cases; delete it, and run the study again")
     groups, cases = as_groups(folder, warn), []
     for entry in entries:
         case = Case(**{**entry, "groups": {}})
@@ -92,6 +89,20 @@ def listed_cases(
         )
         for each in cases
     ]
+
+
+def has_scenarios(folder: Path) -> bool:
+    """Return whether a folder has a study with scenarios or a varied setting."""
+    return any(each["scenario"] or each["setting"] for each in _entries(folder))
+
+
+def _entries(folder: Path) -> list[dict[str, Any]]:
+    if not all((folder / name).is_file() for name in (CASE_LIST, GROUP_LIST)):
+        return []
+    entries: Any = read_mapping(folder / CASE_LIST).get("cases")
+    if not isinstance(entries, list) or not all(map(_is_case, entries)):
+        raise ConfigError(f"{folder / CASE_LIST}: is not a list of cases; delete it, and run the study again")
+    return entries
 
 
 def _is_case(entry: Any) -> bool:

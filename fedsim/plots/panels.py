@@ -1,0 +1,99 @@
+"""Figures with a panel for each case of a study, such as each scenario."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from matplotlib.artist import Artist
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+from fedsim.plots.curves import MAXIMUM_LEGEND, XAxis, draw_curves, mark_targets
+from fedsim.plots.lines import group_lines
+from fedsim.plots.options import CurveOptions
+from fedsim.plots.style import COLUMN, FONT, add_legend, literal, new_figure, wrapped
+from fedsim.runs.grouping.cases import Case
+from fedsim.runs.grouping.groups import Groups, prefer_evaluated
+
+__all__: list[str] = []
+
+PAGE = 6.75
+"""Width of the text of a paper with two columns, in inches."""
+
+
+def panel_grid(
+    titles: Sequence[str], width: float | None, narrowest: float, height: float, per_row: int = 0, margin: float = 0.5
+) -> tuple[Figure, list[Axes]]:
+    """Return a figure with a panel for each title, and the panels.
+
+    Args:
+        titles: may be empty texts.
+        width: of the figure in inches; default: a column for one panel, and a page for more.
+        narrowest: least width of a panel in inches.
+        height: of a panel without its title.
+        per_row: the number of panels that belong in one row if they fit; 0 for any.
+        margin: inches of a panel's width that its labels take.
+    """
+    width = width or (COLUMN if len(titles) == 1 else PAGE)
+    most = max(1, int(width / narrowest))
+    columns = per_row if 1 < per_row <= most else math.ceil(len(titles) / math.ceil(len(titles) / most))
+    rows = math.ceil(len(titles) / columns)
+    titles = [
+        "\n".join(wrapped(line, 0.8 * (width / columns - margin)) for line in each.split("\n")) for each in titles
+    ]
+    lines = max(len(each.splitlines()) for each in titles)
+    figure = new_figure(width, rows * (height + 0.14 * lines))
+    panels = [figure.add_subplot(rows, columns, number + 1) for number in range(len(titles))]
+    for panel, title in zip(panels, titles, strict=True):
+        panel.set_title(literal(title), fontsize=FONT, y=1)  # with y, matplotlib does not search for a place
+    return figure, panels
+
+
+def label_edges(panels: Sequence[Axes]) -> None:
+    """Remove the labels of axes that a neighbour on the left or below repeats."""
+    layout = panels[0].get_gridspec()
+    columns = layout.ncols if layout else 1
+    labels = [(each.get_xlabel(), each.get_ylabel()) for each in panels]
+    for number, panel in enumerate(panels):
+        if number % columns and labels[number][1] == labels[number - 1][1]:
+            panel.set_ylabel("")
+        if number + columns < len(panels) and labels[number][0] == labels[number + columns][0]:
+            panel.set_xlabel("")
+
+
+def case_title(case: Case) -> str:
+    """Return the label of a case with the scenario and the value on separate lines."""
+    return "\n".join(filter(None, (case.scenario, case.setting and f"{case.setting} = {case.value}")))
+
+
+def all_methods(cases: Sequence[Case]) -> Groups:
+    """Return each method with its runs in the first case that has it."""
+    methods = {}
+    for case in cases:
+        methods |= {label: runs for label, runs in case.groups.items() if label not in methods}
+    return methods
+
+
+def case_curves(cases: Sequence[Case], x: Sequence[XAxis], options: CurveOptions, width: float | None = None) -> Figure:
+    """Return a figure with the metric of each case against each of ``x``. ``xlim`` is for the first of these."""
+    places = [(case, axis) for axis in x for case in cases]
+    values = len({case.value for case in cases})
+    figure, panels = panel_grid([case_title(case) for case, _ in places], width, 1.65, 1.85, values)
+    methods, name, target = all_methods(cases), "", list[Artist]()
+    for panel, (case, axis) in zip(panels, places, strict=True):
+        groups = prefer_evaluated(case.groups, lambda _: None, case.metric)
+        own: CurveOptions = options if axis == x[0] else {**options, "xlim": None}
+        name = draw_curves(panel, groups, axis, case.metric, own, methods)
+        if case.targets:
+            target = [mark_targets(panel, case.targets, "target", options)]
+    for scenario in {case.scenario for case in cases}:  # its values are read against each other
+        row = [panel for panel, (case, _) in zip(panels, places, strict=True) if case.scenario == scenario]
+        if len({(panel.get_yscale(), panel.get_ylabel()) for panel in row}) == 1:
+            lows, highs = zip(*(panel.get_ylim() for panel in row), strict=True)
+            for panel in row:
+                panel.set_ylim(min(lows), max(highs))
+    label_edges(panels)
+    lines = list(group_lines(methods).values()) if len(methods) <= MAXIMUM_LEGEND else []
+    add_legend(figure, [*lines, *target], name)
+    return figure

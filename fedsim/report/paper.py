@@ -1,0 +1,229 @@
+"""The tables that a paper prints: of one comparison, or of methods by scenarios. The first methods are marked."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+from fedsim.plots.names import shown_label
+from fedsim.plots.panels import all_methods
+from fedsim.report.comparison import Comparison
+from fedsim.report.latex import Cell, PaperTable
+from fedsim.report.measures import COSTS
+from fedsim.report.overview import estimate_text, number_text, pair_text
+from fedsim.report.tables import NONE, TextTable, _decimals
+from fedsim.runs.grouping.cases import Case, label_in
+from fedsim.runs.grouping.groups import without_references
+from fedsim.runs.grouping.ranking import Ranking
+from fedsim.runs.meanings import metric_title
+
+__all__: list[str] = []
+
+COST_NAMES = {"time": "time", "rounds": "rounds", "bytes": "traffic", "joules": "energy"}
+
+_COST_UNITS = {"time": "s", "bytes": "MB", "joules": "J"}
+
+_BOLD = "Bold: the best method, and those tied with it"
+
+
+class Outcome(NamedTuple):
+    """A case, and the attributes of its report that tables and figures need."""
+
+    case: Case
+    comparison: Comparison
+    rankings: Mapping[str, Ranking]
+    measure: str | None
+
+    @property
+    def baseline(self) -> str | None:
+        """The method to which ratios refer: the baseline if it has the measure, or else the first such method."""
+        known = self.rankings[self.measure].samples if self.measure else {}
+        labels = (*self.comparison.baselines.values(), *without_references(self.comparison.groups))
+        return next((label for label in labels if label in known), None)
+
+    @property
+    def goal(self) -> str:
+        """The target in words, such as ``validation accuracy 0.75``."""
+        target = self.comparison.target
+        words = ("validation" if word == "val" else word for word in target.selection_column.split("_"))
+        return f"{' '.join(words)} {target.level or 0:g}"
+
+    @property
+    def metric_name(self) -> str:
+        """The metric with its examples, such as ``accuracy on the test set``."""
+        metric = self.comparison.target.metric
+        runs = [run for runs in self.comparison.groups.values() for run in runs]
+        return metric_title(metric, runs, metric.replace("_", " "))
+
+    @property
+    def in_per_cent(self) -> bool:
+        """Whether the metric is a share, which is shown in per cent."""
+        means = self.rankings["late"].estimates.values() if "late" in self.rankings else ()
+        return self.comparison.target.metric.endswith("accuracy") and all(0 <= each.value <= 1 for each in means)
+
+
+def paper_tables(outcomes: Sequence[Outcome]) -> list[PaperTable]:
+    """Return one table for a single comparison. Cases get a table for the metric, and one for the cost to a target."""
+    if not outcomes[0].case.label:
+        return [_single(outcomes[0])] if outcomes[0].measure else []
+    tables = []
+    if measured := [each for each in outcomes if "late" in each.rankings]:
+        caption = f"{_metric_sentence(measured)} {_bold_sentence(measured, 'late')}"
+        tables.append(_by_cases(outcomes, "late", caption, _metric_cell))
+    for cost in COSTS:
+        if any(each.measure == cost for each in outcomes):
+            measured = [each for each in outcomes if cost in each.rankings]
+            caption = f"{_cost_sentence(measured, cost)} {_bold_sentence(measured, cost)}"
+            tables.append(_by_cases(outcomes, cost, caption, _cost_cell))
+    return tables
+
+
+def as_text_table(table: PaperTable) -> TextTable:
+    """Return a table for formats without bold type, in which a star marks the same cells."""
+    rows = [
+        [label_in(first.text, section), *("*" * cell.is_bold + cell.text for cell in others)]
+        for section, rows in table.sections.items()
+        for first, *others in rows
+    ]
+    first, *others = table.columns
+    heading = table.caption.replace(_BOLD, f"A star marks{_BOLD.removeprefix('Bold:')}").strip()
+    return TextTable(f"Columns: {table.setting}. " * bool(table.setting) + heading, [first.lower(), *others], rows)
+
+
+def _single(outcome: Outcome) -> PaperTable:
+    measure, groups, baseline = str(outcome.measure), outcome.comparison.groups, outcome.baseline
+    ranking = outcome.rankings[measure]
+    labels = [*ranking.order, *(label for label in groups if label not in ranking.order)]
+    columns, sentences = {"Method": [Cell(shown_label(label, groups[label])) for label in labels]}, []
+    if measure in COSTS:
+        columns[_cost_name(measure)] = [_cost_cell(outcome, measure, label) for label in labels]
+        sentences.append(_cost_sentence([outcome], measure))
+        if ranking.relative and baseline is not None and len(ranking.order) > 1:
+            name = "Speed-up" if measure in ("time", "rounds") else "Saving"
+            columns[name], columns["Wins"] = [Cell(NONE)] * len(labels), [Cell(NONE)] * len(labels)
+            for row, label in enumerate(ranking.order):
+                pair = ranking.pair(label, baseline)
+                columns[name][row] = Cell("1" if label == baseline else pair_text(ranking, baseline, label))
+                columns["Wins"][row] = Cell(f"{pair.wins}/{pair.seeds}" if pair.seeds and label != baseline else NONE)
+            sentences.append(
+                f"{name}: the ratio of {shown_label(baseline, groups[baseline])} to the method, with its 95 % "
+                "t-interval. Wins: seeds with which the method is ahead."
+            )
+    if "late" in outcome.rankings:
+        name = _capital(outcome.comparison.target.metric.replace("_", " ")) + " (%)" * outcome.in_per_cent
+        columns[name] = [_metric_cell(outcome, "late", label) for label in labels]
+        sentences.append(_metric_sentence([outcome]))
+    if guarantees := outcome.comparison.guarantees:
+        texts = {label: number_text(each.epsilon) + "†" * bool(each.caveat) for label, each in guarantees.items()}
+        columns["ε"] = [Cell(texts.get(label, NONE)) for label in labels]
+        deltas = " or ".join(sorted({f"{each.delta:g}" for each in guarantees.values()}))
+        sentences.append(f"ε: the largest privacy loss of a run, for δ = {deltas}.")
+        sentences += [f"†: {each}." for each in sorted({each.caveat for each in guarantees.values() if each.caveat})]
+    caption = " ".join([*sentences, _bold_sentence([outcome], measure)])
+    return PaperTable("methods", caption, list(columns), {"": list(zip(*columns.values(), strict=True))})
+
+
+def _by_cases(
+    outcomes: Sequence[Outcome], measure: str, caption: str, cell: Callable[[Outcome, str, str], Cell]
+) -> PaperTable:
+    """Return a column for each scenario; or a column for each value, and a section for each scenario."""
+    setting, methods = outcomes[0].case.setting, all_methods([each.case for each in outcomes])
+    at = {(each.case.scenario, each.case.value) if setting else ("", each.case.scenario): each for each in outcomes}
+    columns = list(dict.fromkeys(column for _, column in at))
+    sections: dict[str, list[Sequence[Cell]]] = {}
+    goals = {each.goal for each in outcomes if measure in each.rankings}
+    for section in dict.fromkeys(section for section, _ in at):
+        row = [each if (each := at.get((section, name))) and measure in each.rankings else None for name in columns]
+        rows = sections[section] = []
+        if measure in COSTS and len(goals) > 1:
+            levels = (f"{each.comparison.target.level:g}" if each else NONE for each in row)
+            rows.append([Cell("(target)"), *map(Cell, levels)])
+        if measure not in COSTS and len({each.metric_name for each in outcomes}) > 1:
+            rows.append([Cell("(metric)"), *(Cell(each.metric_name if each else NONE) for each in row)])
+        for label, runs in (without_references(methods) if measure in COSTS else methods).items():
+            cells = (cell(each, measure, label) if each else Cell(NONE) for each in row)
+            rows.append([Cell(shown_label(label, runs)), *cells])
+    return PaperTable(COST_NAMES.get(measure, "metric"), caption, ["Method", *columns], sections, setting)
+
+
+def _is_bold(ranking: Ranking, label: str) -> bool:
+    return len(ranking.order) > 1 and label in (ranking.first if ranking.is_tested else ranking.first[:1])
+
+
+def _cost_cell(outcome: Outcome, cost: str, label: str) -> Cell:
+    ranking = outcome.rankings[cost]
+    if label not in ranking.samples:
+        return Cell(NONE)
+    reached, seeds = ranking.reached(label), len(ranking.samples[label])
+    return Cell(estimate_text(ranking, label) + f" ({reached}/{seeds})" * (reached < seeds), _is_bold(ranking, label))
+
+
+def _metric_cell(outcome: Outcome, measure: str, label: str) -> Cell:
+    """Return a mean with as many digits as the intervals of its column support."""
+    ranking, scale = outcome.rankings[measure], 100 if outcome.in_per_cent else 1
+    if label in outcome.comparison.diverged:
+        return Cell(f"diverged ({len(outcome.comparison.diverged[label])}/{len(outcome.comparison.groups[label])})")
+    if label not in ranking.samples:
+        return Cell(NONE)
+    mean, _, high, _ = ranking.estimates[label]
+    halves = sorted(each.high - each.value for each in ranking.estimates.values() if each.high > each.value)
+    typical = scale * halves[len(halves) // 2] if halves else math.nan
+    if ranking.relative:
+        text = number_text(mean)
+    elif outcome.in_per_cent or 1e-3 <= abs(mean) < 1e6:
+        decimals = 1 + (typical < 0.1) if outcome.in_per_cent else min(_decimals(mean, 4), 6)
+        decimals = min(decimals, _decimals(typical, 2)) if halves and not outcome.in_per_cent else decimals
+        text = f"{scale * mean:.{decimals}f}" + f" ± {scale * (high - mean):.{decimals}f}" * (not math.isnan(high))
+    else:
+        text = number_text(mean) + f" ± {high - mean:.2g}" * (not math.isnan(high))
+    return Cell(text, _is_bold(ranking, label))
+
+
+def _seed_counts(outcomes: Sequence[Outcome]) -> list[int]:
+    return sorted({len(runs) for each in outcomes for runs in each.comparison.groups.values()})
+
+
+def _over_seeds(outcomes: Sequence[Outcome], what: str) -> str:
+    counts = _seed_counts(outcomes)
+    return "one seed" if counts == [1] else f"{what} {f'{counts[0]} to ' * (len(counts) > 1)}{counts[-1]} seeds"
+
+
+def _metric_sentence(outcomes: Sequence[Outcome]) -> str:
+    names = " or ".join(dict.fromkeys(each.metric_name + " in per cent" * each.in_per_cent for each in outcomes))
+    kinds = {
+        "geometric mean over" if each.rankings["late"].relative else "mean ± half-width of the 95 % t-interval over"
+        for each in outcomes
+    }
+    over = _over_seeds(outcomes, " or ".join(sorted(kinds)))
+    return f"{_capital(names)}, averaged over the last fifth of each run; {over}."
+
+
+def _cost_name(cost: str) -> str:
+    return _capital(COST_NAMES[cost]) + (f" ({_COST_UNITS[cost]})" if cost in _COST_UNITS else "")
+
+
+def _cost_sentence(outcomes: Sequence[Outcome], cost: str) -> str:
+    goals, target = {each.goal for each in outcomes}, outcomes[0].comparison.target
+    goal = goals.pop() if len(goals) == 1 else "the target on validation data"
+    goal += f" in {target.in_a_row} evaluations in a row" * (target.in_a_row > 1)
+    goal += ", a level chosen from the results" * target.is_automatic
+    rankings = [each.rankings[cost] for each in outcomes]
+    name = f"Simulated {_cost_name(cost).lower()}" if rankings[0].unit == "virtual s" else _cost_name(cost)
+    text = f"{name} to reach {goal}; {_over_seeds(outcomes, 'geometric ' * rankings[0].relative + 'mean over')}."
+    if any(each.reached(label) < len(sample) for each in rankings for label, sample in each.samples.items()):
+        text += " A miss counts as its budget, which makes the number a bound (seeds that reach the target)."
+    return text
+
+
+def _bold_sentence(outcomes: Sequence[Outcome], measure: str) -> str:
+    rankings = [each.rankings[measure] for each in outcomes]
+    if not any(_is_bold(each, label) for each in rankings for label in each.order):
+        return ""
+    if _seed_counts(outcomes) == [1]:
+        return f"{_BOLD} in this one run; no difference is tested."
+    return f"{_BOLD} (t-tests paired by seed, with Holm's correction, at 5 %)."
+
+
+def _capital(text: str) -> str:
+    return text[:1].upper() + text[1:]

@@ -1,0 +1,68 @@
+"""The command ``fedsim plot``: the figures of :mod:`fedsim.plots`, and those that need the statistics of a report."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Unpack
+
+from matplotlib.figure import Figure
+
+from fedsim import plots
+from fedsim.core.checks import check_choice, check_number
+from fedsim.core.errors import ConfigError
+from fedsim.plots.command import write_figure
+from fedsim.plots.options import CurveOptions, check_options, set_limits
+from fedsim.report.command import parse_levels
+from fedsim.report.figures import FIGURES, RATIOS
+from fedsim.report.result import make_report
+from fedsim.report.scenarios import ScenarioReport, report_of_cases
+from fedsim.runs.grouping.cases import listed_cases
+from fedsim.runs.grouping.groups import Labels
+
+__all__: list[str] = []
+
+
+def main(
+    name: str,
+    directories: Sequence[str],
+    *,
+    out: str | None = None,
+    metric: str | None = None,
+    width: float | None = None,
+    overwrite: bool = False,
+    labels: Labels | None = None,
+    target: str | None = None,
+    baseline: str | None = None,
+    **options: Unpack[CurveOptions],
+) -> int:
+    """Draw a figure as :func:`fedsim.plots.main` does. ``target`` and ``baseline`` are for the ratios."""
+    check_choice("plot", name, [*plots.FIGURES, *FIGURES])
+    unused = {} if name == RATIOS else {"target": target, "baseline": baseline}
+    if name in FIGURES:
+        check_options(options)
+        limit = "xlim" if name == RATIOS else "ylim"
+        unused |= {key: str(value) for key, value in options.items() if key != limit and value is not None}
+    for key, value in unused.items():
+        if value is not None:
+            raise ConfigError(f"{key}={value}: has no effect on the figure {name}; leave it out")
+    if name not in FIGURES:
+        return plots.main(
+            name, directories, out=out, metric=metric, width=width, overwrite=overwrite, labels=labels, **options
+        )
+    if width is not None:
+        check_number("width", width, minimum=3, maximum=30)
+    levels = parse_levels(None if target is None else [target])
+    if levels and len(levels) > 1:
+        raise ConfigError(f"target={target}: must be one level; draw a figure for each")
+
+    def draw() -> Figure:
+        if cases := listed_cases(directories, labels):
+            report = report_of_cases(cases, target=levels, metric=metric, baseline=baseline)
+        else:
+            report = make_report(directories, target=levels, metric=metric, baseline=baseline, labels=labels)
+        figure = FIGURES[name](report._outcomes if isinstance(report, ScenarioReport) else [report._outcome], width)
+        for ax in figure.axes:
+            set_limits(ax, options)
+        return figure
+
+    return write_figure(name, directories, out, overwrite, draw)
