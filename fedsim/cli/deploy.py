@@ -108,7 +108,7 @@ def main(options: argparse.Namespace) -> int:
         raise ConfigError(f"clients={config['clients']}: each supernode is a client; leave clients out with --local")
     assembly = Assembly(config, choices)
     assembly.check_out()
-    if config["pool"] != default_settings("pool"):
+    if {**config["pool"], "device": "cpu"} != {**default_settings("pool"), "device": "cpu"}:
         raise ConfigError(f"pool={choices.get('pool')}: a deployment trains at its nodes; leave out pool")
     assembly.prepare()
     starting_model(assembly.initial, assembly.problem)  # raises an error if `initial` is wrong

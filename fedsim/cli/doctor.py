@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import platform
+from collections.abc import Callable
 from importlib import metadata
 
 from packaging.requirements import Requirement
@@ -18,8 +19,20 @@ NEEDED_FOR = {
 """The commands and settings that need a package, by its name. All other packages are always needed."""
 
 
-def main() -> int:
-    """Make all checks and print their results; return 0 if all have passed, else 1."""
+def main(device: str | None = None) -> int:
+    """Make all checks and print their results; return 0 if all have passed, else 1.
+
+    Args:
+        device: a GPU whose runs are compared with those of the CPU; None for none.
+
+    Raises:
+        ConfigError: if this machine has no such device.
+    """
+    of_device: list[tuple[str, Callable[[], str]]] = []
+    if device is not None:
+        from fedsim.cli.gpu_checks import gpu_checks
+
+        of_device = gpu_checks(device)
     print(f"fedsim {__version__}, Python {platform.python_version()}, {platform.platform()}")
     passed = True
     checks = (
@@ -29,13 +42,14 @@ def main() -> int:
         ("native kernel", _native),
         ("embedded images", _data),
         ("same bits for any group size", _same_bits),
+        *of_device,
     )
     for name, check in checks:
         try:
             result = check()
         except (FedsimError, ImportError, OSError, ValueError) as error:
             result, passed = f"FAILED: {error_text(error)}", False
-        print(f"{name}: {result}")
+        print(f"{name}: {result}", flush=True)
     return 0 if passed else 1
 
 

@@ -253,9 +253,9 @@ def _parser() -> argparse.ArgumentParser:
     _add_predict(commands)
     _add_list_and_data(commands)
     _add_traces(commands)
-    commands.add_parser("doctor", help="check this installation and machine").set_defaults(
-        function="fedsim.cli.doctor:main"
-    )
+    doctor = commands.add_parser("doctor", help="check this installation and machine", allow_abbrev=False)
+    doctor.set_defaults(function="fedsim.cli.doctor:main")
+    doctor.add_argument("--device", metavar="NAME", help="also compare short runs on cuda or cuda:N with the CPU's")
     return parser
 
 
@@ -302,7 +302,7 @@ def _add_compare(commands: argparse._SubParsersAction[_Parser]) -> None:
         "overrides", nargs="*", default=[], metavar="key=value", help="replace shared settings, the budget or the seeds"
     )
     compare.add_argument("--out", type=_path, metavar="DIR", help="as out=DIR; default: runs/NAME for NAME.yaml")
-    compare.add_argument("-j", "--jobs", type=int, metavar="N", help="runs at a time; default: one per core")
+    compare.add_argument("-j", "--jobs", type=int, metavar="N", help="runs at a time; default: one per core or GPU")
     compare.add_argument("--address", metavar="HOST:PORT", help="spread the runs over this Ray cluster; auto finds one")
     compare.add_argument("--trust", action="store_true", help="run the code that the study names, such as a strategy")
     compare.add_argument("--allow-changes", action="store_true", help="continue runs although code has changed")
@@ -395,6 +395,7 @@ def _add_predict(commands: argparse._SubParsersAction[_Parser]) -> None:
     predict.add_argument(
         "--module", metavar="NAME", help="FILE.NAME that makes your own module, or the place of a pretrained model"
     )
+    predict.add_argument("--device", metavar="NAME", help="cpu, cuda or cuda:N; default: a GPU if the run has used one")
     predict.add_argument("--data", type=_path, metavar="PATH", help="the training data of a run of an earlier release")
     predict.add_argument(
         "--trust", action="store_true", help="run the code that the configuration names, even if another user wrote it"

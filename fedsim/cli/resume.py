@@ -45,7 +45,9 @@ def resume_deployment(path: Path, execution: Mapping[str, Any], allow_changes: b
         ConfigError: if the deployment cannot be continued, or still runs.
         SimulationError: if the run fails.
     """
-    if execution.get("pool", default_settings("pool")) != default_settings("pool"):
+    if {**execution.get("pool", default_settings("pool")), "device": "cpu"} != default_settings("pool") | {
+        "device": "cpu"
+    }:
         raise ConfigError("pool: a deployment trains at its nodes; leave out pool")
     started, folder = read_start(path, trust)
     if not started.launch:

@@ -24,6 +24,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import default_settings
 from fedsim.configuration.constructors import locate
 from fedsim.core.errors import ConfigError
+from fedsim.core.gpu import DEVICES, available_device
 from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
@@ -50,7 +51,7 @@ from fedsim.training import TaskInput, Trainer
 from fedsim.training.backend import trainer_for
 
 SERVER_GROUPS = (*owned_by("system"), "pool", "checkpoint", "tracker")
-"""The groups of a configuration that have no effect at a node."""
+"""The groups of a configuration that have no effect at a node, except ``pool.device``."""
 
 
 @dataclass(frozen=True)
@@ -65,6 +66,8 @@ class Learner:
     randomness: Randomness
     channel: Channel
     """Changes an update before it is sent: simulated attacks, privacy noise and compression."""
+    device: str = "cpu"
+    """Where the trainer computes."""
 
     def initial_state(self) -> dict[str, Tensor]:
         """Return the client's state before its first task."""
@@ -81,7 +84,18 @@ def learner_for(context: Context, client: int, content: RecordDict) -> Learner:
     encoding = DataEncoding.unpack(content, "encoding").json if "encoding" in content else ""
     # Without local data, all clients have the same learner. Its key in the cache must not depend on the client.
     data_owner = (client, tuple(context.node_config.items())) if has_local_data(context) else None
-    return _build_learner(text, loader, data_owner, encoding)
+    return _build_learner(text, loader, data_owner, encoding, _device_of(context))
+
+
+def _device_of(context: Context) -> str:
+    """Return the device on which a node trains: its setting ``device``, or else the run's ``pool.device``."""
+    config, own = DeploymentConfig.parse(context.run_config), context.node_config.get("device")
+    if config.loader and not str(own).startswith(DEVICES):  # a loader may give this setting another meaning
+        own = None
+    try:
+        return available_device("device", config.config["pool"].get("device", "cpu") if own is None else own)
+    except ConfigError as error:
+        raise ConfigError(f"{error} (in this node's --node-config)") from None
 
 
 def has_local_data(context: Context) -> bool:
@@ -92,8 +106,9 @@ def has_local_data(context: Context) -> bool:
 
 @lru_cache(maxsize=8)  # for processes that handle many messages, such as the tests
 def _build_learner(
-    text: Any, loader: Any, data_owner: tuple[int, tuple[tuple[str, Any], ...]] | None, encoding: str
-) -> Learner:
+    text: Any, loader: Any, data_owner: tuple[int, tuple[tuple[str, Any], ...]] | None, encoding: str,
+    device: str = "cpu",
+) -> Learner:  # fmt: skip
     """Build the learner of a configuration.
 
     Args:
@@ -101,6 +116,7 @@ def _build_learner(
         loader: ``package.module:function`` that loads the node's local data; empty or None if there is none.
         data_owner: the client id of the node, and the node's settings as pairs; None without local data.
         encoding: the encoding of the server's data as a JSON string; empty if they have none.
+        device: where the node trains.
     """
     config = DeploymentConfig.parse({CONFIG_KEY: text, LOADER_KEY: loader or ""})
     assembly = _assembly_for_node(config, data_owner is not None)
@@ -134,7 +150,7 @@ def _build_learner(
     if channel.clients_add_noise and channel.accountant is not None:
         channel.accountant.neighbours = channel.accountant.privacy.neighbours_if(absence_leaves_gap=False)
         choose_noise(channel.accountant, assembly.strategy, assembly.stop)
-    return Learner(problem, jobs, trainer_for(problem, jobs, randomness), randomness, channel)
+    return Learner(problem, jobs, trainer_for(problem, jobs, randomness, device), randomness, channel, device)
 
 
 def _assembly_for_node(config: DeploymentConfig, has_own_data: bool) -> Assembly:
@@ -165,7 +181,7 @@ def _parse_json(text: str) -> dict[str, Any]:
 def seconds_per_gradient(learner: Learner, client: int) -> float:
     """Return how long one gradient takes on this node, measured on three steps of plain SGD."""
     jobs = {"probe": LocalSGD(batch_size=next(iter(learner.jobs.values())).batch_size)}
-    trainer = trainer_for(learner.problem, jobs, learner.randomness)
+    trainer = trainer_for(learner.problem, jobs, learner.randomness, learner.device)
     start = learner.problem.initial()
 
     def train(steps: int) -> None:

@@ -330,6 +330,7 @@ _SECOND = (
 )
 
 _THIRD = (
+    ("pool.base", "core.gpu", "DEVICES"),
     ("training.trainer", "core.gpu", "reproducible"),
     ("configuration.stored", "runs.trust", "ARITHMETIC RUNS_ANY_CODE"),
     ("data.files.image_folder", "data.files.image_paths", "IMAGE_SUFFIXES"),

@@ -6,17 +6,18 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
+import torch
+
 from fedsim.client import LocalSGD
 from fedsim.core.checks import check_choice, check_int
 from fedsim.core.errors import ConfigError, SimulationError
+from fedsim.core.gpu import check_device
 from fedsim.core.randomness import Randomness
 from fedsim.problems import Problem
 from fedsim.problems.evaluator import Assistance
 from fedsim.training import TaskInput, TaskResult
 from fedsim.training.native import NativeConvolution, kernel_for
 from fedsim.training.native.loading import KERNELS
-
-DEVICES = ("cpu", "cuda")
 
 BYTES_AT_ONCE = 2**25
 """Size of the parameters of all tasks of a large model that one process trains ahead of their arrival."""
@@ -30,7 +31,7 @@ class Pool(ABC):
 
     Args:
         group: largest number of tasks to train together, or ``"auto"``.
-        device: ``cpu`` or ``cuda``. Tensors of tasks and results are in main memory on either device.
+        device: ``cpu``, ``cuda``, or one GPU such as ``cuda:1``. Tensors of tasks and results are in main memory.
         kernel: the code for linear layers on a CPU: ``native``, ``torch``, or ``auto`` for native where it is built.
 
     Raises:
@@ -55,7 +56,7 @@ class Pool(ABC):
             self.group = "auto" if group == "auto" else check_int("group", group, minimum=1)
         except ConfigError:
             raise ConfigError(f"group={group}: must be auto or a whole number >= 1") from None
-        self.device = check_choice("device", device, DEVICES)
+        self.device = check_device("device", device)
         self.kernel = check_choice("kernel", kernel, KERNELS)
         kernel_for(self.kernel)  # raises ConfigError if the kernel is not built
 
@@ -63,7 +64,7 @@ class Pool(ABC):
         """Return the settings on which the last digits of a run's results depend, as plain values."""
         if self.device == "cpu":
             return {"kernel": kernel_for(self.kernel)}
-        return {"pool": self.name, "device": self.device, "group": self.group}
+        return {"pool": self.name, "device": torch.device(self.device).type, "group": self.group}
 
     def description(self) -> dict[str, Any]:
         """Return a description of this pool for the run's manifest, as plain values."""
@@ -71,6 +72,8 @@ class Pool(ABC):
 
     def _assistance(self) -> Assistance:
         """Return what this pool contributes to the evaluations of its next run."""
+        if self.device != "cpu":
+            return Assistance(device=torch.device(self.device))
         # Linear layers stay with torch, which is as fast as C for the batches of an evaluation.
         return Assistance(NativeConvolution.put_into) if kernel_for(self.kernel) == "native" else Assistance()
 

@@ -9,12 +9,12 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-import torch
 from typing_extensions import override
 
 from fedsim.client import LocalSGD
 from fedsim.core.checks import check_optional_int
 from fedsim.core.errors import ConfigError
+from fedsim.core.gpu import available_device
 from fedsim.core.process import return_freed_memory
 from fedsim.core.process.threads import Threads, free_cores
 from fedsim.core.randomness import Randomness
@@ -23,6 +23,8 @@ from fedsim.problems import Problem
 from fedsim.problems.evaluator import Assistance
 from fedsim.training import TaskInput, TaskResult, Trainer
 from fedsim.training.backend import trainer_for
+from fedsim.training.engines import MAX_PARAMETERS
+from fedsim.training.interfaces import MAX_CLIENTS
 from fedsim.training.threads import ThreadedTrainer, threaded_trainer
 
 logger = logging.getLogger("fedsim")
@@ -37,7 +39,7 @@ class InlinePool(Pool):
     Args:
         group: largest number of tasks to train together; ``"auto"`` trains all tasks of a small model together, and
             those of a large one a few at a time. On a CPU this never changes results.
-        device: ``cpu`` or ``cuda``.
+        device: where models are trained and evaluated: ``cpu``, ``cuda``, or one GPU such as ``cuda:1``.
         kernel: the code for linear layers on a CPU: ``native``, ``torch``, or ``auto`` for native where it is built.
         threads: largest number of threads that train and evaluate; None for the cores that this process may use, at
             most ``OMP_NUM_THREADS``. It never changes results. Your own code runs on one thread.
@@ -58,8 +60,7 @@ class InlinePool(Pool):
         self._threads = Threads()
         self._opened = self._spared_seconds = 0.0
         """When the run began, or infinity after the hint at workers; and how much time these would have saved."""
-        if self.device == "cuda" and not torch.cuda.is_available():
-            raise ConfigError("device=cuda: torch finds no GPU here; use device=cpu")
+        available_device("device", self.device)
         self._trainer: Trainer | None = None
         self._results: dict[int, TaskResult] = {}
         """Results that the simulation has not collected yet, by task id."""
@@ -86,8 +87,9 @@ class InlinePool(Pool):
 
     @override
     def tasks_at_once(self, model_bytes: int) -> int | None:
-        if self.device != "cpu":  # there the groups change the last bits
-            return None
+        if self.device != "cpu" and getattr(self._trainer, "engines", ()):
+            # One full stack. Its size changes the last bits, so it depends on the configuration only.
+            return max(1, min(MAX_CLIENTS, 4 * MAX_PARAMETERS // model_bytes))
         # A stack of one task may be computed with a second row, see `SingleAsPair`.
         for_one = max(2 if getattr(self._trainer, "engines", ()) else 1, BYTES_AT_ONCE // model_bytes)
         return for_one * self._trainer.threads_in_memory() if isinstance(self._trainer, ThreadedTrainer) else for_one

@@ -33,6 +33,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
+import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 from typing_extensions import override
@@ -153,7 +154,8 @@ class RayPool(Pool):
             for each GPU if ``workers`` is None, too.
         group: largest number of tasks to train together; ``"auto"`` divides the tasks evenly among the workers. On a
             CPU this never changes results.
-        device: ``cpu`` or ``cuda``.
+        device: ``cpu``; ``cuda`` for the GPUs that Ray assigns; or one GPU such as ``cuda:1`` for all workers, of
+            which there is then one by default.
         kernel: the code for linear layers on a CPU: ``native``, ``torch``, or ``auto`` for native where it is built.
         mixed: whether to use workers whose results differ in the last bits from those of this process, because they
             have another processor or other libraries. Results then depend on which worker trains which task. The
@@ -183,6 +185,8 @@ class RayPool(Pool):
         self.gpus_per_worker = gpus = check_optional_number("gpus_per_worker", gpus_per_worker, minimum=0, maximum=8)
         if self.device == "cuda" and gpus == 0:
             raise ConfigError(f"gpus_per_worker={gpus_per_worker}: must be > 0 with device=cuda, or null")
+        if ":" in self.device and gpus:
+            raise ConfigError(f"gpus_per_worker={gpus_per_worker}: lets Ray choose the GPUs; use device=cuda, or null")
         if gpus is not None and gpus > 1 and not gpus.is_integer():
             raise ConfigError(f"gpus_per_worker={gpus_per_worker}: must be a fraction of one GPU or a whole number")
         self.restarts = 0
@@ -281,7 +285,7 @@ class RayPool(Pool):
             ConfigError: if Ray has fewer cores or GPUs than the workers need.
         """
         cores, gpus = int(total.get("CPU", 0)), total.get("GPU", 0)
-        count = self.workers or max(1, cores)
+        count = self.workers or (1 if ":" in self.device else max(1, cores))
         reserved = self.gpus_per_worker or 0.0
         if self.device == "cuda" and self.gpus_per_worker is None:
             if not gpus:
@@ -579,6 +583,8 @@ class RayPool(Pool):
 
     @override
     def _assistance(self) -> Assistance:
+        if self.device != "cpu" and not torch.cuda.is_available():  # only other nodes have GPUs
+            return Assistance()
         is_exact = self.device == "cpu" and not self.mixed
         return replace(super()._assistance(), workers=self._evaluate if is_exact else None)
 

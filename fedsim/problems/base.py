@@ -253,6 +253,13 @@ class Problem(Overridable, ABC):
         """A copy that shares the data, and nothing that training changes."""
         raise NotImplementedError
 
+    def _keeping_features(self, read_by_task: Callable[[], NDArray[np.int64]]) -> Problem:
+        """A copy that trains with kept features of a frozen backbone; the problem itself if there is none.
+
+        The argument returns how many examples a task of each client processes, ``[clients]``.
+        """
+        return self
+
     def _evaluate_with(self, assistance: Assistance) -> None:
         """Let evaluations use the kernel, threads and workers of a run's pool, if this problem can use them."""
 

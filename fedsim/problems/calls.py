@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+from torch.overrides import TorchFunctionMode
 
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.data.batches import Inputs
@@ -49,6 +51,7 @@ class ModuleCall:
         shift: whether the output at a position predicts the label of the next position.
         aligns_masks: whether outputs ``[n, channels, height, width]`` for targets ``[n, height, width]`` are given the
             form that fedsim's losses take.
+        packs: whether the module is on a GPU and may pack sequences, whose lengths torch needs in main memory.
     """
 
     keyword: str | None = None
@@ -57,6 +60,11 @@ class ModuleCall:
     own_loss: bool = False
     shift: bool = False
     aligns_masks: bool = False
+    packs: bool = False
+
+    def on_gpu(self, module: nn.Module) -> ModuleCall:
+        """Return the call for a copy of the module on a GPU."""
+        return replace(self, packs=any(isinstance(each, nn.RNNBase) for each in module.modules()))
 
     def __call__(self, module: Any, inputs: Any, targets: Tensor) -> Forward:
         """Return the result of a forward pass for a batch."""
@@ -75,11 +83,21 @@ class ModuleCall:
             named[self.labels] = targets.float() if targets.dtype is torch.bool else targets
         if isinstance(inputs, Inputs):
             named |= {name: each for name, each in inputs.kwargs.items() if name not in self.unused}
-            return module(*inputs.args, **named)
+            with _LengthsInMainMemory() if self.packs else nullcontext():
+                return module(*inputs.args, **named)
         return module(inputs, **named) if self.keyword is None else module(**{self.keyword: inputs}, **named)
 
 
 PLAIN = ModuleCall()
+
+
+class _LengthsInMainMemory(TorchFunctionMode):
+    """Moves the lengths for ``pack_padded_sequence`` back. They come on the GPU, where masks and means need them."""
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if getattr(function, "__name__", "") == "_pack_padded_sequence":
+            args = args[0], args[1].cpu(), *args[2:]
+        return function(*args, **(kwargs or {}))
 
 
 def part_of(returned: Any, name: str) -> Any:

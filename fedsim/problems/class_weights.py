@@ -23,7 +23,7 @@ def cancelling_weights(problem: LabelledProblem, loss: MeasureFunction) -> str |
     if isinstance(loss, CrossEntropy) and loss.weights is not None and not loss.by_example:
         key, weights, remedy = "class_weights", np.array(loss.weights), "set problem.loss=weighted_cross_entropy"
     elif isinstance(loss, (nn.CrossEntropyLoss, nn.NLLLoss)) and loss.weight is not None and loss.reduction == "mean":
-        key, weights, remedy = "loss", loss.weight.double().numpy(), 'give the loss reduction="none"'
+        key, weights, remedy = "loss", loss.weight.cpu().double().numpy(), 'give the loss reduction="none"'
     else:
         return None
     if np.ptp(weights) == 0 or len(weights) < problem.outputs:

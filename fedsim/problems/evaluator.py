@@ -44,14 +44,18 @@ class Assistance:
         threads: compute batches at the same time.
         workers: given a model, returns ``Supervised._measure_share`` of each of some workers. Its second argument
             computes all batches as one share in this process.
+        device: the GPU that computes the forward passes; None for the CPU.
+        on_gpu: the problem's module on this GPU, from its first use.
     """
 
     kernel: Callable[[list[ManualLayer]], list[ManualLayer]] = list
     threads: Threads = field(default_factory=Threads)
     workers: Callable[[Tensor, Callable[[], Any]], list[Any]] | None = None
+    device: torch.device | None = None
+    on_gpu: list[Any] = field(default_factory=list)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Assistance, (self.kernel,)  # threads and workers belong to one process
+        return Assistance, (self.kernel,)  # threads, workers and devices belong to one process
 
 
 class ForwardCost(NamedTuple):

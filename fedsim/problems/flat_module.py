@@ -188,11 +188,14 @@ class FlatModule:
         parts = [part.to_dense().reshape(-1) for part in gradients]  # those of an embedding may be sparse
         return torch.cat([*parts, x.new_zeros(self.layout.statistics)] if self.layout.statistics else parts)
 
-    def descend(self, x: Tensor, inputs: Any, targets: Tensor, lr: float, seed: int | None) -> None:
+    def descend(
+        self, x: Tensor, inputs: Any, targets: Tensor, lr: float, seed: int | None, objective: Objective | None = None
+    ) -> None:
         """Make the step ``x <- x - lr * gradient`` in place. Arguments are those of :meth:`gradient`."""
         self.bind(x)
+        gradients = self._parameter_gradients(inputs, targets, seed, objective)
         # Not strict, because the last views are running statistics, which have no gradient.
-        for view, part in zip(self._views, self._parameter_gradients(inputs, targets, seed), strict=False):
+        for view, part in zip(self._views, gradients, strict=False):
             view.sub_(part, alpha=lr)
 
     def _parameter_gradients(

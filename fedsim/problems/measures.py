@@ -14,6 +14,7 @@ and examples are weighted by the number of these, so that means are means over a
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -56,6 +57,7 @@ class Measure:
 
     summary: MeasureFunction | None = None
     finish: MeasureFunction | None = None
+    _moved: tuple[torch.device, nn.Module] | None = None
 
     def __init__(
         self, name: str, function: MeasureFunction, target_kinds: Sequence[str] = (), by_example: bool = True,
@@ -68,7 +70,29 @@ class Measure:
         """Call the function for outputs and targets of ``n`` examples."""
         # Many models return [n, 1] where the function needs [n].
         has_one_output = targets.ndim == 1 and outputs.ndim == 2 and outputs.shape[1] == 1
-        return self.function(outputs.squeeze(1) if has_one_output else outputs, targets)
+        outputs = outputs.squeeze(1) if has_one_output else outputs
+        function = self._function_on(outputs.device)
+        if outputs.device.type == "cpu":
+            return function(outputs, targets)
+        try:
+            return function(outputs, targets)
+        except torch.OutOfMemoryError:
+            raise
+        except (RuntimeError, TypeError):  # a user's function may have tensors in main memory, or use NumPy
+            value = self._function_on(torch.device("cpu"))(outputs.cpu(), targets.cpu())
+            return value.to(outputs.device) if isinstance(value, Tensor) else value
+
+    def _function_on(self, device: torch.device) -> MeasureFunction:
+        """The function; a copy on the device if it is a module with tensors elsewhere, such as weights of classes."""
+        function = self.function
+        if not isinstance(function, nn.Module) or all(each.device == device for each in function.buffers()):
+            return function
+        if self._moved is None or self._moved[0] != device:
+            self._moved = device, copy.deepcopy(function).to(device)
+        return self._moved[1]
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: each for name, each in vars(self).items() if name != "_moved"}
 
     def mean(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """The mean over a batch; for sequences, over all positions that have a label."""
@@ -192,13 +216,13 @@ def measure_batches(measures: Mapping[str, Measure], forwards: Iterable[Forward]
     summaries = {name: Measure(name, each.summary) for name, each in measures.items() if each.summary is not None}
     group_of_example, counts, start = np.repeat(np.arange(len(sizes)), sizes), [], 0
     for outputs, targets, own_loss in map(itemgetter(0, 1, 2), forwards):
-        counts.append(label_counts(targets))
+        counts.append(label_counts(targets).cpu())
         for name, values_of_batches in values.items():
             with _naming_errors(name, measures[name], len(targets)):
                 if name == "loss" and own_loss is not None:
-                    values_of_batches.append(own_loss.double().expand(len(targets)))
+                    values_of_batches.append(own_loss.cpu().double().expand(len(targets)))
                 else:
-                    values_of_batches.append(measures[name].precisely(outputs, targets).double())
+                    values_of_batches.append(measures[name].precisely(outputs, targets).cpu().double())
         groups, lengths = np.unique(group_of_example[start : start + len(targets)], return_counts=True)
         start += len(targets)
         for name, of_groups in pieces.items():
@@ -231,9 +255,10 @@ def finished(
 
 
 def _pieces(outputs: Tensor, targets: Tensor, lengths: list[int], summary: Measure | None) -> list[Any]:
-    """Divide a batch among groups, and return the outputs and targets of each, or their summary."""
+    """Divide a batch among groups, and return the outputs and targets of each, or their summary, in main memory."""
     pairs = zip(torch.split(outputs, lengths), torch.split(targets, lengths), strict=True)
-    return [pair if summary is None else summary.precisely(*pair) for pair in pairs]
+    kept = (pair if summary is None else summary.precisely(*pair) for pair in pairs)
+    return [tuple(each.cpu() for each in pair) for pair in kept]
 
 
 def _group_means(values: NDArray[Any], weights: NDArray[Any], groups: NDArray[Any]) -> NDArray[Any]:

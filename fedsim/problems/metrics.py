@@ -79,7 +79,7 @@ def auc(outputs: Tensor, targets: Tensor) -> float:
         scores, positive = outputs.double().reshape(len(targets), -1), targets.reshape(len(targets), -1) > 0
     else:
         scores = outputs.double().softmax(-1).flatten(0, -2)
-        positive = targets.reshape(-1, 1) == torch.arange(scores.shape[1])
+        positive = targets.reshape(-1, 1) == torch.arange(scores.shape[1], device=targets.device)
     areas = [_roc_area(*columns) for columns in zip(scores.T.numpy(), positive.T.numpy(), strict=True)]
     defined = [area for area in areas if not np.isnan(area)]
     return float(np.mean(defined)) if defined else np.nan

@@ -6,12 +6,14 @@ import copy
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
+from importlib import import_module
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.randomness import seeded
@@ -116,7 +118,7 @@ def evaluation_mode(module: nn.Module) -> Iterator[None]:
     modes = [(part, part.training) for part in module.modules()]
     module.eval()
     try:
-        with torch.no_grad(), seeded(0):
+        with torch.no_grad(), seeded(0, next((each.device for each in module.parameters()), None)):
             yield
     finally:
         for part, training in modes:
@@ -145,6 +147,45 @@ def copy_module(module: nn.Module, share_frozen: bool = False) -> nn.Module:
         ) from error
     add_hooks(other, parameter_hooks(module))
     return other
+
+
+def copy_to_device(module: nn.Module, device: torch.device) -> nn.Module:
+    """A copy of a module on a device. Weights stay tied; tensors and devices in plain attributes are moved, too.
+
+    Raises:
+        ConfigError: if the module cannot be copied or moved.
+    """
+    try:
+        memo = computed_tensors(module)
+        for part in module.modules():
+            for each in (*part._parameters.values(), *part._buffers.values(), *vars(part).values()):
+                if isinstance(each, Tensor) and each.device != device and not is_lazy(each):
+                    there = each.detach().to(device, copy=True)
+                    memo[id(each)] = (
+                        nn.Parameter(there, each.requires_grad) if isinstance(each, nn.Parameter) else there
+                    )
+        other = copy.deepcopy(module, memo)
+        if any(hasattr(part, "_hf_hook") for part in other.modules()):  # of device_map; they would move the inputs
+            import_module("accelerate.hooks").remove_hook_from_submodules(other)
+        for part in other.modules():
+            for name, each in list(vars(part).items()):
+                if isinstance(each, torch.device) or (name == "device" and isinstance(each, str)):
+                    vars(part)[name] = type(each)(device)
+        if any(isinstance(part, torch.jit.ScriptModule) for part in other.modules()):  # its copy ignores the memo
+            other.to(device)
+    except torch.OutOfMemoryError:
+        raise ConfigError(f"model: {type(module).__name__} does not fit into the memory of {device}") from None
+    except Exception as error:  # user code may raise anything
+        reason = error_text(error).partition(". ")[0]
+        raise ConfigError(f"model: {type(module).__name__} cannot be moved to {device} ({reason})") from error
+    add_hooks(other, parameter_hooks(module))
+    return other
+
+
+def in_main_memory(module: nn.Module) -> nn.Module:
+    """The module itself, or a copy in main memory if it is on another device. Modules are tried and saved there."""
+    is_there = all(each.is_cpu for each in (*module.parameters(), *module.buffers()))
+    return module if is_there else copy_to_device(module, torch.device("cpu"))
 
 
 def computed_tensors(module: nn.Module) -> dict[int, Any]:

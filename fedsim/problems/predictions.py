@@ -73,7 +73,7 @@ class Predictions:
         values = outputs.double()
         if self.single_output == "probability":
             return values.clamp_min(1e-300).log() - (1 - values).clamp_min(1e-300).log()
-        return values - 0.5 if self.classes == 2 else -(values[..., None] - torch.arange(self.classes)).abs()
+        return values - 0.5 if self.classes == 2 else -(values[..., None] - torch.arange(self.classes).to(values)).abs()
 
 
 def _is_single(outputs: Tensor, targets: Tensor) -> bool:

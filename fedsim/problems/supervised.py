@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from itertools import starmap
 from typing import Any, ClassVar
 from weakref import WeakSet
 
@@ -36,13 +37,15 @@ from fedsim.client.context import ExampleChange
 from fedsim.core.checks import check_bool, check_choice, check_number
 from fedsim.core.directions import assume_direction, check_better, direction_of_target
 from fedsim.core.errors import ConfigError, SimulationError, error_text, warn_once
+from fedsim.core.gpu import reproducible
 from fedsim.core.randomness import Randomness, has_drawn, needs_seeding, torch_seeded
 from fedsim.data.augmentation import augmented
-from fedsim.data.batches import map_tensors
+from fedsim.data.batches import map_tensors, moved
 from fedsim.data.dataset import Dataset
 from fedsim.data.examples import Examples
 from fedsim.data.labels import IGNORED
 from fedsim.data.partitions import Partition
+from fedsim.problems.backbone import frozen_weights
 from fedsim.problems.base import ModelMetric, Poison
 from fedsim.problems.batch import Batch, Objective
 from fedsim.problems.calls import Forward, ModuleCall
@@ -60,6 +63,7 @@ from fedsim.problems.evaluator import (
 from fedsim.problems.flat_module import FlatModule, aligned_vector
 from fedsim.problems.frozen import saved_state
 from fedsim.problems.interface import ModelInterface, interface_of
+from fedsim.problems.kept_features import FrozenBackbone, TrainingFeatures
 from fedsim.problems.labelled import CLIENTS_AT_ONCE, LabelledProblem
 from fedsim.problems.layers import (
     Chain,
@@ -88,9 +92,11 @@ from fedsim.problems.modules import (
     PRECISIONS,
     StackableModule,
     copy_module,
+    copy_to_device,
     evaluation_mode,
     global_hooks,
     has_gradient_hooks,
+    in_main_memory,
     warn_of_evaluation_mode,
 )
 from fedsim.problems.predictions import predictions_for
@@ -198,6 +204,10 @@ class Supervised(LabelledProblem):
     _limit: BatchLimit
     """How many examples fit into a batch of an evaluation."""
     _cost: ForwardCost
+    _frozen: FrozenBackbone | None = None
+    """The backbone, if the module has frozen weights."""
+    _features: TrainingFeatures | None = None
+    """Its kept features, in the copy of :meth:`_keeping_features`."""
     _assistance = Assistance()
     """What the pool of the latest run contributes to evaluations."""
     _returns_outputs: bool
@@ -327,6 +337,7 @@ class Supervised(LabelledProblem):
     @override
     def prepare_data(self, data: Dataset, randomness: Randomness) -> None:
         self._augment, self._relabelling = data.augment, None
+        self._assistance = Assistance()  # that of an earlier run may have its module
         as_read = data
         if hasattr(self.model, "adapt") and not isinstance(self.model, nn.Module):  # a model with its own tokenizer
             data = self.model.adapt(data)
@@ -339,6 +350,7 @@ class Supervised(LabelledProblem):
         self._interface = replace(self._interface, absent_clients=self._absent_clients)
         self._backend = self._choose_backend()
         self._try_user_metrics()
+        self._find_backbone()
         has_labels = not data.is_lazy or data.targets == "classes"
         if warning := has_labels and cancelling_weights(self, self._loss.function):
             warn_once(warning)
@@ -454,6 +466,20 @@ class Supervised(LabelledProblem):
         except SimulationError as error:
             raise ConfigError(str(error)) from error
 
+    def _find_backbone(self) -> None:
+        """Try whether features of a frozen backbone can be kept. Sets ``_frozen``, and adds to ``remarks``."""
+        self._frozen = None
+        if not frozen_weights(self._flat.module):
+            return
+        reasons = {
+            "data.augment changes the examples (augmentation)": self._augment,
+            "problem.compile=true compiles the whole model": self.compile,
+            "the problem has its own gradients or examples": self.redefines(Supervised, *GRADIENT_METHODS),
+        }
+        why_not = next((reason for reason, holds in reasons.items() if holds), "")
+        self._frozen = FrozenBackbone(self._flat, self.train_x, self._gather, why_not)
+        self.remarks = (*self.remarks, *self._frozen.remarks)
+
     def _divide_model(self, module: nn.Module, examples: Any) -> None:
         """Determine which part of the model clients send. Sets ``sharing``, ``counters`` and ``remarks``."""
         layout, remarks = self._flat.layout, []
@@ -485,7 +511,8 @@ class Supervised(LabelledProblem):
     def _build(self, data: Dataset) -> nn.Module:
         """Return a new module, according to the argument ``model``."""
         if isinstance(self.model, nn.Module):
-            return copy_module(self.model, share_frozen=True)
+            module = in_main_memory(self.model)
+            return copy_module(module, share_frozen=True) if module is self.model else module
         if isinstance(self.model, Model):
             check = getattr(self.model, "check", None)
             if check is not None:
@@ -505,7 +532,7 @@ class Supervised(LabelledProblem):
         if not isinstance(module, nn.Module):
             raise ConfigError(f"model: made a {type(module).__name__}, not a torch module")
         _RETURNED_MODULES.add(module)
-        return module
+        return in_main_memory(module)
 
     def _output_shape(self, data: Dataset, targets: Tensor) -> tuple[int, ...]:
         """The shape of a model's output for one example of a batch with these ``targets``."""
@@ -586,13 +613,36 @@ class Supervised(LabelledProblem):
     def to_device(self, device: torch.device) -> Supervised:
         other = copy.copy(self)
         other._forget_client()
+        if device == self._assistance.device and frozen_weights(self._flat.module):
+            self._evaluated()  # first, so that there is a module with which to share the frozen weights
         other.train_x, other.train_y = self.train_x.to(device), self.train_y.to(device)
-        module = copy_module(self._flat.module).to(device)
-        other._flat = FlatModule(
-            module, self.precision, self.compile, self._loss, self._flat.changed_buffers, self.call
-        )
+        other._flat, other._features = self._flat_on(device), copy.copy(self._features)
         other._backend = other._choose_backend()
         return other
+
+    def _flat_on(self, device: torch.device) -> FlatModule:
+        """A copy of the module on a device. On the GPU of the pool, training and evaluations share frozen weights."""
+        if self._assistance.on_gpu and device == self._assistance.device:
+            module = copy_module(self._evaluated().module, share_frozen=True)
+        else:
+            self._flat.bind(self._flat.values)  # resets the counters, which the copy takes for initial values
+            module = copy_to_device(self._flat.module, device)
+        call = self.call if device.type == "cpu" else self.call.on_gpu(module)
+        return FlatModule(module, self.precision, self.compile, self._loss, self._flat.changed_buffers, call)
+
+    @override
+    def _keeping_features(self, read_by_task: Callable[[], NDArray[np.int64]]) -> Supervised:
+        if self._frozen is None or self._frozen.in_training is None:
+            return self
+        other = copy.copy(self)
+        other._features = TrainingFeatures(self._frozen, self.samples, read_by_task())
+        return other
+
+    def _from_features(self, client: int, batch: Tensor | None) -> Objective | None:
+        """The loss of a batch as a function of kept features; None if there are none."""
+        if self._features is None:
+            return None
+        return partial(self._features.loss, self._flat, client, batch, partial(self._batch, client))
 
     @override
     def with_linear(self, make: Callable[[str, str | None], ManualLayer]) -> Supervised:
@@ -627,6 +677,7 @@ class Supervised(LabelledProblem):
         self._flat.bind(self._flat.values)  # resets the counters, which the copy takes for initial values
         other = copy.copy(self)
         other._flat = copy.copy(self._flat)  # with a module of its own
+        other._features = copy.copy(self._features)
         other._backend = other._flat if self._backend is self._flat else self._backend
         return other
 
@@ -639,9 +690,10 @@ class Supervised(LabelledProblem):
         return other
 
     def rows(self, client: int) -> Tensor:
-        """The :meth:`training_rows` ``[samples]`` of one client, on the device of ``train_x``."""
+        """The :meth:`training_rows` ``[samples]`` of one client, on the device of ``train_x`` unless it is lazy."""
         if self._last_rows is None or self._last_rows[0] != client:
-            self._last_rows = client, self.training_rows(np.array([client])).to(self.train_x.device)
+            rows = self.training_rows(np.array([client]))
+            self._last_rows = client, rows if isinstance(self.train_x, Examples) else rows.to(self.train_x.device)
         return self._last_rows[1]
 
     def examples(self, client: int) -> tuple[Any, Tensor]:
@@ -712,8 +764,11 @@ class Supervised(LabelledProblem):
         inputs, targets = self._batch(client, batch, seed)
         if not len(targets):
             return torch.zeros_like(x)
+        drawn = seed if self.draws_random_numbers else None
         with _aligned(x) as aligned:
-            return self._backend.gradient(aligned, inputs, targets, seed if self.draws_random_numbers else None)
+            if objective := self._from_features(client, batch):
+                return self._flat.gradient(aligned, inputs, targets, drawn, objective)
+            return self._backend.gradient(aligned, inputs, targets, drawn)
 
     @override
     def gradient_at(self, x: Tensor, client: int, batch: Tensor | None, seed: int, change: ExampleChange) -> Tensor:
@@ -734,7 +789,7 @@ class Supervised(LabelledProblem):
                 self._flat.bind(aligned)
                 # In evaluation mode, so that dropout and batch statistics have no effect on the change.
                 with evaluation_mode(self._flat.module):
-                    inputs = change(inputs, lambda changed: self._input_gradient(changed, targets))
+                    inputs = change(inputs, lambda changed: self._input_gradient(changed, targets, self._flat))
                 self._flat.keep_changes()
             may_draw = self.draws_random_numbers or objective is not None
             return self._flat.gradient(aligned, inputs, targets, seed if may_draw else None, objective)
@@ -745,14 +800,18 @@ class Supervised(LabelledProblem):
 
     @override
     def descend(self, x: Tensor, client: int, batch: Tensor | None, seed: int, lr: Tensor) -> None:
-        if self.redefines(Supervised, "gradient"):
+        if self.redefines(Supervised, "gradient") or x.device.type != "cpu":  # lr.item() would wait for a GPU
             super().descend(x, client, batch, seed, lr)
             return
         inputs, targets = self._batch(client, batch, seed)
         if not len(targets):
             return
+        drawn = seed if self.draws_random_numbers else None
         with _aligned(x) as aligned:
-            self._backend.descend(aligned, inputs, targets, lr.item(), seed if self.draws_random_numbers else None)
+            if objective := self._from_features(client, batch):
+                self._flat.descend(aligned, inputs, targets, lr.item(), drawn, objective)
+            else:
+                self._backend.descend(aligned, inputs, targets, lr.item(), drawn)
 
     def _batch(self, client: int, batch: Tensor | None, seed: int | None = None) -> tuple[Any, Tensor]:
         """The examples and targets of a client's batch; with ``batch=None``, all of the client's training examples.
@@ -766,11 +825,11 @@ class Supervised(LabelledProblem):
 
     def _stored_batch(self, client: int, batch: Tensor | None, seed: int) -> tuple[Any, Tensor]:
         if isinstance(self.train_x, Examples) and not self.redefines(Supervised, "examples"):
-            rows = self.rows(client) if batch is None else self.rows(client)[batch.to(self.train_x.device)]
+            rows = self.rows(client) if batch is None else self.rows(client)[batch.cpu()]
             return self._gather(rows, seed)
         if batch is None:
             return self.examples(client)
-        batch = batch.to(self.train_x.device)
+        batch = moved(batch, self.train_x.device)
         if self.redefines(Supervised, "examples"):  # a subclass may return other examples than those of `rows`
             inputs, targets = self.examples(client)
             return inputs.index_select(0, batch), targets.index_select(0, batch)
@@ -810,6 +869,22 @@ class Supervised(LabelledProblem):
     def _evaluate_with(self, assistance: Assistance) -> None:
         self._assistance = assistance
 
+    def _evaluated(self) -> FlatModule:
+        """The module that computes evaluations: on the GPU if the pool has one."""
+        if self._assistance.device is None or self._flat.values.device.type != "cpu":
+            return self._flat
+        if not self._assistance.on_gpu:
+            self._assistance.on_gpu.append(self._flat_on(self._assistance.device))
+        flat: FlatModule = self._assistance.on_gpu[0]
+        return flat
+
+    def _forward(self, inputs: Any, targets: Tensor) -> Forward:
+        """One forward pass in :meth:`_evaluating`. Its results are on the device of the evaluation."""
+        flat = self._evaluated()
+        if flat is not self._flat:
+            inputs, targets = moved((inputs, targets), flat.values.device)
+        return flat.call(flat.module, inputs, targets)
+
     def _sets(self) -> dict[str, tuple[Any, Tensor]]:
         """The examples and targets that :meth:`evaluate` takes, by the prefix of their metrics."""
         return {"": (self.test_x, self.test_y)} | ({"val_": (self.val_x, self.val_y)} if len(self.val_y) else {})
@@ -834,10 +909,12 @@ class Supervised(LabelledProblem):
     def _forwards(self) -> _Forwards:
         """The fastest way to compute forward passes in :meth:`_evaluating`. The module must be in training mode now."""
         module: Any = self._flat.module
-        call, values = self.call, self._flat.values
+        call, values = self.call, self._evaluated().values
+        if self._frozen is not None and self._frozen.in_evaluation is not None:
+            return partial(starmap, partial(self._frozen.evaluate, self._evaluated()))
         layers = self._manual_layers() if values.dtype is torch.float32 else None
         if values.device.type != "cpu" or (layers is None and not has_only_known_layers(module)):
-            return lambda batches: (call(module, *each) for each in batches)
+            return partial(starmap, self._forward)
         if layers is not None and any(len(shape) == 4 for shape in self._flat.layout.shapes):  # convolutions
             module = layers_forward(self._assistance.kernel(layers), self._flat.layout.split(values))
             call = ModuleCall()
@@ -853,13 +930,13 @@ class Supervised(LabelledProblem):
             batches = read_batches(self._gather, rows, self._limit._replace(examples=at_once))
         else:
             batches = zip(*(torch.split(each, at_once) for each in self._batch(client, batch)), strict=True)
-        with self._evaluating(x) as module:
-            forwards = (self.call(module, *each) for each in batches)
+        with self._evaluating(x):
+            forwards = starmap(self._forward, batches)
             losses: list[Tensor] = [
                 self._loss.precisely(each.outputs, each.targets) if each.loss is None else each.loss.reshape(1)
                 for each in forwards
             ]
-        return torch.cat(losses)
+        return torch.cat(losses).to(x.device)
 
     @override
     def add_metric(self, name: str, metric: ModelMetric) -> None:
@@ -871,13 +948,16 @@ class Supervised(LabelledProblem):
 
     def _predict(self, inputs: Tensor) -> Any:
         """The outputs of the loaded model for examples ``[n, ...]``, whose targets are not known."""
-        return replace(self.call, own_loss=False)(self._flat.module, inputs, self.train_y[[0] * len(inputs)]).outputs
+        flat = self._evaluated()
+        batch = moved((inputs, self.train_y[[0] * len(inputs)]), flat.values.device)
+        return moved(replace(flat.call, own_loss=False)(flat.module, *batch).outputs, inputs.device)
 
-    def _input_gradient(self, inputs: Tensor, targets: Tensor) -> Tensor:
-        """The gradient ``[n, ...]`` of the loss with respect to examples ``inputs [n, ...]``."""
+    def _input_gradient(self, inputs: Tensor, targets: Tensor, flat: FlatModule | None = None) -> Tensor:
+        """The gradient ``[n, ...]`` of the loss with respect to examples ``inputs``; by default in an evaluation."""
+        flat = flat or self._evaluated()
         with torch.enable_grad():
             inputs = inputs.detach().requires_grad_()
-            outputs, targets, loss, _ = self.call(self._flat.module, inputs, targets)
+            outputs, targets, loss, _ = flat.call(flat.module, *moved((inputs, targets), flat.values.device))
             total = self._loss(outputs, targets).sum() if loss is None else loss * len(targets)
             (gradient,) = torch.autograd.grad(total, inputs)
         return gradient.detach()
@@ -898,7 +978,8 @@ class Supervised(LabelledProblem):
 
     def _batch_size(self) -> int:
         """The number of examples in a batch of :meth:`evaluate` and :meth:`evaluate_clients`, unless they are lazy."""
-        return self._cost.batch_size(self._at_once()) if self._flat.values.device.type == "cpu" else self._at_once()
+        is_on_cpu = self._assistance.device is None and self._flat.values.device.type == "cpu"
+        return self._cost.batch_size(self._at_once()) if is_on_cpu else self._at_once()
 
     def _batches(
         self, inputs: Tensor | Examples, targets: Tensor, share: int = 0, shares: int = 1
@@ -951,8 +1032,12 @@ class Supervised(LabelledProblem):
     def _evaluating(self, x: Tensor) -> Iterator[nn.Module]:
         """Load the model ``x``, and return the module, which is in evaluation mode during the block."""
         self._load(x)
-        with evaluation_mode(self._flat.module):
-            yield self._flat.module
+        flat = self._evaluated()
+        if flat is not self._flat:
+            flat.values.copy_(self._flat.values)
+            flat.bind(flat.values)
+        with evaluation_mode(flat.module), reproducible(flat.values.device):
+            yield flat.module
 
     def _load(self, x: Tensor) -> None:
         """Copy a model into the module. If ``x`` has only the part that clients send, the rest has initial values."""

@@ -122,7 +122,7 @@ class Run:
 
     def predict(
         self, inputs: Any, *, best: bool = False, client: int | str | None = None, module: Any = None,
-        data: Any = None, trust: bool = False,
+        data: Any = None, trust: bool = False, device: str | None = None,
     ) -> pd.DataFrame:  # fmt: skip
         """Apply the model to new examples, which are encoded as the training examples were.
 
@@ -135,6 +135,7 @@ class Run:
                 it. For ``model=huggingface``, the folder or name of the pretrained model if it has moved.
             data: for a run of an earlier release, its training data, or their path if they have moved.
             trust: run the code that the run's configuration names, even if another user has written it.
+            device: ``cpu``, ``cuda`` or ``cuda:N``. Default: the run's device if this machine has it, else the CPU.
 
         Returns:
             A row for each example. Classes have the columns ``prediction`` and ``probability_CLASS``; several labels
@@ -146,7 +147,7 @@ class Run:
         """
         from fedsim.runs.trained.prediction import predict
 
-        return predict(self, inputs, best, client, module, data, trust)
+        return predict(self, inputs, best, client, module, data, trust, device)
 
     @cached_property
     def metrics(self) -> pd.DataFrame:

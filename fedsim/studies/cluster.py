@@ -1,4 +1,4 @@
-"""Runs the planned runs of a study on a Ray cluster, each on one core of any node.
+"""Runs the planned runs of a study on a Ray cluster, each on one core, or one core and GPU, of any node.
 
 The nodes need no common file system: a run is written to a temporary folder of its node, and returned when it is
 complete. A run that is interrupted therefore starts again. A run is rejected if its node had other code of the user, or
@@ -78,12 +78,14 @@ class ClusterLaunch:
         tasks = {own: ray.remote(num_cpus=1, max_calls=int(own))(_run_on_node) for own in (False, True)}
         running: dict[Any, PlannedRun] = {}
         with connection:
+            gpus = {run.name: _gpus_for(run, ray.cluster_resources()) for run in waiting}
             head, (_, this_node) = ray.get_runtime_context().gcs_address, endpoints(ray)
             try:
                 while waiting or running:
                     while waiting and (self.jobs is None or len(running) < self.jobs):
                         run = waiting.popleft()
                         task = tasks[any(not name.startswith("fedsim.") for _, name in named_code(run.config))]
+                        task = task.options(num_gpus=1) if gpus[run.name] else task
                         running[task.remote(run.config, run.choices, os.getcwd())] = run
                     index.write()
                     while not (done := ray.wait(list(running), num_returns=1, timeout=CHECK_SECONDS)[0]):
@@ -96,6 +98,16 @@ class ClusterLaunch:
                 index.write()
                 for each in running:
                     ray.cancel(each, force=True)
+
+
+def _gpus_for(run: PlannedRun, total: Mapping[str, float]) -> int:
+    """Return how many GPUs a run reserves, given the resources of the cluster; raise a ConfigError if it cannot."""
+    device = run.config["pool"].get("device", "cpu")
+    if device not in ("cpu", "cuda", "cuda:0"):
+        raise ConfigError(f"pool.device={device}: a cluster gives each run a GPU of its own; use pool.device=cuda")
+    if device != "cpu" and not total.get("GPU"):
+        raise ConfigError(f"pool.device={device}: the cluster has no GPU; use pool.device=cpu")
+    return int(device != "cpu")
 
 
 def _check_head(head: str, this_node: tuple[str, int]) -> None:

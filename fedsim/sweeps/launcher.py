@@ -62,6 +62,7 @@ from fedsim.runs import is_complete, load, print_warning
 from fedsim.runs.monitoring.progress import LiveProgress, SweepProgress, completed_share, status_line
 from fedsim.runs.storage.directory import InUseError
 from fedsim.sweeps.checks import MemberChecks
+from fedsim.sweeps.gpus import GpuShares, use_gpu
 from fedsim.sweeps.index import Index, check_folder
 from fedsim.sweeps.members import (
     DATA_KEYS,
@@ -116,6 +117,12 @@ class Member:
     wait: bool = False
 
 
+def _device_of(member: Member) -> str:
+    """Return the device that the process of a member uses. Ray assigns GPUs to its workers itself."""
+    device = str(member.values["pool"].get("device", "cpu"))
+    return "cpu" if device == "cuda" and member.choices["pool"] == "ray" else device
+
+
 class Running(NamedTuple):
     """A running member, its process, and the pipe from which its messages are read."""
 
@@ -132,7 +139,7 @@ class ProcessLauncher(Launcher):
 
     Args:
         processes: number of members that run at a time. None for one per core, or per ``pool.threads`` cores; or for a
-            single one if members start worker processes.
+            single one if members start worker processes; and for one on each GPU.
     """
 
     def __init__(self, processes: int | None = None) -> None:
@@ -143,6 +150,7 @@ class ProcessLauncher(Launcher):
         self._stop_signal = 0
         """Number of the signal that has stopped the sweep; 0 without a signal."""
         self._checks = MemberChecks(runs_here=True)
+        self._gpus = GpuShares((), processes)
 
     @override
     def setup(self, *, hydra_context: HydraContext, task_function: Any, config: DictConfig) -> None:
@@ -169,6 +177,7 @@ class ProcessLauncher(Launcher):
         self.waiting.extend(each for each in distinct if not each.complete)
         self.progress.total = max(self.progress.total, len(self.waiting))  # `setup` has set the total of a search
         have_workers = any(each.choices["pool"] != "inline" for each in distinct)
+        self._gpus = GpuShares({_device_of(each) for each in self.waiting}, self.processes)
         threads = max((each.values["pool"].get("threads") or 1 for each in distinct), default=1)
         self.run_members(self.processes or (1 if have_workers else max(1, cores() // threads)))
         results = [self._result(each) for each in members]
@@ -263,7 +272,11 @@ class ProcessLauncher(Launcher):
                 while self._running or (self.waiting and not self._stop_signal):
                     while self.waiting and len(self._running) < processes and not self._stop_signal:
                         at_once = min(processes, len(self._running) + len(self.waiting))
-                        self._start(self.waiting.popleft(), threads=cores() // at_once)
+                        member = next((each for each in self.waiting if self._gpus.has_room(_device_of(each))), None)
+                        if member is None:
+                            break
+                        self.waiting.remove(member)
+                        self._start(member, threads=cores() // at_once)
                     self._handle_events()
             finally:
                 while self._running:
@@ -280,7 +293,8 @@ class ProcessLauncher(Launcher):
         context = process_context()
         receiver, sender = context.Pipe(duplex=False)
         runner = replace(self.runner, wait=member.wait, outcomes={})
-        arguments = (runner, member.name, member.config, self.hydra_context, sender, threads)
+        gpu = self._gpus.take(member.name, _device_of(member))
+        arguments = (runner, member.name, member.config, self.hydra_context, sender, threads, gpu)
         process = context.Process(target=_run_member, args=arguments)
         process.start()
         sender.close()  # the process has its own copy
@@ -302,6 +316,7 @@ class ProcessLauncher(Launcher):
             if has_exited:
                 pipe.close()
                 del self._running[member.name]
+                self._gpus.release(member.name)
                 self._handle_exit(member, process.exitcode or 0)
 
     def _handle_message(self, member: Member, kind: str, *content: Any) -> None:
@@ -435,8 +450,9 @@ def _safe_path() -> Iterator[None]:
 
 
 def _run_member(
-    runner: MemberRunner, name: str, config: DictConfig, hydra_context: HydraContext, pipe: Connection, threads: int
-) -> None:
+    runner: MemberRunner, name: str, config: DictConfig, hydra_context: HydraContext, pipe: Connection, threads: int,
+    gpu: int | None = None,
+) -> None:  # fmt: skip
     """Run one member and exit. This is the main function of the member's process.
 
     It sends messages to the launcher, which are tuples: ``("progress", share, status)``, ``("stdout", line)`` or
@@ -447,6 +463,7 @@ def _run_member(
     signal.pthread_sigmask(signal.SIG_UNBLOCK, ALL_SIGNALS)
     Thread(target=_stop_with_launcher, daemon=True).start()
     limit_threads(threads)
+    use_gpu(gpu)
     next_message = 0.0
 
     def send_progress(sim: Simulation) -> None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from fedsim.client import LocalSGD
 from fedsim.core.process import keep_freed_memory
@@ -36,6 +38,7 @@ def trainer_for(
     chain of linear layers        CPU     in stacks by C (``NativeEngine``), which needs no calls of torch for a step;
                                           by torch (``ClosedForm``) for large batches, where it is faster than C
     chain of linear layers        GPU     in stacks by torch (``ClosedForm``), without the cost of autograd
+    has a frozen backbone         any     task by task, from features that are computed once
     any other                     CPU     task by task, because a stack of such models would be slower.
                                           C computes their linear layers (``NativeLinear``), and convolutions with
                                           ReLU and pooling (``NativeConvolution``)
@@ -74,6 +77,9 @@ def trainer_for(
         engines = [ClosedForm(chain, device)]
         if kernel_for(kernel) == "native" and device.type == "cpu" and NativeEngine.can_train(chain):
             engines.insert(0, NativeEngine(chain))
+    elif (with_features := problem._keeping_features(partial(_read_by_task, problem, jobs))) is not problem:
+        problem = with_features if device.type == "cpu" else with_features.to_device(device)
+        computed_by = "torch, from kept features of the frozen backbone"
     elif device.type == "cpu":
         with_native = problem.with_linear(NativeLinear)
         has_linear_layers = with_native is not problem
@@ -87,6 +93,15 @@ def trainer_for(
     trainer = GroupTrainer(problem, jobs, randomness, device, engines)
     trainer.how_trained = _how_trained(problem, jobs, engines, computed_by)
     return trainer
+
+
+def _read_by_task(problem: Problem, jobs: Mapping[str, LocalSGD]) -> NDArray[np.int64]:
+    """Return how many examples the longest task of each client processes, ``[clients]``."""
+    clients, samples = np.arange(problem.clients), problem.samples
+    counts: NDArray[np.int64] = np.max(
+        [rule.examples(rule.local_steps(clients, samples), samples) for rule in jobs.values()], axis=0, initial=0
+    )
+    return counts
 
 
 def _how_trained(problem: Problem, jobs: Mapping[str, LocalSGD], engines: Sequence[Engine], computed_by: str) -> str:

@@ -10,7 +10,6 @@ The package ``native`` has an engine in C. :func:`fedsim.training.backend.traine
 
 from __future__ import annotations
 
-import copy
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -23,7 +22,7 @@ from typing_extensions import override
 from fedsim.core.vectors import ALIGNED, aligned_stack
 from fedsim.optimizers import LayerInputs
 from fedsim.problems.layers import Chain
-from fedsim.problems.modules import StackableModule, computing_in
+from fedsim.problems.modules import StackableModule, computing_in, copy_to_device
 from fedsim.training.batches import Batch
 from fedsim.training.interfaces import MAX_CLIENTS, MIN_CLIENTS, Engine, EqualBits
 
@@ -304,6 +303,10 @@ def _twice(batch: Batch) -> Batch:
 MAX_PARAMETERS = 2**28
 """The largest number of parameters in a stack of :class:`Vmapped`: one gigabyte. Training takes several times that."""
 
+_MAX_ACTIVATIONS = 2**32
+"""The most bytes that the forward pass of such a stack keeps for the gradient. It does not depend on the free memory,
+because the size of a stack changes the last bits."""
+
 
 class Vmapped(Engine):
     """Engine for torch modules on a GPU: ``vmap`` computes the gradients of all clients in the same calls.
@@ -322,7 +325,7 @@ class Vmapped(Engine):
         self.layout, self.precision, self.examples_of = problem.layout, problem.precision, problem.examples_of
         self.loss = problem.loss
         self.inputs, self.targets = problem.inputs.to(device), problem.targets.to(device)
-        self.module = copy.deepcopy(problem.module).to(device)
+        self.module = copy_to_device(problem.module, torch.device(device))
         self._gradients = vmap(grad(self._loss))
 
     def can_stack(self) -> bool:
@@ -342,7 +345,18 @@ class Vmapped(Engine):
 
     @override
     def max_clients(self, batch_size: int) -> int:
-        return max(1, min(MAX_CLIENTS, MAX_PARAMETERS // self.layout.size))
+        # The difference leaves out the parameters, which autograd saves as well.
+        activations = batch_size * max(1, self._saved_bytes(3) - self._saved_bytes(2))
+        return max(1, min(MAX_CLIENTS, MAX_PARAMETERS // self.layout.size, _MAX_ACTIVATIONS // activations))
+
+    def _saved_bytes(self, examples: int) -> int:
+        """Return the size of the tensors that a forward pass for so many examples keeps for the gradient."""
+        sizes: list[int] = []
+        inputs = self.inputs[:1].expand(examples, *self.inputs.shape[1:]).clone()
+        counting = torch.autograd.graph.saved_tensors_hooks(lambda each: sizes.append(each.nbytes), lambda each: each)
+        with torch.enable_grad(), counting, computing_in(self.precision, inputs.device):
+            self.module(inputs)
+        return sum(sizes)
 
     @override
     def gradient(self, x: Tensor, batch: Batch, out: Tensor) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
@@ -14,13 +15,14 @@ from torch import Tensor, nn
 
 from fedsim.core.errors import ConfigError, FedsimError, error_text, warn_once
 from fedsim.core.files import shown
-from fedsim.data.batches import map_tensors, tensors_in
+from fedsim.core.gpu import available_device, reproducible
+from fedsim.data.batches import map_tensors, moved, tensors_in
 from fedsim.data.encoding import Encoding
 from fedsim.problems.calls import ModuleCall, described, part_of
 from fedsim.problems.huggingface import HuggingFace
 from fedsim.problems.interface import ModelInterface
 from fedsim.problems.labelled import client_number
-from fedsim.problems.modules import evaluation_mode
+from fedsim.problems.modules import copy_to_device, evaluation_mode
 from fedsim.problems.trial_batch import floating_dtype
 from fedsim.runs.trained.model_files import read_model_file
 from fedsim.runs.trained.new_inputs import read_inputs
@@ -58,8 +60,11 @@ class TrainedRun(Protocol):
     def clients(self) -> pd.DataFrame: ...  # noqa: D102
 
 
-def predict(run: TrainedRun, inputs: Any, best: bool, client: Any, module: Any, data: Any, trust: bool) -> pd.DataFrame:
+def predict(
+    run: TrainedRun, inputs: Any, best: bool, client: Any, module: Any, data: Any, trust: bool, device: Any = None
+) -> pd.DataFrame:
     """Return the table of :meth:`fedsim.Run.predict`, which describes the arguments."""
+    place = torch.device(_device_of(run) if device is None else available_device("device", device))
     remembered: Remembered = run.in_memory.get("remembered") or Remembered(None)
     saved = remembered.saved or (None if run.path is None else read_saved(run.path))
     _check_predicts(run, saved, data)
@@ -77,10 +82,12 @@ def predict(run: TrainedRun, inputs: Any, best: bool, client: Any, module: Any, 
     built = build_module(model, encoding, interface, run.config)
     is_trained = isinstance(model, HuggingFace) and run.path is not None and Path(model.name) == run.path / "pretrained"
     load_weights(built, tensors, run.manifest, _name(run), is_trained)
+    if place.type != "cpu":
+        built = copy_to_device(built, place)
     try:
         new = read_inputs(inputs, encoding, interface, model, remembered.collate)
-        with evaluation_mode(built):
-            outputs = (_outputs(built, each, encoding, interface) for each in new.batches)
+        with evaluation_mode(built), reproducible(place):
+            outputs = (_outputs(built, each, encoding, interface, place) for each in new.batches)
             table = pd.concat([predicted_table(each, encoding, interface) for each in outputs], ignore_index=True)
     except ConfigError as error:  # the readers name files and remedies by the settings of a run
         line = str(error).removeprefix("data.path=")
@@ -92,6 +99,16 @@ def predict(run: TrainedRun, inputs: Any, best: bool, client: Any, module: Any, 
     if isinstance(inputs, (pd.DataFrame, pd.Series)) and len(inputs) == len(table):
         table.index = inputs.index
     return table
+
+
+def _device_of(run: TrainedRun) -> str:
+    """Return the device on which a run was trained, if this machine has it."""
+    execution = run.manifest.get("execution")
+    used = execution.get("device") if isinstance(execution, Mapping) else None
+    for each in (section_of(run.config, "pool").get("device"), used):
+        with suppress(ConfigError):
+            return available_device("device", each)
+    return "cpu"
 
 
 def _name(run: TrainedRun) -> str:
@@ -169,8 +186,10 @@ def _client_number(clients: pd.DataFrame, client: Any, absent: tuple[int, ...] |
     )
 
 
-def _outputs(module: nn.Module, inputs: Any, encoding: Encoding, interface: ModelInterface) -> Tensor:
-    """Return the outputs of a module in evaluation mode for one batch."""
+def _outputs(
+    module: nn.Module, inputs: Any, encoding: Encoding, interface: ModelInterface, device: torch.device
+) -> Tensor:
+    """Return the outputs of a module on a device for one batch. Inputs and outputs are in main memory."""
     dtype = floating_dtype(module)
     if interface.is_lazy or not isinstance(inputs, Tensor):
         inputs = map_tensors(inputs, lambda each: each.to(dtype) if each.is_floating_point() else each)
@@ -181,20 +200,22 @@ def _outputs(module: nn.Module, inputs: Any, encoding: Encoding, interface: Mode
     else:
         inputs = inputs.long()
     call = ModuleCall(interface.keyword, interface.unused)
+    if device.type != "cpu":
+        inputs, call = moved(inputs, device), call.on_gpu(module)
     try:
         try:
             returned = call.returned(module, inputs, torch.empty(0))
         except TypeError:
             if interface.labels is None:
                 raise
-            targets = _any_targets(inputs, encoding, interface)
+            targets = _any_targets(inputs, encoding, interface).to(device)
             returned = replace(call, labels=interface.labels).returned(module, inputs, targets)
     except Exception as error:  # user code may raise anything
         raise ConfigError(f"inputs: the model cannot take {described(inputs)} ({error_text(error)})") from error
     outputs = returned if isinstance(returned, Tensor) else part_of(returned, "logits")
     if not isinstance(outputs, Tensor):
         raise ConfigError(f"model: {type(module).__name__} returns no tensor and no logits, so it predicts nothing")
-    return outputs
+    return outputs.cpu()
 
 
 def _any_targets(inputs: Any, encoding: Encoding, interface: ModelInterface) -> Tensor:

@@ -23,7 +23,7 @@ from fedsim.problems.frozen import FROZEN_HASH, frozen_sha256, is_huggingface, s
 from fedsim.problems.huggingface import HuggingFace, at_commit
 from fedsim.problems.interface import ModelInterface
 from fedsim.problems.models import Model
-from fedsim.problems.modules import copy_module
+from fedsim.problems.modules import copy_module, in_main_memory
 from fedsim.runs.trained.saved_encoding import Saved, saved_of
 from fedsim.runs.trained.stored_parts import build_part, import_named, is_signed, section_of
 from fedsim.runs.trust import is_foreign
@@ -166,7 +166,7 @@ def build_module(model: Any, encoding: Encoding, interface: ModelInterface, conf
     if interface.is_parity:
         return _Parity(prod(encoding.shape))
     if isinstance(model, nn.Module):
-        return copy_module(model, share_frozen=True)
+        return copy_module(in_main_memory(model), share_frozen=True)
     if isinstance(model, HuggingFace):
         with at_commit(model, interface.hub_name, interface.hub_commit):
             model.configure(interface.pretrained_on, encoding.targets, encoding.label_names)
@@ -182,7 +182,7 @@ def build_module(model: Any, encoding: Encoding, interface: ModelInterface, conf
             raise ConfigError(f"module: cannot be built ({error_text(error)})") from error
     if not isinstance(module, nn.Module):
         raise ConfigError(f"module: is a {type(module).__name__}, must be a torch module or a function that makes one")
-    return module
+    return in_main_memory(module)
 
 
 class _Parity(nn.Module):

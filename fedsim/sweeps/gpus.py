@@ -1,0 +1,52 @@
+"""Divides the GPUs of this machine among the members of a sweep."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+import torch
+
+
+class GpuShares:
+    """Counts the members on each GPU. One with the device ``cuda`` gets the GPU that has the fewest.
+
+    Args:
+        devices: the members' settings ``pool.device``.
+        processes: how many members the user has asked to run at a time; None for one on each GPU.
+    """
+
+    def __init__(self, devices: Iterable[str], processes: int | None) -> None:
+        self._choices = {each: _gpus_of(each) for each in devices if each != "cpu"}
+        used = {gpu for each in self._choices.values() for gpu in each}
+        self._limit = math.ceil((processes or 1) / max(len(used), 1))
+        self._gpu_of: dict[str, int] = {}
+
+    def has_room(self, device: str) -> bool:
+        """Return whether a member with this device may start."""
+        return device == "cpu" or min(map(self._members_on, self._choices[device])) < self._limit
+
+    def take(self, member: str, device: str) -> int | None:
+        """Return the number of the GPU for a member that starts; None if it uses none."""
+        if device == "cpu":
+            return None
+        self._gpu_of[member] = min(self._choices[device], key=self._members_on)
+        return self._gpu_of[member]
+
+    def release(self, member: str) -> None:
+        """Note that a member has ended."""
+        self._gpu_of.pop(member, None)
+
+    def _members_on(self, gpu: int) -> int:
+        return list(self._gpu_of.values()).count(gpu)
+
+
+def _gpus_of(device: str) -> list[int]:
+    number = torch.device(device).index
+    return list(range(max(1, torch.cuda.device_count()))) if number is None else [number]
+
+
+def use_gpu(number: int | None) -> None:
+    """Let the device ``cuda`` of this process be a GPU. The configuration of a member does not depend on it."""
+    if number:
+        torch.cuda.set_device(number)
