@@ -6,6 +6,7 @@ import contextlib
 import ctypes
 import gc
 import os
+import sys
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -78,6 +79,23 @@ def _heap_function(name: str) -> Any:
         return getattr(ctypes.CDLL(None), name, None)
     except (OSError, TypeError):  # Windows
         return None
+
+
+@contextlib.contextmanager
+def lasting_objects() -> Iterator[None]:
+    """Context for the first import of torch in a command. The garbage collector never scans what exists at its end.
+
+    These scans, during the imports and again at the exit, would take a fifth of a short run's time.
+    """
+    if "torch" in sys.modules or not gc.isenabled():  # a user's program has called the command
+        yield
+        return
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 RARE_COLLECTION = (5000, 20, 20)
