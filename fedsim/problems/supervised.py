@@ -14,6 +14,8 @@ engine for ``stackable_module()`` on a GPU: modules that draw no random numbers 
 :class:`ManualSequential`         sequences of common layers with cross-entropy, without the cost of autograd
 :class:`FlatModule`               all others, by autograd
 ================================= ====================================================================================
+
+A user's class counts as a sequence if :mod:`fedsim.problems.tracing` finds its layers.
 """
 
 from __future__ import annotations
@@ -70,6 +72,7 @@ from fedsim.problems.layers import (
     LinearLayer,
     ManualLayer,
     ManualSequential,
+    _LogSoftmax,
     chain_layers,
     manual_layers,
     sequence,
@@ -101,7 +104,9 @@ from fedsim.problems.modules import (
 )
 from fedsim.problems.predictions import predictions_for
 from fedsim.problems.relabelling import Relabelling, relabelling_of
+from fedsim.problems.restricted import UntraceableError
 from fedsim.problems.sharing import Sharing, private_parameters
+from fedsim.problems.tracing import Trace, trace
 from fedsim.problems.trial_batch import call_for, floating_dtype, inputs_for, trial_batch
 
 EVALUATED_AT_ONCE = 500
@@ -201,6 +206,8 @@ class Supervised(LabelledProblem):
     """The initial values of the flat vector."""
     _backend: ManualSequential | FlatModule
     """What computes gradients in training."""
+    _trace: Trace | None = None
+    """The layers of a user's class; None for a sequence, and if autograd must be used."""
     _limit: BatchLimit
     """How many examples fit into a batch of an evaluation."""
     _cost: ForwardCost
@@ -348,7 +355,12 @@ class Supervised(LabelledProblem):
         self._interface = interface_of(self, as_read, self._outputs(data), self._at_once(), self._has_personal_models)
         self._prepare_examples(data, randomness)
         self._interface = replace(self._interface, absent_clients=self._absent_clients)
+        obstacle = self._find_layers()
         self._backend = self._choose_backend()
+        self.computed_by = type(self).computed_by
+        if self._backend is self._flat and self.chain() is None:
+            obstacle = obstacle or "these layers need the loss cross_entropy, and all parts in training mode"
+            self.computed_by += f", with autograd and not the kernel, because {obstacle}"
         self._try_user_metrics()
         self._find_backbone()
         has_labels = not data.is_lazy or data.targets == "classes"
@@ -559,15 +571,51 @@ class Supervised(LabelledProblem):
 
     def _named_loss(self) -> str | None:
         """The name of the loss; None for a user's function, and for a loss with weights of classes or smoothing."""
+        if self._trace is not None and self._trace.makes_cross_entropy(self.loss):
+            return "cross_entropy"
         return None if callable(self.loss) or self.class_weights or self.label_smoothing else self.loss
 
     def _manual_layers(self) -> list[ManualLayer] | None:
         """The module's layers, with code that computes their gradients; None if autograd must be used."""
-        if self.precision != "float32" or self.compile or self._named_loss() is None:
+        if self._setting_against_layers() or self._named_loss() is None:
             return None
-        if isinstance(self.train_x, Examples) or self.train_y.ndim > 2 or has_ignored(self.train_y):
-            return None
+        if self._trace is not None:
+            return list(self._trace.layers)
         return manual_layers(self._flat.module, self._flat.layout, tuple(self.train_x.shape[1:]))
+
+    def _setting_against_layers(self) -> str:
+        """What excludes manual layers for any module; empty if nothing does."""
+        if self.precision != "float32" or self.compile:
+            return f"of problem.{'compile' if self.compile else 'precision'}"
+        if self.class_weights or self.label_smoothing:
+            return f"of problem.{'class_weights' if self.class_weights else 'label_smoothing'}"
+        if isinstance(self.train_x, Examples):
+            return "the examples are read in batches"
+        return "the targets are masks or have gaps" if self.train_y.ndim > 2 or has_ignored(self.train_y) else ""
+
+    def _find_layers(self) -> str:
+        """Trace the module unless it is a sequence. Return why it has no manual layers; empty if it has some."""
+        self._trace, module = None, self._flat.module
+        if (obstacle := self._setting_against_layers()) or self._manual_layers() is not None:
+            return obstacle
+        if self.redefines(Supervised, *GRADIENT_METHODS):
+            return f"{type(self).__name__} overrides how gradients are computed"
+        if not self._returns_outputs or self.train_x.dtype not in (torch.float32, torch.float64):
+            return "the model is no function from floats of 32 or 64 bits to a tensor"
+        try:
+            found = trace(module, self._flat.layout, tuple(self.train_x.shape[1:]))
+        except UntraceableError as error:
+            return str(error)
+        has_logits = self.targets == "classes" and found.output_shape == (self.outputs,)
+        if callable(self.loss) and not (has_logits and found.makes_cross_entropy(self.loss)):
+            return "the loss is a function of its own"
+        if all(type(part).__module__.startswith("torch.") for part in module.modules()):
+            # Results of such sequences keep the bits of earlier releases.
+            return "a Sequential needs a loss by name, a padding by numbers, and no Dropout2d or LogSoftmax"
+        if self.loss == "cross_entropy" and not has_logits:
+            return "the model has no output for each class"
+        self._trace = found
+        return ""
 
     def _choose_backend(self) -> ManualSequential | FlatModule:
         """The object that computes gradients, without autograd if possible."""
@@ -588,8 +636,10 @@ class Supervised(LabelledProblem):
     @override
     def chain(self) -> Chain | None:
         layers = None if self._augment or self.redefines(Supervised, *GRADIENT_METHODS) else self._manual_layers()
-        linear_layers = None if layers is None else chain_layers(layers, self._flat.layout)
         loss = self._named_loss()
+        if layers and loss == "cross_entropy" and isinstance(layers[-1], _LogSoftmax):
+            layers = layers[:-1]  # log-probabilities have the cross-entropy of their logits
+        linear_layers = None if layers is None else chain_layers(layers, self._flat.layout)
         if linear_layers is None or loss not in ("cross_entropy", "binary", "squared") or self.train_y.ndim > 1:
             return None
         targets = self.train_y if loss == "cross_entropy" else self.train_y.to(self.layout.dtype)
@@ -837,7 +887,7 @@ class Supervised(LabelledProblem):
 
     @override
     def computing_objects(self) -> Iterable[object]:
-        modules = list(self._flat.module.modules())
+        modules = list(self._flat.module.modules()) if self._trace is None else []  # a trace has only torch's layers
         hooks = [(*each._forward_hooks.values(), *each._forward_pre_hooks.values()) for each in modules]
         functions = [each.function for each in (self._loss, *self._metrics.values())]
         return [self, *modules, *sum(hooks, ()), *global_hooks(), *functions]

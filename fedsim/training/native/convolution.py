@@ -44,7 +44,7 @@ class NativeConvolution(PooledConvolution):
         rows, columns = ((side + 2 * padding - extent + 1) // 2 for side, padding, extent in sides)
         if min(rows, columns) < 1 or not _suits_c(weight, inputs, rows * columns):
             return super().forward(views, inputs, generator)
-        pooled = inputs.new_empty(len(inputs), rows, columns, outputs + -outputs % REGISTER)
+        pooled = inputs.new_empty(inputs.shape[0], rows, columns, outputs + -outputs % REGISTER)
         winner = torch.empty_like(pooled, dtype=torch.int32)
         call = inputs.shape, (outputs, *kernel), self.padding, weight.data_ptr(), pooled.data_ptr(), winner.data_ptr()
         compiled().convolution_forward(call, _images(inputs), 0 if self.bias is None else views[self.bias].data_ptr())
@@ -56,21 +56,24 @@ class NativeConvolution(PooledConvolution):
             return super().backward(views, saved, gradient, writer, needed)
         if gradient.dtype != saved.inputs.dtype:
             raise TypeError(f"the gradient must be {saved.inputs.dtype}, is {gradient.dtype}")
-        weight = torch.empty_like(views[self.weight])
-        bias = weight.new_empty(len(weight))
+        # C can write a plain gradient into its vector, which saves two copies.
+        is_direct = (type(writer), writer.keep, writer.factor) == (GradientWriter, 0, 1)
+        weight = writer.views[self.weight] if is_direct else torch.empty_like(views[self.weight])
+        bias = writer.views[self.bias] if is_direct and self.bias is not None else weight.new_empty(weight.shape[0])
         below = torch.empty_like(saved.inputs, memory_format=torch.channels_last) if needed else None
         compiled().convolution_backward(
             saved.call, _images(saved.inputs), _images(gradient), _images(below), weight.data_ptr(), bias.data_ptr()
         )
-        writer.write(self.weight, weight)
-        if self.bias is not None:
-            writer.write(self.bias, bias)
+        if not is_direct:
+            writer.write(self.weight, weight)
+            if self.bias is not None:
+                writer.write(self.bias, bias)
         return gradient if below is None else below
 
 
 def _suits_c(weight: Tensor, inputs: Tensor, windows: int) -> bool:
     """Return whether C computes the layer. It checks no sizes, so torch gets the wrong ones, and raises an error."""
-    single = weight.dtype == inputs.dtype == torch.float32 and weight.device.type == inputs.device.type == "cpu"
+    single = weight.dtype == inputs.dtype == torch.float32 and weight.is_cpu and inputs.is_cpu
     fits = weight.is_contiguous() and weight.shape[1] == inputs.shape[1] and min(weight.numel(), inputs.numel()) > 0
     is_small = (
         weight.shape[1] <= MAX_CHANNELS and max(weight.numel(), 4 * windows * max(weight.shape[:2])) < MAX_NUMBERS

@@ -34,14 +34,14 @@ class NativeLinear(LinearLayer):
 
     @override
     def forward(self, views: Views, x: Tensor, generator: torch.Generator | None) -> tuple[Tensor, Any]:
-        outputs = len(views[self.weight])
+        outputs = views[self.weight].shape[0]  # len() of a tensor is slow
         if not self._uses_c(views, x):
             return super().forward(views, x, generator)
         x = _with_dense_rows(x)
         # Space for an odd number of groups, or rows would replace each other in the processor's cache; as in `padded`
         # of chain.h.
         groups = math.ceil(outputs / LANES) | 1
-        out = x.new_empty(len(x), groups * LANES)
+        out = x.new_empty(x.shape[0], groups * LANES)
         compiled().forward(self._arguments(views, x), out.data_ptr())
         return out[:, :outputs], x
 
@@ -66,15 +66,15 @@ class NativeLinear(LinearLayer):
     def _uses_c(self, views: Views, x: Tensor) -> bool:
         """Return whether C computes the layer for these tensors, which may have any type and device."""
         weight = views[self.weight]
-        single = weight.dtype == x.dtype == torch.float32 and weight.device.type == x.device.type == "cpu"
-        return single and weight.numel() > 0 and is_faster_than_torch(len(x), weight.numel())
+        single = weight.dtype == x.dtype == torch.float32 and weight.is_cpu and x.is_cpu
+        return single and weight.numel() > 0 and is_faster_than_torch(x.shape[0], weight.numel())
 
     def _arguments(self, views: Views, x: Tensor) -> tuple[Any, ...]:
         """Return the first argument of the C functions ``forward`` and ``backward``."""
         outputs, inputs = views[self.weight].shape
         address, weight, bias = self._place(views)
         instruction_set = self._instruction_set or instruction_sets()[0]
-        return instruction_set, (inputs, outputs, weight, bias), len(x), address, (x.data_ptr(), x.stride(0))
+        return instruction_set, (inputs, outputs, weight, bias), x.shape[0], address, (x.data_ptr(), x.stride(0))
 
     def _place(self, views: Views) -> tuple[int, int, int]:
         """Return the address of the layer's parameters, and the offsets of ``W`` and ``b`` from it; -1 without bias."""
