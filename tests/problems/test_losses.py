@@ -189,6 +189,9 @@ def test_every_rule_descends_the_loss_on_every_path(case: str, rule: str) -> Non
     class Hidden(nn.Sequential):
         """A layer that no path but autograd can read."""
 
+        def forward(self, x: Tensor) -> Tensor:
+            return 1 * self[0](x)
+
     outputs = {"one logit": 1, "squared": 1, "pinball": 1, "huber": 2}.get(case, 3)
     torch.manual_seed(0)
     weights = nn.Linear(6, outputs)

@@ -298,7 +298,7 @@ class Hidden(nn.Module):
         self.last = nn.Linear(16, 3)
 
     def forward(self, x: Tensor) -> Tensor:
-        last: Tensor = self.last(nn.functional.dropout(x.flatten(1), 0.5, self.training))
+        last: Tensor = self.last(nn.functional.dropout(x.flatten(1), 0.5, self.training) * 1)  # not traced
         return last
 
 
