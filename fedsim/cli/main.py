@@ -43,7 +43,7 @@ a study:
   budget: {time_limit: 60}                       # or updates, bytes, joules, rounds; no other limit
   seeds: [0, 1, 2]                               # of the final runs
   tuning: {seeds: [100], by: final}              # by: final, late, best, mean, or time to the target
-  target: 0.7                                    # also optional: metric, better, baseline, figure
+  target: 0.7                                    # also optional: in_a_row, metric, better, baseline, figure
   methods:
     FedAvg: {strategy: fedavg, grid: {local.lr: [0.03, 0.1, 0.3]}}
     FedBuff: {strategy: fedbuff, local.lr: 0.1}
@@ -306,7 +306,8 @@ def _add_compare(commands: argparse._SubParsersAction[_Parser]) -> None:
     compare.add_argument("--address", metavar="HOST:PORT", help="spread the runs over this Ray cluster; auto finds one")
     compare.add_argument("--trust", action="store_true", help="run the code that the study names, such as a strategy")
     compare.add_argument("--allow-changes", action="store_true", help="continue runs although code has changed")
-    compare.add_argument("--format", default="rich", help="of the printed tables, as for fedsim report")
+    compare.add_argument("--format", help="print all tables instead of the verdict, as for fedsim report")
+    compare.add_argument("-v", "--verbose", action="store_true", help="print a line per run, and the chosen values")
     compare.add_argument("--html", action="store_true", help="also write report.html, a page with tables and figures")
     compare.add_argument("--overwrite", action="store_true", help="also replace files that fedsim has not written")
 
@@ -326,13 +327,13 @@ def _add_calibrate(commands: argparse._SubParsersAction[_Parser]) -> None:
 
 
 def _add_report(commands: argparse._SubParsersAction[_Parser]) -> None:
-    report = commands.add_parser("report", help="table and figure of finished runs")
+    report = commands.add_parser("report", help="verdict, tables and figure of finished runs")
     report.set_defaults(function="fedsim.report:main")
     report.add_argument(
         "directories", type=_path, nargs="+", metavar="DIR", help="a run, or a folder with runs below it"
     )
     report.add_argument(
-        "--format", default="rich", help="rich (default), markdown, csv, or latex, which also writes report.tex"
+        "--format", help="all tables instead of the verdict: rich, markdown, csv, or latex (also to report.tex)"
     )
     report.add_argument("--out", type=_path, help="folder for the figure and the tables")
     report.add_argument(
@@ -341,6 +342,7 @@ def _add_report(commands: argparse._SubParsersAction[_Parser]) -> None:
         metavar="LEVEL,...",
         help="one or more levels to reach, such as 0.6,0.7; default: the target of the runs, or a level that fits them",
     )
+    report.add_argument("--in-a-row", type=int, metavar="N", help="evaluations in a row that must reach a target (1)")
     report.add_argument("--metric", help="metric to report; default accuracy, distance or loss")
     report.add_argument(
         "--better", metavar="larger|smaller", help="which values of the metric are better; default: as in the runs"

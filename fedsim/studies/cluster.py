@@ -25,6 +25,7 @@ from fedsim.core.files import read_yaml, shown, yaml_text
 from fedsim.core.process.threads import limit_threads
 from fedsim.pool.connection import connect, endpoints, head_answers, import_ray, is_reachable
 from fedsim.runs import load, print_warning
+from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.runs.parts import named_code, objects_of
 from fedsim.runs.preparation.prepare import starting_model
 from fedsim.runs.provenance.identity import PROCESSOR, data_identity, identify, initial_identity
@@ -48,10 +49,12 @@ class ClusterLaunch:
     Attributes:
         address: ``host:port`` of the cluster's head, or ``auto``.
         jobs: largest number of runs at a time; None for all that the cluster has cores for.
+        verbose: print a line for each run that ends.
     """
 
     address: str
     jobs: int | None
+    verbose: bool = True
     _joined: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
     """Has the address once it has worked. A later failure is then no mistake of the user."""
 
@@ -77,7 +80,8 @@ class ClusterLaunch:
         # A worker that is used again keeps the user's modules, although their files may have changed.
         tasks = {own: ray.remote(num_cpus=1, max_calls=int(own))(_run_on_node) for own in (False, True)}
         running: dict[Any, PlannedRun] = {}
-        with connection:
+        total = len(waiting)
+        with connection, LiveProgress(folder.name) as progress:
             gpus = {run.name: _gpus_for(run, ray.cluster_resources()) for run in waiting}
             head, (_, this_node) = ray.get_runtime_context().gcs_address, endpoints(ray)
             try:
@@ -94,6 +98,10 @@ class ClusterLaunch:
                     run = running.pop(done[0])
                     status = "complete" if _receive(result, run, paths[run.name], inputs) else "failed"
                     index.set(paths[run.name].name, status=status)
+                    if self.verbose and status == "complete":
+                        print(load(paths[run.name]).describe())
+                    ended = total - len(waiting) - len(running)
+                    progress.show(ended / total, f"{ended} of {total} ended")
             finally:
                 index.write()
                 for each in running:
@@ -212,5 +220,4 @@ def _receive(files: Mapping[str, bytes] | str, run: PlannedRun, path: Path, inpu
             draft.rename(path)
     except OSError as error:
         raise FedsimError(f"{path}: cannot be written: {error.strerror or error}") from None
-    print(load(path).describe())
     return True

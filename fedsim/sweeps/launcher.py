@@ -323,7 +323,7 @@ class ProcessLauncher(Launcher):
         """Show the progress of a member, or print a line that it has written."""
         if kind == "progress":
             self.progress.update(member.name, *content)
-        else:
+        elif self.runner.verbose or not content[0].startswith("the run diverges"):  # a study's tables mark such runs
             print(*content, file=sys.stdout if kind == "stdout" else sys.stderr, flush=True)
 
     def _handle_exit(self, member: Member, exit_status: int) -> None:

@@ -156,7 +156,8 @@ def test_the_terminal_has_one_table_of_100_columns(groups, capsys):
 
 
 @pytest.mark.slow
-def test_files_begin_with_the_verdict_and_labels_stay_text(groups, tmp_path: Path, capsys):
+def test_files_begin_with_the_verdict_and_labels_stay_text(groups, tmp_path: Path, capsys, monkeypatch):
+    monkeypatch.setattr("fedsim.report.page._other_figures", lambda *_: [])
     label = "=[b]<i>*x*|"
     folders = [str(groups[each][0].path.parent) for each in ("A", "Pooled")]
     words = ["report", *folders, "--out", str(tmp_path), "--target", "0.5", "--label", f"fedavg={label}"]

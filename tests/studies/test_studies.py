@@ -122,6 +122,21 @@ def test_a_changed_study_reuses_equal_runs_and_shows_no_others(
 
 
 @pytest.mark.slow
+def test_a_study_begins_with_its_verdict_and_has_lines_for_runs_only_on_request(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    study = write(methods={"Calm": {"local.lr": 0.1}, "Wild": {"local.lr": 30}}, seeds=[0], target=1e-9, in_a_row=2)
+    assert main(["compare", study, "--jobs=1"]) == 0
+    quiet = capsys.readouterr()
+    assert quiet.out.startswith("No method reaches distance <= 1e-09 in 2 evaluations in a row, and Calm")
+    assert yaml.safe_load(Path("runs/study/chosen.yaml").read_text())["in_a_row"] == 2
+    assert main(["compare", study, "--jobs=1", "--verbose", "overwrite=true"]) == 0
+    verbose = capsys.readouterr()
+    assert verbose.out.splitlines()[2:] == quiet.out.splitlines()
+    assert ["the run diverges" in each.err for each in (quiet, verbose)] == [False, True]
+
+
+@pytest.mark.slow
 @pytest.mark.usefixtures("started")
 def test_a_label_that_names_another_strategy_gets_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
     methods = {"FedAvg": None, "FedBuff": {"local.lr": 0.02}, "SCAFFOLD": {"strategy": "fedavg"}}
