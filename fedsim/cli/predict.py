@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 def main(
     directory: str, inputs: str, out: str | None = None, overwrite: bool = False, best: bool = False,
     client: str | None = None, module: str | None = None, data: str | None = None, trust: bool = False,
-    device: str | None = None,
+    device: str | None = None, id_column: str | None = None,
 ) -> int:  # fmt: skip
     """Print the predictions as CSV, or write them to the file ``out``, and return the exit status.
 
@@ -38,7 +38,16 @@ def main(
         run = load(directory)
     except FedsimError as error:
         raise ConfigError(str(error)) from None
-    table = run.predict(Path(inputs), best=best, client=client, module=module, data=data, trust=trust, device=device)
+    table = run.predict(
+        Path(inputs),
+        best=best,
+        client=client,
+        module=module,
+        data=data,
+        trust=trust,
+        device=device,
+        id_column=id_column,
+    )
     if target is None:
         sys.stdout.write(_as_csv(table))
         return 0

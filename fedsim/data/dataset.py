@@ -637,6 +637,8 @@ class Dataset:
             if largest > 255:
                 warn_once(f"{self.name}: values reach {largest:g}; models learn from values near 1, so scale them down")
             return train, test
+        if self.fitted is not None and self.fitted.scaling == "features":  # a rare flag is large, and rightly so
+            return train, test
         largest_of_features = torch.maximum(train.amax(dim=0), -train.amin(dim=0))  # abs() would copy the data
         nonzero = largest_of_features[largest_of_features > 0]
         if len(nonzero) and nonzero.max() > MAXIMUM_RATIO * nonzero.min():

@@ -47,6 +47,7 @@ from fedsim.runs.parts import owned_by
 from fedsim.runs.preparation.example_privacy import private_jobs
 from fedsim.runs.preparation.noise_level import choose_noise
 from fedsim.runs.preparation.prepare import load_data
+from fedsim.runs.trained.saved_encoding import is_of_0_2
 from fedsim.training import TaskInput, Trainer
 from fedsim.training.backend import trainer_for
 
@@ -133,6 +134,9 @@ def _build_learner(
             problem = problem.with_data(data, OneHolder(client))
     elif encoding and config.config["initial"] is not None and isinstance(problem, LabelledProblem):
         problem.given_encoding = _parse_encoding(encoding)  # that of the run from whose model this one starts
+    if isinstance(problem, LabelledProblem):
+        problem.check_data(False)  # the server has done so
+        problem.reads_as_0_2 = bool(encoding) and is_of_0_2(_parse_encoding(encoding))
     torch.set_num_threads(1)  # several threads would add numbers in another order, and are slower for small models
     model, commit = getattr(problem, "model", None), _parse_json(encoding or "{}").get(HUB_COMMIT, "")
     with at_commit(model, str(config.config["model"].get("name")), commit):

@@ -122,7 +122,7 @@ class Run:
 
     def predict(
         self, inputs: Any, *, best: bool = False, client: int | str | None = None, module: Any = None,
-        data: Any = None, trust: bool = False, device: str | None = None,
+        data: Any = None, trust: bool = False, device: str | None = None, id_column: str | None = None,
     ) -> pd.DataFrame:  # fmt: skip
         """Apply the model to new examples, which are encoded as the training examples were.
 
@@ -136,6 +136,7 @@ class Run:
             data: for a run of an earlier release, its training data, or their path if they have moved.
             trust: run the code that the run's configuration names, even if another user has written it.
             device: ``cpu``, ``cuda`` or ``cuda:N``. Default: the run's device if this machine has it, else the CPU.
+            id_column: a column of the table that is copied to the result as it is written, such as the patient's id.
 
         Returns:
             A row for each example. Classes have the columns ``prediction`` and ``probability_CLASS``; several labels
@@ -147,7 +148,7 @@ class Run:
         """
         from fedsim.runs.trained.prediction import predict
 
-        return predict(self, inputs, best, client, module, data, trust, device)
+        return predict(self, inputs, best, client, module, data, trust, device, id_column)
 
     @cached_property
     def metrics(self) -> pd.DataFrame:

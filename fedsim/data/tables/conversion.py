@@ -20,8 +20,8 @@ from fedsim.data.tables.codes import unify_codes
 from fedsim.data.tables.features import Feature, common_dtype, feature_values, fit_feature, numbers_with_gaps, with_fill
 from fedsim.data.tables.inputs import TableInputs
 from fedsim.data.tables.oddities import check_rows, names_rows, warn_of_counter
-from fedsim.data.tables.ranges import RANGES, ranges_of
-from fedsim.data.tables.settings import FILLS, READING, ColumnRoles, as_list, reading_entry
+from fedsim.data.tables.ranges import ranges_of
+from fedsim.data.tables.settings import FILLS, RANGES, READING, ColumnRoles, as_list, reading_entry
 from fedsim.data.tables.splitting import Split, keep_placed_rows, sites_of_test_rows, split_findings, split_tables
 from fedsim.data.tables.table import Table, plain_name
 from fedsim.data.tables.targets import keep_labelled_rows, label_columns, table_clients, table_labels

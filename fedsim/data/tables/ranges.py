@@ -13,10 +13,8 @@ from numpy.typing import NDArray
 from fedsim.data.encoding import Encoding
 from fedsim.data.summary import listed, shown
 from fedsim.data.tables.features import Feature
+from fedsim.data.tables.settings import RANGES
 from fedsim.data.tables.table import Table
-
-RANGES = "ranges"
-"""The key of the result of :func:`ranges_of` in ``Encoding.inputs``."""
 
 
 def ranges_of(features: Sequence[Feature], values: Sequence[NDArray[Any]], time: str | None) -> dict[str, list[float]]:
@@ -36,7 +34,7 @@ def ranges_of(features: Sequence[Feature], values: Sequence[NDArray[Any]], time:
 
 
 def _known_ranges(features: Sequence[Feature], encoding: Encoding) -> dict[str, tuple[float, float]]:
-    """Return the saved ranges; for a run of an earlier release, three deviations around the mean if it has these."""
+    """Return the saved ranges; for a private or an earlier run, three deviations around the mean if it has these."""
     with suppress(AttributeError, TypeError, ValueError):  # they may come from a damaged file
         if RANGES in encoding.inputs:
             return {name: (float(low), float(high)) for name, (low, high) in encoding.inputs[RANGES].items()}

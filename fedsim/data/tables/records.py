@@ -16,7 +16,7 @@ import pyarrow as pa
 
 from fedsim.core.errors import ConfigError
 from fedsim.data.limits import check_fits
-from fedsim.data.summary import shown
+from fedsim.data.summary import listed, shown
 from fedsim.data.tables.charsets import read_utf8
 from fedsim.data.tables.layout import Cells
 from fedsim.data.tables.settings import FileFormat
@@ -61,6 +61,8 @@ def read_records(where: str, path: Path, form: FileFormat) -> tuple[Cells, list[
             lists[name] = [_with_numbers(each) for each in values]
         cells.append(pa.chunked_array([[_cell(each, form) for each in values]], pa.string()))
     notes = [] if charset == "utf-8" else [f"read as {charset}"]
+    if sparse := [f"{shown(name)[:40]} ({len(column):,})" for name, column in columns.items() if len(column) < count]:
+        notes.append(f"keys that only some of the {count:,} rows have: {listed(sparse)}")
     return Cells([], None, cells, notes, are_records=True), list(columns), lists
 
 

@@ -22,6 +22,9 @@ AS_IN_0_2: ContextVar[bool] = ContextVar("AS_IN_0_2", default=False)
 UNIFIED = "codes such as "
 """The beginning of the note that ``1`` and ``1.0`` are one category."""
 
+RANGES = "ranges"
+"""The key in ``Encoding.inputs`` of the range of each feature in the training rows."""
+
 READING = "reading"
 """The key that ``Encoding.inputs`` of tables and texts has, unless they were read as by fedsim 0.2."""
 

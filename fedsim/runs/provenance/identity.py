@@ -206,6 +206,9 @@ def config_sha256(config: Mapping[str, Any]) -> str:
         if isinstance(section := hashed.get(group), Mapping):
             older = ("startup",) if section.get("_target_") == "fedsim.devices.compute.BurstyCompute" else ()
             hashed[group] = {k: each for k, each in section.items() if (k, each) not in later.items() or k in older}
+    if isinstance(problem := hashed.get("problem"), Mapping) and isinstance(problem.get("data"), Mapping):  # in Python
+        data = {k: each for k, each in problem["data"].items() if (k, each) not in UNHASHED_SETTINGS["data"].items()}
+        hashed["problem"] = {**problem, "data": data}
     return _sha256_of(hashed)
 
 

@@ -25,7 +25,7 @@ from fedsim.problems.labelled import client_number
 from fedsim.problems.modules import copy_to_device, evaluation_mode
 from fedsim.problems.trial_batch import floating_dtype
 from fedsim.runs.trained.model_files import read_model_file
-from fedsim.runs.trained.new_inputs import read_inputs
+from fedsim.runs.trained.new_inputs import ids_of, read_inputs
 from fedsim.runs.trained.predicted_table import predicted_table
 from fedsim.runs.trained.saved_encoding import Saved, read_saved
 from fedsim.runs.trained.stored_parts import section_of
@@ -61,8 +61,9 @@ class TrainedRun(Protocol):
 
 
 def predict(
-    run: TrainedRun, inputs: Any, best: bool, client: Any, module: Any, data: Any, trust: bool, device: Any = None
-) -> pd.DataFrame:
+    run: TrainedRun, inputs: Any, best: bool, client: Any, module: Any, data: Any, trust: bool, device: Any = None,
+    id_column: str | None = None,
+) -> pd.DataFrame:  # fmt: skip
     """Return the table of :meth:`fedsim.Run.predict`, which describes the arguments."""
     place = torch.device(_device_of(run) if device is None else available_device("device", device))
     remembered: Remembered = run.in_memory.get("remembered") or Remembered(None)
@@ -86,6 +87,7 @@ def predict(
         built = copy_to_device(built, place)
     try:
         new = read_inputs(inputs, encoding, interface, model, remembered.collate)
+        ids = None if id_column is None else ids_of(inputs, encoding, id_column)
         with evaluation_mode(built), reproducible(place):
             outputs = (_outputs(built, each, encoding, interface, place) for each in new.batches)
             table = pd.concat([predicted_table(each, encoding, interface) for each in outputs], ignore_index=True)
@@ -96,6 +98,10 @@ def predict(
         raise ConfigError(line) from error.__cause__
     if new.files is not None:
         table.insert(0, "file", new.files)
+    if ids is not None:
+        if id_column in table.columns:
+            raise ConfigError(f"--id={id_column}: the predictions have a column of this name; rename it in the table")
+        table.insert(0, id_column, ids)
     if isinstance(inputs, (pd.DataFrame, pd.Series)) and len(inputs) == len(table):
         table.index = inputs.index
     return table
