@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import re
-import struct
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from itertools import chain, zip_longest
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
+from fedsim.core.arrow import from_numpy, from_values, to_numpy
 from fedsim.core.errors import FedsimError, error_text
 from fedsim.core.files import open_plain, write_draft
 from fedsim.core.process import total_memory
@@ -265,8 +267,9 @@ class Log:
                     separator = b"\n" if number else b""
                     total.update(separator + _lines(chunk))
             else:
-                total.update(pc.is_null(column).to_numpy().tobytes())
-                total.update(pc.fill_null(column, 0).to_numpy().astype(f"<{kind[0]}8", copy=False).tobytes())
+                total.update(to_numpy(pc.is_null(column)).tobytes())
+                filled = pc.fill_null(column, from_values([0], column.type)[0])
+                total.update(to_numpy(filled).astype(f"<{kind[0]}8", copy=False).tobytes())
         return total.hexdigest()
 
     def move_to_disk(self, run_file: Path) -> None:
@@ -306,7 +309,7 @@ class Log:
         columns = list(zip_longest(*filled))  # rows may be too short, because columns may be added later
         columns += [(None,) * len(filled)] * (len(self.columns) - len(columns))
         schema = self._schema()
-        arrays = [_array(column, field.type) for column, field in zip(columns, schema, strict=True)]
+        arrays = [from_values(column, field.type) for column, field in zip(columns, schema, strict=True)]
         return pa.RecordBatch.from_arrays(arrays, schema=schema)
 
     def _schema(self) -> pa.Schema:
@@ -314,22 +317,6 @@ class Log:
 
         types = {"int64": pa.int64(), "float64": pa.float64(), "string": pa.string()}
         return pa.schema([(name, types[kind]) for name, kind in self.columns.items()])
-
-
-def _array(values: Sequence[Any], type: pa.DataType) -> pa.Array:
-    """Convert values to an arrow array, faster than ``pa.array`` if all are equal, or all are numbers."""
-    import pyarrow as pa
-
-    count, floats = len(values), pa.types.is_floating(type)
-    if count and not floats and values[0] == values[-1] and values.count(values[0]) == count:  # -0.0 == 0.0
-        return pa.repeat(pa.scalar(values[0], type=type), count)
-    if not pa.types.is_string(type):
-        try:
-            packed = struct.pack(f"{count}{'d' if floats else 'q'}", *values)
-        except struct.error:  # a value is missing
-            return pa.array(values, type=type)
-        return pa.Array.from_buffers(type, count, [None, pa.py_buffer(packed)])
-    return pa.array(values, type=type)
 
 
 def _with_all_columns(batch: pa.RecordBatch, schema: pa.Schema) -> pa.RecordBatch:
@@ -347,8 +334,9 @@ def _lines(texts: pa.Array) -> bytes:
     import pyarrow as pa
     import pyarrow.compute as pc
 
-    whole = pa.ListArray.from_arrays(pa.array([0, len(texts)], pa.int32()), pc.fill_null(texts, "None"))
-    joined: bytes = pc.binary_join(whole, "\n")[0].as_buffer().to_pybytes()
+    missing, separator = from_values(["None", "\n"], pa.string())
+    whole = pa.ListArray.from_arrays(from_numpy(np.array([0, len(texts)], np.int32)), pc.fill_null(texts, missing))
+    joined: bytes = pc.binary_join(whole, separator)[0].as_buffer().to_pybytes()
     return joined
 
 

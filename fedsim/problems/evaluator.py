@@ -6,7 +6,6 @@ The batches depend on the model and the data only, so every number of threads an
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, NamedTuple
@@ -69,7 +68,7 @@ class ForwardCost(NamedTuple):
     largest_bytes: int
     """Size of the largest of them."""
     is_separate: bool
-    """Whether the outputs of an example were found not to depend on the rest of its batch."""
+    """Whether batches may be divided. The loss that a module computes itself may relate the examples of a batch."""
 
     def batch_size(self, largest: int) -> int:
         """Return the number of examples in a batch of an evaluation, at most ``largest``."""
@@ -96,28 +95,14 @@ def forward_cost(module: nn.Module, call: ModuleCall, inputs: Any, targets: Tens
 
     layers = [each for each in module.modules() if not isinstance(each, torch.jit.ScriptModule)]  # these take no hooks
     hooks = [each.register_forward_hook(record) for each in layers]
-    with evaluation_mode(module):
-        try:
-            outputs = call(module, _copy(inputs), targets).outputs
-        finally:
-            for hook in hooks:
-                hook.remove()
-        is_separate = False
-        if isinstance(inputs, Tensor) and len(inputs) > 1 and not call.own_loss:
-            with suppress(Exception):  # a user's module may need several examples
-                alone = call(module, inputs[-1:].clone(), targets[-1:]).outputs
-                is_separate = bool((alone - outputs[-1:]).abs().max() <= 1e-4 * outputs.abs().max())
-    is_separate &= not any(getattr(each, "track_running_stats", True) is False for each in _batch_norms(module))
+    try:
+        with evaluation_mode(module):
+            call(module, inputs, targets)
+    finally:
+        for hook in hooks:
+            hook.remove()
     n = len(targets)
-    return ForwardCost(sum(products) // n, len(sizes), sum(sizes) // n, max(sizes) // n, is_separate)
-
-
-def _copy(inputs: Any) -> Any:
-    return inputs.clone() if isinstance(inputs, Tensor) else inputs  # a module may overwrite its input
-
-
-def _batch_norms(module: nn.Module) -> Iterator[nn.Module]:
-    return (each for each in module.modules() if isinstance(each, nn.modules.batchnorm._BatchNorm))
+    return ForwardCost(sum(products) // n, len(sizes), sum(sizes) // n, max(sizes) // n, not call.own_loss)
 
 
 def has_only_known_layers(module: nn.Module) -> bool:

@@ -715,6 +715,8 @@ class Supervised(LabelledProblem):
     def _cost_in_threads(self) -> ForwardCost | None:
         if needs_seeding(self, self.spread) or any(name in vars(self) for name in GRADIENT_METHODS):
             return None
+        if self._frozen is not None and self._frozen.in_training is not None:  # each thread would compute the features
+            return None
         if isinstance(self._backend, ManualSequential) or self.chain() is not None:
             return self._cost
         # Under autograd, dropout draws from torch's global generator, and so may the reading of lazy examples.

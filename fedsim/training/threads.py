@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from fedsim.client import LocalSGD
+from fedsim.communication.example_privacy import PrivateSteps
 from fedsim.core.process.threads import Threads
 from fedsim.core.vectors import Layout
 from fedsim.problems import Problem
@@ -42,7 +43,7 @@ def threaded_trainer(
 ) -> Trainer:
     """Return ``make(problem)``, or if possible a trainer with the same results that uses threads."""
     trainer = make(problem)
-    if threads.count < 2 or type(trainer) is not GroupTrainer or trainer.device.type != "cpu":
+    if threads.count < 2 or not isinstance(trainer, GroupTrainer) or trainer.device.type != "cpu":
         return trainer
     cost = problem._cost_in_threads()
     if cost is None or not all(_is_plain(rule) and not rule.has_own_loss for rule in jobs.values()):
@@ -60,6 +61,8 @@ def _is_plain(value: object, depth: int = 0) -> bool:
     is_own = "fedsim" in packages and packages <= {"fedsim", "builtins", "abc", "typing"}
     if not is_own or isinstance(value, (nn.Module, Problem)) or depth > 4 or not hasattr(value, "__dict__"):
         return False
+    if isinstance(value, PrivateSteps):  # what it caches, or a layout does, depends on no task
+        return _is_plain(value.privacy)
     return isinstance(value, Layout) or all(_is_plain(each, depth + 1) for each in vars(value).values())
 
 

@@ -47,6 +47,10 @@ def test_inline_never_imports_ray(loaded: dict[str, list[str]], stage: str) -> N
     assert "flwr" not in loaded[stage]
 
 
+def test_a_run_is_written_without_pandas(loaded: dict[str, list[str]]) -> None:
+    assert "pandas" not in loaded["inline run"]
+
+
 def test_tensorboard_is_not_imported_unless_asked_for(loaded: dict[str, list[str]]) -> None:
     assert "tensorboard" not in loaded["inline run"]
     assert "pyarrow" in loaded["inline run"]  # so a look does see what is there

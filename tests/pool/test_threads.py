@@ -21,6 +21,7 @@ from torch.nn import functional
 from torch.utils.flop_counter import FlopCounterMode
 
 import fedsim
+from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.core.errors import ConfigError
 from fedsim.core.process.threads import Threads, free_cores, limit_threads, stop_if_cancelled
 from fedsim.data.partitions import Dirichlet
@@ -123,6 +124,27 @@ def test_threads_change_no_bit_of_any_method(name: str, tmp_path: Path) -> None:
         assembly.pool.threads = threads
         runs.append(assembly.run())
     assert_same(*runs)
+
+
+@pytest.mark.parametrize("model", [linear, convolution])
+def test_threads_change_no_bit_of_dp_sgd(model: Any, helped: set[str]) -> None:
+    assert_same(*(run(InlinePool(threads=each), model, privacy=ExampleNoise()) for each in (1, 3)))
+    assert "train" in helped
+
+
+class Traced(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.first, self.last = nn.Conv2d(1, 4, 3), nn.Linear(36, 3)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        x = functional.max_pool2d(functional.relu(self.first(x)), 2).view(-1, 36)
+        return self.last(functional.dropout(x, training=self.training))
+
+
+def test_traced_classes_use_threads(helped: set[str]) -> None:
+    assert_same(*(run(InlinePool(threads=each), Traced) for each in (1, 3)))
+    assert helped == {"train", "forward"}
 
 
 def test_a_run_is_resumed_with_other_threads(tmp_path: Path) -> None:

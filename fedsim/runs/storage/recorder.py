@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core import __version__
+from fedsim.core.arrow import to_numpy
 from fedsim.core.budget import MemoryBudget
 from fedsim.core.errors import ConfigError, FedsimError, SimulationError, error_text
 from fedsim.core.files import (
@@ -451,7 +452,7 @@ class Recorder:
             self.directory.close()
 
     def _manifest(self, sim: Simulation, pool: Mapping[str, Any]) -> dict[str, Any]:
-        size_of_group = sim.tasks.log.table().column("group").to_numpy()  # one value per task; 0 if it was not trained
+        size_of_group = to_numpy(sim.tasks.log.table().column("group"))  # one value per task; 0 if it was not trained
         size_of_group = size_of_group[size_of_group > 0]
         group_sizes = {"min": 0, "mean": 0.0, "max": 0}
         if len(size_of_group):

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedsim.core.arrow import from_numpy, from_values, to_numpy
 from fedsim.core.log import METRIC_COLUMNS
 from fedsim.runs.preparation.privacy import privacy_summary
 from fedsim.simulation.engine import Simulation
@@ -93,7 +94,8 @@ def client_table(sim: Simulation) -> pa.Table:
     import pyarrow.compute as pc
 
     log = sim.tasks.log.table()
-    clients, applied = log.column("client").to_numpy(), pc.equal(log.column("outcome"), "applied").to_numpy()
+    clients = to_numpy(log.column("client"))
+    applied = to_numpy(pc.equal(log.column("outcome"), from_values(["applied"], pa.string())[0]))
     columns = {
         "client": np.arange(sim.clients),
         **sim.client_data(),
@@ -107,4 +109,4 @@ def client_table(sim: Simulation) -> pa.Table:
         **({} if (accountant := sim.channel.example_accountant) is None else accountant.columns()),
         **sim.evaluation.per_client(),
     }
-    return pa.table({name: np.asarray(values) for name, values in columns.items()})
+    return pa.Table.from_arrays([from_numpy(np.asarray(values)) for values in columns.values()], list(columns))
