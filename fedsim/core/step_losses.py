@@ -14,25 +14,48 @@ import numpy as np
 import torch
 from torch import Tensor
 
+_STEPS_AT_ONCE = 64
+
 
 class StepLosses:
     """The mean loss of each task in a stack of ``rows`` tasks. Of several gradients in a step, the first counts."""
 
     def __init__(self, rows: int) -> None:
         self.totals = np.zeros((rows, 2))
-        """For each row the sum of the losses that C has added, and their number."""
+        """For each row the sum of the losses that are known as numbers, and their number."""
         self.rows_in_step = 0
         """Number of rows that make the present step; 0 if its loss is there already."""
         self._losses: list[Tensor] = []
         """They stay tensors until the end, because reading a number would wait for a GPU."""
+        self._logits: list[tuple[Tensor, Tensor]] = []
 
     def add(self, losses: Tensor) -> None:
         """Add the losses of the present step: one number, or ``[k]`` for at least the rows that make it."""
         self._losses.append(losses[: self.rows_in_step] if losses.ndim else losses)
         self.rows_in_step = 0
 
+    def add_logits(self, logits: Tensor, labels: Tensor) -> None:
+        """Add the cross-entropy of a single task's step, given its logits ``[n, classes]``, which must not change.
+
+        It is computed for many steps at once, because a call of torch in each step would slow down small models.
+        """
+        self._logits.append((logits, labels))
+        self.rows_in_step = 0
+        if len(self._logits) >= _STEPS_AT_ONCE:
+            self._convert_logits()
+
+    def _convert_logits(self) -> None:
+        logits, labels = zip(*self._logits, strict=True)
+        losses = torch.nn.functional.cross_entropy(torch.cat(logits), torch.cat(labels), reduction="none")
+        sizes = np.array([each.shape[0] for each in labels])
+        sums = np.add.reduceat(losses.cpu().double().numpy(), np.cumsum(sizes) - sizes)
+        self.totals[0] += (sums / sizes).sum(), len(sizes)
+        self._logits.clear()
+
     def means(self) -> list[float | None]:
         """Return the mean loss of each row; None for rows without any."""
+        if self._logits:
+            self._convert_logits()
         sums, counts = self.totals.T
         if self._losses:
             is_single = all(each.ndim == 0 for each in self._losses)

@@ -51,9 +51,9 @@ def evaluations(run: Run, x: str, metric: str) -> tuple[Floats, Floats]:
     """Return the positions of a run's evaluations on the x axis, strictly ascending, and the values of a metric."""
     xs, values = (np.asarray(run.column(name), dtype=np.float64) for name in (x, metric))
     # Not every evaluation has every metric. Missing values at the end are those of a model that has diverged, unless
-    # the metric is one of the clients' held-out examples.
+    # the metric is measured by clients.
     kept = ~np.isnan(values)
-    if "client_" not in metric:
+    if "client_" not in metric and not metric.startswith(("personal_", "train_")):
         kept[np.flatnonzero(kept)[-1] :] = True
     xs, values = xs[kept], values[kept]
     is_last = np.append(np.diff(xs) > 0, True)  # of several evaluations at one position, the last one counts

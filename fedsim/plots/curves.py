@@ -36,6 +36,7 @@ from fedsim.plots.style import (
 )
 from fedsim.runs import Run, main_metric
 from fedsim.runs.grouping.groups import Groups, Runs, as_groups, prefer_evaluated, without_references
+from fedsim.runs.meanings import metric_title
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats
 
@@ -137,7 +138,8 @@ def draw_curves(
     time_label = f"{clocks.pop()} time (s)" if len(clocks) == 1 else "time (s)"
     ax.set_xlabel(literal(X_LABELS.get(x, time_label)), fontsize=FONT)
     remark = " (geometric mean)" if geometric and any(len(group) > 1 for group in groups.values()) else ""
-    ax.set_ylabel(literal(f"{metric.replace('_', ' ')}{remark}"), fontsize=FONT)
+    title = metric_title(metric, all_runs, metric.replace("_", " ") + remark)
+    ax.set_ylabel(literal(title.replace(" on ", "\non ", 1) if len(title) > 30 else title), fontsize=FONT)
     format_axes(ax)
     set_limits(ax, options)
     format_logarithmic_ticks(ax)

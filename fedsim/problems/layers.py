@@ -327,7 +327,7 @@ class ManualSequential:
                 output, for_backward = layer.forward(views, output, generator)
                 saved.append(for_backward)
             if collector := step_losses.wanted():
-                collector.add(nn.functional.cross_entropy(output, labels))
+                collector.add_logits(output, labels)
             # The gradient of the mean cross-entropy with respect to the logits: (softmax - one-hot labels) / n.
             gradient = torch.softmax(output, 1)
             gradient.scatter_add_(1, labels.unsqueeze(1), gradient.new_full((len(labels), 1), -1.0))

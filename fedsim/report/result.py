@@ -20,7 +20,7 @@ from fedsim.core.errors import one_line
 from fedsim.core.outputs import check_outputs, output
 from fedsim.plots import CurveOptions
 from fedsim.plots.names import shown_label
-from fedsim.report.caveats import divergence_warnings, run_warnings
+from fedsim.report.caveats import divergence_warnings, run_warnings, spacing_warnings
 from fedsim.report.comparison import Comparison, check_level, choose_target, compare, find_baselines, unequal_conditions
 from fedsim.report.figures import RATIOS, Panel, curves_with_ratios, has_ratios, save_both
 from fedsim.report.formats import TEXT_COLUMNS, as_csv, as_markdown, ranking_csv
@@ -278,7 +278,7 @@ def make_report(
     for line in (*origin_warnings(found), *unequal_conditions(complete), *run_warnings(groups)):
         note(line)
     comparison = compare(groups, targets, {} if baseline is None else find_baselines(complete, baseline, note))
-    for line in divergence_warnings(comparison):
+    for line in (*divergence_warnings(comparison), *spacing_warnings(comparison)):
         note(line)
     prefer_evaluated(groups, note, first.metric)  # names the groups that the figure lacks
     return Report(comparison, lines, notes, extra_tables, failed)

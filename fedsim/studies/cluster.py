@@ -28,6 +28,7 @@ from fedsim.runs import load, print_warning
 from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.runs.parts import named_code, objects_of
 from fedsim.runs.preparation.prepare import starting_model
+from fedsim.runs.provenance.given_code import GivenCode, given_code, receive
 from fedsim.runs.provenance.identity import PROCESSOR, data_identity, identify, initial_identity
 from fedsim.studies.launch import folders_of
 from fedsim.studies.outdated import changed_files
@@ -90,7 +91,7 @@ class ClusterLaunch:
                         run = waiting.popleft()
                         task = tasks[any(not name.startswith("fedsim.") for _, name in named_code(run.config))]
                         task = task.options(num_gpus=1) if gpus[run.name] else task
-                        running[task.remote(run.config, run.choices, os.getcwd())] = run
+                        running[task.remote(run.config, run.choices, os.getcwd(), given_code())] = run
                     index.write()
                     while not (done := ray.wait(list(running), num_returns=1, timeout=CHECK_SECONDS)[0]):
                         _check_head(head, this_node)
@@ -173,11 +174,14 @@ def _incomplete(runs: Sequence[PlannedRun], paths: Mapping[str, Path], inputs: _
     return incomplete
 
 
-def _run_on_node(config: Mapping[str, Any], choices: Mapping[str, str], start_folder: str) -> dict[str, bytes] | str:
+def _run_on_node(
+    config: Mapping[str, Any], choices: Mapping[str, str], start_folder: str, code: GivenCode | None = None
+) -> dict[str, bytes] | str:
     """Make a run, and return the content of its files by relative path; or the message if it fails."""
     limit_threads(1)  # the task has reserved one core
     with contextlib.suppress(OSError):  # only runs with the user's data or code need the folder
         os.chdir(start_folder)
+    receive(code)
     with tempfile.TemporaryDirectory(prefix="fedsim-") as temporary:
         out = Path(temporary, "run")
         try:

@@ -32,6 +32,7 @@ from fedsim.runs.limits import has_final_state
 from fedsim.runs.loading import MARKER
 from fedsim.runs.parts import objects_of
 from fedsim.runs.preparation.prepare import starting_model
+from fedsim.runs.provenance.given_code import GivenCode, given_code, receive
 from fedsim.runs.provenance.identity import (
     data_identity,
     differences,
@@ -223,6 +224,7 @@ class MemberRunner:
         names: the folders of stored members, for launchers other than fedsim's.
         readings: chooses how each member reads its data.
         verbose: print a line for each member that ends.
+        code: the classes of a notebook that members use.
     """
 
     allow_changes: bool = False
@@ -232,6 +234,7 @@ class MemberRunner:
     names: Mapping[MemberKey, str] = field(default_factory=dict)
     readings: Readings = field(default_factory=Readings)
     verbose: bool = True
+    code: GivenCode | None = field(default_factory=given_code)
 
     def __call__(self, config: DictConfig, observer: Observer | None = None) -> float | None:
         """Execute the actions that :func:`next_action` returns, until the member is complete.
@@ -243,6 +246,7 @@ class MemberRunner:
         Returns:
             The value of a search's objective; None in other sweeps.
         """
+        receive(self.code)
         hydra = HydraConfig.get()
         path = Path(hydra.sweep.dir, hydra.sweep.subdir)
         choices = choice_names(hydra)

@@ -16,9 +16,10 @@ from dataclasses import dataclass
 
 import torch
 from torch import Tensor
-from torch.func import functional_call, grad, vmap
+from torch.func import functional_call, grad_and_value, vmap
 from typing_extensions import override
 
+from fedsim.core import step_losses
 from fedsim.core.vectors import ALIGNED, aligned_stack
 from fedsim.optimizers import LayerInputs
 from fedsim.problems.layers import Chain
@@ -134,7 +135,7 @@ class ClosedForm(Engine):
         k = batch.client_count
         weights, biases = self._views(x[:k])
         weight_gradients, bias_gradients = self._views(out[:k])
-        for i, gradient, inputs in self._backward(weights, biases, batch.examples, batch.scale):
+        for i, gradient, inputs in self._backward(weights, biases, batch, batch.scale):
             torch.bmm(gradient, inputs, out=weight_gradients[i])
             bias = bias_gradients[i]
             if bias is not None:
@@ -150,7 +151,7 @@ class ClosedForm(Engine):
         k = batch.client_count
         weights, biases = self._views(x[:k])
         scale = batch.scale * lr[:k].unsqueeze(2)
-        for i, gradient, inputs in self._backward(weights, biases, batch.examples, scale):
+        for i, gradient, inputs in self._backward(weights, biases, batch, scale):
             weights[i].baddbmm_(gradient, inputs, alpha=-1)
             bias = biases[i]
             if bias is not None:
@@ -173,15 +174,17 @@ class ClosedForm(Engine):
         ]
 
     def _backward(
-        self, weights: list[Tensor], biases: list[Tensor | None], examples: Tensor, scale: Tensor
+        self, weights: list[Tensor], biases: list[Tensor | None], batch: Batch, scale: Tensor
     ) -> Iterator[tuple[int, Tensor, Tensor]]:
         """Yield the factors of each layer's gradient, from the last layer to the first.
 
         An item is the index ``i`` of the layer, from 0, with ``D_{i+1} [k, outputs, size]`` and
         ``A_i^T [k, size, inputs]``. The caller may change the layer's parameters before it takes the next item.
         """
-        buffers = self._buffers_for(*examples.shape)
-        self._forward(buffers, weights, biases, examples)
+        buffers = self._buffers_for(*batch.examples.shape)
+        self._forward(buffers, weights, biases, batch.examples)
+        if collector := step_losses.wanted():
+            collector.add(torch.linalg.vecdot(self._example_losses(buffers).double(), batch.scale[:, :, 0].double()))
         self._loss_gradient(buffers, scale)
         for i in range(len(self.layers) - 1, -1, -1):
             gradient, output = buffers.gradients[i], buffers.activations[i + 1]
@@ -207,6 +210,17 @@ class ClosedForm(Engine):
                 output.relu_()
             elif layer.activation == "tanh":
                 output.tanh_()
+
+    def _example_losses(self, buffers: _Buffers) -> Tensor:
+        """Return the loss of each example after a forward pass, ``[k, size]``."""
+        outputs, targets = buffers.activations[-1], buffers.targets.view(len(buffers.activations[-1]), -1)
+        if self.loss == "cross_entropy":
+            losses = torch.nn.functional.cross_entropy(outputs, targets, reduction="none")
+        elif self.loss == "binary":  # in double precision, because the last numbers of a row would get other bits
+            losses = torch.nn.functional.softplus(z := outputs[:, 0].double()) - targets * z
+        else:
+            losses = (outputs[:, 0] - targets).square_().mul_(0.5)
+        return losses if self.loss_factor == 1 else self.loss_factor * losses
 
     def _loss_gradient(self, buffers: _Buffers, scale: Tensor) -> None:
         """Write ``D_L`` into ``buffers``, the gradient of the loss with respect to the model's output."""
@@ -326,7 +340,7 @@ class Vmapped(Engine):
         self.loss = problem.loss
         self.inputs, self.targets = problem.inputs.to(device), problem.targets.to(device)
         self.module = copy_to_device(problem.module, torch.device(device))
-        self._gradients = vmap(grad(self._loss))
+        self._gradients = vmap(grad_and_value(self._loss))
 
     def can_stack(self) -> bool:
         """Return whether ``vmap`` can run the module.
@@ -364,7 +378,10 @@ class Vmapped(Engine):
         flat = batch.examples.reshape(-1)
         inputs = self.inputs.index_select(0, flat).view(k, size, *self.inputs.shape[1:])
         targets = self.targets.index_select(0, flat).view(k, size, *self.targets.shape[1:])
-        out[:k].copy_(self._gradients(x[:k], inputs, targets, batch.scale[:, :, 0]))
+        gradients, losses = self._gradients(x[:k], inputs, targets, batch.scale[:, :, 0])
+        out[:k].copy_(gradients)
+        if collector := step_losses.wanted():
+            collector.add(losses)
 
     def _loss(self, x: Tensor, inputs: Tensor, targets: Tensor, scale: Tensor) -> Tensor:
         """Return the loss of one client at ``x [d]``, with the factors ``scale [size]`` for its examples."""

@@ -1,0 +1,74 @@
+"""Classes without a file, as those of a notebook, can be swept and tuned."""
+
+import threading
+
+import pytest
+
+import fedsim
+from fedsim.runs.provenance.given_code import given_code
+from fedsim.studies.classes import with_classes
+
+CELL = """
+import fedsim
+
+SHIFT = 0.5
+def scaled(x):
+    return SHIFT * x
+
+class Damped(fedsim.Synchronous):
+    def __init__(self, local=None, factor: float = 1.0):
+        super().__init__(local)
+        self.factor = factor
+
+    def aggregate(self, fed, replies):
+        return fed.model + self.factor * scaled(fedsim.mean_update(replies, "samples"))
+"""
+
+
+def defined(cell=CELL, file="<cell 1>", **names):
+    names = {"__name__": "__main__", **names}
+    exec(compile(cell, file, "exec"), names)
+    return names["Damped"]
+
+
+def sha256(cls):
+    with with_classes({"strategy": cls}) as named:
+        assert named == {"strategy": "Damped"}
+        return given_code().hashes["__main__.Damped"]
+
+
+def test_the_hash_follows_what_a_class_computes():
+    used = defined()
+    before = sha256(used)
+    fedsim.simulate(used(), fedsim.Quadratic(), stop=fedsim.Stop(rounds=1), clients=2, cohort=2)
+    assert before == sha256(used) == sha256(defined("# a comment\n" + CELL, "<cell 9>", model=1, factor=2))
+    for old, new in (("0.5", "0.6"), ("SHIFT * x", "x * SHIFT"), ("= 1.0", "= 2.0"), ('"samples"', '"uniform"')):
+        assert sha256(defined(CELL.replace(old, new))) != before
+    assert given_code() is None
+
+
+def test_what_cannot_be_sent_or_named_is_rejected(tmp_path):
+    locked = defined(CELL.replace("return SHIFT * x", "return lock and x"), lock=threading.Lock())
+    for settings, message in (
+        ({"strategy": locked}, "Damped: cannot be sent"),
+        ({"strategy": [defined(), defined()]}, "two different definitions"),
+        ({"problem.loss": lambda outputs, targets: 0}, "needs a name"),
+    ):
+        with pytest.raises(fedsim.ConfigError, match=message):
+            fedsim.sweep(settings, out=tmp_path / "out")
+    assert not (tmp_path / "out").exists()
+
+
+@pytest.mark.slow
+def test_a_study_tunes_a_class_and_runs_it_again_when_it_changes(tmp_path):
+    def study(cell):
+        methods = {"Mine": {"strategy": defined(cell), "grid": {"strategy.factor": [0.1, 1]}}}
+        settings = {"problem": "quadratic", "clients": 4, "cohort": 2}
+        content = {"settings": settings, "budget": {"rounds": 3}, "seeds": [0], "methods": methods}
+        return fedsim.compare(content, out=tmp_path, jobs=2).groups["Mine"][0]
+
+    first = study(CELL)
+    alone = fedsim.simulate(defined()(), fedsim.Quadratic(), stop=fedsim.Stop(rounds=3), clients=4, cohort=2)
+    assert first.manifest["model_sha256"] == alone.manifest["model_sha256"]
+    assert study(CELL).manifest == first.manifest
+    assert study(CELL.replace("0.5", "0.6")).manifest["model_sha256"] != alone.manifest["model_sha256"]
