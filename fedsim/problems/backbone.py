@@ -14,18 +14,21 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
-from functools import partial
-from itertools import takewhile
+from functools import partial, reduce
+from itertools import islice, takewhile
+from types import FunctionType, ModuleType
 from typing import Any, TypeVar
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_map, tree_map_only
 
 from fedsim.core.errors import error_text
+from fedsim.core.introspection import is_user_code
 from fedsim.core.randomness import has_drawn, seeded
 from fedsim.data.batches import tensors_in
 from fedsim.problems.calls import ModuleCall
@@ -65,12 +68,22 @@ class Backbone:
         calls: name and result of each outermost layer of the backbone, in the order of the calls in a trial.
         trial_shape: number of examples in this trial, and their number of tokens if they have such.
         has_all_rows: whether placeholders need a row for each example. One row saves the operations between the layers.
+        is_sequence: whether the module is a plain sequence, whose layers from the head on give its outputs.
+        methods: the user's methods of the module and its layers.
     """
 
     head: str
     calls: tuple[tuple[str, Any], ...]
     trial_shape: tuple[int, ...]
     has_all_rows: bool = False
+    is_sequence: bool = False
+    methods: tuple[FunctionType, ...] = ()
+
+    def outer_state(self) -> list[Any]:
+        """Return a value that changes with the global and outer variables of the ``methods``."""
+        values = [each.__globals__.get(name) for each in self.methods for name in each.__code__.co_names]
+        values += [cell.cell_contents for each in self.methods for cell in each.__closure__ or ()]
+        return [_summary(each) for each in values if each is not None]
 
     def features(self, module: nn.Module, forward: Callable[[], Any]) -> Features | None:
         """Return the features of the batch for which ``forward`` calls the module; None if the head is not called."""
@@ -79,7 +92,7 @@ class Backbone:
             raise _AtHead(*(each.clone(memory_format=torch.contiguous_format) for each in tensors_in((args, kwargs))))
 
         try:
-            with torch.no_grad(), _replaced(module.get_submodule(self.head), stop):
+            with torch.no_grad(), _Replaced({_part(module, self.head): stop}):
                 forward()
         except _AtHead as end:
             return end.args
@@ -87,7 +100,11 @@ class Backbone:
 
     def skipped(self, module: nn.Module, forward: Callable[[], _Result], inputs: Any, features: Features) -> _Result:
         """Return the result of ``forward``, which calls the module with ``inputs``, without computing the backbone."""
-        head, shape = module.get_submodule(self.head), _shape_of(inputs, len(features[0]))
+        if self.is_sequence:
+            rest = list(module)[list(module._modules).index(self.head) :]  # a sequence needs no placeholders
+            with _Replaced({module: lambda _: reduce(lambda x, layer: layer(x), rest, features[0])}):
+                return forward()
+        head, shape = _part(module, self.head), _shape_of(inputs, len(features[0]))
         waiting: dict[str, deque[Any]] = {}
         for name, result in self.calls:
             waiting.setdefault(name, deque()).append(result)
@@ -104,17 +121,17 @@ class Backbone:
             return placeholder(result) if type(result) is _Output else tree_map_only(_Output, placeholder, result)
 
         def begin_head(*args: Any, **kwargs: Any) -> Any:
-            replacements.close()
+            replaced.restore()
+            if len(args) == 1 and isinstance(args[0], Tensor) and not kwargs:  # tree_map is slow
+                return head.forward(*features)
             given = iter(features)
             args, kwargs = tree_map_only(Tensor, lambda _: next(given), (args, kwargs))
             return head.forward(*args, **kwargs)
 
-        with ExitStack() as replacements:
-            for name, results in waiting.items():
-                replacements.enter_context(_replaced(module.get_submodule(name), partial(layer, results)))
-            replacements.enter_context(_replaced(head, begin_head))
+        layers = {_part(module, name): partial(layer, results) for name, results in waiting.items()}
+        with _Replaced(layers | {head: begin_head}) as replaced:
             result = forward()
-            if vars(head).get("forward") is begin_head:
+            if replaced.before:
                 raise NotKeptError("the head is not always called")
         return result
 
@@ -125,17 +142,33 @@ class Backbone:
         return forward()
 
 
-@contextmanager
-def _replaced(part: nn.Module, forward: Callable[..., Any]) -> Iterator[None]:
-    """Context in which a layer computes another function."""
-    attributes = vars(part)
-    before, attributes["forward"] = attributes.get("forward"), forward
-    try:
-        yield
-    finally:
-        attributes["forward"] = before
-        if before is None:
-            del attributes["forward"]
+class _Replaced:
+    """Context in which layers compute other functions."""
+
+    def __init__(self, functions: Mapping[nn.Module, Callable[..., Any]]) -> None:
+        self.before = [(vars(part), vars(part).get("forward")) for part in functions]
+        for part, function in functions.items():
+            vars(part)["forward"] = function
+
+    def __enter__(self) -> _Replaced:
+        return self
+
+    def restore(self, *_: Any) -> None:
+        """Give the layers their own functions again."""
+        for attributes, forward in self.before:
+            attributes["forward"] = forward
+            if forward is None:
+                del attributes["forward"]
+        self.before = []
+
+    __exit__ = restore
+
+
+def _part(module: Any, name: str) -> Any:
+    """As ``get_submodule``, in a fifth of its time."""
+    for each in name.split("."):
+        module = module._modules[each]
+    return module
 
 
 def _shape_of(inputs: Any, examples: int) -> tuple[int, ...]:
@@ -206,13 +239,13 @@ def _tried(
 ) -> Backbone:  # fmt: skip
     """Return the backbone, with the placeholders that it needs, if it passes all trials. They change the module."""
     forward = partial(call, module, *batch)
-    before = _state(module)
+    before = _state(module), backbone.outer_state()
     with seeded(0):
         features = backbone.features(module, forward)
         if has_drawn(0, torch.device("cpu")):
             raise NotKeptError("it draws random numbers, as active dropout does; call eval() on it")
-    if _state(module) != before:
-        raise NotKeptError("a forward pass changes attributes of the model")
+    if (_state(module), backbone.outer_state()) != before:
+        raise NotKeptError("a forward pass changes attributes of the model or global variables")
     if not features or any(each.shape[:1] != batch[1].shape[:1] for each in features):
         raise NotKeptError(f"the inputs of '{backbone.head}' have no row for each example")
     for row, single in enumerate(singles or ()):
@@ -266,7 +299,7 @@ def _candidates(
     if 2 * sum(frozen_weights(module.get_submodule(name)) for name in dict(calls)) < frozen_weights(module):
         raise NotKeptError(f"most frozen weights come after '{head}', which changes in training")
     blocks = [name for name, calls_before in reversed(running) if calls_before == len(calls)]
-    return [Backbone(name, tuple(calls), shape) for name in (head, *blocks)]
+    return [Backbone(name, tuple(calls), shape, methods=_user_functions(module)) for name in (head, *blocks)]
 
 
 def _has_dropout(part: nn.Module) -> bool:
@@ -291,7 +324,9 @@ def _skipping(
         return list(tensors_in((computed.outputs, computed.loss)))
 
     expected = result(forward)
-    for each in (backbone, replace(backbone, has_all_rows=True)):
+    is_sequence = type(module) is nn.Sequential and "forward" not in vars(module) and "." not in backbone.head
+    is_sequence &= len(set(module.children())) == len(module._modules)  # a repeated layer has only its first name
+    for each in (replace(backbone, is_sequence=is_sequence), replace(backbone, has_all_rows=True)):
         with suppress(Exception), _WithoutBranches():
             found = result(partial(each.skipped, module, forward, inputs, tuple(map(torch.clone, features))))
             if len(found) == len(expected) and all(map(_is_close, found, expected)):
@@ -325,12 +360,25 @@ def _is_close(one: Tensor, other: Tensor) -> bool:
 
 def _state(module: nn.Module) -> list[Any]:
     """Return a value that changes if a forward pass sets attributes of the module, or changes its tensors."""
+    return [_summary(each) for part in module.modules() for each in vars(part).values()]
 
-    def summary(value: Any) -> Any:
-        if isinstance(value, Tensor):
-            return id(value), value._version
-        if isinstance(value, (Mapping, list, set, deque)):
-            return [summary(each) for each in (value.values() if isinstance(value, Mapping) else value)]
-        return value if isinstance(value, (int, float, str)) else id(value)
 
-    return [summary(vars(part)) for part in module.modules()]
+def _summary(value: Any, depth: int = 3) -> Any:
+    """Return a value that differs after most changes of ``value``, and does not refer to it."""
+    if isinstance(value, Tensor):
+        return id(value), 0 if value.is_inference() else value._version
+    if isinstance(value, (int, float, str, np.generic)):
+        return repr(value)
+    if not depth or isinstance(value, (nn.Module, type, ModuleType)):
+        return id(value)
+    if isinstance(value, (dict, list, tuple, set, deque)):
+        items = islice(value.values() if isinstance(value, dict) else value, 100)
+        return len(value), [_summary(each, depth - 1) for each in items]
+    return id(value), _summary(getattr(value, "__dict__", None), depth - 1) if hasattr(value, "__dict__") else None
+
+
+def _user_functions(module: nn.Module) -> tuple[FunctionType, ...]:
+    """Return the methods that the user has written for a module and its layers, without constructors."""
+    classes = dict.fromkeys(kind for part in module.modules() for kind in type(part).__mro__)
+    methods = (each for kind in classes for name, each in vars(kind).items() if name != "__init__")
+    return tuple(each for each in methods if isinstance(each, FunctionType) and is_user_code(each.__code__.co_filename))

@@ -63,6 +63,14 @@ class _Store:
     def __init__(self) -> None:
         self._kept: dict[Hashable, _Block] = {}
         self._free = budget()
+        self._outer_state: list[Any] = []
+
+    def forgets(self, backbone: Backbone) -> bool:
+        """Drop all blocks if a variable has changed on which they may depend, and return whether it has."""
+        if (state := backbone.outer_state()) == self._outer_state:
+            return False
+        self._kept, self._free, self._outer_state = {}, budget(), state
+        return True
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _Store, ()
@@ -134,6 +142,7 @@ class FrozenBackbone:
         """Return the forward pass of a module in evaluation mode, on any device, for a batch in main memory."""
         assert self.in_evaluation is not None
         device = flat.values.device
+        self._store.forgets(self.in_evaluation)
         key = device, content_sha256([*tensors_in(inputs)])
         inputs, targets = moved((inputs, targets), device)
         features = self._store(key, partial(_block, self.in_evaluation, flat.module, flat.call, inputs, targets))[0]
@@ -195,14 +204,14 @@ class TrainingFeatures:
             module: the module of ``flat``.
             batch: the examples at ``positions``.
         """
-        count, size = int(self._samples[client]), int(self._sizes[client])
-        if client != self._client or size == 1:
+        count, size, device = int(self._samples[client]), int(self._sizes[client]), batch.targets.device
+        if self._store.forgets(self.backbone) or client != self._client or size == 1:
             self._client, self._of_client = client, {}
         places = [divmod(each, size) for each in (range(count) if positions is None else positions.tolist())]
 
         def compute(number: int) -> _Block:
             examples = read(torch.arange(number * size, min(count, (number + 1) * size)))
-            with computing_in(flat.precision, batch.targets.device):
+            with computing_in(flat.precision, device):
                 return _block(self.backbone, module, flat.call, *examples)
 
         shapes = _shapes(batch.inputs)
@@ -212,6 +221,9 @@ class TrainingFeatures:
             block = self._of_client[number]
             if block.features is None or not (self._ignores_padding or block.shapes == shapes):
                 return batch.loss(module)
-        rows = [[each[row] for each in self._of_client[number].features or ()] for number, row in places]
-        features = tuple(torch.stack(each).to(batch.targets.device) for each in zip(*rows, strict=True))
+        blocks: list[Any] = [self._of_client[number].features for number, _ in places]
+        features = tuple(
+            moved(torch.stack([block[at][row] for block, (_, row) in zip(blocks, places, strict=True)]), device)
+            for at in range(len(blocks[0]))
+        )
         return batch.loss_of(self.backbone.using(module, partial(batch.forward, module), batch.inputs, features))

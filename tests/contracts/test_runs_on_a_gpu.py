@@ -15,6 +15,7 @@ from torch.nn import functional
 from torch.nn.utils.rnn import pack_padded_sequence
 
 import fedsim
+from fedsim.cli import gpu_checks
 from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError
 from fedsim.core.gpu import reproducible
@@ -140,7 +141,8 @@ def test_the_doctor_compares_a_device_with_the_cpu(
     monkeypatch.setattr(
         "fedsim.cli.gpu_checks.InlinePool", lambda device: InlinePool() if device == "cpu" else pool_on_device()
     )
-    monkeypatch.setattr("fedsim.training.engines.Vmapped.can_stack", lambda _: False)
+    name = "BatchNorm, examples read in batches"  # the stand-in is too slow for all
+    monkeypatch.setattr(gpu_checks, "MODELS", {name: gpu_checks.MODELS[name]})
     for check in ("_packages", "_flower", "_data", "_same_bits"):
         monkeypatch.setattr(f"fedsim.cli.doctor.{check}", str)
     if is_wrong:

@@ -142,6 +142,23 @@ def test_features_that_may_change_are_not_kept(reason: str) -> None:
     assert_as_without(NOT_KEPT[reason], run)
 
 
+SETTINGS = {"scale": 1.0}
+
+
+class Scaled(Net):
+    def forward(self, x: Tensor) -> Tensor:
+        return self.head(self.body(SETTINGS["scale"] * x))
+
+
+def test_features_follow_a_global_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+    def observer(sim: Any) -> None:
+        monkeypatch.setitem(SETTINGS, "scale", 1.0 + sim.round % 2)
+
+    run, remarks = simulate(lambda: Scaled(print), observer=observer)
+    assert "not kept" not in remarks
+    assert_as_without(lambda: Scaled(print), run, observer=observer)
+
+
 class Noisy(list):
     def __getitem__(self, at: Any) -> Any:
         x, y = super().__getitem__(at)

@@ -135,6 +135,14 @@ def test_what_only_fills_a_batch_cannot_reach_the_gradient() -> None:
     assert stacked[1]["delta"].isnan().any()
 
 
+def test_a_stack_is_limited_by_its_activations(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fedsim.training.engines._MAX_ACTIVATIONS", 12_000)
+    module = nn.Sequential(nn.Linear(10, 20), nn.Sigmoid(), nn.Linear(20, 3))
+    engine = Vmapped(prepared(module, (10,), 3).stackable_module(), "cpu")
+    saved = 4 * (10 + 20 + 20)  # the inputs of both linear layers, and the output of the sigmoid
+    assert [engine.max_clients(size) for size in (2, 20, 200)] == [12_000 // (2 * saved), 12_000 // (20 * saved), 1]
+
+
 class Peeking(nn.Module):
     """Looks at a value, which no stack of clients has one of."""
 

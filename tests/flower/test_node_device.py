@@ -1,0 +1,31 @@
+"""A node trains on the run's ``pool.device``, unless it has a setting ``device`` of its own."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from support.grids import deployed, grid_of
+
+from fedsim.flower import learner
+
+
+@pytest.mark.slow
+def test_nodes_train_on_the_device_of_the_run_or_their_own(tmp_path, monkeypatch):
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
+    asked, trainer_for = set(), learner.trainer_for
+    monkeypatch.setattr(learner, "trainer_for", lambda *given: asked.add(given[3]) or trainer_for(*given[:3]))
+    settings = (
+        "data=digits",
+        "model=logistic",
+        "local.steps=1",
+        "clients=2",
+        "cohort=2",
+        "rounds=1",
+        "pool.device=cuda",
+    )
+    grid = grid_of(tmp_path, *settings, speeds=())
+    grid.add(1000, 0.0, partition_id=0)
+    grid.add(1001, 0.0, partition_id=1, device="cuda:1")
+    assert list(deployed(grid).events.outcome).count("applied") == 2
+    assert asked == {"cuda", "cuda:1"}
