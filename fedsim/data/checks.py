@@ -22,8 +22,8 @@ from fedsim.data.summary import counted, listed, shown
 SAMPLE = 20_000
 """Number of rows that show whether a column gives the label away."""
 
-SMALLEST_SITE = 20
-"""Sites with fewer rows are not compared with the others."""
+SMALLEST_SITE, ROWS_OF_SITE = 20, 2000
+"""Sites with fewer rows than the first number are not compared with the others, and larger ones by a sample."""
 
 _DRAW = Randomness(0)
 
@@ -49,11 +49,11 @@ def check_data(data: Dataset, sites: Sites | None, has_client_tests: bool = Fals
     order = _DRAW("check").permutation(len(data.train_y))[:SAMPLE]
     labels = _labels(data, order)
     groups = None if data.ties is None or data.ties.groups is None else data.ties.groups[order]
-    site = None if sites is None else np.concatenate([sites.of_train, sites.of_test])
+    compared, site = _compared_rows(sites)
     for column in _columns(data):
         if any(_gives_away(column.values[order], column.kind, y, are_classes, groups) for y, are_classes in labels):
             leaks.append(column.name)
-        elif sites is not None and site is not None and (line := _odd_sites(column, site, sites.names)):
+        elif sites is not None and (line := _odd_sites(column, compared, site, sites.names)):
             odd[column.name] = line
     if leaks:
         subject = f"column {shown(leaks[0])} gives" if len(leaks) == 1 else f"the columns {listed(leaks, 20)} each give"
@@ -113,11 +113,18 @@ def _gives_away(x: NDArray[Any], kind: str, y: NDArray[Any], are_classes: bool, 
     return bool(by_chance >= 15 and changes + np.sqrt(changes) <= 0.05 * by_chance)
 
 
-def _odd_sites(column: _Column, site: NDArray[np.int64], names: tuple[str, ...]) -> str:
+def _compared_rows(sites: Sites | None) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Return the positions of the rows by which sites are compared, and their sites."""
+    site = np.arange(0) if sites is None else np.concatenate([sites.of_train, sites.of_test])
+    sizes = np.bincount(site + 1)[site + 1]
+    is_drawn = _DRAW("sites").uniform(len(site)) * sizes < ROWS_OF_SITE
+    rows = np.flatnonzero((site >= 0) & (sizes >= SMALLEST_SITE) & is_drawn)
+    return rows, site[rows]
+
+
+def _odd_sites(column: _Column, rows: NDArray[np.int64], site: NDArray[np.int64], names: tuple[str, ...]) -> str:
     """Return a sentence if a column is constant or far off at a few sites, and otherwise the empty text."""
-    sizes = np.bincount(site + 1, minlength=len(names) + 1)
-    is_used = (sizes[site + 1] >= SMALLEST_SITE) & (site >= 0)
-    values, site = column.values[is_used].astype(np.float64), site[is_used]
+    sizes, values = np.bincount(site), column.values[rows].astype(np.float64)
     by_site = pd.Series(values).groupby(site)
     if by_site.ngroups < 2:
         return ""
@@ -125,7 +132,7 @@ def _odd_sites(column: _Column, site: NDArray[np.int64], names: tuple[str, ...])
     constant = low.index[low == high].tolist()
     # A column that is constant at most sites describes the sites.
     if len(constant) <= min(3, by_site.ngroups // 2):
-        chances = {each: (values[site != each] == low[each]).mean() ** sizes[each + 1] for each in constant}
+        chances = {each: (values[site != each] == low[each]).mean() ** sizes[each] for each in constant}
         if odd := [each for each, chance in chances.items() if chance < 1e-6]:
             value = "" if column.kind != "number" else f" ({low[odd[0]].round(5) + 0:.4g})"
             return (
@@ -136,7 +143,7 @@ def _odd_sites(column: _Column, site: NDArray[np.int64], names: tuple[str, ...])
         return ""
     tenth, median, ninth = by_site.quantile(np.array([0.1, 0.5, 0.9])).to_numpy().reshape(-1, 3).T
     deviation, ids = (ninth - tenth) / 2.56, low.index.to_numpy()
-    usual = int(np.argsort(median)[len(ids) // 2] if len(ids) > 2 else sizes[ids + 1].argmax())
+    usual = int(np.argsort(median)[len(ids) // 2] if len(ids) > 2 else sizes[ids].argmax())
     scale = np.minimum(deviation, deviation[usual]) if len(ids) == 2 else np.median(deviation)
     is_apart = (tenth > ninth[usual]) | (ninth < tenth[usual])
     is_far = is_apart & (np.abs(median - median[usual]) > 4 * scale) & (scale > 0)

@@ -83,7 +83,8 @@ class LabelledProblem(Problem):
         setting = {TableFile: "client", ImageFolder: "clients"}.get(type(self.data))
         value = getattr(self.data, setting) if setting else None
         is_users_class = not type(self.partition).__module__.startswith("fedsim.data.partitions.")
-        if value and not (is_users_class or isinstance(self.partition, (Natural, FlwrDatasets))):
+        is_used = is_users_class or getattr(self.data, "hold_out", None) is not None
+        if value and not (is_used or isinstance(self.partition, (Natural, FlwrDatasets))):
             raise ConfigError(
                 f"data.{setting}={value}: has no effect with {type(self.partition).__name__}; set partition=natural"
             )

@@ -247,10 +247,11 @@ def split_findings(
             f"{count:,} of {len(tables[1]):,} test rows are not later than all training rows in "
             f"{shown(roles.time)}; the given test rows are used as they are"
         )
+    used = set(inputs)
     taken = {*labels, *map(table.find, [*as_list(roles.client), *as_list(roles.time)])}
     others = [] if as_list(roles.group) else table.frame.columns.drop_duplicates(keep=False)
     for name in sorted((each for each in others if each not in taken), key=lambda each: not _names_person(each)):
-        if count := _shared_ids(tables, name, split, str(name) in inputs, roles.markers):
+        if count := _shared_ids(tables, name, split, str(name) in used, roles.markers):
             group = group or str(name)
             lines.append(
                 f"{count:,} of {sum(map(len, split.test)):,} test rows have a {shown(name)} that training rows have, "
