@@ -48,6 +48,8 @@ a study:
     FedAvg: {strategy: fedavg, grid: {local.lr: [0.03, 0.1, 0.3]}}
     FedBuff: {strategy: fedbuff, local.lr: 0.1}
     Centralized: {strategy: centralized, epochs: 20}
+  scenarios: {IID: {partition: iid}, Skewed: {partition.alpha: 0.1}}  # each is tuned by itself
+  vary: {local.steps: [1, 5, 20]}                # one setting and its values, for an ablation
 
 only budget and methods are required; run the same command again to continue
 
@@ -79,6 +81,11 @@ figures with a curve for each group of runs that differ only in the seed: mean a
   staleness        staleness of the applied updates
   client_accuracy  final accuracy on held-out examples of clients (problem.client_test=0.2)
   consensus        distance of the peers' models from their mean
+
+figures of means over seeds with 95 % intervals, and a panel for each scenario of a study
+  ratios           the speed-up of each group over a baseline, the best first
+  cost             the late metric against the traffic of the whole run
+  vary             the late metric against the setting that a study varies
 
 figures with a panel for each group: its run with the lowest seed
   timeline         tasks of each client and versions of the model over time
@@ -371,7 +378,7 @@ def _add_plot(commands: argparse._SubParsersAction[_Parser]) -> None:
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
-    plot.set_defaults(function="fedsim.plots:main")
+    plot.set_defaults(function="fedsim.report.plot_command:main")
     plot.add_argument("name", metavar="NAME", help="name of the figure, see below")
     plot.add_argument("directories", type=_path, nargs="+", metavar="DIR", help="a run, or a folder with runs below it")
     plot.add_argument(
@@ -379,7 +386,9 @@ def _add_plot(commands: argparse._SubParsersAction[_Parser]) -> None:
     )
     plot.add_argument("--overwrite", action="store_true", help=OVERWRITE)
     plot.add_argument("--metric", help="column to draw; default accuracy, distance or loss")
-    plot.add_argument("--width", type=float, default=3.3, metavar="INCHES", help="3.3 (default) is one column")
+    plot.add_argument("--width", type=float, metavar="INCHES", help="default: 3.3, one column; for scenarios 6.75")
+    plot.add_argument("--target", metavar="LEVEL", help="for ratios: the level to reach; default: as in the study")
+    plot.add_argument("--baseline", metavar="GROUP", help="for ratios: the group to compare with; default: the first")
     add_figure_flags(plot)
 
 

@@ -20,7 +20,8 @@ from fedsim.core.checks import check_bool, check_choice, check_optional_int, che
 from fedsim.core.errors import ConfigError, Interrupted, PoolLostError
 from fedsim.core.shell import override
 from fedsim.report import printable
-from fedsim.report.result import FORMATS
+from fedsim.report.figures import FIGURE_FILES
+from fedsim.report.result import FORMATS, TABLE_FILE
 from fedsim.studies.classes import with_classes
 from fedsim.studies.cluster import ClusterLaunch
 from fedsim.studies.file import read_study
@@ -124,7 +125,9 @@ def main(study: str, overrides: Sequence[str], format: str | None = None, **opti
     with contextlib.redirect_stdout(messages):
         result = compare(study, *overrides, **options)
     result.report.print(format)
-    files = f"figure: {result.path / 'report.png'} (also report.pdf, report.csv, report.md, report.tex, {CHOSEN_FILE})"
+    figures = [name for name in FIGURE_FILES if name.endswith(".png") and (result.path / name).exists()]
+    others = ", ".join([*figures, "report.pdf", "report.csv", "report.md", "report.tex", TABLE_FILE, CHOSEN_FILE])
+    files = f"figure: {result.path / 'report.png'} (also {others})"
     page = [f"page: {result.path / 'report.html'}"] if options.get("html") else []
     notes = result.report.notes if format or options.get("verbose") else ()
     print(printable("\n".join([*notes, *page, files])), file=messages)
