@@ -21,10 +21,23 @@ from experiments.benchmarks import image_folders, language_model, large_model, t
 from experiments.benchmarks.contest import AVX2, Measured, contest, measure_in_turns, speed
 from experiments.benchmarks.gpu import measure_gpu
 from experiments.benchmarks.own_models import ROWS, measure_own_models
+from experiments.benchmarks.private_steps import measure_private_steps
 from experiments.benchmarks.tables import Report
 from experiments.benchmarks.workloads import ASYNCHRONOUS, IN_FLIGHT, WORKLOADS, Workload
 
-PARTS = (*WORKLOADS, *ROWS, "async", "schedule", "link", "million", "start", "resnet", "distilgpt2", "folders")
+PARTS = (
+    *WORKLOADS,
+    *ROWS,
+    "private",
+    "async",
+    "schedule",
+    "link",
+    "million",
+    "start",
+    "resnet",
+    "distilgpt2",
+    "folders",
+)
 
 LONG_ONLY = ("link", "resnet", "distilgpt2", "folders")
 """Parts that the short form measures only if ``--only`` names them."""
@@ -281,6 +294,8 @@ def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mappin
         measure_workloads(report, names, effort, others, folder)
     if names := [name for name in ROWS if name in parts]:
         measure_own_models(report, names, short=not effort.seconds)
+    if "private" in parts:
+        measure_private_steps(report, short=not effort.seconds)
     if "async" in parts:
         measure_asynchronous(report, effort, folder)
     if "schedule" in parts:

@@ -46,6 +46,7 @@ OWN_SPEEDS = {
 TARGETS = (
     *(Target(name, f"{name} inline, speed per core", speed, "x naive") for name, speed in SPEEDS.items()),
     *(Target(name, f"{name} inline, speed per core", speed, "x plain") for name, speed in OWN_SPEEDS.items()),
+    Target("private", "DP-SGD on an MLP, speed per core", 2.0, "x Opacus"),
     Target("W1a ray", "W1a, Ray with 2 workers against 1, wall", 1.7, "x"),
     Target("W2a ray", "W2a, Ray with 2 workers against 1, wall", 1.7, "x"),
     Target("W2b ray", "W2b, Ray with 2 workers against 1, wall", 1.7, "x"),
