@@ -162,7 +162,9 @@ def _with_limits(config: Mapping[str, Any], overrides: Sequence[str]) -> dict[st
     if private:
         budget, privacy = parse_scalar(composed["privacy"]["budget"]), section_of(config, "privacy")
         if "budget" not in privacy:
-            raise ConfigError(f"{BUDGET}={budget}: has no effect, the run was not started with privacy=gaussian")
+            raise ConfigError(
+                f"{BUDGET}={budget}: has no effect, the run was not started with privacy=gaussian or examples"
+            )
         if budget != privacy["budget"]:
             changed["privacy"] = {**privacy, "budget": budget}
     if given.get("rounds") and config.get("rounds") and find_setting(config, "schedule.rounds") == config["rounds"]:

@@ -106,12 +106,12 @@ class _PrivateContext(StackContext):
         self._expected = [n if batch_size is None else min(n, batch_size) for _, n in sizes]
         self._deviations = [self._clip * private.noise_multiplier(client, n) if n else 0.0 for client, n in sizes]
         # Torch's generator uses only 32 bits of a seed, and `Draw.normal` would take longer than the gradient.
-        self._batch_sources, self._noise_sources = (
+        self._batch_sources, self._noise_sources, self._seed_sources = (
             [
                 np.random.Generator(np.random.SFC64(None if private.is_secret else key))
                 for key in np.ravel(self.rng(purpose).key).tolist()
             ]
-            for purpose in ("private batches", "private noise")
+            for purpose in ("private batches", "private noise", "private seeds")
         )
         self._ticket: object | None = None
         """What the rule gets in place of the step's batch, whose size is private; None after its gradient."""
@@ -261,6 +261,7 @@ class _SingleTask(_PrivateContext, ProblemContext):
         project = project or (lambda gradients: gradients)
         dtype = torch.promote_types(x.dtype, torch.float32)
         total = torch.zeros_like(project(torch.zeros_like(x)), dtype=dtype)
+        self._seeds = Randomness(int(self._seed_sources[0].integers(2**63)))
         at_once = max(1, NUMBERS_AT_ONCE // x.shape[1])
         for first in range(0, len(drawn[0]), at_once):
             gradients = project(self._of_examples(x[0].detach(), drawn[0][first : first + at_once])).to(dtype)
@@ -279,7 +280,7 @@ class _SingleTask(_PrivateContext, ProblemContext):
         # The seeds of dropout and augmentation are as secret as the batch. Each example gets a copy of the model,
         # because a forward pass may change weights.
         compute = (self._own_loss or self._problem).gradient
-        seeds = self._batch_sources[0].integers(2**63, size=len(positions)).tolist()
+        seeds = (np.asarray(self._seeds("example", positions).key) >> np.uint64(1)).tolist()
         examples = torch.from_numpy(positions).unsqueeze(1)
         return torch.stack([compute(x.clone(), client, *each) for each in zip(examples, seeds, strict=True)])
 

@@ -95,3 +95,44 @@ def test_the_server_plans_for_all_clients_before_their_nodes_report_examples(tmp
     run = deployed(grid_of(tmp_path, *settings, loader="support.own_data:examples"))
     assert run.summary["version"] == 1
     assert all(torch.isfinite(each).all() for each in run.model.values())
+
+
+EXAMPLES = (*IMAGES, "privacy=examples", "local.steps=2", "local.batch_size=50", "local.lr=0.1")
+
+
+@pytest.mark.slow
+def test_nodes_draw_secret_batches_and_noise_of_the_accounted_size(tmp_path, caplog):
+    settings = (*EXAMPLES, "rounds=1", "privacy.epsilon=0.05")
+    one, other = (deployed(grid_of(tmp_path / name, *settings)) for name in "ab")
+    assert one.clients["epsilon"].between(0.049, 0.05).all()
+    apart = torch.cat([(one.model[name] - other.model[name]).flatten() for name in one.model])
+    per_step = 0.1 * one.guarantee.noise_multiplier / 50
+    assert float(apart.std()) == pytest.approx(per_step * (2 * 2 / 3) ** 0.5, rel=0.1)  # two runs, steps; three clients
+    assert "follows from its seed" not in caplog.text
+    without_noise = (*EXAMPLES, "rounds=1", "privacy.noise_multiplier=0")
+    assert difference(*(deployed(grid_of(tmp_path / name, *without_noise)).model for name in "cd")) > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", ["rounds=3", "privacy.tasks=3"])
+def test_every_private_task_that_was_sent_counts_after_a_restart(tmp_path, limit):
+    grid = grid_of(tmp_path, *EXAMPLES, "rounds=9", limit, speeds=(0.25, 0.5, 0.75))
+    killed(grid, lambda deployment: deployment.version == 2 and deployment.updates > 6)
+    run = deployed(grid)
+    sent = Counter(each.metadata.dst_node_id for each in grid.pushed if each.metadata.message_type == TRAIN)
+    assert list(run.clients["private_steps"]) == [2 * sent[1000 + client] for client in range(3)]
+    assert (max(sent.values()) > 3) == (limit == "rounds=3")
+
+
+@pytest.mark.slow
+def test_correlated_noise_is_cancelled_after_a_restart(tmp_path):
+    wide = ("problem=quadratic", "problem.dimension=5000", "rounds=2", "local.batch_size=10", "privacy.clip=0.01")
+    grid = grid_of(
+        tmp_path, *PRIVATE, *wide, "privacy.correlation=0.95", "privacy.noise_multiplier=300", speeds=(1,) * 3
+    )
+    killed(grid, lambda deployment: deployment.version == 1 and deployment.updates == 3 and deployment.now > 0)
+    secret = tmp_path / "out/checkpoint/secret_noise"
+    assert secret.stat().st_mode & 0o077 == 0
+    run = deployed(grid)
+    assert float(run.model["x"].std()) == pytest.approx(1, rel=0.1)  # 1.41 without the noise of the first model
+    assert not secret.exists()

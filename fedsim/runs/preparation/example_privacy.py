@@ -113,7 +113,7 @@ def prepare_examples(sim: Simulation, privacy: ExampleNoise) -> None:
 
 
 def _check_separable(problem: Supervised) -> None:
-    """Reject a module or a loss whose result for an example depends on the others in its batch.
+    """Reject a loss whose result for an example depends on the others in its batch.
 
     Each example is a batch of its own, so the guarantee would hold, but the run would train something else.
     """
@@ -126,35 +126,23 @@ def _check_separable(problem: Supervised) -> None:
         return
     rows = torch.linspace(0, len(problem.train_y) - 1, min(len(problem.train_y), problem._at_once(), 16)).long()
     inputs, targets = problem.train_x[rows], problem.train_y[rows]
-    module, batch = problem.loaded_module(problem.initial().clone()), problem._flat.batch
+    module, batch = problem.loaded_module(problem.initial()), problem._flat.batch
     batches = [batch(inputs, targets), *(batch(inputs[[i]], targets[[i]]) for i in range(len(rows)))]
-    name = type(module).__name__
     with evaluation_mode(module), torch.random.fork_rng(devices=[]):
         try:
-            forwards = [each.forward(module) for each in batches]
-            losses = torch.stack([each.loss_of(forward) for each, forward in zip(batches, forwards, strict=True)])
-            outputs, again = forwards[0].outputs, batches[0].forward(module).outputs
-            if isinstance(outputs, Tensor) and not torch.equal(outputs, again):
-                return  # random results cannot be compared
-            is_mixed = isinstance(outputs, Tensor) and _differ(outputs, torch.cat([f.outputs for f in forwards[1:]]))
+            together, again, *alone = (float(each.loss(module)) for each in (batches[0], *batches))
         except Exception as error:  # user code may raise anything
             raise ConfigError(
-                f"privacy=examples: {name} or its loss fails for a batch of one example ({type(error).__name__}); "
-                "keep the first axis, for example by squeeze(1) in place of squeeze()"
+                f"problem.loss={problem._loss.name}: fails for a batch of one example ({type(error).__name__}), which "
+                "privacy=examples needs; keep the first axis, for example by squeeze(1) in place of squeeze()"
             ) from error
-    if is_mixed:
-        raise ConfigError(
-            f"privacy=examples: the model {name} mixes the examples of a batch; use LayerNorm or GroupNorm"
-        )
-    if not has_ignored(targets) and _differ(losses[0], losses[1:].mean()):
+    # Random losses cannot be compared, and a batch of sequences is a mean over labels.
+    is_comparable = together == again and not has_ignored(targets)
+    if is_comparable and not math.isclose(together, sum(alone) / len(alone), rel_tol=1e-3, abs_tol=1e-6):
         raise ConfigError(
             f"problem.loss={problem._loss.name}: is no mean of losses of single examples, as privacy=examples needs; "
             "return one number for each example that depends on no other"
         )
-
-
-def _differ(one: Tensor, other: Tensor) -> bool:
-    return one.shape != other.shape or not float((one - other).norm()) <= 1e-3 * float(one.norm()) + 1e-6
 
 
 def _leaks(sim: Simulation) -> dict[str, object]:

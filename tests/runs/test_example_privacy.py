@@ -1,0 +1,170 @@
+"""The epsilon of each client under ``privacy=examples``: over all its tasks, with limits, resumes and earlier runs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+import torch
+from support.small_runs import flat, small
+
+import fedsim
+from fedsim import ConfigError, ExampleNoise, LocalSGD, Round, Stop
+from fedsim.cli.main import main
+from fedsim.communication.example_privacy import epsilon_of_steps
+from fedsim.communication.privacy import Releases, composed_epsilon, epsilon
+from fedsim.devices.availability import Markov
+from fedsim.devices.faults import Faults
+from fedsim.strategies.afa import AfaCd
+from fedsim.strategies.dfedavg import DFedAvg
+from fedsim.strategies.dpsgd import DPSGD
+from fedsim.strategies.fedat import FedAT
+from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.fedbuff import FedBuff
+from fedsim.strategies.fedcompass import FedCompass
+from fedsim.strategies.fedfix import FedFix
+from fedsim.strategies.sa_srrw import SelfRepellentWalk
+
+RULE = LocalSGD(batch_size=4, steps=2)
+ORACLES = [(600, 30, 1, 20), (600, 30, 1, 2000), (6000, 30, 1, 2000), (60000, 256, 1.1, 14063)]
+
+
+def private(strategy, privacy, rounds=500, **more):
+    return fedsim.simulate(strategy, small(), clients=8, cohort=3, privacy=privacy, stop=Stop(rounds=rounds), **more)
+
+
+def from_events(run):
+    """The releases of each client, from the steps of all its tasks."""
+    steps = run.events.groupby("client")["steps"].sum().reindex(range(8), fill_value=0)
+    columns = zip(steps, run.clients["noise_multiplier"], run.clients["samples"], strict=True)
+    return [Releases(count, noise, min(1, 4 / max(n, 1))) for count, noise, n in columns]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("n", "batch", "noise", "steps"), ORACLES)
+def test_epsilon_is_that_of_opacus(n, batch, noise, steps):
+    accountant = pytest.importorskip("opacus.accountants").RDPAccountant()
+    accountant.history = [(noise, batch / n, steps)]
+    assert epsilon_of_steps(steps, noise, batch / n, 1e-5) == pytest.approx(accountant.get_epsilon(1e-5), rel=1e-6)
+
+
+@pytest.mark.parametrize(("rate", "noise"), [(1, 2), (0.05, 1), (0.5, 0.3), (0.001, 8), (0.2, 0.01)])
+def test_the_search_finds_the_best_order(rate, noise):
+    for steps in (0, 1, 50, 10**6):
+        assert epsilon_of_steps(steps, noise, rate, 1e-5) == pytest.approx(epsilon(steps, noise, 1e-5, rate), rel=1e-9)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("strategy", [lambda: FedAvg(RULE, round=Round(over_selection=2)), lambda: FedBuff(RULE)])
+def test_every_task_counts_also_if_its_update_is_not_used(strategy):
+    run = private(strategy(), ExampleNoise(), 6, system=fedsim.System(faults=Faults(dropout=0.3)))
+    assert set(run.events["outcome"]) > {"applied", "dropped"}
+    assert list(run.clients["epsilon"]) == pytest.approx([composed_epsilon([each], 1e-5) for each in from_events(run)])
+    assert run.guarantee.epsilon == run.clients["epsilon"].max() == run.metrics["epsilon"].iloc[-1]
+    expected_batch = np.minimum(run.clients["samples"][run.events["client"]], 4).to_numpy()
+    assert list(run.events["samples"]) == list(run.events["steps"] * expected_batch)
+
+
+def test_a_row_of_the_metrics_counts_the_rounds_before_it():
+    run = private(FedAvg(RULE, round=Round(sampling="online")), ExampleNoise(), 3)
+    rate = run.clients["sampling_rate"].max()
+    assert list(run.metrics["epsilon"]) == pytest.approx([epsilon(2 * rounds, 1.1, 1e-5, rate) for rounds in range(4)])
+
+
+@pytest.mark.sample(3)
+@pytest.mark.parametrize("is_absent", [False, True])
+@pytest.mark.parametrize(
+    "strategy",
+    [FedAvg, FedBuff, FedAT, FedFix, DFedAvg, SelfRepellentWalk, lambda rule: FedCompass(LocalSGD(batch_size=4), 1, 3),
+     lambda rule: AfaCd(LocalSGD(batch_size=4)), lambda rule: DPSGD(LocalSGD(batch_size=4))],
+)  # fmt: skip
+def test_clients_spend_their_budget_and_the_run_ends(strategy, is_absent):
+    system = fedsim.System(availability=Markov() if is_absent else None)
+    run = private(strategy(RULE), ExampleNoise(noise_multiplier=2, budget=2), 10**4, system=system, eval_every=0)
+    assert run.summary["stopped"] == "privacy budget"
+    for (steps, _, rate), samples in zip(from_events(run), run.clients["samples"], strict=True):
+        assert not samples or epsilon(steps, 2, 1e-5, rate) <= 2 < epsilon(steps + 2, 2, 1e-5, rate)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("strategy", [FedBuff, DFedAvg])
+def test_each_client_gets_the_noise_for_its_epsilon(strategy):
+    run = private(strategy(RULE), ExampleNoise(epsilon=3, tasks=3))
+    clients = run.clients[run.clients["samples"] > 0]
+    assert set(clients["private_steps"]) == {6}
+    assert set(run.events["outcome"]) <= {"applied", "pending"}
+    assert clients["noise_multiplier"].nunique() > 1
+    assert clients["epsilon"].between(2.99, 3).all()
+
+
+def test_limits_that_allow_no_task_are_rejected():
+    with pytest.raises(ConfigError, match=r"privacy\.budget=0\.01: the first task"):
+        private(FedAvg(RULE), ExampleNoise(budget=0.01))
+    with pytest.raises(ConfigError, match=r"set privacy\.tasks"):
+        fedsim.simulate(FedBuff(), small(), clients=8, privacy=ExampleNoise(epsilon=1), stop=Stop(time_limit=5))
+
+
+def test_code_of_the_user_is_listed_as_not_covered():
+    @dataclass
+    class Mine(LocalSGD):
+        pass
+
+    class Own(FedAvg):
+        pass
+
+    assert private(Own(Mine(steps=1)), ExampleNoise(), 1).guarantee.not_covered == (
+        "what the strategy Own reads itself",
+        "what the local rule Mine reads itself",
+    )
+    assert private(FedAvg(RULE), ExampleNoise(), 1).guarantee.not_covered == ()
+    assert RULE._private is None  # other runs use the same object
+
+
+def test_a_resumed_run_has_the_same_bits_and_epsilons(tmp_path):
+    def stop(sim):
+        if sim.round == 2:
+            raise KeyboardInterrupt
+
+    def run(**more):
+        return private(FedBuff(RULE), ExampleNoise(epsilon=4), 5, **more)
+
+    saved = {"out": tmp_path / "run", "checkpoint": fedsim.CheckpointSchedule(events=1)}
+    with pytest.raises((KeyboardInterrupt, fedsim.FedsimError)):
+        run(observer=stop, **saved)
+    whole, resumed = run(), run(resume=True, **saved)
+    assert torch.equal(flat(whole), flat(resumed))
+    assert whole.clients.equals(resumed.clients)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("strategy", ["fedavg", "fedfix", "fedcompass"])
+def test_a_larger_budget_brings_clients_back(tmp_path, capsys, strategy):
+    words = "data=digits model.hidden=[4] clients=3 partition=iid privacy=examples local.batch_size=100 eval_every=0"
+    out = str(tmp_path / "run")
+    limits = ["privacy.noise_multiplier=2", "privacy.budget=4", "checkpoint.keep_final=true"]
+    assert main(["run", *words.split(), f"strategy={strategy}", *limits, f"out={out}"]) == 0
+    assert "one example of a client" in capsys.readouterr().out
+    before = fedsim.load(out).clients["private_steps"]
+    assert main(["resume", out, "privacy.budget=6"]) == 0
+    run = fedsim.load(out)
+    assert (run.clients["private_steps"] > before).all()
+    assert list(run.clients["private_steps"]) == list(run.events.groupby("client")["steps"].sum())
+    assert 4 < run.guarantee.epsilon <= 6
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("seed", [0, 1])
+def test_the_run_of_the_initial_model_counts(tmp_path, seed):
+    first = private(FedAvg(RULE), ExampleNoise(), 4, out=tmp_path / "first")
+    initial = first.path / "model.safetensors"
+    second = private(FedAvg(RULE), ExampleNoise(noise_multiplier=2), 3, initial=initial, seed=seed)
+    assert (second.guarantee.earlier_runs, second.guarantee.not_covered) == (1, ())
+    for client, own in enumerate(from_events(second)):
+        both = [composed_epsilon([each, own], 1e-5) for each in from_events(first)]
+        if seed:  # its examples may have had any client
+            assert second.clients["epsilon"][client] >= max(both) * (1 - 1e-9)
+        else:
+            assert second.clients["epsilon"][client] == pytest.approx(both[client])
+    of_clients = private(FedAvg(RULE, weighting="uniform"), fedsim.GaussianNoise(), 1, initial=initial)
+    assert "the initial model" in of_clients.guarantee.not_covered
