@@ -29,6 +29,7 @@ FEATURES = {
     "compression": "compression=topk",
     "noise at server": "privacy=gaussian",
     "noise at client": "privacy=gaussian privacy.noise_by=client",
+    "private examples": "privacy=examples",
     "attack on updates": "attack=sign_flip",
     "absent clients": "availability=markov",
     "BatchNorm": "model.batch_norm=true",
