@@ -132,8 +132,10 @@ def _odd_sites(column: _Column, rows: NDArray[np.int64], site: NDArray[np.int64]
     constant = low.index[low == high].tolist()
     # A column that is constant at most sites describes the sites.
     if len(constant) <= min(3, by_site.ngroups // 2):
-        chances = {each: (values[site != each] == low[each]).mean() ** sizes[each] for each in constant}
-        if odd := [each for each, chance in chances.items() if chance < 1e-6]:
+        shares = {each: (values[site != each] == low[each]).mean() for each in constant}
+        odd = [each for each, share in shares.items() if share ** sizes[each] < 1e-6]
+        # Among many sites, some are special: a carrier may have one route. A value for gaps is the same at each.
+        if odd and (by_site.ngroups <= 10 or (low[odd].nunique() == 1 and shares[odd[0]] < 0.5)):
             value = "" if column.kind != "number" else f" ({low[odd[0]].round(5) + 0:.4g})"
             return (
                 f"column {shown(column.name)} is constant{value} at {listed(names[each] for each in odd)}, but not at "

@@ -52,7 +52,7 @@ from fedsim.problems.base import ModelMetric, Poison
 from fedsim.problems.batch import Batch, Objective
 from fedsim.problems.calls import Forward, ModuleCall
 from fedsim.problems.class_weights import cancelling_weights
-from fedsim.problems.client_split import ClientSplit
+from fedsim.problems.client_split import ClientSplit, TiedClientSplit
 from fedsim.problems.evaluation_batches import BatchLimit, batch_rows, read_batches, try_evaluation
 from fedsim.problems.evaluator import (
     Assistance,
@@ -447,8 +447,15 @@ class Supervised(LabelledProblem):
             raise ConfigError(f"problem.validation={self.validation}: leaves none of {n} training examples to train on")
         order = randomness("validation").permutation(n)
         self.val_rows, self.distributed_rows = np.sort(order[:val_count]), np.sort(order[val_count:])
+        if data.ties is not None and val_count:
+            self.distributed_rows, self.val_rows = self._tied_validation(data, self.validation, randomness)
         self.spread = self.distribute(data, self.distributed_rows, randomness)
-        self._split = ClientSplit(self.spread.sizes, self._client_shares(), randomness)
+        if data.ties is not None and self.client_parts:
+            classes = self.labels[self.distributed_rows] if data.targets == "classes" else None
+            ties = data.ties.of(self.distributed_rows)
+            self._split = TiedClientSplit(self.spread, ties, classes, self._client_shares(), randomness)
+        else:
+            self._split = ClientSplit(self.spread.sizes, self._client_shares(), randomness)
         self.samples = self._split.training
         self._forget_client()
         self.train_y, self.test_y = (

@@ -1,0 +1,152 @@
+"""No group and no later row is on both sides of any split, and sites keep their own test rows."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from fedsim import Classification, Dataset
+from fedsim.core.errors import ConfigError
+from fedsim.core.randomness import Randomness
+from fedsim.data import TableFile
+from fedsim.data.partitions import Dirichlet, Iid, Natural, Sampled
+from fedsim.problems.models import Logistic
+
+
+def visits(seed: int, count: int = 600) -> pd.DataFrame:
+    """Visits of patients at three sites. The feature ``x`` is the position of the row."""
+    rng = np.random.default_rng(seed)
+    patient = rng.integers(0, count // 4, count)
+    day = rng.integers(0, 200, count // 4)[patient] + rng.integers(0, rng.choice([5, 100]), count)
+    return pd.DataFrame(
+        {
+            "x": np.arange(count),
+            "patient": [f"P{each}" for each in patient],
+            "date": pd.Timestamp("2024-01-01") + pd.to_timedelta(day, "D"),
+            "site": rng.choice(["007", "north", "west"], count),
+            "label": rng.integers(0, 2, count),
+        }
+    )
+
+
+def rows(x: Any) -> list[int]:
+    return [int(each) for each in x[:, 0]]
+
+
+def prepared(data: Any, partition: Any, clients: int = 3, seed: int = 0, **settings: Any) -> Classification:
+    problem = Classification(data, Logistic(), partition, **settings)
+    problem.prepare(clients, Randomness(seed))
+    return problem
+
+
+@pytest.mark.sample(8)
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("partition", [Natural(), Iid(), Dirichlet(), Sampled()], ids=lambda each: type(each).__name__)
+@pytest.mark.parametrize("keys", [("group",), ("time",), ("group", "time")], ids="+".join)
+def test_no_group_and_no_later_row_is_on_both_sides(keys: tuple[str, ...], partition: Any, seed: int) -> None:
+    frame = visits(seed)
+    settings = {key: {"group": "patient", "time": "date"}[key] for key in keys}
+    client = "site" if isinstance(partition, Natural) else None
+    data = Dataset.from_frame(frame, client=client, features=["x"], **settings)
+    problem = prepared(data, partition, seed=seed, client_validation=0.15, client_test=0.2)
+    at_clients = (problem.part_rows(np.arange(3), part) for part in ("training", "validation", "test"))
+    parts = [*(problem.train_x[each] for each in at_clients), problem.val_x, problem.test_x]
+    frames = [frame.iloc[rows(each)] for each in parts]
+    assert all(map(len, frames))
+    assert len(frames[0]) == problem.samples.sum()
+    assert problem.has_groups == ("group" in keys)
+    for at, earlier in enumerate(frames):
+        for later in frames[at + 1 :]:
+            assert "group" not in keys or not set(earlier["patient"]) & set(later["patient"])
+            assert "time" not in keys or earlier["date"].max() < later["date"].min()
+    if len(keys) == 1:
+        assert sorted(rows(data.train_x) + rows(data.test_x)) == list(range(len(frame)))
+        assert 0.1 < len(frames[-1]) / len(frame) < 0.3
+
+
+def test_scaling_and_categories_are_those_of_the_earlier_rows() -> None:
+    frame = pd.DataFrame({"x": range(50), "kind": ["a", "b"] * 20 + ["new"] * 10, "label": [0, 0, 1, 1, 1] * 10})
+    data = Dataset.from_frame(frame, time="x", scaling="features")
+    assert data.encoding.moments[0] == pytest.approx((np.arange(40).mean(), np.arange(40).std()))
+    assert list(data.encoding.inputs["columns"][1]["categories"]) == ["a", "b"]
+
+
+def test_files_may_write_ids_and_dates_in_their_own_ways(tmp_path: Path) -> None:
+    frame = visits(0)
+    numbers = frame["patient"].str[1:].astype(int)
+    for site, ids, dates in (("007", "{:04}", "%d.%m.%Y"), ("north", "{}.0", "%m/%d/%Y"), ("west", " {}", "%Y-%m-%d")):
+        own = frame.assign(patient=numbers.map(ids.format), date=frame["date"].dt.strftime(dates))
+        own[own.pop("site") == site].to_csv(tmp_path / f"{site}.csv", index=False)
+    data = TableFile(str(tmp_path), client="file", group="patient", time="date").load()
+    train, test = frame.iloc[rows(data.train_x)], frame.iloc[rows(data.test_x)]
+    assert not set(train["patient"]) & set(test["patient"])
+    assert train["date"].max() < test["date"].min()
+    assert [each["name"] for each in data.encoding.inputs["columns"]] == ["x", "date"]
+    assert data.test_clients.tolist() == test["site"].tolist()
+
+
+@pytest.mark.parametrize(("key", "column"), [("group", "patient"), ("time", "date")])
+def test_rows_without_a_group_or_time_are_rejected_or_left_out(key: str, column: str) -> None:
+    frame = visits(0, 80)
+    frame.loc[[3, 5], column] = None
+    with pytest.raises(ConfigError, match=f"has no {key} in 2 rows, first in row 3.*skip_unlabelled"):
+        Dataset.from_frame(frame, features=["x"], **{key: column})
+    data = Dataset.from_frame(frame, features=["x"], skip_unlabelled=True, **{key: column})
+    assert set(range(80)) - {*rows(data.train_x), *rows(data.test_x)} == {3, 5}
+
+
+def test_a_site_that_is_held_out_is_the_test_set() -> None:
+    frame = visits(1)
+    data = Dataset.from_frame(frame, client="site", features=["x"], hold_out=[7], group="patient")
+    is_held = frame["site"] == "007"
+    assert rows(data.test_x) == frame["x"][is_held].tolist()
+    assert rows(data.train_x) == frame["x"][~frame["patient"].isin(frame["patient"][is_held])].tolist()
+    assert prepared(data, Natural(), clients=2).sites.held_out == ("007",)
+    with pytest.raises(ConfigError, match="there is no site nort"):
+        Dataset.from_frame(frame, client="site", features=["x"], hold_out="nort")
+
+
+def test_given_test_rows_are_checked_and_not_split_again() -> None:
+    frame = visits(2)
+    train, test = frame[:400], frame[400:]
+    data = Dataset.from_frame(train, test=test, features=["x"], group="patient", time="date")
+    assert rows(data.train_x) == train["x"].tolist()
+    assert rows(data.test_x) == test["x"].tolist()
+    counts = test["patient"].isin(train["patient"]).sum(), (test["date"] <= train["date"].max()).sum()
+    assert [line.split()[0] for line in data.findings.lines] == [str(each) for each in counts]
+
+
+@pytest.mark.parametrize(
+    ("train", "test"),
+    [
+        ("{}.csv", "{}_test.csv"),
+        ("{}_train.csv", "{}-Test.tsv"),
+        ("{}.csv", "test_{}.csv"),
+        ("{}/train.csv", "{}/test.csv"),
+        ("train/{}.csv", "test/{}.csv"),
+    ],
+)
+def test_the_test_file_of_a_site_stays_its_own(tmp_path: Path, train: str, test: str) -> None:
+    frame = visits(3, 120)[["x", "site", "label"]]
+    for site, own in frame.groupby("site"):
+        for name, part in ((train, own[own["x"] < 90]), (test, own[own["x"] >= 90])):
+            (path := tmp_path / name.format(site)).parent.mkdir(exist_ok=True)
+            part.drop(columns="site").to_csv(path, index=False)
+    problem = prepared(TableFile(str(tmp_path), client="file"), Natural())
+    sites, names = problem.sites, np.array(problem.sites.names)
+    assert sorted(rows(problem.test_x)) == list(range(90, 120))
+    assert names[sites.of_test].tolist() == frame["site"][rows(problem.test_x)].tolist()
+    for client in range(3):
+        assert set(frame["site"][rows(problem.examples(client)[0])]) == {names[sites.of_client[client]]}
+
+
+def test_a_test_file_without_a_twin_is_trained_on_with_a_warning(tmp_path: Path) -> None:
+    for name in ("north", "contest", "south_test"):
+        visits(len(name), 40)[["x", "label"]].to_csv(tmp_path / f"{name}.csv", index=False)
+    data = TableFile(str(tmp_path), client="file").load()
+    assert len(data.client_names) == 3
+    assert [each.split()[1] for each in data.notes if each.startswith("warning")] == ["south_test.csv"]
