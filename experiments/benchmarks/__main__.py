@@ -23,6 +23,7 @@ from experiments.benchmarks.gpu import measure_gpu
 from experiments.benchmarks.own_models import ROWS, measure_own_models
 from experiments.benchmarks.private_steps import measure_private_steps
 from experiments.benchmarks.tables import Report
+from experiments.benchmarks.whole_machine import measure_whole_machine
 from experiments.benchmarks.workloads import ASYNCHRONOUS, IN_FLIGHT, WORKLOADS, Workload
 
 PARTS = (
@@ -34,12 +35,13 @@ PARTS = (
     "link",
     "million",
     "start",
+    "machine",
     "resnet",
     "distilgpt2",
     "folders",
 )
 
-LONG_ONLY = ("link", "resnet", "distilgpt2", "folders")
+LONG_ONLY = ("link", "machine", "resnet", "distilgpt2", "folders")
 """Parts that the short form measures only if ``--only`` names them."""
 
 EXAMPLES = """examples:
@@ -306,6 +308,8 @@ def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mappin
         measure_million(report, effort, folder)
     if "start" in parts:
         measure_start(report, effort, folder)
+    if "machine" in parts:
+        measure_whole_machine(report, effort.repeats, folder)
     if "resnet" in parts:
         large_model.measure_large_model(report)
     if "distilgpt2" in parts:
@@ -315,6 +319,7 @@ def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mappin
 
 
 if __name__ == "__main__":
+    os.environ["OMP_NUM_THREADS"] = "1"  # speeds are per core; only the part `machine` lifts this
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # raises SystemExit, so that the contestants are stopped
     try:
         sys.exit(main())

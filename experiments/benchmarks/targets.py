@@ -56,6 +56,8 @@ TARGETS = (
     Target("link growth", "the same with ten times the devices", 10.0, "x", maximum=True),
     Target("million", "a million clients, peak memory", 2.0, "GB", maximum=True),
     Target("start", "`fedsim run rounds=1`, the whole command", 6.0, "s", maximum=True),
+    Target("machine cnn", "`fedsim run model=cnn` on all cores, wall", 1.8, "x loop"),
+    Target("machine mlp", "`fedsim run model=mlp` on all cores, wall", 1.7, "x loop"),
     Target("resnet fedavg", "ResNet-18, FedAvg, cohorts of 10 and 40", 10.0, "copies", maximum=True),
     Target("resnet fedbuff", "ResNet-18, FedBuff, with three versions in flight", 13.0, "copies", maximum=True),
     Target("resnet scaffold", "ResNet-18, SCAFFOLD, 100 clients seen, budget of 1 GB", 2.0, "GB", maximum=True),

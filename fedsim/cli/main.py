@@ -20,6 +20,7 @@ from fedsim.cli.report_flags import add_figure_flags
 from fedsim.core import __version__
 from fedsim.core.checks import check_path
 from fedsim.core.errors import ConfigError, FedsimError, Interrupted, one_line
+from fedsim.core.process.memory import lasting_objects
 from fedsim.legacy.table import FedsimDeprecationWarning
 
 MAIN_EPILOG = """\
@@ -209,7 +210,8 @@ def _run_subcommand(given: list[str]) -> int:
     # All other options are arguments of the subcommand's function.
     arguments = {key: value for key, value in vars(options).items() if key not in ("command", "source", "function")}
     module_name, _, function = options.function.partition(":")
-    module = import_module(module_name)
+    with lasting_objects():
+        module = import_module(module_name)
     if name == "report":  # not parsed by argparse, because this module is only imported now
         arguments["target"] = module.parse_levels(options.target)
     status: int = getattr(module, function)(**arguments)
@@ -222,7 +224,8 @@ def _run(options: argparse.Namespace, words: list[str]) -> int:
 
         print(run_help(Path.cwd()))
         return 0
-    from fedsim.cli import run
+    with lasting_objects():
+        from fedsim.cli import run
 
     return run.main(options, words)
 

@@ -223,9 +223,9 @@ def measure_batches(measures: Mapping[str, Measure], forwards: Iterable[Forward]
                     values_of_batches.append(own_loss.cpu().double().expand(len(targets)))
                 else:
                     values_of_batches.append(measures[name].precisely(outputs, targets).cpu().double())
-        groups, lengths = np.unique(group_of_example[start : start + len(targets)], return_counts=True)
-        start += len(targets)
+        in_batch, start = group_of_example[start : start + len(targets)], start + len(targets)
         for name, of_groups in pieces.items():
+            groups, lengths = np.unique(in_batch, return_counts=True)
             with _naming_errors(name, measures[name], len(targets)):
                 kept = _pieces(outputs, targets, lengths.tolist(), summaries.get(name))
             for group, piece in zip(groups, kept, strict=True):
