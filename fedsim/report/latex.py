@@ -27,6 +27,8 @@ _LABEL, _HEADING = 11.0, 7.0
 _LINES, _WIDE_LINES = 32, 52
 """Number of lines of a table that fit on a narrow page below a long caption, and on the page of ``WIDTH``."""
 
+_WAITING_TABLES = 16
+
 _EMS = {
     **dict.fromkeys("ijl.,:;!'|[] ", 0.32), **dict.fromkeys("frst()-I", 0.42), **dict.fromkeys("0123456789ace", 0.5),
     **dict.fromkeys("mw%±<>=+#&", 0.85), **dict.fromkeys("MW@", 1.05),
@@ -98,7 +100,7 @@ def as_paper_latex(tables: Sequence[PaperTable], warnings: Sequence[str] = ()) -
             lines += [r"\footnotesize", r"\setlength{\tabcolsep}{0.5em}"]
             lines += [line for tabular in page for line in (r"\par\medskip", *tabular)]
             lines.append(r"\end{table*}")
-    return "\n".join(lines) + "\n"
+    return _document(lines)
 
 
 def _tabulars(table: PaperTable) -> Iterator[tuple[list[str], int]]:
@@ -107,7 +109,7 @@ def _tabulars(table: PaperTable) -> Iterator[tuple[list[str], int]]:
     widths = []
     for index, name in enumerate(table.columns):
         cells = max(_ems(row[index].text) * (1.15 if row[index].is_bold else 1) for row in rows)
-        words = max(map(_ems, name.split()), default=0.0)
+        words = max((each for each in map(_ems, name.split()) if each <= _LABEL), default=0.0)  # longer ones break
         widths.append(min(_LABEL, max(cells, words, min(_ems(name), _HEADING if index else _LABEL))))
     for count in range(1, len(widths)):  # as few pieces as fit, with about equally many columns
         size = math.ceil((len(widths) - 1) / count)
@@ -154,7 +156,7 @@ def _box(text: str, width: float, ragged: str, alignment: str) -> tuple[str, int
     if _ems(text) <= width:
         return latex_text(text), 1
     code = rf"\parbox[{alignment}]{{{width:.1f}em}}{{{ragged}\strut {_breakable(text, width)}\strut}}"
-    return code, math.ceil(1.5 * _ems(text) / width)
+    return code, math.ceil(1.3 * _ems(text) / width)
 
 
 def _breakable(text: str, width: float) -> str:
@@ -174,6 +176,13 @@ def _ems(text: str) -> float:
         else 0.7 * len(code) if (code := _character(each)).startswith("(U+") else 0.9
         for each in one_line(text)
     )  # fmt: skip
+
+
+def _document(lines: Sequence[str]) -> str:
+    """Return lines as a text. LaTeX fails if too many tables wait for a page, so these are printed in between."""
+    ends = [number for number, line in enumerate(lines) if line == r"\end{table*}"]
+    breaks = ends[_WAITING_TABLES - 1 : -1 : _WAITING_TABLES]
+    return "".join(f"{line}\n" + "\\clearpage\n" * (number in breaks) for number, line in enumerate(lines))
 
 
 def _preamble(warnings: Sequence[str]) -> list[str]:
@@ -204,7 +213,7 @@ def as_latex(tables: Sequence[TextTable], warnings: Sequence[str] = ()) -> str:
                 lines, used = [*lines, code], used + height
             lines += end
         lines.append(r"\end{table*}")
-    return "\n".join(lines) + "\n"
+    return _document(lines)
 
 
 def _caption_text(text: str) -> str:
@@ -220,7 +229,7 @@ def _row(texts: Sequence[str], widths: Sequence[int], alignment: str) -> tuple[s
         column = f"@{{}}{'r' if index else 'l'}@{{}}"
         if max(map(_ems, lines)) > width / 2 + 3:  # one long word, or wide letters
             stack, height = _box(
-                text, max(_HEADING, width / 2), r"\raggedleft" if index else r"\raggedright", alignment
+                text, max(_HEADING, 0.43 * width), r"\raggedleft" if index else r"\raggedright", alignment
             )
         elif height > 1:
             stack = rf"\begin{{tabular}}[{alignment}]{{{column}}}{stack}\end{{tabular}}"

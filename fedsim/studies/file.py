@@ -36,7 +36,10 @@ ELSEWHERE = {
     **dict.fromkeys(LIMITS, "all methods have the same limit; write it under budget"),
     "seed": "the study sets it; write seeds beside methods",
     "grid": "belongs to a method; write it under each label that is to be tuned",
-    **dict.fromkeys(("scenarios", "vary", "seeds", "methods"), "belongs to the whole study; write it beside budget"),
+    **dict.fromkeys(
+        ("scenarios", "vary", "seeds", "methods", "metric", "tuning"),
+        "belongs to the whole study; write it beside budget",
+    ),
     "target": "would stop runs before their budget; write it beside methods",
     **dict.fromkeys(("out", "overwrite", "hydra"), "is not part of a study; give it on the command line"),
 }
@@ -80,7 +83,7 @@ class Method:
             yield
         except ConfigError as error:
             is_list = re.match(r"[\w.]+=\[.*\]: must be a (whole )?number", str(error))
-            hint = "; to try several values, write the list under the method's grid" if is_list else ""
+            hint = "; to try several values, write the list under the method's grid, or under vary" if is_list else ""
             raise ConfigError(f"method {self.name}: {error}{hint}") from None
 
 

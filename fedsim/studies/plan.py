@@ -156,8 +156,12 @@ class Plan:
         for override in (f"{key}={value_text(value)}" for value in values):
             errors = self._errors(override, others)
             if not any(override in fitted.kept for each in others for fitted in self._fitted_of(each)):
-                reason = f"{key}: every method has its own value, which takes precedence; remove it from the methods"
-                raise ConfigError(f"vary: {next(iter(errors.values()), reason)}")
+                reason = (
+                    f"{key}: changes no method; remove it from those that have an own value, which takes precedence"
+                )
+                raise ConfigError(
+                    f"vary: {reason if fixed else next(iter(errors.values()), f'{key}: changes no method')}"
+                )
             unused |= errors.keys()
         if unused:
             self._warn_now(f"vary: {key}: is left out for {self._who(unused, self.methods)}, where it has no effect")

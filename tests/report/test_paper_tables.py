@@ -1,0 +1,126 @@
+"""The tables and figures of a paper, for one comparison and for methods by scenarios."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from scipy import stats
+from support.programs import program
+from support.written_runs import FEDAVG, FEDBUFF, write_run
+
+import fedsim
+from fedsim.cli.main import main
+from fedsim.report import make_report, study_report
+from fedsim.report.figures import cost_figure, ratio_figure, vary_figure
+from fedsim.report.latex import as_paper_latex
+from fedsim.report.paper import paper_tables
+from fedsim.report.scenarios import report_of_cases
+from fedsim.runs.grouping.cases import Case, case_list
+
+TIMES = {"slow": [40.0, 50.0, 60.0], "fast": [10.0, 12.0, 16.0], "close": [11.0, 11.0, 17.0], "never": [None] * 3}
+ENDS = {
+    "slow": [0.90, 0.91, 0.93],
+    "fast": [0.80, 0.812, 0.829],
+    "close": [0.81, 0.80, 0.83],
+    "never": [0.5, 0.51, 0.52],
+}
+
+
+@pytest.fixture(scope="module")
+def groups(tmp_path_factory):
+    folder, groups = tmp_path_factory.mktemp("study"), {}
+    for label, times in TIMES.items():
+        for seed, (time, end) in enumerate(zip(times, ENDS[label], strict=True)):
+            table = {"accuracy": [0.1, 0.1, end, end], "time": [0.0, (time or 50) - 0.01, time or 50.0, 100.0]}
+            strategy = FEDAVG if label == "slow" else FEDBUFF
+            path = write_run(folder / f"{label}{seed}", seed=seed, table=table, strategy=strategy, time_limit=100)
+            groups.setdefault(label, []).append(fedsim.load(path))
+    return groups
+
+
+@pytest.fixture(scope="module")
+def cases(groups):
+    """With the second value, the methods slow and fast have changed places."""
+    first = Case("", "local.steps", "20", [0.75], baseline="slow", groups=groups)
+    return [first, replace(first, value="5", groups=groups | {"slow": groups["fast"], "fast": groups["slow"]})]
+
+
+def test_the_table_has_the_numbers_of_the_runs_and_the_first_in_bold(cases):
+    metric, time = report_of_cases(cases).text("latex").split(r"\end{table*}")[:2]
+    ends = {label: 100 * np.array(each) for label, each in ENDS.items()}
+    cells = {k: rf"{v.mean():.1f} $\pm$ {stats.t.ppf(0.975, 2) * stats.sem(v):.1f}" for k, v in ends.items()}
+    assert rf"slow & \textbf{{{cells['slow']}}} & {cells['fast']} \\" in metric
+    means = {label: f"{stats.gmean(TIMES[label]):.3g}" for label in ("slow", "fast", "close")}
+    assert rf"slow & {means['slow']} & \textbf{{{means['fast']}}} \\" in time
+    assert rf"close & \textbf{{{means['close']}}} & \textbf{{{means['close']}}} \\" in time
+    assert r"never & $>$ 100 (0/3) & $>$ 100 (0/3) \\" in time
+    assert r"\label{tab:time}" in time
+
+
+def test_the_ratios_are_ranked_with_intervals_and_a_miss_is_a_bound(groups):
+    (ax,) = ratio_figure([make_report(groups, target=0.75, baseline="slow")._outcome]).axes
+    labels = [(each.get_text(), each.get_fontweight()) for each in ax.get_yticklabels()]
+    assert labels == [("fast", "bold"), ("close", "bold"), ("slow", "normal"), ("never", "normal")]
+    logs = np.log(TIMES["slow"]) - np.log(TIMES["fast"])
+    interval = next(line for line in ax.lines if line.get_gid() == "interval")
+    np.testing.assert_allclose(interval.get_xdata(), np.exp(stats.t.interval(0.95, 2, logs.mean(), stats.sem(logs))))
+    assert ax.texts[-1].get_text() == f"< {stats.gmean(TIMES['slow']) / 100:.2f}\u00d7"
+
+
+def test_the_metric_is_drawn_against_the_setting_and_against_the_traffic(cases):
+    outcomes = report_of_cases(cases)._outcomes
+    line = vary_figure(outcomes).axes[0].lines[0]
+    np.testing.assert_allclose(line.get_data(), [[5, 20], [np.mean(ENDS["fast"]), np.mean(ENDS["slow"])]])
+    np.testing.assert_allclose(cost_figure(outcomes[:1]).axes[0].lines[0].get_ydata(), np.mean(ENDS["slow"]))
+
+
+@pytest.mark.slow
+def test_report_and_plot_keep_the_cases_of_a_folder_apart(cases, groups, capsys):
+    folder = groups["slow"][0].path.parent
+    paths = {f"{k}, {case.label}": [run.path.name for run in runs] for case in cases for k, runs in case.groups.items()}
+    (folder / "groups.json").write_text(json.dumps(paths))
+    (folder / "cases.json").write_text(case_list(cases))
+    assert main(["report", str(folder), "--label", "fast=<b>", "--html"]) == 0
+    assert capsys.readouterr().out.startswith("local.steps=20: <b> and close are tied")
+    assert "<b>" not in (folder / "report.html").read_text()
+    for name, text in (("time", "local.steps = 5"), ("ratios", "speed-up over slow"), ("vary", "local.steps")):
+        assert main(["plot", name, str(folder), "--out", str(folder / "f.svg")]) == 0
+        assert f"<!-- {text} -->" in (folder / "f.svg").read_text()
+    assert main(["plot", "vary", str(folder), "--band", "none"]) == 2
+    (folder / "cases.json").write_text('{"cases": [{"scenario": 1}]}')
+    with pytest.raises(fedsim.ConfigError, match="is not a list of cases"):
+        study_report(folder)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", [r"\documentclass[12pt]{article}", r"\documentclass[twocolumn]{article}"])
+def test_long_labels_and_many_scenarios_fit_the_page(groups, tmp_path, start):
+    labels = [
+        "W" * 70,
+        r"\input{x} $_^& 5% #1 {~}",
+        "中" * 9,
+        "a long label with many words, " * 4,
+        "[*]",
+        "λ=0.1,x_y" * 6,
+    ]
+    runs = list(groups.values())
+    methods = {f"{labels[number % 6]}{number}": runs[number % 4] for number in range(8)}
+    scenarios = [Case(label, targets=[0.75], groups=methods) for label in labels]
+    both = [replace(each, setting="x_y." * 20, value=value) for each in scenarios[:2] for value in labels[:2]]
+    single = make_report(methods, target=0.75, baseline=next(iter(methods)), warn=print)
+    (tmp_path / "report.tex").write_text(single.text("latex"))
+    (tmp_path / "report_table.tex").write_text(as_paper_latex(paper_tables([single._outcome])))
+    texts = [report_of_cases(each, warn=print).text("latex") for each in (scenarios, both)]
+    wide = r"\input{report}" if "twocolumn" in start else ""
+    body = "\\clearpage\n".join([*texts, r"\input{report_table}", wide])
+    start += r"\usepackage{booktabs}" + r"\textwidth=6.75in\textheight=9in" * bool(wide)
+    (tmp_path / "paper.tex").write_text(rf"{start}\begin{{document}}{body}\end{{document}}")
+    command = [program("pdflatex"), "-interaction=nonstopmode", "-halt-on-error", "-no-shell-escape", "paper.tex"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, errors="replace", timeout=600)
+    assert done.returncode == 0, done.stdout
+    assert "Overfull" not in done.stdout
+    assert "Float too large" not in done.stdout
