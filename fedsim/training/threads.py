@@ -96,10 +96,13 @@ class ThreadedTrainer(Trainer):
     @override
     def train(self, group: Sequence[TaskInput]) -> list[TaskResult]:
         count = self._thread_count(group) if len(group) > 1 else 1
+        try:
+            while len(self._trainers) < count:
+                self._trainers.append(self._make())
+        except Exception:  # a traced class may have an attribute that cannot be copied
+            count = self._limit = len(self._trainers)
         if count == 1:
             return self._trainers[0].train(group)
-        while len(self._trainers) < count:
-            self._trainers.append(self._make())
         shares = self._shares(group, count if self.engines else len(group))
         trained = self._threads.map([each.train for each in self._trainers[:count]], shares)
         results = dict(zip((task.id for task in chain(*shares)), chain(*trained), strict=True))

@@ -8,8 +8,10 @@ import signal
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -32,6 +34,7 @@ from fedsim.runs.simulate import one_thread
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.scaffold import Scaffold
+from fedsim.sweeps.launcher import ProcessLauncher
 from fedsim.training.trainer import GroupTrainer
 
 
@@ -147,6 +150,15 @@ def test_traced_classes_use_threads(helped: set[str]) -> None:
     assert helped == {"train", "forward"}
 
 
+def test_a_module_that_cannot_be_copied_is_trained_on_one_thread() -> None:
+    def model() -> nn.Module:
+        module = convolution()
+        module.lock = threading.Lock()
+        return module
+
+    assert_same(*(run(InlinePool(threads=each), model) for each in (1, 2)))
+
+
 def test_a_run_is_resumed_with_other_threads(tmp_path: Path) -> None:
     pools = iter([InlinePool(threads=3), InlinePool(threads=2)])
     resumed = interrupted(lambda **more: run(next(pools), convolution, **more), tmp_path, lambda sim: sim.round == 2)
@@ -198,7 +210,7 @@ def test_user_code_stays_on_one_thread(model: Any, rule: Any, problem: Any, expe
     assert helped == expected
 
 
-def test_modes_of_torch_see_all_operations(helped: set[str]) -> None:
+def test_modes_of_torch_see_all_operations() -> None:
     with FlopCounterMode(display=False), one_thread():
         assert Threads(2).usable(2, 0) == 1
     with torch.autocast("cpu"), one_thread():
@@ -221,10 +233,26 @@ def test_a_long_run_on_one_thread_names_ray_once(monkeypatch: pytest.MonkeyPatch
 @pytest.mark.parametrize(("stated", "expected"), [("", 8), ("3", 3), ("2,4", 2), ("64", 8), ("0", 8), ("many", 8)])
 def test_free_cores(stated: str, expected: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedsim.core.process.threads.cores", lambda: 8)
+    monkeypatch.setattr("fedsim.core.process.threads._SHARE", [sys.maxsize])
     monkeypatch.setenv("OMP_NUM_THREADS", stated)
     assert free_cores() == expected
     limit_threads(4)
     assert free_cores() == min(expected, 4)
+
+
+@pytest.mark.parametrize(("members", "processes", "expected"), [(3, 8, [2] * 3), (5, 2, [4] * 5), (9, 16, [0] * 9)])
+def test_members_of_a_sweep_share_the_cores(members: int, processes: int, expected: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr("fedsim.sweeps.launcher.cores", lambda: 8)
+    launcher, shares = ProcessLauncher(), []
+
+    def start(member: Any, threads: int) -> None:
+        launcher._running[member] = member
+        shares.append(threads)
+
+    vars(launcher).update(_start=start, _handle_events=launcher._running.popitem, progress=nullcontext(), index=Mock())
+    launcher.waiting.extend(range(members))
+    launcher.run_members(processes)
+    assert shares == expected  # `limit_threads` gives at least one
 
 
 def test_threads_fit_into_the_free_memory(monkeypatch: pytest.MonkeyPatch) -> None:

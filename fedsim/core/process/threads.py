@@ -20,6 +20,9 @@ Item, Result = TypeVar("Item"), TypeVar("Result")
 SMALL_BYTES = 2**26
 """If all threads together need less memory, the free memory is not looked up."""
 
+_SHARE = [sys.maxsize]
+"""The limit of :func:`limit_threads`. ``OMP_NUM_THREADS`` would also change other libraries and child processes."""
+
 _CANCELLED: contextvars.ContextVar[threading.Event | None] = contextvars.ContextVar("cancelled", default=None)
 """In a helper thread: an event that is set if the results of its work are no longer needed."""
 
@@ -27,12 +30,12 @@ _CANCELLED: contextvars.ContextVar[threading.Event | None] = contextvars.Context
 def free_cores() -> int:
     """Return the :func:`cores` of this process, or fewer if ``OMP_NUM_THREADS`` says so."""
     stated = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()  # further numbers are for nested loops
-    return min(cores(), int(stated)) if stated.isdecimal() and int(stated) else cores()
+    return min(cores(), *_SHARE, *([int(stated)] if stated.isdecimal() and int(stated) else []))
 
 
 def limit_threads(count: int) -> None:
     """Lower :func:`free_cores` to ``count``, in a process that shares the machine with other runs."""
-    os.environ["OMP_NUM_THREADS"] = str(max(1, min(count, free_cores())))
+    _SHARE[:] = [max(1, count)]
 
 
 def stop_if_cancelled() -> None:
