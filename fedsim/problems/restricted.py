@@ -130,7 +130,7 @@ class Restricted(ABC):
         if is_altered(module):
             refuse(f"{name} has a hook, a parametrisation or an assigned forward")
         if kind not in (nn.Linear, nn.Conv2d, *PLAIN_LAYERS) and base not in (nn.Module, *CONTAINERS):
-            refuse(f"{name} is a {'layer' if kind is base else 'subclass'} {base.__name__}")
+            refuse(f"the layer {name} is a {'' if kind is base else 'subclass of '}{base.__name__}")
         for method in FIXED_METHODS:
             if vars(module).get(method) or getattr(kind, method, None) is not getattr(base, method, None):
                 refuse(f"{name} overrides {method}")
@@ -141,7 +141,8 @@ class Restricted(ABC):
 
     def run(self, function: FunctionType, /, *args: Any, **kwargs: Any) -> Any:
         """Check the instructions of a function, and call it with stand-ins for all that it can read."""
-        code, variables = function.__code__, {"__builtins__": {}}
+        code = function.__code__
+        variables: dict[str, Any] = {"__builtins__": {}}
         for each in dis.get_instructions(code):
             if not each.opname.startswith(INSTRUCTIONS):
                 refuse(f"{code.co_qualname} {CONSTRUCTS.get(each.opname, f'has the instruction {each.opname}')}")

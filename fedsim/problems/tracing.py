@@ -97,7 +97,8 @@ def _agrees_with_autograd(module: nn.Module, layout: Layout, layers: list[Manual
     with torch_seeded(0), torch.enable_grad():
         expected = module(inputs.clone())
         factors = torch.randn_like(expected)
-        gradients = torch.autograd.grad(expected, list(views.values()), factors)
+        # With `grad_outputs` in place of the sum, torch would take a second to import sympy.
+        gradients = torch.autograd.grad((expected * factors).sum(), list(views.values()))
     with torch.no_grad():
         generator, saved = torch.Generator().manual_seed(0), []
         output = to_channels_last(inputs) if inputs.ndim == 4 else inputs
@@ -112,7 +113,7 @@ def _agrees_with_autograd(module: nn.Module, layout: Layout, layers: list[Manual
         return all(a.shape == b.shape and (a - b).norm() <= TRIAL_TOLERANCE * b.norm() for a, b in pairs)
 
 
-class _Value(fx.Proxy):
+class _Value(fx.Proxy):  # type: ignore[misc]
     """The stand-in for a batch. Its sizes are numbers, except for that of the batch, so loops over them are traced."""
 
     def __init__(self, tracer: _Tracer, node: fx.Node, example: Tensor) -> None:
@@ -132,7 +133,7 @@ class _Value(fx.Proxy):
         return super().__getattr__(name)
 
 
-class _Tracer(Restricted, fx.proxy.TracerBase):
+class _Tracer(Restricted, fx.proxy.TracerBase):  # type: ignore[misc]
     """Converts each operation to a layer when ``forward`` calls it, because the next line may need the shape."""
 
     def __init__(self, module: nn.Module, layout: Layout, training: bool) -> None:
@@ -245,10 +246,9 @@ def _log_softmax(x: Tensor, dim: int | None = None, _stacklevel: int = 0) -> Man
 
 def _reshape(x: Tensor, *sizes: Any, shape: Any = ()) -> ManualLayer | None:
     sizes = sizes or shape
-    batch, *rest = (
-        each.value if isinstance(each, Size) else each
-        for each in (sizes[0] if isinstance(sizes[0], (tuple, list)) else sizes)
-    )
+    given = sizes[0] if isinstance(sizes[0], (tuple, list)) else sizes
+    numbers: list[Any] = [each.value if isinstance(each, Size) else each for each in given]
+    batch, *rest = numbers
     if batch not in (None, -1) or None in rest or x.reshape(batch or 1, *rest).shape[0] != 1:
         refuse("a view or reshape does not keep the examples apart")
     return _to_shape(x, x.reshape(1, *rest))
