@@ -87,7 +87,7 @@ class InlinePool(Pool):
 
     @override
     def tasks_at_once(self, model_bytes: int) -> int | None:
-        if self.device != "cpu" and getattr(self._trainer, "engines", ()):
+        if self.device != "cpu" and getattr(self._trainer, "engines", None):
             # One full stack. Its size changes the last bits, so it depends on the configuration only.
             return max(1, min(MAX_CLIENTS, 4 * MAX_PARAMETERS // model_bytes))
         # A stack of one task may be computed with a second row, see `SingleAsPair`.

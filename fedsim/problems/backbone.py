@@ -101,7 +101,7 @@ class Backbone:
     def skipped(self, module: nn.Module, forward: Callable[[], _Result], inputs: Any, features: Features) -> _Result:
         """Return the result of ``forward``, which calls the module with ``inputs``, without computing the backbone."""
         if self.is_sequence:
-            rest = list(module)[list(module._modules).index(self.head) :]  # a sequence needs no placeholders
+            rest = list(module.children())[list(module._modules).index(self.head) :]  # a sequence needs no placeholders
             with _Replaced({module: lambda _: reduce(lambda x, layer: layer(x), rest, features[0])}):
                 return forward()
         head, shape = _part(module, self.head), _shape_of(inputs, len(features[0]))

@@ -121,7 +121,7 @@ class FrozenBackbone:
                 self.in_evaluation = find(None)
             if why_not := why_not or _why_not_lazy(examples, rows):
                 raise NotKeptError(why_not)
-            self.in_training = find([read(each) for each in rows.split(1)])
+            self.in_training = find([read(each) for each in torch.split(rows, 1)])
         except NotKeptError as error:
             why_not = str(error)
         self.remarks: tuple[str, ...] = ()

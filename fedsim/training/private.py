@@ -75,7 +75,7 @@ class ClippedClosedForm(ClosedForm):
     def gradient(self, x: Tensor, batch: Batch, out: Tensor) -> None:
         k = batch.client_count
         weights, biases = self._views(x[:k])
-        layers = list(self._backward(weights, biases, batch.examples, torch.ones_like(batch.scale)))
+        layers = list(self._backward(weights, biases, batch, torch.ones_like(batch.scale)))
         squares = torch.zeros_like(batch.scale[:, :, 0])
         for i, errors, inputs in layers:
             squares += errors.square().sum(1) * (inputs.square().sum(2) + (biases[i] is not None))
