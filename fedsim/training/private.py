@@ -336,12 +336,15 @@ class PrivateTrainer(GroupTrainer):
 class _Trial(GroupTrainer):
     """Trains with batches of one example, and with zeros for the tensors that the strategy would send."""
 
+    message_size: int | None = None
+    """How many numbers each of these tensors has; None for as many as the model."""
+
     @override
     def _context_for_engine(self, tasks: Sequence[TaskInput], batches: StackBatches) -> _PrivateContext:
         context = _SingleTask(tasks, batches, self.randomness, self.device, self.problem)
         context.protect(self._rules[tasks[0].job].rule._private, 1)
         vars(context)["_draw"] = lambda row: np.zeros(1, dtype=np.int64)
-        context.message = defaultdict(lambda: torch.zeros_like(context.start))
+        context.message = defaultdict(lambda: torch.zeros_like(context.start[:, : self.message_size]))
         return context
 
 
@@ -350,11 +353,14 @@ def other_reads(problem: Problem, rule: LocalSGD) -> str | None:
     trainer = _Trial(problem, {"train": rule}, Randomness(0))
     client, state = int(problem.samples.argmax()), rule.initial_state(problem.layout)
     tasks = [TaskInput(0, client, 0, "train", problem.initial(), {}, state, lr=0.01, steps=2)]
-    try:
-        with seeded(0):
-            trainer._make_context(tasks, trainer._make_batches(tasks)).run(copy.copy(rule))
-    except ReadsExamplesError as error:
-        return str(error)
-    except Exception:  # for example a message of another shape; the run's own contexts still reject what comes later
-        return None
+    for size in (None, 1):
+        trainer.message_size = size
+        try:
+            with seeded(0):
+                trainer._make_context(tasks, trainer._make_batches(tasks)).run(copy.copy(rule))
+            break
+        except ReadsExamplesError as error:
+            return str(error)
+        except Exception:  # for example a message of another shape; the run's contexts still reject what comes later
+            continue
     return None
