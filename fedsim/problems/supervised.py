@@ -231,6 +231,8 @@ class Supervised(LabelledProblem):
     _derived_target: tuple[str, str] | None = None
     """The ``target_metric`` that the constructor has chosen."""
 
+    _initialised_from_data = False
+    """Whether the first forward pass, over training examples, has changed the initial model."""
     _relabelling: Relabelling | None = None
     """The attack on lazy data, if there is one."""
     _augment: tuple[str, ...] | None = None
@@ -397,6 +399,8 @@ class Supervised(LabelledProblem):
                 check_module(module, examples, shape, call, targets, are_rows, more_classes)
             if changed_tensors(module, tried):
                 restore_values(module, weights)
+            else:
+                self._initialised_from_data = True
         del weights
         if self.compile and data.is_lazy:
             raise ConfigError(f"problem.compile=true: needs examples in one tensor, {data.name} is read in batches")
