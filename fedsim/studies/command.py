@@ -175,4 +175,4 @@ def _launcher(
         return Launch(hydra_overrides, jobs, allow_changes, verbose)
     if hydra_overrides:
         raise ConfigError(f"{hydra_overrides[0]}: has no effect with address={address}; leave out one of the two")
-    return ClusterLaunch(address, jobs)
+    return ClusterLaunch(address, jobs, verbose)

@@ -102,7 +102,7 @@ class Stages:
         complete = self._sweep([run for of_method in planned.values() for runs in of_method for run in runs], TUNING)
         if not complete:
             raise FedsimError(f"{self.folder / TUNING}: all runs have failed")
-        choices = {}
+        choices: dict[str, Choice] = {}
         for case, _ in self.plan.cases:
             tried: dict[str, list[Candidate]] = {each.name: [] for each in methods if each.case == case.label}
             for method in (each for each in methods if each.name in tried):
