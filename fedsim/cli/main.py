@@ -29,6 +29,7 @@ examples:
   fedsim run strategy=fedbuff rounds=60 seed=1      a different strategy and seed
   fedsim run -m strategy=fedavg,fedbuff seed=0,1,2  a sweep
   fedsim compare study.yaml                         tune several methods, and compare them on new seeds
+  fedsim check data=table data.path=visits.csv      find flaws in your data, before you train on them
   fedsim resume runs/2026-01-31_12-00-00            continue a run that was stopped
   fedsim report runs/2026-01-31_12-00-00            table and figure of a sweep
   fedsim plot timeline runs/2026-01-31_12-00-00     one figure: what the clients did when
@@ -101,7 +102,8 @@ examples:
 """
 
 COMMANDS = (
-    "run", "compare", "resume", "deploy", "calibrate", "report", "plot", "predict", "list", "data", "traces", "doctor",
+    "run", "check", "compare", "resume", "deploy", "calibrate", "report", "plot", "predict", "list", "data", "traces",
+    "doctor",
 )  # fmt: skip
 """The subcommands that tab completion suggests. ``superlink`` and ``supernode`` are missing, because users copy these
 commands from the output of ``fedsim deploy``."""
@@ -253,6 +255,9 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--version", action="version", version=f"fedsim {__version__}")
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", parser_class=_Parser)
     _add_run_and_resume(commands)
+    check = commands.add_parser("check", help="find flaws in the data of a configuration, without training")
+    check.set_defaults(function="fedsim.cli.check:main")
+    check.add_argument("overrides", nargs="+", metavar="key=value", help="the settings, as for fedsim run")
     _add_compare(commands)
     commands.add_parser("deploy", help="run one configuration on Flower, on this machine or on several")
     commands.add_parser("superlink", help="start the server of a deployment; fedsim deploy prints how", add_help=False)
@@ -404,6 +409,7 @@ def _add_predict(commands: argparse._SubParsersAction[_Parser]) -> None:
     )
     predict.add_argument("--out", type=_path, metavar="FILE", help=".csv or .parquet; default: print CSV")
     predict.add_argument("--overwrite", action="store_true", help=OVERWRITE)
+    predict.add_argument("--id", dest="id_column", metavar="COLUMN", help="copy this column of the table to the result")
     predict.add_argument("--best", action="store_true", help="use the best model on validation data, not the final one")
     predict.add_argument("--client", metavar="ID", help="use the personal model of this client or peer")
     predict.add_argument(

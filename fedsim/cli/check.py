@@ -1,0 +1,69 @@
+"""``fedsim check``: reads the data of a configuration, and lists what would make a result misleading."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+from fedsim.configuration.assemble import Assembly
+from fedsim.configuration.compose import compose_command
+from fedsim.core.errors import ConfigError, one_line
+from fedsim.data.findings import Findings
+from fedsim.data.summary import WARNING, counted
+from fedsim.data.tables.conversion import ColumnsError
+from fedsim.data.tables.settings import as_list
+from fedsim.problems import LabelledProblem
+
+
+def main(overrides: Sequence[str]) -> int:
+    """Print what was read and all findings, and return the exit status: 2 if a run would be rejected, else 0."""
+    config, choices = compose_command(list(overrides), "and fedsim check takes one configuration")
+    has_clients = any(each.startswith("clients=") for each in overrides)
+    logger, errors = logging.getLogger("fedsim"), []
+    logger.addFilter(_is_no_warning)  # they are printed together below
+    try:
+        try:
+            problem = _prepared(Assembly(config, choices), has_clients)
+        except ColumnsError as error:  # the other findings are those of the other columns
+            errors = [str(error).removeprefix(f"data.path={config['data'].get('path')}: ")]
+            config["data"]["exclude"] = [*as_list(config["data"].get("exclude")), *error.columns]
+            try:
+                problem = _prepared(Assembly(config, choices), has_clients)
+            except ConfigError:
+                raise error from None
+            unusable = tuple(error.columns)
+    finally:
+        logger.removeFilter(_is_no_warning)
+    found = problem.findings or Findings()
+    warned = [line.removeprefix(WARNING) for each in problem.remarks if (line := each.lstrip()).startswith(WARNING)]
+    lines = [*errors, *(each for each in warned if each != found.advice)]
+    remedy = Findings((), found.excluded, (*(unusable if errors else ()), *found.unwanted), found.group).remedy
+    for line in problem.data_summary or ["these data come with fedsim or with your code, and are not checked"]:
+        print(one_line(line))
+    print(f"{counted(len(lines), 'finding')}:" if lines else "no findings")
+    for line in lines:
+        print(f"- {one_line(line)}")
+    if remedy and lines:
+        print(one_line(Findings.ADVICE + remedy))
+    return 2 if errors else 0
+
+
+def _is_no_warning(record: logging.LogRecord) -> bool:
+    return record.levelno != logging.WARNING
+
+
+def _prepared(assembly: Assembly, has_clients: bool) -> LabelledProblem:
+    """Load and check the data. Unless the command gives ``clients``, these may be all sites, if there are few."""
+    problem = assembly.problem
+    if not isinstance(problem, LabelledProblem):
+        raise ConfigError(f"problem={assembly.choices.get('problem')}: has no data to check; give data=table, say")
+    problem.check_data(True)
+    try:
+        assembly.prepare()
+    except ConfigError:
+        sites = problem.sites
+        if has_clients or sites is None or (count := len(sites.names) - len(sites.held_out)) >= assembly.clients:
+            raise
+        assembly.clients = count
+        assembly.prepare()
+    return problem

@@ -1,0 +1,106 @@
+"""The check of the data finds what was planted in a table, and nothing in clean ones."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pytest
+from sklearn import datasets
+
+from fedsim import Dataset
+from fedsim.cli.main import main
+from fedsim.data.checks import check_data
+from fedsim.data.files.table import encode_table
+from fedsim.data.sites import Sites
+
+TABLE = ["data=table", "data.path=t.csv", "data.client=site", "partition=natural", "model=logistic"]
+
+
+def clean() -> pd.DataFrame:
+    rng = np.random.default_rng(0)
+    label = rng.integers(0, 2, 600)
+    columns = {"a": rng.normal(10 + label), "b": rng.normal(70, 10, 600), "sex": rng.choice(["f", "m"], 600)}
+    return pd.DataFrame({**columns, "site": np.repeat(["007", "north", "west"], 200), "label": label})
+
+
+def lines(frame: pd.DataFrame, **settings: Any) -> tuple[str, ...]:
+    data = Dataset.from_frame(frame, client="site", scaling="features", **settings)
+    return check_data(data, Sites.of(data)).lines
+
+
+PLANTED = {
+    "column alive gives the label away": lambda t: t.assign(alive=t["label"].map({0: "yes", 1: "no"})),
+    "column cost gives the label away": lambda t: t.assign(cost=t["label"] * (t["b"] + 5)),
+    "column b is constant (0) at 007": lambda t: t.assign(b=t["b"].where(t["site"] != "007", 0)),
+    "column sex is constant at west": lambda t: t.assign(sex=t["sex"].where(t["site"] != "west", "m")),
+    "column b is far off at north": lambda t: t.assign(b=t["b"].where(t["site"] != "north", t["b"] * 2.2)),
+    "are copies of training rows": lambda t: pd.concat([t, t[::10]]),
+    "class 1 (": lambda t: t.assign(label=(t.index % 25 == 0).astype(int)),
+    "have a patient_id that training rows have": lambda t: t.assign(patient_id=t.index // 4),
+}
+
+
+@pytest.mark.parametrize("words", PLANTED)
+def test_each_flaw_gives_one_finding(words: str) -> None:
+    (line,) = lines(PLANTED[words](clean()))
+    assert words in line
+
+
+def test_a_number_that_follows_from_a_column_is_found() -> None:
+    frame = clean().assign(label=lambda t: np.exp(t["a"]))
+    assert [each.split()[1] for each in lines(frame, targets="numbers")] == ["a"]
+
+
+@pytest.mark.parametrize("name", ["iris", "wine", "breast_cancer", "digits", "diabetes"])
+def test_public_tables_have_no_findings(name: str) -> None:
+    frame = getattr(datasets, f"load_{name}")(as_frame=True).frame
+    frame["site"] = np.random.default_rng(0).integers(0, 4, len(frame))
+    assert lines(frame, targets="numbers" if name == "diabetes" else "classes") == ()
+
+
+def test_rows_that_are_equal_by_chance_are_no_copies() -> None:
+    frame = clean().assign(a=lambda t: t["a"].round(), b=lambda t: t["b"] // 10)
+    assert lines(clean()) == lines(frame) == lines(frame.assign(label=frame["a"] + frame["b"] > 17)) == ()
+
+
+def test_one_setting_mends_all_findings(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    frame = clean().assign(note="x", **{"it's over": lambda t: 1 - t["label"], "patient": lambda t: t.index // 3})
+    frame = frame.assign(street=[f"road {at}x" for at in range(600)], town=[f"town {at}x" for at in range(600)])
+    PLANTED["column b is constant (0) at 007"](frame).to_csv("t.csv", index=False)
+    assert main(["check", *TABLE, "data.exclude=[note]"]) == 2
+    printed = capsys.readouterr().out
+    assert "4 findings" in printed
+    remedy = shlex.split(printed.splitlines()[-1].partition(", set ")[2])
+    assert main(["check", *TABLE, *remedy]) == 0
+    printed = capsys.readouterr().out
+    assert "no findings" in printed
+    assert "numbers (a), 1 column of categories (sex)" in printed
+    assert main(["check", *TABLE, *remedy, "clients=2"]) == 0
+    assert "1 of 3 sites take no part" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("factor", "is_far"), [(1, False), (88, True), (1 / 88, True)])
+def test_new_rows_in_another_unit_get_a_warning(factor: float, is_far: bool, caplog: pytest.LogCaptureFixture) -> None:
+    frame = clean()
+    encoding = Dataset.from_frame(frame[:500], client="site").encoding
+    encode_table(encoding, frame[500:].assign(b=frame["b"] * factor))
+    assert [each.split()[2] for each in caplog.messages if "far outside" in each] == ["b"] * is_far
+
+
+def test_predictions_copy_ids_as_they_are_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    clean().to_csv("t.csv", index=False)
+    assert main(["run", *TABLE, "clients=3", "cohort=3", "rounds=1", "out=run"]) == 0
+    clean()[:3].assign(case=["007", "1.10", "NA"]).to_json("new.jsonl", orient="records", lines=True)
+    capsys.readouterr()
+    assert main(["predict", "run", "new.jsonl", "--id", "case"]) == 0
+    assert [each.split(",")[0] for each in capsys.readouterr().out.splitlines()] == ["case", "007", "1.10", "NA"]
