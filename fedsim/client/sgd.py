@@ -125,7 +125,11 @@ class LocalSGD(Overridable):
         # the old default. A property with a setter (`__set__`) does have an effect.
         for each in fields(self):
             value = getattr(type(self), each.name, each.default)
-            if each.init and value is not each.default and not hasattr(value, "__set__"):
+            # In a class that was sent to another process, the two are equal copies.
+            is_default = value is each.default or (
+                isinstance(value, (int, float, str, tuple)) and value == each.default
+            )
+            if each.init and not is_default and not hasattr(value, "__set__"):
                 name = type(self).__name__
                 raise ConfigError(
                     f"{name}.{each.name}={value}: has no effect without a type; write {each.name}: {each.type} = "

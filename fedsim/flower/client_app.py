@@ -39,6 +39,7 @@ from fedsim.flower.client_store import ClientStore, store_for
 from fedsim.flower.internals import ErrorCode
 from fedsim.flower.learner import Learner, has_local_data, learner_for, seconds_per_gradient
 from fedsim.flower.messages import (
+    LOSS,
     MIRRORED,
     ClientOffer,
     MessageError,
@@ -183,6 +184,8 @@ def _train_with_state(
     reply = RecordDict({"report": report.pack(), "payload": pack_tensors(payload)})
     if any(is_mirrored(name, learner.jobs.values()) for name in result.state):
         reply[MIRRORED] = ConfigRecord()
+    if result.loss is not None and learner.sends_losses:
+        reply[LOSS] = ConfigRecord({"value": result.loss})
     return reply
 
 

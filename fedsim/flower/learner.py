@@ -48,6 +48,7 @@ from fedsim.runs.preparation.example_privacy import private_jobs
 from fedsim.runs.preparation.noise_level import choose_noise
 from fedsim.runs.preparation.prepare import load_data
 from fedsim.runs.trained.saved_encoding import is_of_0_2
+from fedsim.simulation.evaluation import hides_losses
 from fedsim.training import TaskInput, Trainer
 from fedsim.training.backend import trainer_for
 
@@ -69,6 +70,8 @@ class Learner:
     """Changes an update before it is sent: simulated attacks, privacy noise and compression."""
     device: str = "cpu"
     """Where the trainer computes."""
+    sends_losses: bool = False
+    """Whether the training loss of a task is sent with its update."""
 
     def initial_state(self) -> dict[str, Tensor]:
         """Return the client's state before its first task."""
@@ -154,7 +157,11 @@ def _build_learner(
     if channel.clients_add_noise and channel.accountant is not None:
         channel.accountant.neighbours = channel.accountant.privacy.neighbours_if(absence_leaves_gap=False)
         choose_noise(channel.accountant, assembly.strategy, assembly.stop)
-    return Learner(problem, jobs, trainer_for(problem, jobs, randomness, device), randomness, channel, device)
+    trainer, sends_losses = (
+        trainer_for(problem, jobs, randomness, device),
+        not hides_losses(channel.privacy, assembly.strategy),
+    )
+    return Learner(problem, jobs, trainer, randomness, channel, device, sends_losses)
 
 
 def _assembly_for_node(config: DeploymentConfig, has_own_data: bool) -> Assembly:

@@ -9,7 +9,12 @@ from fedsim.runs.provenance.given_code import given_code
 from fedsim.studies.classes import with_classes
 
 CELL = """
+import dataclasses
 import fedsim
+
+@dataclasses.dataclass
+class Rule(fedsim.LocalSGD):
+    unused: float = 0.25
 
 SHIFT = 0.5
 def scaled(x):
@@ -25,10 +30,10 @@ class Damped(fedsim.Synchronous):
 """
 
 
-def defined(cell=CELL, file="<cell 1>", **names):
+def defined(cell=CELL, file="<cell 1>", name="Damped", **names):
     names = {"__name__": "__main__", **names}
     exec(compile(cell, file, "exec"), names)
-    return names["Damped"]
+    return names[name]
 
 
 def sha256(cls):
@@ -62,7 +67,13 @@ def test_what_cannot_be_sent_or_named_is_rejected(tmp_path):
 @pytest.mark.slow
 def test_a_study_tunes_a_class_and_runs_it_again_when_it_changes(tmp_path):
     def study(cell):
-        methods = {"Mine": {"strategy": defined(cell), "grid": {"strategy.factor": [0.1, 1]}}}
+        methods = {
+            "Mine": {
+                "strategy": defined(cell),
+                "local": defined(cell, name="Rule"),
+                "grid": {"strategy.factor": [0.1, 1]},
+            }
+        }
         settings = {"problem": "quadratic", "clients": 4, "cohort": 2}
         content = {"settings": settings, "budget": {"rounds": 3}, "seeds": [0], "methods": methods}
         return fedsim.compare(content, out=tmp_path, jobs=2).groups["Mine"][0]

@@ -8,13 +8,15 @@ are part of each run's identity, as those of the user's files are.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import dis
 import functools
 import hashlib
+import io
 import pickle
 import sys
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from importlib import import_module
 from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
@@ -31,7 +33,7 @@ _BOOKKEEPING = {"__module__", "__doc__", "__firstlineno__", "__slotnames__", "_a
 """Attributes of classes that do not change what they compute, or that Python adds when they are used."""
 
 
-@dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True)
 class GivenCode:
     """Classes and functions in the form in which they are sent.
 
@@ -64,13 +66,11 @@ def giving(objects: Mapping[str, Any]) -> Iterator[None]:
     global _given, _objects
     before = _given, _objects
     if objects:
-        import cloudpickle
-
         digests = {name: _Digest(value) for name, value in objects.items()}
         # A checkpoint names the classes of its objects, so the classes that the given ones use need their names, too.
         used = {each.__name__: each for digest in digests.values() for each in digest.classes} | dict(objects)
         try:
-            pickled = cloudpickle.dumps(used)
+            pickled = _pickled(used)
         except Exception as error:  # the objects that it uses may raise anything
             raise ConfigError(
                 f"{', '.join(objects)}: cannot be sent to other processes ({error_text(error)}); "
@@ -82,6 +82,19 @@ def giving(objects: Mapping[str, Any]) -> Iterator[None]:
         yield
     finally:
         _given, _objects = before
+
+
+def _pickled(value: Any) -> bytes:
+    cloudpickle: Any = import_module("cloudpickle")
+
+    class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+        def reducer_override(self, value: Any) -> Any:
+            # The fields of a dataclass are compared with this object by identity.
+            is_missing = value is dataclasses.MISSING
+            return (getattr, (dataclasses, "MISSING")) if is_missing else super().reducer_override(value)
+
+    Pickler(file := io.BytesIO()).dump(value)
+    return file.getvalue()
 
 
 def given_code() -> GivenCode | None:
@@ -182,7 +195,7 @@ def _data_of(value: Any) -> tuple[Any, ...]:
         return (value.to_csv(),)
     if type(value).__module__.partition(".")[0] in ("logging", "typing", "builtins"):
         return type(value).__name__, getattr(value, "__name__", None)
-    attributes = attributes_of(value)
+    attributes = dict(sorted(attributes_of(value).items()))  # the order of slots differs between sessions
     with contextlib.suppress(Exception):  # objects that are written in C; those without a pickle are rejected later
         return type(value), attributes or value.__reduce_ex__(2)[1:3]
     return (type(value),)
