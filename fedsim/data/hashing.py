@@ -79,5 +79,7 @@ def _parts(value: Any) -> Iterable[Any]:
     for field in fields(value) if is_dataclass(value) else ():
         if not field.compare:
             attributes.pop(field.name, None)
+    # Objects that only serve speed say so, because the hashes of earlier releases lack them.
+    attributes = {name: each for name, each in attributes.items() if not getattr(type(each), "_is_unhashed", False)}
     names = [name for name in sorted(attributes) if not isinstance(attributes[name], SCALARS)]  # without settings
     return [part for name in names for part in (name, attributes[name])]

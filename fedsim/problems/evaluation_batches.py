@@ -73,13 +73,13 @@ def batch_rows(examples: Examples, limit: BatchLimit, may_sort: bool) -> list[Te
     examples keep their order, because a user's module may compute with its padding.
     """
     if not (may_sort and isinstance(examples.collate, Tokenize)):
-        return list(torch.arange(len(examples)).split(min(limit.examples, READ_AT_ONCE)))
+        return list(torch.split(torch.arange(len(examples)), min(limit.examples, READ_AT_ONCE)))
     if examples not in _ORDERS:
         with seeded(0), examples.naming_errors():
             parts = np.array_split(examples.rows, -(-len(examples) // READ_AT_ONCE))
             lengths = [length for part in parts for length in examples.collate.lengths(examples.items(part))]
         _ORDERS[examples] = torch.tensor(lengths).argsort(stable=True)
-    batches = _ORDERS[examples].split(min(limit.examples, SORTED_AT_ONCE))
+    batches = torch.split(_ORDERS[examples], min(limit.examples, SORTED_AT_ONCE))
     # Steps of the golden ratio mix short and long batches evenly, so that the shares of workers take equally long.
     return [batches[each] for each in sorted(range(len(batches)), key=lambda each: each * 0.618034 % 1)]
 

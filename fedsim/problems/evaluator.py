@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
@@ -47,6 +47,8 @@ class Assistance:
         on_gpu: the problem's module on this GPU, from its first use.
     """
 
+    _is_unhashed: ClassVar[bool] = True
+
     kernel: Callable[[list[ManualLayer]], list[ManualLayer]] = list
     threads: Threads = field(default_factory=Threads)
     workers: Callable[[Tensor, Callable[[], Any]], list[Any]] | None = None
@@ -57,8 +59,11 @@ class Assistance:
         return Assistance, (self.kernel,)  # threads, workers and devices belong to one process
 
 
-class ForwardCost(NamedTuple):
+@dataclass(frozen=True)
+class ForwardCost:
     """Estimates for the forward pass of one example. They decide about speed only."""
+
+    _is_unhashed: ClassVar[bool] = True
 
     multiplications: int
     layers: int

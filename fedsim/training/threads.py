@@ -105,7 +105,7 @@ class ThreadedTrainer(Trainer):
             return self._trainers[0].train(group)
         shares = self._shares(group, count if self.engines else len(group))
         trained = self._threads.map([each.train for each in self._trainers[:count]], shares)
-        results = dict(zip((task.id for task in chain(*shares)), chain(*trained), strict=True))
+        results: dict[int, TaskResult] = dict(zip((task.id for task in chain(*shares)), chain(*trained), strict=True))
         if any(each.error is not None and each.error.fatal for each in results.values()):  # out of memory
             del trained, results, self._trainers[1:]
             self._limit = 1

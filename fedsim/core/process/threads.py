@@ -15,7 +15,8 @@ from typing import Any, TypeVar
 from fedsim.core.process.memory import share_one_heap
 from fedsim.core.process.resources import cores, free_memory
 
-Item, Result = TypeVar("Item"), TypeVar("Result")
+Item = TypeVar("Item")
+Result = TypeVar("Result")
 
 SMALL_BYTES = 2**26
 """If all threads together need less memory, the free memory is not looked up."""
@@ -139,6 +140,6 @@ def _computes_as_helpers() -> bool:
         or torch._C._len_torch_dispatch_stack()
         or torch.is_autocast_enabled("cpu")
         or torch.is_inference_mode_enabled()
-        or torch.autograd._profiler_enabled()
+        or torch._C._autograd._profiler_enabled()
         or torch._C._autograd._top_saved_tensors_default_hooks(True)
     )
