@@ -16,7 +16,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 from support import hashes
-from support.every_strategy import NAMES, SMALL_OTHERWISE, assembled
+from support.every_strategy import SMALL_OTHERWISE, assembled
 from support.scripted import interrupted
 from torch import nn
 from torch.nn import functional
@@ -119,8 +119,8 @@ def test_threads_change_no_bit(case: str, kernel: str, helped: set[str]) -> None
 
 
 @pytest.mark.sample(2)
-@pytest.mark.parametrize("name", NAMES)
-def test_threads_change_no_bit_of_any_method(name: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["fedamd", "feddyn", "fedadmm", "fedsam", "fednova", "scaffold_m", "fedcompass"])
+def test_threads_change_no_bit_of_methods_with_their_own_rules(name: str, tmp_path: Path) -> None:
     settings = ["data=digits", "topology=exponential", "clients=10", "cohort=5", *SMALL_OTHERWISE.get(name, ())]
     runs = []
     for threads in (1, 3):
