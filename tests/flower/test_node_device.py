@@ -23,6 +23,7 @@ def test_nodes_train_on_the_device_of_the_run_or_their_own(tmp_path, monkeypatch
         "clients=2",
         "cohort=2",
         "rounds=1",
+        "eval_every=0",
         "pool.device=cuda",
     )
     grid = grid_of(tmp_path, *settings, speeds=())
