@@ -16,7 +16,7 @@ from fedsim.problems import LabelledProblem
 
 
 def main(overrides: Sequence[str]) -> int:
-    """Print what was read and all findings, and return the exit status: 2 if a run would be rejected, else 0."""
+    """Print what was read and all findings, and return the exit status: 2 if the data are rejected, else 0."""
     config, choices = compose_command(list(overrides), "and fedsim check takes one configuration")
     has_clients = any(each.startswith("clients=") for each in overrides)
     logger, errors = logging.getLogger("fedsim"), []
@@ -53,7 +53,7 @@ def _is_no_warning(record: logging.LogRecord) -> bool:
 
 
 def _prepared(assembly: Assembly, has_clients: bool) -> LabelledProblem:
-    """Load and check the data. Unless the command gives ``clients``, these may be all sites, if there are few."""
+    """Load and check the data. Unless the command gives ``clients``, there may be fewer than by default."""
     problem = assembly.problem
     if not isinstance(problem, LabelledProblem):
         raise ConfigError(f"problem={assembly.choices.get('problem')}: has no data to check; give data=table, say")
@@ -61,9 +61,12 @@ def _prepared(assembly: Assembly, has_clients: bool) -> LabelledProblem:
     try:
         assembly.prepare()
     except ConfigError:
-        sites = problem.sites
-        if has_clients or sites is None or (count := len(sites.names) - len(sites.held_out)) >= assembly.clients:
+        sites, is_read = problem.sites, problem.encoding is not None
+        count = 1 if sites is None else len(sites.names) - len(sites.held_out)
+        if has_clients or not is_read or count >= assembly.clients:
             raise
+        note = f"  checked with clients={count}; the data are too few for clients={assembly.clients}"
         assembly.clients = count
         assembly.prepare()
+        problem.data_summary += (note,)
     return problem

@@ -114,9 +114,9 @@ class LabelledProblem(Problem):
     def _load_data(self) -> tuple[Dataset, str]:
         token, source = AS_IN_0_2.set(self._reads_as_0_2), self.data
         try:
-            is_frame = self._reads_as_0_2 and isinstance(source, Dataset)
-            if is_frame and any(each.startswith(UNIFIED) for each in source.notes):  # it was converted before
-                source = source.remake()
+            if self._reads_as_0_2 and isinstance(source, Dataset) and source.remake is not None:
+                # A data frame was converted when the user's program made the data set.
+                source = source.remake() if any(each.startswith(UNIFIED) for each in source.notes) else source
             return load_and_hash(source, self._targets, self._given_encoding)
         finally:
             AS_IN_0_2.reset(token)

@@ -109,7 +109,11 @@ def _described(table: Table, roles: ColumnRoles, ties: Ties, train: Indices, tes
         first = table.column(roles.time).iloc[int(test[ties.times[test].argmin()])]
         parts.append(f"begin at {shown(roles.time)} {shown(as_text(first))}")
     lost = len(table) - len(train) - len(test)
-    reason = f"; left out: {counted(lost, 'row')} of groups that span this time" if lost else ""
+    reason = (
+        f"; left out: {counted(lost, 'row')} of groups that span this time (likewise in the other splits)"
+        if lost
+        else ""
+    )
     return f"the test rows {' and '.join(parts)}{reason}"
 
 
@@ -249,7 +253,7 @@ def split_findings(
         )
     used = set(inputs)
     taken = {*labels, *map(table.find, [*as_list(roles.client), *as_list(roles.time)])}
-    others = [] if as_list(roles.group) else table.frame.columns.drop_duplicates(keep=False)
+    others: list[Any] = [] if as_list(roles.group) else list(table.frame.columns.drop_duplicates(keep=False))
     for name in sorted((each for each in others if each not in taken), key=lambda each: not _names_person(each)):
         if count := _shared_ids(tables, name, split, str(name) in used, roles.markers):
             group = group or str(name)
