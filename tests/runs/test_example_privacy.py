@@ -118,6 +118,10 @@ def test_code_of_the_user_is_listed_as_not_covered():
         "what the local rule Mine reads itself",
     )
     assert private(FedAvg(RULE), ExampleNoise(), 1).guarantee.not_covered == ()
+    own_loss = small()
+    own_loss = fedsim.Classification(own_loss.data, loss=lambda *each: torch.nn.functional.cross_entropy(*each))
+    run = fedsim.simulate(FedAvg(RULE), own_loss, clients=2, cohort=1, privacy=ExampleNoise(), stop=Stop(rounds=1))
+    assert run.guarantee.not_covered == ()  # it sees one example at a time
     assert RULE._private is None  # other runs use the same object
 
 
@@ -135,6 +139,18 @@ def test_a_resumed_run_has_the_same_bits_and_epsilons(tmp_path):
     whole, resumed = run(), run(resume=True, **saved)
     assert torch.equal(flat(whole), flat(resumed))
     assert whole.clients.equals(resumed.clients)
+
+
+def test_a_continued_run_counts_the_tasks_that_started_at_its_first_end(tmp_path):
+    saved = {"out": tmp_path / "run", "checkpoint": fedsim.CheckpointSchedule(keep_final=True)}
+    private(FedAvg(RULE), ExampleNoise(), 2, **saved)
+    continued, whole = (
+        private(FedAvg(RULE), ExampleNoise(), 4, resume=True, **saved),
+        private(FedAvg(RULE), ExampleNoise(), 4),
+    )
+    assert torch.equal(flat(whole), flat(continued))
+    assert list(whole.metrics["epsilon"]) == list(continued.metrics["epsilon"])
+    assert list(whole.events["steps"]) == list(continued.events["steps"])
 
 
 @pytest.mark.sample(1)

@@ -6,6 +6,7 @@ import copy
 import hashlib
 import math
 from collections.abc import Mapping
+from inspect import isfunction
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +37,7 @@ GROUPS = "several rows of a group together (the unit is the row)"
 CLIENT_METRICS = "the metrics of clients"
 SHARED_EXAMPLES = "examples that several clients hold"
 LABELS_ONLINE = "the labels that decide who is online"
+LOADER = "what the nodes' loader computes from their examples"
 DATA_IN_MODEL = "the initialisation of the model from examples"
 
 REMEDIES = {
@@ -43,6 +45,7 @@ REMEDIES = {
     CLIENT_METRICS: "they are measured on the clients' examples without noise; publish the model alone",
     SHARED_EXAMPLES: "each copy is protected by itself; take a partition that gives each example to one client",
     LABELS_ONLINE: "take another availability",
+    LOADER: "check that it scales and encodes by public constants",
     DATA_IN_MODEL: "its first forward pass changes weights; initialise it with public data before the run",
 }
 """What only the epsilon of examples may not cover, with the reason and the remedy."""
@@ -156,6 +159,8 @@ def _leaks(sim: Simulation) -> dict[str, object]:
             for part in parts
             if _has_user_code(part)
         },
+        LOADER: getattr(sim.pool, "local_data", False) and not getattr(vars(sim).get("settings"), "node_data", ""),
+        "early stopping": sim.limits.patience is not None,  # the server's validation rows are records, too
         GROUPS: getattr(problem, "has_groups", False),
         # Other problems evaluate the objective on the training examples.
         CLIENT_METRICS: problem.client_parts or not isinstance(problem, Supervised),
@@ -168,7 +173,8 @@ def _leaks(sim: Simulation) -> dict[str, object]:
 def _has_user_code(part: object) -> bool:
     """Return whether a part has a class or a method that is not fedsim's."""
     classes = [each for each in type(part).__mro__ if each.__module__ not in ("abc", "typing")]
-    return needs_seeding(*classes, *(each for each in vars(part).values() if hasattr(each, "__code__")))
+    assigned = [each for name, each in vars(part).items() if isfunction(getattr(type(part), name, None))]
+    return needs_seeding(*classes, *assigned)
 
 
 def noise_text(accountant: ExampleAccountant) -> str:

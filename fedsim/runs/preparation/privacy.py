@@ -50,6 +50,8 @@ def prepare_privacy(sim: Simulation) -> None:
     privacy, accountant = sim.channel.privacy, sim.channel.accountant
     if isinstance(privacy, ExampleNoise):
         examples.prepare_examples(sim, privacy)
+    elif any(rule._private is not None for rule in sim.strategy.jobs.values()):
+        raise ConfigError("local: this object has trained with privacy=examples in another run; create a new one")
     if not isinstance(privacy, GaussianNoise) or accountant is None:
         return
     check(Combination.of(sim), "privacy guarantees")
