@@ -75,8 +75,13 @@ def all_methods(cases: Sequence[Case]) -> Groups:
     return methods
 
 
-def case_curves(cases: Sequence[Case], x: Sequence[XAxis], options: CurveOptions, width: float | None = None) -> Figure:
-    """Return a figure with the metric of each case against each of ``x``. ``xlim`` is for the first of these."""
+def case_curves(
+    cases: Sequence[Case], x: Sequence[XAxis], options: CurveOptions, width: float | None = None, remark: str = ""
+) -> Figure:
+    """Return a figure with the metric of each case against each of ``x``. ``xlim`` is for the first of these.
+
+    ``remark`` follows the title of the legend.
+    """
     places = [(case, axis) for axis in x for case in cases]
     values = len({case.value for case in cases})
     figure, panels = panel_grid([case_title(case) for case, _ in places], width, 1.65, 1.85, values)
@@ -85,6 +90,7 @@ def case_curves(cases: Sequence[Case], x: Sequence[XAxis], options: CurveOptions
         groups = prefer_evaluated(case.groups, lambda _: None, case.metric)
         own: CurveOptions = options if axis == x[0] else {**options, "xlim": None}
         name = draw_curves(panel, groups, axis, case.metric, own, methods)
+        panel.set_ylabel(wrapped(panel.get_ylabel(), 1.4), fontsize=FONT)
         if case.targets:
             target = [mark_targets(panel, case.targets, "target", options)]
     for scenario in {case.scenario for case in cases}:  # its values are read against each other
@@ -95,5 +101,5 @@ def case_curves(cases: Sequence[Case], x: Sequence[XAxis], options: CurveOptions
                 panel.set_ylim(min(lows), max(highs))
     label_edges(panels)
     lines = list(group_lines(methods).values()) if len(methods) <= MAXIMUM_LEGEND else []
-    add_legend(figure, [*lines, *target], name)
+    add_legend(figure, [*lines, *target], (name + remark).removeprefix("; "))
     return figure

@@ -50,7 +50,9 @@ def has_ratios(outcome: Outcome) -> bool:
 
 def main_axis(outcomes: Sequence[Outcome], options: CurveOptions) -> XAxis:
     """Return the default x axis of a study's curves. Its ``xlim`` is in seconds unless the study names an axis."""
-    return "bytes" if all(each.measure == "bytes" for each in outcomes) and not options.get("xlim") else "time"
+    axes: dict[str | None, XAxis] = {"bytes": "bytes", "rounds": "round"}
+    found = {axes.get(each.measure, "time") for each in outcomes}
+    return found.pop() if len(found) == 1 and not options.get("xlim") else "time"
 
 
 def curves_with_ratios(outcome: Outcome, drawn: Groups, x: Sequence[Panel], options: CurveOptions) -> Figure:
@@ -82,7 +84,13 @@ def curve_panels(outcomes: Sequence[Outcome], x: Sequence[Panel] | None, options
     if isinstance(x, str):
         raise ConfigError(f"x={x}: must be a list of axes, such as ['time']")
     axes = [each for each in x or () if each != RATIOS] or [main_axis(outcomes, options)]
-    return case_curves(cases, axes, options)
+    return case_curves(cases, axes, options, remark=_divergences(outcomes))
+
+
+def _divergences(outcomes: Sequence[Outcome]) -> str:
+    """Return the end of a legend's title, which names the methods with diverged runs."""
+    labels = dict.fromkeys(label for each in outcomes for label in each.comparison.diverged)
+    return literal(f"; some runs have diverged: {'; '.join(labels)}") if labels else ""
 
 
 def ratio_figure(outcomes: Sequence[Outcome], width: float | None = None) -> Figure:
@@ -98,7 +106,7 @@ def ratio_figure(outcomes: Sequence[Outcome], width: float | None = None) -> Fig
     figure, panels = panel_grid(titles, width, 3.0, _ratios_height(outcomes), margin=1.1)
     methods = all_methods([each.case for each in outcomes])
     for panel, outcome in zip(panels, outcomes, strict=True):
-        _ratio_panel(panel, outcome, methods, 1.9)
+        _ratio_panel(panel, outcome, methods, 2.2)
     label_edges(panels)
     add_legend(figure, [], _ratio_key(outcomes))
     return figure
@@ -109,7 +117,7 @@ def _ratios_height(outcomes: Sequence[Outcome]) -> float:
     for each in outcomes:
         labels = each.rankings[str(each.measure)].order
         lines = max(row_label(label, each.comparison.groups).count("\n") for label in labels)
-        heights.append(0.7 + len(labels) * (0.2 + 0.12 * lines))
+        heights.append(0.85 + len(labels) * (0.2 + 0.12 * lines) + 0.14 * lines)
     return max(heights)
 
 
@@ -127,7 +135,7 @@ def _ratio_panel(ax: Axes, outcome: Outcome, methods: Groups, inches: float) -> 
     elif measure in COSTS:
         lines = [f"saving over {name} in {COST_NAMES[measure]}", f"to {outcome.goal}"]
     else:
-        lines = [f"gain over {name}", f"as a factor of the {metric}"]
+        lines = [f"gain over {name}", f"as a factor of {metric}"]
     ax.set_xlabel(literal("\n".join(wrapped(line, 0.88 * inches) for line in lines)), fontsize=FONT)
 
 
@@ -214,7 +222,7 @@ def _points(outcomes: Sequence[Outcome], x_of: Callable[[Outcome, str], float]) 
     points: dict[str, list[Point]] = {}
     for each in outcomes:
         estimates: dict[str, Estimate] = each.rankings["late"].estimates
-        for label in (label for label in estimates if label not in each.comparison.diverged):
+        for label in (label for label in estimates if each.shows(label)):
             points.setdefault(label, []).append((x_of(each, label), estimates[label]))
     return points
 
@@ -239,10 +247,12 @@ def _metric_figure(
     for panel, scenario in zip(panels, scenarios, strict=True):
         row = [each for each in outcomes if each.case.scenario == scenario]
         is_joined |= draw(panel, row, methods)
+        if all(each.in_per_cent for each in row):  # the intervals of few seeds reach beyond what is possible
+            panel.set_ylim(max(-0.02, panel.get_ylim()[0]), min(1.02, panel.get_ylim()[1]))
         panel.set_ylabel(literal(wrapped(row[0].metric_name, 1.7)), fontsize=FONT)
     label_edges(panels)
     key = f"last fifth of each run; {_over_seeds(outcomes, 'mean and 95 % t-interval of')}{remark}"
-    key += "; diverged methods are left out" * any(each.comparison.diverged for each in outcomes)
+    key += _divergences(outcomes)
     add_legend(figure, point_legend(methods, is_joined) if len(methods) <= MAXIMUM_LEGEND else [], key)
     return figure
 

@@ -24,7 +24,7 @@ COST_NAMES = {"time": "time", "rounds": "rounds", "bytes": "traffic", "joules": 
 
 _COST_UNITS = {"time": "s", "bytes": "MB", "joules": "J"}
 
-_BOLD = "Bold: the best method, and those tied with it"
+_BOLD = "Bold: the best method"
 
 
 class Outcome(NamedTuple):
@@ -61,6 +61,10 @@ class Outcome(NamedTuple):
         """Whether the metric is a share, which is shown in per cent."""
         means = self.rankings["late"].estimates.values() if "late" in self.rankings else ()
         return self.comparison.target.metric.endswith("accuracy") and all(0 <= each.value <= 1 for each in means)
+
+    def shows(self, label: str) -> bool:
+        """Return whether a method has a late metric to show. After a divergence, only a share stays readable."""
+        return label in self.rankings["late"].samples and (self.in_per_cent or label not in self.comparison.diverged)
 
 
 def paper_tables(outcomes: Sequence[Outcome]) -> list[PaperTable]:
@@ -162,8 +166,9 @@ def _cost_cell(outcome: Outcome, cost: str, label: str) -> Cell:
 def _metric_cell(outcome: Outcome, measure: str, label: str) -> Cell:
     """Return a mean with as many digits as the intervals of its column support."""
     ranking, scale = outcome.rankings[measure], 100 if outcome.in_per_cent else 1
-    if label in outcome.comparison.diverged:
-        return Cell(f"diverged ({len(outcome.comparison.diverged[label])}/{len(outcome.comparison.groups[label])})")
+    has_diverged = label in outcome.comparison.diverged
+    if has_diverged and not outcome.shows(label):
+        return Cell("diverged")
     if label not in ranking.samples:
         return Cell(NONE)
     mean, _, high, _ = ranking.estimates[label]
@@ -177,7 +182,7 @@ def _metric_cell(outcome: Outcome, measure: str, label: str) -> Cell:
         text = f"{scale * mean:.{decimals}f}" + f" ± {scale * (high - mean):.{decimals}f}" * (not math.isnan(high))
     else:
         text = number_text(mean) + f" ± {high - mean:.2g}" * (not math.isnan(high))
-    return Cell(text, _is_bold(ranking, label))
+    return Cell(text + " (diverged)" * has_diverged, _is_bold(ranking, label))
 
 
 def _seed_counts(outcomes: Sequence[Outcome]) -> list[int]:
@@ -221,8 +226,8 @@ def _bold_sentence(outcomes: Sequence[Outcome], measure: str) -> str:
     if not any(_is_bold(each, label) for each in rankings for label in each.order):
         return ""
     if _seed_counts(outcomes) == [1]:
-        return f"{_BOLD} in this one run; no difference is tested."
-    return f"{_BOLD} (t-tests paired by seed, with Holm's correction, at 5 %)."
+        return f"{_BOLD}; with one seed, no difference is tested."
+    return f"{_BOLD}, and those tied with it (t-tests paired by seed, with Holm's correction, at 5 %)."
 
 
 def _capital(text: str) -> str:
