@@ -152,12 +152,13 @@ def _after_start(positions: Sequence[Floats], means: Sequence[Floats]) -> Floats
     """Return values for the y axis to show: those from ``START`` on, and at least the nearer half of the others."""
     start = START * max((float(xs[-1]) for xs in positions if xs.size and np.isfinite(xs[-1])), default=0.0)
     firsts = [max(0, int((xs <= start).sum()) - 1) for xs in positions]  # the value that holds at the start
-    every, later = np.concatenate(means), np.concatenate([ys[first:] for ys, first in zip(means, firsts, strict=True)])
+    every: Floats = np.concatenate(means)
+    later = np.concatenate([ys[first:] for ys, first in zip(means, firsts, strict=True)])
     every, later = every[np.isfinite(every)], later[np.isfinite(later)]
     if not later.size or 1.3 * np.ptp(later) >= np.ptp(every):
         return every
     half = np.ptp(every) / 2
-    return np.concatenate([later, np.clip([later.max() - half, later.min() + half], every.min(), every.max())])
+    return np.append(later, np.clip([later.max() - half, later.min() + half], every.min(), every.max()))
 
 
 def _values_between_evaluations(

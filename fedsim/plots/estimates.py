@@ -149,7 +149,7 @@ def draw_points(
         is_joined: whether lines join the points of a method.
         logarithmic: whether the y axis is.
     """
-    lines, rows = group_lines(groups), []
+    lines, rows = group_lines(groups), list[tuple[float, ...]]()
     if logarithmic:
         ax.set_yscale("log")
     for label, own in points.items():

@@ -13,6 +13,7 @@ from fedsim.plots.curves import MAXIMUM_LEGEND, XAxis, draw_curves, mark_targets
 from fedsim.plots.lines import group_lines
 from fedsim.plots.options import CurveOptions
 from fedsim.plots.style import COLUMN, FONT, add_legend, literal, new_figure, wrapped
+from fedsim.runs import Run
 from fedsim.runs.grouping.cases import Case
 from fedsim.runs.grouping.groups import Groups, prefer_evaluated
 
@@ -69,7 +70,7 @@ def case_title(case: Case) -> str:
 
 def all_methods(cases: Sequence[Case]) -> Groups:
     """Return each method with its runs in the first case that has it."""
-    methods = {}
+    methods: dict[str, Sequence[Run]] = {}
     for case in cases:
         methods |= {label: runs for label, runs in case.groups.items() if label not in methods}
     return methods
