@@ -183,9 +183,7 @@ class ClosedForm(Engine):
         """
         buffers = self._buffers_for(*batch.examples.shape)
         self._forward(buffers, weights, biases, batch.examples)
-        if collector := step_losses.wanted():
-            collector.add(torch.linalg.vecdot(self._example_losses(buffers).double(), batch.scale[:, :, 0].double()))
-        self._loss_gradient(buffers, scale)
+        self._loss_gradient(buffers, scale, batch.scale)
         for i in range(len(self.layers) - 1, -1, -1):
             gradient, output = buffers.gradients[i], buffers.activations[i + 1]
             if self.layers[i].activation == "relu":
@@ -211,22 +209,28 @@ class ClosedForm(Engine):
             elif layer.activation == "tanh":
                 output.tanh_()
 
-    def _example_losses(self, buffers: _Buffers) -> Tensor:
-        """Return the loss of each example after a forward pass, ``[k, size]``."""
-        outputs, targets = buffers.activations[-1], buffers.targets.view(len(buffers.activations[-1]), -1)
-        if self.loss == "cross_entropy":
-            losses = torch.nn.functional.cross_entropy(outputs, targets, reduction="none")
-        elif self.loss == "binary":  # in double precision, because the last numbers of a row would get other bits
-            losses = torch.nn.functional.softplus(z := outputs[:, 0].double()) - targets * z
+    def _report_losses(self, buffers: _Buffers, weights: Tensor) -> None:
+        """Report each client's mean loss if it is wanted. With cross-entropy, ``D_L`` must hold the probabilities."""
+        if (collector := step_losses.wanted()) is None:
+            return
+        outputs = buffers.activations[-1]
+        targets = buffers.targets.view(len(outputs), 1, -1)
+        # In double precision, because the last numbers of a row would get other bits.
+        if self.loss == "cross_entropy":  # a second softmax would slow down small models; this one caps a loss at 103
+            losses, factor = buffers.gradients[-1].gather(1, targets).double().clamp_min_(1e-45).log_(), -1.0
+        elif self.loss == "binary":
+            losses, factor = torch.nn.functional.softplus(z := outputs.double()) - targets * z, 1.0
         else:
-            losses = (outputs[:, 0] - targets).square_().mul_(0.5)
-        return losses if self.loss_factor == 1 else self.loss_factor * losses
+            losses, factor = (outputs - targets).double().square_(), 0.5
+        collector.add(torch.bmm(losses, weights.double()).view(-1).mul_(factor * self.loss_factor))
 
-    def _loss_gradient(self, buffers: _Buffers, scale: Tensor) -> None:
+    def _loss_gradient(self, buffers: _Buffers, scale: Tensor, weights: Tensor) -> None:
         """Write ``D_L`` into ``buffers``, the gradient of the loss with respect to the model's output."""
         outputs, gradient = buffers.activations[-1], buffers.gradients[-1]
         if self.loss == "cross_entropy":
             torch.softmax(outputs, 1, out=gradient)
+        self._report_losses(buffers, weights)
+        if self.loss == "cross_entropy":
             gradient.scatter_add_(1, buffers.targets.view(len(outputs), 1, -1), buffers.minus_one)
         elif self.loss == "binary":
             # sigmoid(z) = (tanh(z / 2) + 1) / 2. The last few numbers of a row would get other bits from torch.sigmoid.
