@@ -296,6 +296,10 @@ RULES: dict[str, tuple[Conflict, ...]] = {
     ),
     "noise": (
         Conflict(
+            lambda run: run.protects_examples and isinstance(run.strategy, ServerProgram),
+            "privacy=examples: the clients of a Flower app train in their own way; use Opacus in the ClientApp",
+        ),
+        Conflict(
             lambda run: run.privacy.active and not run.problem.layout.size,
             "privacy: must be none, {problem} trains nothing",
         ),
@@ -376,10 +380,6 @@ RULES: dict[str, tuple[Conflict, ...]] = {
         ),
     ),
     "privacy of examples": (
-        Conflict(
-            lambda run: isinstance(run.strategy, ServerProgram),
-            "privacy=examples: the clients of a Flower app train in their own way; use Opacus in the ClientApp",
-        ),
         Conflict(lambda run: run.strategy.adds_noise, "privacy=examples: {strategy} adds noise itself; leave it out"),
         Conflict(
             lambda run: not run.has_example_gradients(),
