@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from torch import Tensor
@@ -66,7 +66,7 @@ class TaskResult:
     the task is cancelled before, the exception has no effect."""
     measured: Measurements | None = None
     """Examples and traffic of the task; None if the simulation has computed them before the training."""
-    loss: float | None = None
+    loss: float | None = field(default=None, kw_only=True)  # the fields of subclasses keep their positions
     """The mean loss of the mini-batches, each before its step; None if it is not known."""
 
 
