@@ -7,6 +7,7 @@ group needs to reach a *target*, such as an accuracy of 0.8.
 them into readable tables, which ``terminal``, ``formats`` (Markdown, CSV), ``latex`` and ``page`` (HTML) write.
 ``paper`` and ``figures`` make what a paper prints, and ``scenarios`` joins the reports of the cases of a study.
 ``measures`` ranks the groups, ``verdict`` says the result in sentences, and ``overview`` shows it in one short table.
+``site_results`` and ``sites`` are the numbers and the texts of the report by site.
 """
 
 from fedsim.report.command import main, parse_levels
@@ -15,12 +16,14 @@ from fedsim.report.latex import as_latex
 from fedsim.report.page import as_page
 from fedsim.report.result import Report, make_report
 from fedsim.report.scenarios import ScenarioReport, study_report
+from fedsim.report.sites import SiteReport
 from fedsim.report.tables import TextTable, heading, text_tables
 from fedsim.report.terminal import print_rich, printable
 
 __all__ = [
     "Report",
     "ScenarioReport",
+    "SiteReport",
     "TextTable",
     "as_csv",
     "as_latex",

@@ -57,6 +57,7 @@ def as_page(
     options: plots.CurveOptions | None = None,
     verdict: Sequence[str] = (),
     short_tables: Sequence[TextTable] = (),
+    figures: Mapping[str, Figure] | None = None,
 ) -> str:
     """Return the HTML page of a report, a single file with all figures. It begins with the verdict.
 
@@ -69,6 +70,7 @@ def as_page(
         options: those of the overview. All but ``xlim`` hold for the other curves of its metric, too.
         verdict: its sentences.
         short_tables: the tables between the verdict and the figure.
+        figures: those that follow the overview, by their captions.
     """
     groups = comparison.groups
     runs = sum(map(len, groups.values()))
@@ -77,6 +79,7 @@ def as_page(
     body = [f"<h1>{escape(title)}</h1>", f'<p class="quiet">{count}; fedsim {escape(__version__)}</p>']
     body += [f'<p class="verdict">{escape(" ".join(verdict))}</p>'] if verdict else []
     body += [*_html_tables(short_tables), _html_figure(overview, comparison.target.metric)]
+    body += [_html_figure(figure, name) for name, figure in (figures or {}).items()]
     others = ["<h2>Figures</h2>", *_other_figures(comparison, options or {})]
     return _document(title, [*body, *_sections(groups, warnings, tables, notes, others)])
 

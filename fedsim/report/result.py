@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Unpack, cast
+from typing import TYPE_CHECKING, TextIO, Unpack, cast
 
 from matplotlib.figure import Figure
 
@@ -29,6 +29,8 @@ from fedsim.report.measures import deciding_measure, rankings
 from fedsim.report.overview import overview_table
 from fedsim.report.page import as_cell, as_page
 from fedsim.report.paper import Outcome, paper_tables
+from fedsim.report.site_results import site_results
+from fedsim.report.sites import SITE_FILES, SiteReport, alone_notes, with_own_rows, write_sites
 from fedsim.report.tables import TextTable, text_tables
 from fedsim.report.terminal import as_text, print_rich, print_verdict, printable
 from fedsim.report.verdict import verdict
@@ -76,17 +78,36 @@ class Report:
     @cached_property
     def verdict(self) -> list[str]:
         """Two or three sentences: which groups are first, by how much, and how many seeds would decide a tie."""
-        return verdict(self.comparison, self.rankings, self.measure, self.failed)
+        sentences = verdict(self.comparison, self.rankings, self.measure, self.failed)
+        is_against_alone = self.sites and self.sites.results.alone and len(self.sites.results.methods) == 1
+        return sentences[:1] if is_against_alone else sentences  # the report by site has the comparison
 
     @cached_property
     def overview(self) -> TextTable:
         """The short table below the verdict, with the best group first."""
-        return overview_table(self.comparison, self.rankings, self.measure) or self.tables[0]
+        table = overview_table(self.comparison, self.rankings, self.measure)
+        return with_own_rows(table, self.sites, self._alone_notes) if table else self.tables[0]
+
+    @cached_property
+    def sites(self) -> SiteReport | None:
+        """The report by site; None unless the runs have natural clients with test rows of their own."""
+        results = site_results(self.comparison, self.rankings[self.measure].order if self.measure else ())
+        return results and SiteReport(results)
+
+    @cached_property
+    def _alone_notes(self) -> dict[str, str]:
+        return alone_notes(self.comparison, self.sites)
+
+    @property
+    def _whole_verdict(self) -> list[str]:
+        return [*self.verdict, *(self.sites.verdict if self.sites else ())]
 
     @cached_property
     def tables(self) -> list[TextTable]:
         """The tables as texts."""
-        return [*text_tables(self.comparison), *self.extra_tables]
+        first, *others = text_tables(self.comparison)
+        first = replace(first, notes=[*first.notes, *self._alone_notes.values()]) if self._alone_notes else first
+        return [first, *(self.sites.tables if self.sites else ()), *others, *self.extra_tables]
 
     @property
     def tables_with_warnings(self) -> list[TextTable]:
@@ -152,11 +173,16 @@ class Report:
         """Print the verdict and its table; or all tables, in one of the formats of :meth:`text`."""
         if format is None:
             table = self.overview if sys.stdout.isatty() else self._with_warnings(self.overview)
-            print_verdict(self.verdict, table, sys.stdout)
+            self._print_short(table, sys.stdout)
         elif format == "rich":
             print_rich(self.tables if sys.stdout.isatty() else self.tables_with_warnings)  # a terminal has shown them
         else:
             sys.stdout.write(printable(self.text(format)))
+
+    def _print_short(self, table: TextTable, file: TextIO) -> None:
+        print_verdict(self.verdict, table, file)
+        if self.sites:
+            self.sites.print(file)
 
     def write(
         self,
@@ -171,25 +197,29 @@ class Report:
         """Write ``report.png``, ``.pdf``, ``.csv``, ``.md``, ``_ranking.csv``, and on request ``.html`` and ``.tex``.
 
         ``latex`` also writes ``report_table.tex``, one table for a paper. ``x`` and ``options`` are for :meth:`figure`.
+        The report by site adds ``report_sites.png``, ``.pdf``, ``.csv`` and ``.tex``.
 
         Raises:
             ConfigError: if a file exists that the user has written or changed, unless ``overwrite`` is set.
             FedsimError: if a file cannot be written.
         """
         folder = Path(folder)
-        check_outputs(folder, file_names(html, latex), overwrite)
+        check_outputs(folder, [*file_names(html, latex), *(SITE_FILES if self.sites else ())], overwrite)
         figure = self.figure(x, **options)
         save_both(figure, folder, "report", " | ".join(f"Warning: {one_line(line)}" for line in self.warnings))
+        sites = {"": self.sites} if self.sites else {}
+        site_tables = self.sites.tables if self.sites and latex else ()
+        figures = write_sites(folder, sites, self.sites.csv() if self.sites else "", site_tables)
         texts = {
             "report.csv": self.text("csv"),
-            "report.md": as_markdown([*self._short_tables, *self.tables_with_warnings], self.verdict),
+            "report.md": as_markdown([*self._short_tables, *self.tables_with_warnings], self._whole_verdict),
             RANKING_FILE: ranking_csv(self.comparison, self.rankings),
         }
         if latex:
             texts["report.tex"] = self.text("latex")
             texts[TABLE_FILE] = as_paper_latex(paper_tables([self._outcome]), self.warnings)
         if html:
-            rest = (self.warnings, figure, self.notes, options, self.verdict, self._short_tables)
+            rest = (self.warnings, figure, self.notes, options, self._whole_verdict, self._short_tables, figures)
             texts["report.html"] = as_page(self.comparison, self.tables, *rest)
         for name, text in texts.items():
             with output(folder, name) as draft:
@@ -197,12 +227,12 @@ class Report:
 
     def __repr__(self) -> str:
         stream = io.StringIO()
-        print_verdict(self.verdict, self._with_warnings(self.overview), stream)
+        self._print_short(self._with_warnings(self.overview), stream)
         return "\n".join([stream.getvalue().rstrip(), *self.notes])
 
     def _repr_html_(self, figure: Figure | None = None) -> str:
-        overview = self._with_warnings(self.overview)
-        return as_cell([overview], self.notes, figure or self.figure(), self.verdict, self.tables)
+        short = [self._with_warnings(self.overview), *(self.sites.short_tables if self.sites else ())]
+        return as_cell(short, self.notes, figure or self.figure(), self._whole_verdict, self.tables)
 
 
 def _renamed(table: TextTable, names: Mapping[str, str]) -> TextTable:

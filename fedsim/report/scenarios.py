@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import TYPE_CHECKING, Any, TextIO, Unpack
 
 from matplotlib.figure import Figure
 
@@ -26,6 +26,7 @@ from fedsim.report.latex import as_paper_latex
 from fedsim.report.page import as_cell, cases_page
 from fedsim.report.paper import Outcome, as_text_table, paper_tables
 from fedsim.report.result import FORMATS, RANKING_FILE, TABLE_FILE, Report, file_names, make_report
+from fedsim.report.sites import SITE_FILES, SiteReport, write_sites
 from fedsim.report.tables import TextTable
 from fedsim.report.terminal import as_text, print_rich, print_verdict, printable
 from fedsim.runs.grouping.cases import Case, label_in, listed_cases
@@ -60,10 +61,21 @@ class ScenarioReport:
         """The verdict on each case, after its label."""
         return [f"{label}: {' '.join(each.verdict)}" for label, each in self.reports.items()]
 
+    @property
+    def _whole_verdict(self) -> list[str]:
+        return [f"{label}: {' '.join(each._whole_verdict)}" for label, each in self.reports.items()]
+
+    @property
+    def sites(self) -> dict[str, SiteReport]:
+        """The report by site of each case that has one, by its label."""
+        return {label: each.sites for label, each in self.reports.items() if each.sites}
+
     @cached_property
     def _summaries(self) -> list[TextTable]:
         """The tables of methods by cases."""
-        return [as_text_table(each) for each in paper_tables(self._outcomes)]
+        notes = dict.fromkeys(line for each in self.reports.values() for line in each._alone_notes.values())
+        tables = map(as_text_table, paper_tables(self._outcomes))
+        return [replace(each, notes=[*each.notes, *notes]) if notes else each for each in tables]
 
     @cached_property
     def _details(self) -> list[TextTable]:
@@ -135,11 +147,19 @@ class ScenarioReport:
         """Print the verdicts and one table; or all tables, in one of the formats of :meth:`text`."""
         if format is None:
             table = self.overview if sys.stdout.isatty() else self._with_warnings(self.overview)
-            print_verdict(self._short_verdict, table, sys.stdout, all_columns=True)
+            self._print_short(table, sys.stdout)
         elif format == "rich":
             print_rich(self.tables if sys.stdout.isatty() else self.tables_with_warnings)  # a terminal has shown them
         else:
             sys.stdout.write(printable(self.text(format)))
+
+    def _print_short(self, table: TextTable, file: TextIO) -> None:
+        print_verdict(self._short_verdict, table, file, all_columns=True)
+        for number, (label, each) in enumerate(self.sites.items(), 1):
+            if len(self.cases) <= WHOLE_VERDICTS:
+                each.print(file, label, with_notes=number == len(self.sites))
+            elif each.verdict:
+                print(printable(one_line(f"{label}: {each.verdict[0]}")), file=file)
 
     @property
     def _short_verdict(self) -> list[str]:
@@ -158,11 +178,18 @@ class ScenarioReport:
     ) -> None:
         """Write the files of :meth:`Report.write`, and the figures of ratios, costs and the varied setting."""
         folder = Path(folder)
-        check_outputs(folder, [*file_names(html, latex), *FIGURE_FILES], overwrite)
+        check_outputs(folder, [*file_names(html, latex), *FIGURE_FILES, *(SITE_FILES if self.sites else ())], overwrite)
         figure = self.figure(x, **options)
         save_both(figure, folder, "report", " | ".join(f"Warning: {one_line(line)}" for line in self.warnings))
         figures = {"curves": figure, **write_figures(self._outcomes, folder)}
-        verdicts = [as_markdown([], [each]) for each in self.verdict]
+        site_csv = self._joined([self.sites[each].csv() if each in self.sites else "" for each in self.reports])
+        site_tables = [
+            replace(table, heading=f"{label}: {table.heading}")
+            for label, each in self.sites.items()
+            for table in each.tables
+        ]
+        figures |= write_sites(folder, self.sites, site_csv, site_tables if latex else ())
+        verdicts = [as_markdown([], [each]) for each in self._whole_verdict]
         texts = {
             "report.csv": self.text("csv"),
             "report.md": "\n".join([*verdicts, self.text("markdown")]),
@@ -173,14 +200,14 @@ class ScenarioReport:
         if html:
             groups = {label_in(name, case.label): runs for case in self.cases for name, runs in case.groups.items()}
             parts = self._summaries, figures, self.warnings, self._details, self.notes
-            texts["report.html"] = cases_page(groups, self.verdict, *parts)
+            texts["report.html"] = cases_page(groups, self._whole_verdict, *parts)
         for name, text in texts.items():
             with output(folder, name) as draft:
                 draft.write_text(text, encoding="utf-8", newline="\n")
 
     def __repr__(self) -> str:
         stream = io.StringIO()
-        print_verdict(self._short_verdict, self._with_warnings(self.overview), stream, all_columns=True)
+        self._print_short(self._with_warnings(self.overview), stream)
         return "\n".join([stream.getvalue().rstrip(), *self.notes])
 
     def _repr_html_(self, figure: Figure | None = None) -> str:

@@ -166,6 +166,15 @@ class Run:
         return self._table("clients")
 
     @cached_property
+    def sites(self) -> pd.DataFrame:
+        """One row per natural client of the data, with the metrics on its test rows; empty without such clients."""
+        if "sites" not in self.in_memory and not self._file("sites.parquet").exists():
+            import pandas as pd
+
+            return pd.DataFrame()
+        return self._table("sites")
+
+    @cached_property
     def links(self) -> pd.DataFrame:
         """One row per message between peers; empty for methods with a server only."""
         if "links" not in self.in_memory and not self._file("links.parquet").exists():

@@ -125,7 +125,8 @@ def main(study: str, overrides: Sequence[str], format: str | None = None, **opti
     with contextlib.redirect_stdout(messages):
         result = compare(study, *overrides, **options)
     result.report.print(format)
-    figures = [name for name in FIGURE_FILES if name.endswith(".png") and (result.path / name).exists()]
+    figures = [name for name in (*FIGURE_FILES, "report_sites.png") if name.endswith(".png")]
+    figures = [name for name in figures if (result.path / name).exists()]
     others = ", ".join([*figures, "report.pdf", "report.csv", "report.md", "report.tex", TABLE_FILE, CHOSEN_FILE])
     files = f"figure: {result.path / 'report.png'} (also {others})"
     page = [f"page: {result.path / 'report.html'}"] if options.get("html") else []

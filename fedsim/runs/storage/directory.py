@@ -47,12 +47,13 @@ LAST_FILES = ("model.safetensors", "summary.json", "manifest.json")
 """Files written at the end of a run, in this order."""
 
 RUN_FOLDERS = ("metrics.parquet", "events.parquet", "clients.parquet", "links.parquet", "checkpoint", "logs", "figures",
-           "tensorboard", "own_models", "pretrained", "best_own_models", "best_pretrained")  # fmt: skip
+           "tensorboard", "own_models", "pretrained", "best_own_models", "best_pretrained",
+           "sites.parquet")  # fmt: skip
 """Names of all folders in a run directory."""
 
 RUN_FILES = re.compile(
     rf"{re.escape(MARKER)}|config\.yaml|encoding\.json|run\.log|{'|'.join(map(re.escape, LAST_FILES))}"
-    rf"|(metrics|events|clients|links)\.parquet/{PART.pattern}"
+    rf"|(metrics|events|clients|links|sites)\.parquet/{PART.pattern}"
     r"|checkpoint/(identity\.json|signature|reserve|tracked|checkpoint-\d{6,}|state-[0-9a-f]{32})"
     r"|logs/[^/]+\.log|tensorboard/events\.out\.tfevents\.[^/]+|(best_)?own_models/\d+\.safetensors"
     r"|checkpoint/(deployment\.json|releases\.json|secret_noise|node-[0-9a-f]{32}-\d+\.safetensors)"
@@ -231,8 +232,9 @@ class RunDirectory:
         """Delete the checkpoints of a finished run, after its last files are on the disk."""
         for name in (*LAST_FILES, *(f"{table}.parquet/{PART_NAME.format(0)}" for table in ("metrics", "clients"))):
             sync(self.path / name)
-        with contextlib.suppress(FileNotFoundError):
-            sync(self.path / f"{BEST}model.safetensors")
+        for name in (f"{BEST}model.safetensors", f"sites.parquet/{PART_NAME.format(0)}"):
+            with contextlib.suppress(FileNotFoundError):
+                sync(self.path / name)
         sync(self.path)
         for file in _list_content(self.path, "checkpoint").run_files:
             file.unlink()

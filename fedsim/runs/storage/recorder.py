@@ -36,6 +36,7 @@ from fedsim.runs.parts import objects_of, with_nested
 from fedsim.runs.provenance.identity import NEXT_CONFIG, config_sha256, stored_sha256, vector_sha256
 from fedsim.runs.results import Run, read_mapping
 from fedsim.runs.storage.added_state import complete_state
+from fedsim.runs.storage.assessment import class_names, site_table
 from fedsim.runs.storage.checkpoint import RESERVE, CheckpointFolder, CheckpointSchedule
 from fedsim.runs.storage.directory import RunDirectory
 from fedsim.runs.storage.saved_models import SavedModels
@@ -100,6 +101,9 @@ class Recorder:
         """False if the state cannot be saved, so that the run cannot be resumed."""
         self._models: SavedModels
         self._has_final_state = False
+        self._final_summary: dict[str, Any] = {}
+        self._final_tables: dict[str, Any] = {}
+        """Entries of the summary, and tables by name, that only some runs have, and only at their end."""
         self._full_disk: OSError | None = None
         """The error for which the reserve was freed within an instant. The run is saved and ends after the instant."""
         self._reserved = self._reserved_for_state = self._state_added = 0
@@ -322,7 +326,7 @@ class Recorder:
 
     def _summary(self, sim: Simulation) -> dict[str, Any]:
         line = cut_short(self.config, self.identity["choices"], sim.stopped)
-        return summarise(sim) | ({"cut_short": line} if line else {})
+        return summarise(sim) | self._final_summary | ({"cut_short": line} if line else {})
 
     def _how_to_resume(self, override: str = "") -> str:
         """Return the command that resumes the run, or the call if the run was started in Python."""
@@ -404,6 +408,8 @@ class Recorder:
             sim: the simulation that has ended.
             pool: the pool's description of its workers and kernel, for the manifest.
         """
+        sites = site_table(sim)
+        self._final_summary, self._final_tables = class_names(sim), {} if sites is None else {"sites": sites}
         summary, manifest, clients = self._summary(sim), self._manifest(sim, pool), client_table(sim)
         if "cut_short" in summary:
             sim.announce(summary["cut_short"], "a budget that is cut short")
@@ -423,7 +429,7 @@ class Recorder:
                     raise error from error.__cause__
         self.close()
         logs = {"metrics": sim.evaluation.log, "events": sim.tasks.log, "links": sim.links.log}
-        tables = {name: log.table() for name, log in logs.items()}
+        tables = {name: log.table() for name, log in logs.items()} | self._final_tables
         path = None if self.directory is None else self.directory.path
         in_memory: dict[str, Any] = {"summary": summary, "clients": clients, **tables, **self._models.in_memory()}
         in_memory["remembered"] = remember(sim.problem)
@@ -432,7 +438,8 @@ class Recorder:
     def _write_results(self, directory: RunDirectory, sim: Simulation, clients: Any, manifest: dict[str, Any]) -> None:
         """Write the files of a complete run, and delete the checkpoints that it no longer needs."""
         self._write_records(directory, sim)
-        directory.write_table("clients", clients)
+        for name, table in {"clients": clients, **self._final_tables}.items():
+            directory.write_table(name, table)
         self._models.write_all()
         logger.info("run ends: %s at %.6g s of %s time", sim.stopped, sim.now, sim.clock)
         directory.write_json("manifest.json", manifest)

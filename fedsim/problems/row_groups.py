@@ -1,0 +1,60 @@
+"""Evaluates a model on groups of test rows, such as those of each site."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import chain
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedsim.data.examples import Examples
+from fedsim.problems.measures import Measure, Measured, finished, measure_batches
+from fedsim.problems.supervised import Supervised
+
+__all__: list[str] = []
+
+Rows = NDArray[np.int64]
+
+
+def measure_rows(problem: Supervised, x: Tensor, groups: Sequence[Rows]) -> dict[str, NDArray[np.float64]]:
+    """Return the loss and the metrics of the model ``x [d]`` on each group of test rows, ``[groups]`` each."""
+    measures = problem._evaluated_measures()
+    return finished(measures, [_measured(problem, x, groups, measures)], list(map(len, groups)))
+
+
+def jackknife(problem: Supervised, x: Tensor, rows: Rows, parts: int) -> dict[str, list[float]]:
+    """Return the loss and the metrics on at least two test rows, without each of some equal parts in turn.
+
+    The parts only depend on the rows, so the results of two models can be subtracted.
+    """
+    groups = [rows[start::parts] for start in range(min(parts, len(rows)))]
+    measures, sizes = problem._evaluated_measures(), list(map(len, groups))
+    whole = _measured(problem, x, groups, measures)
+    part_of_row = torch.from_numpy(np.repeat(np.arange(len(sizes)), sizes))
+    results: dict[str, list[float]] = {name: [] for name in measures}
+    for part, size in enumerate(sizes):
+        kept = part_of_row != part
+        values = {name: [torch.cat(each)[kept]] for name, each in whole.values.items()}
+        pieces = {name: [[*chain(*each[:part], *each[part + 1 :])]] for name, each in whole.pieces.items()}
+        rest = Measured(values, pieces, [torch.cat(whole.counts)[kept]])
+        for name, (value,) in finished(measures, [rest], [len(rows) - size]).items():
+            results[name].append(float(value))
+    return results
+
+
+def _measured(problem: Supervised, x: Tensor, groups: Sequence[Rows], measures: dict[str, Measure]) -> Measured:
+    def batches() -> Iterator[tuple[Any, Tensor]]:
+        inputs = problem.test_x
+        # Lazy examples may be sorted by their length, and a module's own loss is a mean over its batch.
+        is_separate = isinstance(inputs, Examples) or problem.call.own_loss
+        for rows in map(torch.from_numpy, groups if is_separate else [np.concatenate(groups)]):
+            chosen = inputs.subset(rows) if isinstance(inputs, Examples) else inputs[rows]
+            yield from problem._batches(chosen, problem.test_y[rows])
+
+    forwards = problem._forwards()
+    with problem._evaluating(x):
+        return measure_batches(measures, forwards(batches()), list(map(len, groups)))

@@ -1,0 +1,103 @@
+"""What a run measures once, at its end: the table ``sites``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedsim.core.arrow import from_numpy, from_values
+from fedsim.problems.row_groups import jackknife, measure_rows
+from fedsim.problems.supervised import Supervised
+from fedsim.simulation.engine import Simulation
+from fedsim.simulation.evaluation import _clients_and_models, _has_private_parameters, _own_models
+from fedsim.strategy import Reference
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+__all__: list[str] = []
+
+JACKKNIFE_PARTS, JACKKNIFE_SITES = 20, 20
+"""The parts into which the test rows of a site are divided, in runs with at most so many natural clients."""
+
+
+def _assessed(sim: Simulation) -> Supervised | None:
+    """Return the problem, unless the run has no evaluations or its problem evaluates in another way."""
+    problem = sim.problem
+    if not sim.evaluation.every or not isinstance(problem, Supervised) or problem.redefines(Supervised, "evaluate"):
+        return None
+    return problem
+
+
+def _server_model(sim: Simulation) -> Tensor | None:
+    """Return the model ``[d]`` of the server, without private parameters; None if the clients train alone."""
+    model = sim.strategy.views(sim).get("global", sim.current)
+    return model if model.ndim == 1 else None if isinstance(sim.strategy, Reference) else sim.current
+
+
+def site_table(sim: Simulation) -> pa.Table | None:
+    """Return the table ``sites``, one row per natural client of the data; None if the run has no such clients.
+
+    - ``natural_client``: its name in the data, as text
+    - ``client``: its id in the run; -1 if it has not taken part
+    - ``samples``: its training examples in the run
+    - ``test_samples``: its rows of the test set
+    - ``loss``, ``accuracy``: metrics on these rows of its personal model, or else of the final model; NaN without one
+    - ``jackknife_NAME``: with at most 20 clients, a list of the metric without each twentieth of these rows
+    """
+    problem = _assessed(sim)
+    sites = problem and problem.sites
+    if problem is None or sites is None or getattr(sim.pool, "local_data", False):
+        return None
+    if sites.of_client is None and not sites.held_out:
+        return None
+    import pyarrow as pa
+
+    count = len(sites.names)
+    client, samples = np.full(count, -1), np.zeros(count, dtype=np.int64)
+    if sites.of_client is not None:
+        client[sites.of_client], samples[sites.of_client] = np.arange(problem.clients), problem.samples
+    order = np.argsort(sites.of_test, kind="stable")
+    _, *rows = np.split(order, np.searchsorted(sites.of_test[order], np.arange(count)))
+    sizes = np.array(list(map(len, rows)))
+    metrics = {name: np.full(count, np.nan) for name in problem.measures()}
+    partial: dict[str, list[list[float]]] = {name: [[] for _ in rows] for name in metrics}
+    with sim.evaluation._seeded():
+        for users, model in _site_models(sim, client):
+            tested = users[sizes[users] > 0]
+            if len(tested):
+                for name, values in measure_rows(problem, model, [rows[each] for each in tested]).items():
+                    metrics[name][tested] = values
+            for site in tested[(sizes[tested] > 1) & (client[tested] >= 0)] if sim.clients <= JACKKNIFE_SITES else ():
+                for name, without in jackknife(problem, model, rows[site], JACKKNIFE_PARTS).items():
+                    partial[name][site] = without
+    numbers: dict[str, Any] = metrics | {"client": client, "samples": samples, "test_samples": sizes}
+    columns = {"natural_client": from_values(sites.names, pa.string())}
+    columns |= {name: from_numpy(numbers[name]) for name in ("client", "samples", "test_samples", *metrics)}
+    columns |= {f"jackknife_{name}": pa.array(each, pa.list_(pa.float64())) for name, each in partial.items()}
+    table = pa.Table.from_arrays(list(columns.values()), list(columns))
+    return table.slice(count - len(sites.held_out)) if sites.of_client is None else table
+
+
+def _site_models(sim: Simulation, client: NDArray[np.int64]) -> Iterator[tuple[NDArray[np.int64], Tensor]]:
+    """Yield the sites that use one model, and this model, given the client of each site."""
+    shared, own = _server_model(sim), _own_models(sim)
+    if shared is not None and not _has_private_parameters(sim.problem):
+        yield np.flatnonzero(client < 0), shared
+    if (client < 0).all():
+        return
+    site = np.argsort(client)[-sim.clients :]
+    for clients, model in () if shared is None else _clients_and_models(sim, shared):
+        yield site[[each for each in clients.tolist() if each not in own]], model
+    for clients, model in _clients_and_models(sim, own):
+        yield site[clients], model
+
+
+def class_names(sim: Simulation) -> dict[str, list[str]]:
+    """Return the entry ``class_names`` of the summary, for runs with sites whose classes have names."""
+    names = getattr(sim.problem, "label_names", None) if getattr(sim.problem, "sites", None) else None
+    return {"class_names": list(map(str, names))} if names else {}
