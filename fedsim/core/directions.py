@@ -17,6 +17,7 @@ DIRECTIONS = ("larger", "smaller")
 """The values that say which values of a metric are better."""
 
 RISING = {"accuracy", "acc", "auc", "auroc", "dice", "f1", "iou", "precision", "r2", "recall", "score", "top1", "top5"}
+RISING |= {"sensitivity", "specificity"}
 """Words in the names of metrics that are better if they are larger."""
 
 FALLING = {"brier", "distance", "err", "error", "errors", "loss", "mae", "mse", "nll", "perplexity", "rmse"}

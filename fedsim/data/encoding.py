@@ -35,6 +35,8 @@ class Encoding:
         white: the value of a white pixel in the raw images, 255 or 1.
         inputs: what the reader of the files needs to make raw arrays, such as the columns of a table. Its entry
             ``kind`` names the reader.
+        class_weights: the weights of ``problem.class_weights=balanced``.
+        target_moments: mean and deviation of each number to predict, with ``problem.scale_targets``.
     """
 
     targets: str = "classes"
@@ -45,11 +47,13 @@ class Encoding:
     moments: Moments | None = None
     white: int = 255
     inputs: dict[str, Any] = field(default_factory=lambda: {"kind": "arrays"})
+    class_weights: tuple[float, ...] | None = None
+    target_moments: Moments | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the encoding as dictionaries, lists, numbers and texts."""
         plain: dict[str, Any] = json.loads(json.dumps(asdict(self), default=_plain))
-        return plain
+        return {key: each for key, each in plain.items() if each or key not in ("class_weights", "target_moments")}
 
     @classmethod
     def from_json(cls, content: Any, where: str = "encoding") -> Encoding:
@@ -65,6 +69,8 @@ class Encoding:
                 label_names=None if read.label_names is None else tuple(read.label_names),
                 shape=tuple(map(int, read.shape)),
                 moments=None if read.moments is None else tuple((float(a), float(b)) for a, b in read.moments),
+                class_weights=tuple(map(float, read.class_weights or ())) or None,
+                target_moments=tuple((float(a), float(b)) for a, b in read.target_moments or ()) or None,
             )
             read._check()
         except (TypeError, ValueError, OverflowError) as error:
@@ -79,6 +85,7 @@ class Encoding:
             "classes": self.classes is None or (type(self.classes) is int and self.classes >= 2),
             "scaling": self.scaling in (*SCALINGS, "bytes"),
             "moments": self.scaling == "none" or len(self.moments or ()) in counts,
+            "class_weights": self.class_weights is None or len(self.class_weights) == self.classes,
             "white": self.white in (1, 255),
             "inputs": isinstance(self.inputs, Mapping) and isinstance(self.inputs.get("kind"), str),
         }

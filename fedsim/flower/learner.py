@@ -135,6 +135,8 @@ def _build_learner(
                 raise ConfigError(f"data={path}: {type(problem).__name__} cannot use a node's files; give a loader")
             data = read_node_data(path, config.config["data"], _parse_encoding(encoding))
             problem = problem.with_data(data, OneHolder(client))
+        if isinstance(problem, Supervised) and encoding:
+            problem._server_encoding = _parse_encoding(encoding)
     elif encoding and config.config["initial"] is not None and isinstance(problem, LabelledProblem):
         problem.given_encoding = _parse_encoding(encoding)  # that of the run from whose model this one starts
     if isinstance(problem, LabelledProblem):

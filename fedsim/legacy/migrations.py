@@ -42,7 +42,7 @@ UNHASHED_SETTINGS: dict[str, dict[str, Any]] = {
     "network": {"server_in": None, "server_out": None, "match": False},
     "availability": {"match": False},
     "data": {"group": None, "time": None, "hold_out": None},
-    "problem": {"monitor": "shared"},
+    "problem": {"monitor": "shared", "positive": None, "scale_targets": False},
 }
 """The same for the settings that the classes of a group have gained."""
 

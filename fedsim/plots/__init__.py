@@ -10,6 +10,7 @@ any of these. Runs that differ only in their seed form a *group*. The functions 
 draw a line for each group. Those in ``clients`` and ``timeline`` show the clients of one run.
 """
 
+from fedsim.plots.calibration import calibration
 from fedsim.plots.clients import participation, partition, topology
 from fedsim.plots.command import FIGURES, draw, main
 from fedsim.plots.curves import (
@@ -32,6 +33,7 @@ __all__ = [
     "FONT",
     "GREY",
     "CurveOptions",
+    "calibration",
     "client_accuracy",
     "client_timeline",
     "consensus",

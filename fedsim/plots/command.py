@@ -16,6 +16,7 @@ from matplotlib.figure import Figure
 from fedsim.core.checks import check_choice, check_number
 from fedsim.core.errors import ConfigError, FedsimError, error_text
 from fedsim.core.outputs import check_outputs
+from fedsim.plots.calibration import calibration
 from fedsim.plots.clients import distinct_partitions, participation, partition, topology
 from fedsim.plots.curves import (
     XAxis,
@@ -120,6 +121,7 @@ FIGURES: dict[str, FigureType] = {
         needs_clients=True,
         options=LIMITS,
     ),
+    "calibration": FigureType(calibration, "observed share against predicted probability", height=3, options=LIMITS),
     "consensus": _curves(consensus, "distance of the peers' models from their mean", "time", takes_metric=False),
     "topology": FigureType(topology, "messages between peers", one_group=True, needs_clients=True, height=2.6),
 }

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -104,6 +104,83 @@ def _roc_area(scores: NDArray[Any], positive: NDArray[np.bool_]) -> float:
     return float((ranks[positive].sum() - smallest_sum) / pairs)
 
 
+def class_probabilities(outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    """For each example and each class or label: its probability, whether it is predicted, and whether it is true."""
+    if targets.dtype is torch.bool:
+        outputs, targets = (each.reshape(len(each), -1) for each in _by_position(outputs, targets))
+        return outputs.double().sigmoid(), outputs > 0, targets
+    outputs, targets = _by_position(outputs, targets)
+    if _has_single_outputs(outputs, targets):
+        outputs = torch.stack([torch.zeros_like(outputs), outputs], 1)
+    classes = torch.arange(outputs.shape[1], device=targets.device)
+    return outputs.double().softmax(1), outputs.argmax(1)[:, None] == classes, targets[:, None] == classes
+
+
+def _over_classes(
+    rate: Callable[..., float], outputs: Tensor, targets: Tensor, positive: int | None, of_all: bool = False
+) -> float:
+    """The ``rate`` of one class against the others, or its mean over the classes or labels for which it is defined."""
+    columns = [each.T.cpu().numpy() for each in class_probabilities(outputs, targets)]
+    if positive is None and len(columns[0]) == 2 and targets.dtype is not torch.bool and not of_all:
+        positive = 1
+    classes = range(len(columns[0])) if positive is None else [positive]
+    rates = [value for at in classes if not np.isnan(value := rate(*(each[at] for each in columns)))]
+    return float(np.mean(rates)) if rates else np.nan
+
+
+def _recall(_: Any, predicted: NDArray[np.bool_], true: NDArray[np.bool_]) -> float:
+    return float(predicted[true].mean()) if true.any() else np.nan
+
+
+def _average_precision(scores: NDArray[Any], _: Any, true: NDArray[np.bool_]) -> float:
+    if not true.any() or np.isnan(scores).any():
+        return np.nan
+    _, threshold, ties = np.unique(-scores, return_inverse=True, return_counts=True)
+    hits = np.bincount(threshold, true)
+    return float((hits * hits.cumsum() / ties.cumsum()).sum() / hits.sum())
+
+
+def balanced_accuracy(outputs: Tensor, targets: Tensor) -> float:
+    """The mean recall of the classes that occur. Same as scikit-learn's ``balanced_accuracy_score``."""
+    return _over_classes(_recall, outputs, targets, None, of_all=True)
+
+
+def sensitivity(outputs: Tensor, targets: Tensor, positive: int | None = None) -> float:
+    """The share of positive examples that are predicted as such; NaN if there are none.
+
+    ``positive`` is the positive class. By default it is class 1 of two; with more classes, or labels, the result is the
+    mean over those for which it is defined. Same as scikit-learn's ``recall_score(zero_division=nan)``.
+    """
+    return _over_classes(_recall, outputs, targets, positive)
+
+
+def specificity(outputs: Tensor, targets: Tensor, positive: int | None = None) -> float:
+    """The share of negative examples that are predicted as such; see :func:`sensitivity`."""
+    return _over_classes(lambda _, predicted, true: _recall(_, ~predicted, ~true), outputs, targets, positive)
+
+
+def average_precision(outputs: Tensor, targets: Tensor, positive: int | None = None) -> float:
+    """The mean precision at the probabilities of the positive examples; see :func:`sensitivity`.
+
+    Same as scikit-learn's ``average_precision_score``, but a class without examples is left out, and does not count 0.
+    """
+    return _over_classes(_average_precision, outputs, targets, positive)
+
+
+def brier_score(outputs: Tensor, targets: Tensor) -> float:
+    """The mean squared error of the probability: of one class of two, summed over more, or the mean over labels.
+
+    Same as scikit-learn's ``brier_score_loss``.
+    """
+    probabilities, _, true = class_probabilities(outputs, targets)
+    errors = (probabilities - true.double()).square()
+    return float(errors.mean() if targets.dtype is torch.bool or errors.shape[1] == 2 else errors.sum(1).mean())
+
+
+OF_POSITIVE_CLASS = (sensitivity, specificity, average_precision)
+"""The metrics that depend on which class is positive."""
+
+
 def mean_absolute_error(outputs: Tensor, targets: Tensor) -> Tensor:
     """The absolute error of each example ``[n]``, the mean over its numbers."""
     return example_means((predictions(outputs, targets.double()).double() - targets.double()).abs())
@@ -140,6 +217,11 @@ METRICS = {
     "accuracy": Measure("accuracy", accuracy, ("classes", "sequence", "multilabel")),
     "macro_f1": Measure("macro_f1", macro_f1, ("classes", "sequence", "multilabel"), False, _predicted, _f1_of),
     "auc": Measure("auc", auc, ("classes", "sequence", "multilabel"), by_example=False),
+    "balanced_accuracy": Measure("balanced_accuracy", balanced_accuracy, ("classes", "sequence"), by_example=False),
+    **{
+        each.__name__: Measure(each.__name__, each, ("classes", "sequence", "multilabel"), by_example=False)
+        for each in (sensitivity, specificity, average_precision, brier_score)
+    },
     "perplexity": Measure("perplexity", perplexity, ("classes", "sequence"), False, _losses_and_counts, _perplexity_of),
     "mean_absolute_error": Measure("mean_absolute_error", mean_absolute_error, ("numbers",)),
     "r2": Measure("r2", r2, ("numbers",), by_example=False),

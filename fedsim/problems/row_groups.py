@@ -13,6 +13,7 @@ from torch import Tensor
 
 from fedsim.data.examples import Examples
 from fedsim.problems.measures import Measure, Measured, finished, measure_batches
+from fedsim.problems.metrics import class_probabilities
 from fedsim.problems.supervised import Supervised
 
 __all__: list[str] = []
@@ -44,6 +45,23 @@ def jackknife(problem: Supervised, x: Tensor, rows: Rows, parts: int) -> dict[st
         for name, (value,) in finished(measures, [rest], [len(rows) - size]).items():
             results[name].append(float(value))
     return results
+
+
+def class_predictions(problem: Supervised, x: Tensor, positive: int | None) -> tuple[NDArray[Any], Rows, Rows]:
+    """Return for each test row the probability of ``positive`` or else the largest, the prediction, and the class."""
+
+    def summary(outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+        probabilities, predicted, _ = class_probabilities(problem.to_predictions.logits(outputs, targets), targets)
+        chosen = probabilities.amax(1) if positive is None else probabilities[:, positive]
+        return chosen, torch.stack([predicted.byte().argmax(1), targets], 1)
+
+    measures = {"classes": Measure("classes", summary, by_example=False, summary=summary)}
+    forwards = problem._forwards()
+    with problem._evaluating(x):
+        batches = forwards(problem._batches(problem.test_x, problem.test_y))
+        (pieces,) = measure_batches(measures, batches, [len(problem.test_y)]).pieces["classes"]
+    probability, classes = (torch.cat(each).numpy() for each in zip(*pieces, strict=True))
+    return probability, classes[:, 0], classes[:, 1]
 
 
 def _measured(problem: Supervised, x: Tensor, groups: Sequence[Rows], measures: dict[str, Measure]) -> Measured:

@@ -34,6 +34,7 @@ from fedsim.problems.evaluator import (
 )
 from fedsim.problems.flat_module import FlatModule
 from fedsim.problems.kept_features import FrozenBackbone
+from fedsim.problems.label_fit import LabelFit
 from fedsim.problems.labelled import CLIENTS_AT_ONCE, LabelledProblem
 from fedsim.problems.layers import (
     ManualLayer,
@@ -59,6 +60,7 @@ _Forwards = Callable[[Iterable[tuple[Any, Tensor]]], Iterable[Forward]]
 class SupervisedEvaluation(LabelledProblem):
     """The evaluations of :class:`~fedsim.problems.supervised.Supervised`, which sets the attributes."""
 
+    _label_fit = LabelFit()
     _flat: FlatModule
     """The module. Its trained parameters and running statistics are views of one flat vector."""
     _limit: BatchLimit
@@ -232,8 +234,11 @@ class SupervisedEvaluation(LabelledProblem):
 
     def _evaluated_measures(self) -> dict[str, Measure]:
         """The :meth:`measures` for the module's outputs, which may be no logits if the loss is the user's."""
+        fitted = {name: self._label_fit.metric(each) for name, each in self.measures().items() if name != "loss"}
         return {
-            name: each.of_logits(self.to_predictions) if callable(self.loss) and each in METRICS.values() else each
+            name: fitted[name].of_logits(self.to_predictions)
+            if callable(self.loss) and each in METRICS.values()
+            else fitted.get(name, each)
             for name, each in self.measures().items()
         }
 

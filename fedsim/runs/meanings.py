@@ -10,7 +10,7 @@ TEST_SET, CLIENTS_TEST = "the test set", "the clients' test examples"
 DIFFERENT = "different examples"
 
 _COLUMN = re.compile(
-    r"(?P<of>personal_|(own_)?client_|nodes_|average_|train_)?(?P<val>val_)?(?P<name>.*?)(_std|_worst)?"
+    r"(?P<of>personal_|(own_)?client_|nodes_|average_(?!precision)|train_)?(?P<val>val_)?(?P<name>.*?)(_std|_worst)?"
 )
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.core.errors import FedsimError, error_text
+from fedsim.core.errors import FedsimError, error_text, one_line
 from fedsim.core.files import read_json, shown
 from fedsim.core.log import JOULES, LINK_COLUMNS, METRIC_COLUMNS, PERSONAL, read_table
 from fedsim.runs.guarantee import Guarantee, guarantee_of
@@ -256,6 +256,11 @@ class Run:
             if name is not None and name in summary["metrics"]:
                 value = summary["metrics"][name]
                 parts.append(metric_title(name, [self], f"{name} {'not finite' if value is None else f'{value:.4g}'}"))
+        if "positive_class" in summary:
+            parts.append(f"positive class {one_line(str(summary['positive_class']))}")
+        if missed := summary.get("never_predicted"):
+            which = one_line(str(missed[0])) if len(missed) == 1 else f"{len(missed)} classes"
+            parts.append(f"NEVER PREDICTS {which} (share of the majority {summary['majority_share']:.4g})")
         if (best := summary.get("best")) and best["round"] != summary["round"]:
             parts.append(f"best {best['metric']} in round {best['round']}")
         if summary.get("diverged"):

@@ -1,4 +1,4 @@
-"""What a run measures once, at its end: the table ``sites``."""
+"""What a run measures once, at its end: the table ``sites``, the calibration, and classes that are not predicted."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.core.arrow import from_numpy, from_values
-from fedsim.problems.row_groups import jackknife, measure_rows
+from fedsim.data.summary import listed
+from fedsim.problems.metrics import METRICS, OF_POSITIVE_CLASS, brier_score
+from fedsim.problems.row_groups import class_predictions, jackknife, measure_rows
 from fedsim.problems.supervised import Supervised
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.evaluation import _clients_and_models, _has_private_parameters, _own_models
@@ -23,6 +25,14 @@ __all__: list[str] = []
 
 JACKKNIFE_PARTS, JACKKNIFE_SITES = 20, 20
 """The parts into which the test rows of a site are divided, in runs with at most so many natural clients."""
+
+RARE = 0.8
+"""A class is rare if it has less than this part of an equal share of the test set."""
+
+SETTLED_ROUNDS = 50
+"""From this round on, every class that is never predicted is announced."""
+
+_OF_CLASSES = [each.function for each in METRICS.values() if "classes" in each.target_kinds]
 
 
 def _assessed(sim: Simulation) -> Supervised | None:
@@ -97,7 +107,45 @@ def _site_models(sim: Simulation, client: NDArray[np.int64]) -> Iterator[tuple[N
         yield site[clients], model
 
 
-def class_names(sim: Simulation) -> dict[str, list[str]]:
-    """Return the entry ``class_names`` of the summary, for runs with sites whose classes have names."""
-    names = getattr(sim.problem, "label_names", None) if getattr(sim.problem, "sites", None) else None
-    return {"class_names": list(map(str, names))} if names else {}
+def class_summary(sim: Simulation) -> dict[str, Any]:
+    """Return the entries of the summary about classes, and announce classes that the final model never predicts."""
+    problem = _assessed(sim)
+    if problem is None or problem.targets != "classes":
+        return {}
+    names = list(map(str, problem.label_names or ()))
+    entries: dict[str, Any] = {"class_names": names} if names and problem.sites else {}
+    names += map(str, range(len(names), problem.outputs))
+    positive, functions = problem._label_fit.positive, [each.function for each in problem.measures().values()]
+    if positive is not None and any(each in OF_POSITIVE_CLASS for each in functions):
+        entries["positive_class"] = names[positive]
+    shares = np.bincount(problem.test_y.numpy(), minlength=len(names)) / len(problem.test_y)
+    is_rare = (shares > 0) & (shares < RARE / len(names))
+    # This costs one more evaluation, which fedsim's balanced sets of images do not need.
+    is_wanted = positive is not None or is_rare.any() or problem.data_summary or brier_score in functions
+    model = _server_model(sim) if is_wanted and not _has_private_parameters(problem) else None
+    if model is None or not any(each in functions for each in _OF_CLASSES):  # other outputs may be no scores of classes
+        return entries
+    with sim.evaluation._seeded():
+        probability, predicted, true = class_predictions(problem, model, positive)
+    if np.isnan(probability).any():
+        return entries
+    bins = np.searchsorted(np.linspace(0, 1, 11)[1:-1], probability)
+    weights = {
+        "rows": None,
+        "predicted": probability,
+        "observed": true == (predicted if positive is None else positive),
+    }
+    entries["calibration"] = {name: np.bincount(bins, each, minlength=10).tolist() for name, each in weights.items()}
+    entries["calibration"]["of"] = None if positive is None else names[positive]
+    missed, accuracy = np.setdiff1d(true, predicted), float((predicted == true).mean())
+    # Early models often miss a class, which only misleads if their accuracy looks good.
+    if sim.version and len(missed) and ((is_rare[missed].any() and accuracy >= 0.5) or sim.round >= SETTLED_ROUNDS):
+        entries |= {"never_predicted": [names[each] for each in missed], "majority_share": float(shares.max())}
+        remedy = "train longer" if problem.class_weights else "try problem.class_weights=balanced"
+        sim.announce(
+            f"the model never predicts the class {listed(entries['never_predicted'])} on the test set: its accuracy is "
+            f"{accuracy:.3f}, and the majority, {listed([names[shares.argmax()]])}, has a share of {shares.max():.3f}; "
+            f"{remedy}, and judge by problem.metrics=balanced_accuracy",
+            "a class that is never predicted",
+        )
+    return entries

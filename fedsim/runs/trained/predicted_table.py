@@ -12,6 +12,7 @@ from torch import Tensor
 from fedsim.core.errors import ConfigError
 from fedsim.data.encoding import Encoding
 from fedsim.problems.interface import ModelInterface
+from fedsim.problems.label_fit import unscaled
 from fedsim.problems.predictions import Predictions
 
 
@@ -32,6 +33,10 @@ def predicted_table(outputs: Tensor, encoding: Encoding, interface: ModelInterfa
     names = encoding.label_names if len(encoding.label_names or ()) == count else None
     endings = [f"_{name}" for name in names or range(count)] if count > 1 else [""]
     if encoding.targets == "numbers":
+        if encoding.target_moments is not None:
+            if len(encoding.target_moments) != count:
+                raise _unusable(outputs)
+            outputs = unscaled(outputs, encoding.target_moments)
         return pd.DataFrame(outputs.numpy(), columns=[f"prediction{each}" for each in endings])
     logits = Predictions(interface.single_output).logits(outputs, outputs > 0)
     parts = {"prediction": (logits > 0).long(), "probability": _probability(logits, interface)}

@@ -1,0 +1,178 @@
+"""What a problem derives from its training labels: the positive class, balanced weights, and the scale of numbers."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedsim.core.errors import ConfigError, warn_once
+from fedsim.data.dataset import Dataset
+from fedsim.data.encoding import Encoding
+from fedsim.data.scaling import Moments
+from fedsim.data.summary import listed
+from fedsim.problems.losses import loss_of
+from fedsim.problems.measures import Measure, MeasureFunction
+from fedsim.problems.metrics import OF_POSITIVE_CLASS
+
+__all__: list[str] = []
+
+BALANCED = "balanced"
+
+_YES = {"yes", "y", "true", "positive", "pos", "present"}
+_NO = {"no", "n", "false", "negative", "neg", "absent", "none", "normal", "healthy", "well", "benign", "control"}
+
+
+@dataclass(frozen=True)
+class LabelFit:
+    """The results for one data set.
+
+    Attributes:
+        positive: the class to which sensitivity and similar metrics refer; None for the mean over classes.
+        weights: the weight of each class with ``class_weights=balanced``.
+        moments: mean and deviation of each number to predict, if the model learns them standardised.
+    """
+
+    positive: int | None = None
+    weights: tuple[float, ...] | None = None
+    moments: Moments | None = None
+
+    @classmethod
+    def of(cls, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
+        """Fit the labels for a supervised problem. A node with its own data takes what the server has fitted."""
+        if data.targets == "numbers":
+            return cls(moments=_moments(problem.scale_targets, data, of_server or problem.given_encoding))
+        if data.targets != "classes":
+            return cls()
+        counts = np.bincount(data.train_y.numpy(), minlength=data.outputs)
+        # As scikit-learn's compute_class_weight. A class without training examples only occurs in evaluations.
+        weights = np.where(counts > 0, counts.sum() / (np.count_nonzero(counts) * np.maximum(counts, 1)), 1.0)
+        balanced = (of_server and of_server.class_weights) or tuple(weights.tolist())
+        is_used = any(each.function in OF_POSITIVE_CLASS for each in problem.measures().values())
+        names = [str(each) for each in data.label_names or range(data.outputs)]
+        positive = None if of_server else _positive(problem.positive, names, counts.tolist(), is_used)
+        return cls(positive, balanced if isinstance(problem.class_weights, str) else None)
+
+    @property
+    def statistics(self) -> tuple[str, ...]:
+        """The entries for ``pooled_statistics``."""
+        return ("class weights",) * bool(self.weights) + ("target scaling",) * bool(self.moments)
+
+    def scaled(self, data: Dataset) -> Dataset:
+        """Return the data with the targets that the model learns."""
+        if self.moments is None:
+            return data
+        train, test = (_standardised(each, self.moments) for each in (data.train_y, data.test_y))
+        return replace(data, train_y=train, test_y=test)
+
+    def metric(self, measure: Measure) -> Measure:
+        """Return a metric for the positive class, or in the unit of the data."""
+        if self.moments is not None:
+            function: MeasureFunction = partial(_in_own_unit, measure.function, self.moments)
+        elif self.positive is not None and measure.function in OF_POSITIVE_CLASS:
+            function = partial(measure.function, positive=self.positive)  # type: ignore[call-arg]
+        else:
+            return measure
+        return Measure(measure.name, function, measure.target_kinds, measure.by_example)
+
+
+def checked_loss(problem: Any) -> Measure:
+    """Check the settings of a supervised problem that concern its labels, and return its loss."""
+    if problem.positive is not None and problem.targets != "classes":
+        raise ConfigError(f"positive={problem.positive}: is for targets=classes, not {problem.targets}; leave it out")
+    if problem.scale_targets and problem.targets != "numbers":
+        raise ConfigError("scale_targets=true: is for problem=regression; leave it out")
+    if not isinstance(problem.class_weights, str):
+        return loss_of(problem.loss, problem.class_weights, problem.label_smoothing)
+    if problem.class_weights != BALANCED:
+        raise ConfigError(
+            f"class_weights={problem.class_weights}: must be a list with a number for each class, or balanced"
+        )
+    if problem.targets != "classes" or problem.loss not in ("cross_entropy", "weighted_cross_entropy", "binary"):
+        raise ConfigError(
+            "class_weights=balanced: needs targets=classes, and loss=cross_entropy or binary; leave it out"
+        )
+    return balanced_loss(problem.loss, problem.label_smoothing, ())
+
+
+def balanced_loss(loss: Any, smoothing: float, weights: tuple[float, ...]) -> Measure:
+    """Return the loss for ``class_weights=balanced``, given the name of the loss."""
+    plain = loss_of("binary" if loss == "binary" else "cross_entropy", None, smoothing)
+    return Measure(plain.name, partial(_weighted, plain.function, weights), ("classes",))
+
+
+def _weighted(loss: MeasureFunction, weights: tuple[float, ...], outputs: Tensor, targets: Tensor) -> Tensor:
+    # The weights have the mean 1 over the training set. Divided by their sum in a batch, they would cancel at a client
+    # with one class.
+    losses: Tensor = loss(outputs, targets)
+    return losses * losses.new_tensor(weights).gather(0, targets)
+
+
+def _positive(given: Any, names: list[str], counts: list[int], is_used: bool) -> int | None:
+    words = [each.strip().lower() for each in names]
+    if given is not None:
+        # YAML reads yes and no as booleans.
+        aliases = ("true", "yes", "on", "1") if given is True else ("false", "no", "off", "0") if given is False else ()
+        found = [at for at, name in enumerate(names) if name == str(given)]
+        found += [words.index(each) for each in (str(given).lower(), *aliases) if each in words]
+        found += [at for at, name in enumerate(names) if _number(name) == _number(given)]
+        if not found:
+            raise ConfigError(f"problem.positive={given}: is no class of the data, which has {listed(names)}")
+        return found[0]
+    if len(names) != 2:
+        return None
+    if not np.isnan(numbers := [_number(each) for each in names]).any():
+        return int(np.argmax(numbers))
+    scores = [
+        (each in _YES) - (each in _NO or each.startswith(("no ", "no_", "not ", "not_", "non"))) for each in words
+    ]
+    if scores[0] != scores[1]:
+        return int(np.argmax(scores))
+    rarer = int(counts[1] <= counts[0])
+    if is_used:
+        warn_once(f"problem.metrics: the rarer class, {names[rarer]}, counts as positive; problem.positive names one")
+    return rarer
+
+
+def _number(label: Any) -> float:
+    try:
+        return float(label)
+    except (TypeError, ValueError):
+        return np.nan
+
+
+def _moments(wanted: bool, data: Dataset, given: Encoding | None) -> Moments | None:
+    """Return the moments of the targets. A model that was trained before keeps its unit."""
+    count = data.train_y[0].numel()
+    is_continued = given is not None and given.targets == "numbers"
+    moments = given.target_moments if given is not None and is_continued else None
+    if not wanted and moments is None:
+        return None
+    if data.is_lazy:
+        raise ConfigError(f"problem.scale_targets=true: needs targets in one tensor, {data.name} is read in batches")
+    if moments is not None and len(moments) == count:
+        return moments
+    if is_continued and moments is None:
+        raise ConfigError("problem.scale_targets=true: the initial model has learnt unscaled targets; leave it out")
+    numbers = data.train_y.double().reshape(-1, count)
+    deviations = numbers.std(0, correction=0)
+    return tuple(zip(numbers.mean(0).tolist(), deviations.where(deviations > 0, 1.0).tolist(), strict=True))
+
+
+def _standardised(targets: Tensor, moments: Moments) -> Tensor:
+    mean, deviation = torch.tensor(moments, dtype=torch.float64).T
+    return ((targets.reshape(len(targets), -1) - mean) / deviation).reshape(targets.shape).to(targets.dtype)
+
+
+def unscaled(values: Tensor, moments: Moments) -> Tensor:
+    """Return standardised targets or predictions ``[n, ...]`` in the unit of the data, as float64."""
+    mean, deviation = torch.tensor(moments, dtype=torch.float64, device=values.device).T
+    return (values.reshape(len(values), -1) * deviation + mean).reshape(values.shape)
+
+
+def _in_own_unit(metric: MeasureFunction, moments: Moments, outputs: Tensor, targets: Tensor) -> Any:
+    return metric(unscaled(outputs, moments), unscaled(targets, moments))
