@@ -28,6 +28,7 @@ class StepLosses:
         self._losses: list[Tensor] = []
         """They stay tensors until the end, because reading a number would wait for a GPU."""
         self._logits: list[tuple[Tensor, Tensor]] = []
+        self._probabilities: list[tuple[Tensor, Tensor]] = []
 
     def add(self, losses: Tensor) -> None:
         """Add the losses of the present step: one number, or ``[k]`` for at least the rows that make it."""
@@ -52,10 +53,34 @@ class StepLosses:
         self.totals[0] += (sums / sizes).sum(), len(sizes)
         self._logits.clear()
 
+    def add_probabilities(self, of_labels: Tensor, weights: Tensor) -> None:
+        """Add the cross-entropy of a stack's step, which is also computed for many steps at once.
+
+        Args:
+            of_labels: the probability of each example's label, ``[k, 1, size]``. A loss is at most 103.
+            weights: its weight in the mean, ``[k, size, 1]``. Neither may change.
+        """
+        waiting, k = self._probabilities, self.rows_in_step
+        if len(waiting) >= _STEPS_AT_ONCE or (waiting and waiting[0][1].shape[1] != weights.shape[1]):
+            self._convert_probabilities()
+        waiting.append((of_labels, weights) if weights.shape[0] == k else (of_labels[:k], weights[:k]))
+        self.rows_in_step = 0
+
+    def _convert_probabilities(self) -> None:
+        of_labels, weights = (torch.cat(each).cpu().double().numpy() for each in zip(*self._probabilities, strict=True))
+        # In double precision, because the last numbers of a row would get other bits.
+        losses = -(np.log(np.maximum(of_labels[:, 0], 1e-45)) * weights[:, :, 0]).sum(axis=1)
+        rows = np.concatenate([np.arange(len(each)) for each, _ in self._probabilities])
+        self.totals[:, 0] += np.bincount(rows, losses, len(self.totals))
+        self.totals[:, 1] += np.bincount(rows, minlength=len(self.totals))
+        self._probabilities.clear()
+
     def means(self) -> list[float | None]:
         """Return the mean loss of each row; None for rows without any."""
         if self._logits:
             self._convert_logits()
+        if self._probabilities:
+            self._convert_probabilities()
         sums, counts = self.totals.T
         if self._losses:
             is_single = all(each.ndim == 0 for each in self._losses)

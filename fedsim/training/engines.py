@@ -215,10 +215,11 @@ class ClosedForm(Engine):
             return
         outputs = buffers.activations[-1]
         targets = buffers.targets.view(len(outputs), 1, -1)
+        if self.loss == "cross_entropy":  # a second softmax would slow down small models
+            collector.add_probabilities(buffers.gradients[-1].gather(1, targets), weights)
+            return
         # In double precision, because the last numbers of a row would get other bits.
-        if self.loss == "cross_entropy":  # a second softmax would slow down small models; this one caps a loss at 103
-            losses, factor = buffers.gradients[-1].gather(1, targets).double().clamp_min_(1e-45).log_(), -1.0
-        elif self.loss == "binary":
+        if self.loss == "binary":
             losses, factor = torch.nn.functional.softplus(z := outputs.double()) - targets * z, 1.0
         else:
             losses, factor = (outputs - targets).double().square_(), 0.5
