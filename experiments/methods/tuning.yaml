@@ -13,11 +13,12 @@ settings:
   model.hidden: 32  # 25,450 parameters
   local.batch_size: 20
   strategy.weighting: uniform  # all methods minimise the same objective
+  eval_seconds: 0.5  # all methods are evaluated at the same times
 budget: {time_limit: 120}
-seeds: [0, 1, 2]
+seeds: [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]
 tuning: {seeds: [100, 101], by: mean}
 target: 0.75
-figure: {xscale: log, xlim: [2, 120], ylim: [0.45, 0.88]}
+figure: {band: stderr, smooth: 0.2, xscale: log, xlim: [2, 120], ylim: [0.45, 0.88]}
 methods:
   FedAvg:
     strategy: fedavg

@@ -124,7 +124,7 @@ def check_the_comparison(programs: Path, folder: Path) -> None:
     program, *words = manual.command_with("fedsim compare", "README.md").split()
     call(programs / program, *words, "seed=0", "time_limit=5", cwd=folder)
     table = (folder / "runs/methods/report.md").read_text()
-    shown = re.findall(r"^\| ([\w-]+)[^|]*\| 0\.\d+ ±", (ROOT / "README.md").read_text(), re.M)
+    shown = re.findall(r"^\| \**([\w-]+)\** \|.*\| 0\.\d+ ± [\d.]+ \|$", (ROOT / "README.md").read_text(), re.M)
     assert len(shown) == 8
     assert [name for name in shown if not re.search(rf"^\| {name} .*\| +0\.\d", table, re.M)] == []
     assert (folder / "runs/methods/report.png").is_file()
