@@ -30,11 +30,11 @@ def content_sha256(*values: Any) -> str:
     with ``compare=False``.
     """
     total = hashlib.sha256()
-    _update(total, values, {})
+    _update(total, values, {}, [])
     return total.hexdigest()
 
 
-def _update(total: Any, value: Any, seen: dict[int, int]) -> None:
+def _update(total: Any, value: Any, seen: dict[int, int], kept: list[Any]) -> None:
     """Add one value, and all values that it contains, to the hash ``total``.
 
     Args:
@@ -42,6 +42,7 @@ def _update(total: Any, value: Any, seen: dict[int, int]) -> None:
         value: any object.
         seen: a number for each container or object that was added before, by its ``id()``. If it occurs again, only
             the number is added, so that objects may contain themselves.
+        kept: the results of ``_hashed``, so that no other object gets the ``id()`` of one of their parts.
     """
     if isinstance(value, Tensor):
         value = value.detach().cpu()
@@ -61,11 +62,11 @@ def _update(total: Any, value: Any, seen: dict[int, int]) -> None:
         total.update(f"@{seen[id(value)]};".encode())
     elif not isinstance(value, CODE):
         seen[id(value)] = len(seen)
-        for part in _parts(value):
-            _update(total, part, seen)
+        for part in _parts(value, kept):
+            _update(total, part, seen, kept)
 
 
-def _parts(value: Any) -> Iterable[Any]:
+def _parts(value: Any, kept: list[Any]) -> Iterable[Any]:
     """Return the items of a container or object, in an order that is the same in every process."""
     if isinstance(value, Mapping):
         return [part for key in sorted(value, key=repr) for part in (repr(key), value[key])]
@@ -79,7 +80,11 @@ def _parts(value: Any) -> Iterable[Any]:
     for field in fields(value) if is_dataclass(value) else ():
         if not field.compare:
             attributes.pop(field.name, None)
-    # Objects that only serve speed say so, because the hashes of earlier releases lack them.
-    attributes = {name: each for name, each in attributes.items() if not getattr(type(each), "_is_unhashed", False)}
+    # A user's problem may hold or extend one of fedsim, and must keep its hash. So these classes replace attributes by
+    # those of release 0.2.0, and newer ones by None.
+    for kind in type(value).__mro__:
+        if "_hashed" in vars(kind) and kind.__module__.startswith("fedsim."):
+            kept.append(vars(kind)["_hashed"](value))
+            attributes |= kept[-1]
     names = [name for name in sorted(attributes) if not isinstance(attributes[name], SCALARS)]  # without settings
     return [part for name in names for part in (name, attributes[name])]

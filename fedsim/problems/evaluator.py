@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -47,8 +47,6 @@ class Assistance:
         on_gpu: the problem's module on this GPU, from its first use.
     """
 
-    _is_unhashed: ClassVar[bool] = True
-
     kernel: Callable[[list[ManualLayer]], list[ManualLayer]] = list
     threads: Threads = field(default_factory=Threads)
     workers: Callable[[Tensor, Callable[[], Any]], list[Any]] | None = None
@@ -62,8 +60,6 @@ class Assistance:
 @dataclass(frozen=True)
 class ForwardCost:
     """Estimates for the forward pass of one example. They decide about speed only."""
-
-    _is_unhashed: ClassVar[bool] = True
 
     multiplications: int
     layers: int

@@ -88,6 +88,7 @@ class FlatModule:
         self._batch_norms = sorted({each.rpartition(".")[0] for each in statistics})
         self._tensors = [*self.parameters, *self._statistics]
         self._places = _places_of(module, [*self._tensors, *(counter for counter, _ in self._counters)])
+        self._frozen = {name: each for name, each in module.named_parameters() if name not in trained}
         self._accumulates = has_late_hooks(module)
         """Whether gradients need :meth:`_accumulated_gradients`."""
         self._has_searched_graph = False
@@ -103,6 +104,11 @@ class FlatModule:
             self._bound, self._views = x, list(self.layout.split(x).values())
             for counter, initial in self._counters:
                 counter.copy_(initial)
+            if name := next((name for name, each in self._frozen.items() if each.requires_grad), None):
+                warn_once(
+                    f"model: {name} was unfrozen during the run, but is not trained; to train it, start another run "
+                    "with the unfrozen model and initial= the directory of this one"
+                )
         elif self._is_bound():
             return
         self._point_to(self._views)
@@ -245,6 +251,10 @@ class FlatModule:
         finally:
             for each in self.parameters:
                 each.grad = None
+
+    def _hashed(self) -> dict[str, Any]:
+        """The attributes that :func:`~fedsim.content_sha256` takes with other values."""
+        return {"_places": None, "_tensors": None, "_frozen": None}
 
     def __getstate__(self) -> tuple[nn.Module, list[list[Any]], tuple[Any, ...]]:
         # A pickled view contains the whole vector. In a copied module, each parameter has separate memory.

@@ -54,6 +54,10 @@ class ModelInterface:
     hub_commit: str = ""
     absent_clients: tuple[int, ...] | None = None
 
+    def _hashed(self) -> dict[str, Any]:
+        """The attributes that :func:`~fedsim.content_sha256` takes with other values."""
+        return {"absent_clients": None}
+
     @classmethod
     def from_json(cls, content: Any, where: str) -> ModelInterface:
         """Return the interface whose attributes are in a mapping.

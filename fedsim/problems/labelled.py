@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -21,7 +22,7 @@ from fedsim.data.overview import overview
 from fedsim.data.partitions import Dirichlet, DisjointSpread, FlwrDatasets, Iid, LabelTable, Natural, Partition, Spread
 from fedsim.data.sites import Sites
 from fedsim.data.summary import WARNING
-from fedsim.data.tables.settings import AS_IN_0_2, UNIFIED
+from fedsim.data.tables.settings import AS_IN_0_2, RANGES, READING, UNIFIED
 from fedsim.problems.base import Problem
 
 CLIENTS_AT_ONCE, EXAMPLES_AT_ONCE = 100, 10**6
@@ -50,6 +51,8 @@ class LabelledProblem(Problem):
     _can_augment = False
     data_summary: tuple[str, ...] = ()
     _data_remarks: tuple[str, ...] = ()
+    _new_remarks: tuple[str, ...] = ()
+    """The remarks of kinds that release 0.2.0 did not make."""
     _given_encoding: Encoding | None = None
     _encoding: Encoding | None = None
     _label_names: tuple[Any, ...] | None = None
@@ -102,14 +105,27 @@ class LabelledProblem(Problem):
         self.pooled_statistics = data.pooled_statistics
         self._encoding = data.encoding
         self.remarks = tuple(each for each in self.remarks if each not in self._data_remarks)  # of an earlier run
+        self._new_remarks = ()
         self.prepare_data(data, randomness)
         is_users = isinstance(self.data, (TableFile, ImageFolder, NpzFile, Leaf, Femnist, Dataset))
         self._data_remarks = overview(data) if is_users else ()
         self._findings = None
         if self._checks_data or (self._checks_data is None and is_users and data.findings is not None):
-            self._data_remarks += tuple(f"  {WARNING}{each}" for each in self._check(data, is_users))
+            warnings = tuple(f"  {WARNING}{each}" for each in self._check(data, is_users))
+            self._data_remarks += warnings
+            self._new_remarks += warnings
         self.data_summary = tuple(each for each in self._data_remarks if not each.lstrip().startswith(WARNING))
         self.remarks = (*self._data_remarks, *self.remarks)
+
+    def _hashed(self) -> dict[str, Any]:
+        """The attributes that :func:`~fedsim.content_sha256` takes with other values."""
+        changed: dict[str, Any] = dict.fromkeys(("_sites", "_findings", "_absent_clients", "_new_remarks"))
+        for name in ("remarks", "_data_remarks") if self._new_remarks else ():
+            changed[name] = tuple(each for each in getattr(self, name) if each not in self._new_remarks)
+        if self._encoding is not None and self._encoding.inputs.keys() & {RANGES, READING}:
+            inputs = {key: each for key, each in self._encoding.inputs.items() if key not in (RANGES, READING)}
+            changed["_encoding"] = replace(self._encoding, inputs=inputs)
+        return changed
 
     def _load_data(self) -> tuple[Dataset, str]:
         token, source = AS_IN_0_2.set(self._reads_as_0_2), self.data

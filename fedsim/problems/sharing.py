@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator, Mapping
 from fnmatch import fnmatchcase
 from itertools import accumulate, groupby
 from math import prod
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -135,6 +136,11 @@ class Sharing:
             source = private if is_private else shared
             new[place] = self.initial[place] if source is None else source[among]
         return new
+
+    def _hashed(self) -> dict[str, Any]:
+        """The attributes that :func:`~fedsim.content_sha256` takes with other values."""
+        shared = self.shared_positions
+        return {"_stretches": None, "_shared_parameters": shared[shared < self.parameter_count]}
 
     def _shared_parameters(self) -> Iterator[tuple[slice, slice]]:
         """Yield the place of each stretch of shared parameters among all parameters, and among the shared items."""

@@ -316,6 +316,11 @@ class Supervised(SupervisedEvaluation):
             "validation": self.client_validation or (self.validation if self._has_personal_models else 0.0),
         }
 
+    def _hashed(self) -> dict[str, Any]:
+        """The attributes that :func:`~fedsim.content_sha256` takes with other values."""
+        added = dict.fromkeys(("_assistance", "_cost", "_trace", "_frozen", "_features"))
+        return added if self._trace is None else added | {"_backend": self._flat}
+
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_last_rows": None, "_last_examples": None}
 
@@ -481,6 +486,7 @@ class Supervised(SupervisedEvaluation):
         why_not = next((reason for reason, holds in reasons.items() if holds), "")
         self._frozen = FrozenBackbone(self._flat, self.train_x, self._gather, why_not)
         self.remarks = (*self.remarks, *self._frozen.remarks)
+        self._new_remarks += self._frozen.remarks
 
     def _divide_model(self, module: nn.Module, examples: Any) -> None:
         """Determine which part of the model clients send. Sets ``sharing``, ``counters`` and ``remarks``."""

@@ -26,7 +26,6 @@ import fedsim
 from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.core.errors import ConfigError
 from fedsim.core.process.threads import Threads, free_cores, limit_threads, stop_if_cancelled
-from fedsim.core.randomness import Randomness
 from fedsim.data.partitions import Dirichlet
 from fedsim.local_rules import SAM
 from fedsim.optimizers import AdamW
@@ -173,16 +172,6 @@ def test_the_setting_changes_no_hash(tmp_path: Path) -> None:
     assert_same(one, two)
     with pytest.raises(ConfigError, match="threads=0"):
         InlinePool(threads=0)
-
-
-def test_the_pool_is_no_part_of_a_hash_of_all_attributes() -> None:
-    """Such is the hash of a user's problem that holds one of fedsim."""
-    problem = fedsim.Classification((torch.eye(20), torch.arange(20) % 2))
-    problem.prepare(2, Randomness(0))
-    problem._evaluate_with(InlinePool()._assistance())
-    with_pool = fedsim.content_sha256(problem)
-    del problem._assistance, problem._cost  # as in 0.2.0
-    assert fedsim.content_sha256(problem) == with_pool
 
 
 # ---- user code -----------------------------------------------------------------------------------

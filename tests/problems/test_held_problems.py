@@ -1,0 +1,46 @@
+"""The default hash of a user's problem covers all attributes of a problem of fedsim that it holds or extends."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+import fedsim
+from fedsim.core.randomness import Randomness
+from fedsim.data.partitions import Iid
+from fedsim.pool import InlinePool
+
+X, Y = torch.randn(40, 4, generator=torch.Generator().manual_seed(0)), torch.arange(40) % 2
+
+
+class Net(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.body, self.head = nn.Linear(4, 8), nn.Linear(8, 2)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.head(nn.functional.dropout(self.body(x), 0.5, self.training))
+
+
+def hashed(model: object, x: Tensor = X) -> str:
+    problem = fedsim.Classification((x, Y), model, Iid())
+    problem.prepare(2, Randomness(0))
+    before = fedsim.content_sha256(problem)
+    problem._evaluate_with(InlinePool()._assistance())
+    assert fedsim.content_sha256(problem) == before
+    return before
+
+
+def frozen() -> nn.Module:
+    module = Net()
+    module.body.requires_grad_(False)
+    return module
+
+
+def test_the_hash_follows_the_data_and_not_what_serves_speed(monkeypatch: pytest.MonkeyPatch) -> None:
+    fast = hashed(Net), hashed(frozen)
+    assert hashed(Net, X + X.flip(0)) != fast[0]
+    monkeypatch.setattr(fedsim.Classification, "_find_layers", lambda _: "")  # as in 0.2.0
+    monkeypatch.setattr(fedsim.Classification, "_find_backbone", lambda _: None)
+    assert (hashed(Net), hashed(frozen)) == fast
