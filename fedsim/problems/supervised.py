@@ -43,6 +43,7 @@ from fedsim.core.randomness import Randomness, needs_seeding, torch_seeded
 from fedsim.data.augmentation import augmented
 from fedsim.data.batches import map_tensors, moved
 from fedsim.data.dataset import Dataset
+from fedsim.data.encoding import Encoding
 from fedsim.data.examples import Examples
 from fedsim.data.labels import IGNORED
 from fedsim.data.partitions import Partition
@@ -63,6 +64,7 @@ from fedsim.problems.flat_module import FlatModule, aligned_vector
 from fedsim.problems.frozen import saved_state
 from fedsim.problems.interface import ModelInterface, interface_of
 from fedsim.problems.kept_features import FrozenBackbone, TrainingFeatures
+from fedsim.problems.label_fit import BALANCED, LabelFit, balanced_loss, checked_loss
 from fedsim.problems.layers import (
     Chain,
     LinearLayer,
@@ -73,7 +75,7 @@ from fedsim.problems.layers import (
     manual_layers,
     sequence,
 )
-from fedsim.problems.losses import DEFAULTS, MODEL_LOSS, check_user_loss, loss_of
+from fedsim.problems.losses import DEFAULTS, MODEL_LOSS, check_user_loss
 from fedsim.problems.measures import (
     HALF_PRECISION,
     Measure,
@@ -158,13 +160,14 @@ class Supervised(SupervisedEvaluation):
             the module returns), or a function of outputs and targets that returns one number, or one number for each
             example. Default: ``model`` if the module takes labels and returns a loss, else the first of these names
             that suits the targets.
-        metrics: metrics in addition to the loss: ``accuracy``, ``macro_f1``, ``auc``, ``perplexity``,
+        metrics: metrics in addition to the loss: ``accuracy``, ``macro_f1``, ``auc``, ``balanced_accuracy``,
+            ``sensitivity``, ``specificity``, ``average_precision``, ``brier_score``, ``perplexity``,
             ``mean_absolute_error``, ``r2``, functions of all outputs and targets, a list of names and functions, or a
             mapping from columns to names and functions. The run key ``target`` refers to the first metric. Default:
             ``accuracy`` of classes, ``macro_f1`` of labels, ``mean_absolute_error`` of numbers.
         class_weights: weights of the classes; None for equal weights. ``cross_entropy`` takes the weighted mean of each
             batch, as torch does, so the weights cancel in batches of one class. With ``weighted_cross_entropy`` they do
-            not.
+            not. ``balanced`` gives each class of the training set the same total weight, and does not cancel.
         label_smoothing: share of probability that cross-entropy spreads over all classes.
         validation: share of the training examples for validation of the server's model, 0 to 0.5. If clients have
             personal models (``private`` or ``buffers=local``), each client holds out this share of its examples,
@@ -186,6 +189,10 @@ class Supervised(SupervisedEvaluation):
         monitor: what ``target``, ``patience``, the best model and searches follow: ``shared``, the first metric of the
             server's model on the validation set, or ``personal``, its mean over the clients, each with its own model
             on its validation examples (``client_validation``).
+        positive: label of the class to which ``sensitivity``, ``specificity`` and ``average_precision`` refer. Default:
+            of two classes the larger number, the one that says yes, or else the rarer one; of more, the mean over all.
+        scale_targets: whether the model learns standardised numbers. Metrics and predictions keep the unit of the
+            data; the loss is that of the standardised numbers.
 
     Raises:
         ConfigError: from the constructor for wrong arguments, from :meth:`prepare` if the model cannot take the data.
@@ -216,6 +223,11 @@ class Supervised(SupervisedEvaluation):
     _augment: tuple[str, ...] | None = None
     """The data's random changes of training batches."""
 
+    _server_encoding: Encoding | None = None
+    """On a node with its own data, what the server has fitted."""
+
+    positive: Any = None
+    scale_targets = False
     monitor = "shared"  # for objects that an earlier release has pickled
     computed_by = "torch"
     _can_augment = True
@@ -232,7 +244,7 @@ class Supervised(SupervisedEvaluation):
         metrics: (
             str | MeasureFunction | Sequence[str | MeasureFunction] | Mapping[str, str | MeasureFunction] | None
         ) = None,
-        class_weights: list[float] | None = None,
+        class_weights: list[float] | str | None = None,
         label_smoothing: float = 0.0,
         validation: float = 0.1,
         client_validation: float = 0.0,
@@ -243,6 +255,8 @@ class Supervised(SupervisedEvaluation):
         compile: bool = False,
         better: Mapping[str, str] | str | None = None,
         monitor: str = "shared",
+        positive: str | int | None = None,
+        scale_targets: bool = False,
     ) -> None:
         self.targets = check_choice("targets", targets or self.allowed_targets[0], self.allowed_targets)
         super().__init__(data, partition, self.targets)
@@ -254,7 +268,8 @@ class Supervised(SupervisedEvaluation):
         self._has_default_metrics = metrics is None
         self.class_weights, self.label_smoothing = class_weights, label_smoothing
         self._model_metrics: dict[str, ModelMetric] = {}
-        self._loss, self._metrics = loss_of(self.loss, class_weights, label_smoothing), metrics_of(self.metrics)
+        self.positive, self.scale_targets = positive, check_bool("scale_targets", scale_targets)
+        self._loss, self._metrics = checked_loss(self), metrics_of(self.metrics)
         for key, each in (("loss", self._loss), *(("metrics", each) for each in self._metrics.values())):
             each.check(key, self.targets)
         self.validation = check_number("validation", validation, minimum=0, maximum=0.5)
@@ -336,6 +351,13 @@ class Supervised(SupervisedEvaluation):
             self.labels, self.outputs = data.train_y.numpy(), data.outputs
             if data.moments != as_read.moments:  # those of a pretrained model, which are no statistics of the clients
                 self._encoding, self.pooled_statistics = data.encoding, data.pooled_statistics
+        fit = self._label_fit = LabelFit.of(self, data, self._server_encoding)
+        data, self.pooled_statistics = fit.scaled(data), (*self.pooled_statistics, *fit.statistics)
+        self._encoding = self._encoding and replace(
+            self._encoding, class_weights=fit.weights, target_moments=fit.moments
+        )
+        if fit.weights:
+            self._loss = balanced_loss(self.loss, self.label_smoothing, fit.weights)
         self._prepare_model(data, randomness)
         self._interface = interface_of(self, as_read, self._outputs(data), self._at_once(), self._has_personal_models)
         self._prepare_examples(data, randomness)
@@ -555,7 +577,7 @@ class Supervised(SupervisedEvaluation):
         Raises:
             ConfigError: if the loss or ``class_weights`` are for another number of classes.
         """
-        if self.class_weights is not None and len(self.class_weights) != data.outputs:
+        if self.class_weights and self.class_weights != BALANCED and len(self.class_weights) != data.outputs:
             raise ConfigError(f"problem.class_weights: {len(self.class_weights)} numbers for {data.outputs} classes")
         if data.targets == "classes" and self.loss == "binary":
             if data.outputs != 2:
