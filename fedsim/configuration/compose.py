@@ -13,11 +13,12 @@ composes the configurations of a sweep quickly, and converts Hydra's errors to m
 from __future__ import annotations
 
 import contextlib
-import copy
 import os
+import pickle
 import re
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import lru_cache
 from itertools import islice, product
 from math import prod
 from pathlib import Path
@@ -133,14 +134,20 @@ def _how_to_quote(words: Sequence[str], index: int) -> str:
     return "" if "=" in words[index] else "; write it without blanks"
 
 
+@lru_cache(maxsize=1024)
+def _parsed(override: str) -> Override:
+    """Cached: Hydra's parser is slow, and the members of a sweep share most overrides."""
+    return OverridesParser.create().parse_overrides([override])[0]
+
+
 def parse(overrides: Sequence[str]) -> list[Override]:
-    """Return overrides as objects of Hydra's parser.
+    """Return overrides as objects of Hydra's parser. They are shared, and must not be changed.
 
     Raises:
         ConfigError: if an override cannot be read, or sets a group to something else than the name of a choice.
     """
     try:
-        parsed = OverridesParser.create().parse_overrides(list(overrides))
+        parsed = list(map(_parsed, overrides))
     except (OverrideParseException, HydraException) as error:
         raise ConfigError(f"{getattr(error, 'override', error)}: cannot be read as key=value") from None
     for each in parsed:
@@ -240,7 +247,8 @@ class Composer:
     """Composes many configurations quickly. Hydra only composes one for each combination of choices."""
 
     def __init__(self) -> None:
-        self._composed: dict[tuple[str, ...], DictConfig] = {}
+        self._composed: dict[tuple[str, ...], bytes] = {}
+        """Pickled, because loading is several times faster than OmegaConf's ``deepcopy``."""
 
     def __call__(self, overrides: Sequence[str]) -> DictConfig:
         """Return the configuration for some overrides, including the section ``hydra``.
@@ -262,9 +270,10 @@ class Composer:
         if _needs_iid({each.key_or_group: each.value() for each in own} | command):
             other_overrides += ("partition=iid",)
         if other_overrides not in self._composed:
-            composed = self._composed[other_overrides] = compose(other_overrides)
+            composed = compose(other_overrides)
+            self._composed[other_overrides] = pickle.dumps(composed)
             check_unambiguous({each.key_or_group for each in parsed}, choice_names(composed.hydra), Path.cwd())
-        config = copy.deepcopy(self._composed[other_overrides])
+        config: DictConfig = pickle.loads(self._composed[other_overrides])
         for each in value_overrides:
             _set_value(config, each)
         _store_overrides(config, given)  # Hydra has only stored `other_overrides`

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import codecs
+import copy
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -56,18 +58,25 @@ def read_settings(path: Path) -> dict[str, Any]:
     """
     text = yaml_source(path)
     try:
-        _check_size(text)
-        if not isinstance(yaml.compose(text, yaml.SafeLoader), yaml.MappingNode | None):
-            raise ConfigError(f"{path}: must contain settings as key: value")
-        config = OmegaConf.create(text)  # unlike PyYAML, it reads 1e-3 as a number and rejects a repeated key
-    except ConfigError:
-        raise
+        values = _mapping_in(text)
     except (ValueError, yaml.YAMLError, OmegaConfBaseException) as error:
         mark = getattr(error, "problem_mark", None)  # errors of yaml have the position and a short description
         where = f"{path} line {mark.line + 1}" if mark else path
         what = getattr(error, "problem", None) or error_text(error)
         raise ConfigError(f"{where}: cannot be read as yaml: {what}") from None
-    values: Any = OmegaConf.to_container(config)
+    if values is None:
+        raise ConfigError(f"{path}: must contain settings as key: value")
+    return copy.deepcopy(values)
+
+
+@lru_cache(maxsize=128)
+def _mapping_in(text: str) -> dict[str, Any] | None:
+    """Return the mapping in a text, if it has one. Cached: each configuration reads some thirty files of choices."""
+    _check_size(text)
+    if not isinstance(yaml.compose(text, yaml.SafeLoader), yaml.MappingNode | None):
+        return None
+    # Unlike PyYAML, OmegaConf reads 1e-3 as a number and rejects a repeated key.
+    values: Any = OmegaConf.to_container(OmegaConf.create(text))
     return dict(values)
 
 
