@@ -342,6 +342,7 @@ _THIRD = (
     ("legacy.table", "retired.names", "MOVED"),
     ("problems.measures", "core.directions", "FALLING RISING is_rising is_unclear"),
     ("problems.metrics", "core.directions", "FALLING RISING is_rising is_unclear"),
+    ("report.result", "report.making", "make_report"),
     ("runs.groups", "runs.compared_settings", "RANDOMNESS"),
     ("runs.results", "runs.parts", "EXECUTION_KEYS"),
     ("runs.results", "runs.settings", "find_setting"),

@@ -48,7 +48,7 @@ def draw_ratios(ax: Axes, ranking: Ranking, baseline: str, groups: Groups, scale
         scale: factor for differences, such as 100 for points of accuracy.
     """
     lines, neutral, ends = group_lines(groups), float(ranking.relative), []
-    bold = ranking.first if ranking.is_tested else ranking.first[:1]
+    bold = ranking.marked
     if ranking.relative:
         ax.set_xscale("log")
     for row, label in enumerate(ranking.order):
@@ -83,7 +83,8 @@ def draw_ratios(ax: Axes, ranking: Ranking, baseline: str, groups: Groups, scale
 def _draw_row(ax: Axes, line: Line2D, row: int, neutral: float, estimate: Estimate) -> None:
     value, low, high, bound = estimate
     ax.plot([neutral, value], [row, row], color=line.get_color(), alpha=0.3, linewidth=7, solid_capstyle="butt")
-    ax.plot([low, high], [row, row], color="black", linewidth=0.7, zorder=3, gid="interval")
+    caps: dict[str, Any] = {"marker": "|", "markersize": 4, "markeredgewidth": 0.7}  # none where the frame cuts it off
+    ax.plot([low, high], [row, row], color="black", linewidth=0.7, zorder=3, gid="interval", **caps)
     for sign, points in ((">", 14), ("<", -14)):
         if bound in (sign, "~"):
             arrow = {"arrowstyle": "<-", "linewidth": 0.7, "shrinkA": 0, "shrinkB": 0, "mutation_scale": 7}

@@ -3,8 +3,8 @@
 The runs of a *group* differ only in their seed. A report shows how much time, how many rounds and how much traffic each
 group needs to reach a *target*, such as an accuracy of 0.8.
 
-``command`` is the command, ``result`` a report as an object, and ``comparison`` computes the numbers. ``tables`` turns
-them into readable tables, which ``terminal``, ``formats`` (Markdown, CSV), ``latex`` and ``page`` (HTML) write.
+``command`` is the command, ``making`` makes a report, ``result`` is one, and ``comparison`` has the numbers. ``tables``
+turns them into readable tables, which ``terminal``, ``formats`` (Markdown, CSV), ``latex`` and ``page`` (HTML) write.
 ``paper`` and ``figures`` make what a paper prints, and ``scenarios`` joins the reports of the cases of a study.
 ``measures`` ranks the groups, ``verdict`` says the result in sentences, and ``overview`` shows it in one short table.
 ``site_results`` and ``sites`` are the numbers and the texts of the report by site.
@@ -13,9 +13,10 @@ them into readable tables, which ``terminal``, ``formats`` (Markdown, CSV), ``la
 from fedsim.report.command import main, parse_levels
 from fedsim.report.formats import as_csv, as_markdown
 from fedsim.report.latex import as_latex
+from fedsim.report.making import make_report
 from fedsim.report.page import as_page
-from fedsim.report.result import Report, make_report
-from fedsim.report.scenarios import ScenarioReport, study_report
+from fedsim.report.result import Report
+from fedsim.report.scenarios import ScenarioReport
 from fedsim.report.sites import SiteReport
 from fedsim.report.tables import TextTable, heading, text_tables
 from fedsim.report.terminal import print_rich, printable
@@ -35,6 +36,5 @@ __all__ = [
     "parse_levels",
     "print_rich",
     "printable",
-    "study_report",
     "text_tables",
 ]

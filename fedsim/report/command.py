@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Unpack
 
@@ -12,11 +13,11 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.outputs import check_outputs
 from fedsim.plots.options import CurveOptions, check_options
 from fedsim.report.figures import FIGURE_FILES
-from fedsim.report.result import FORMATS, file_names, make_report
-from fedsim.report.scenarios import study_report
+from fedsim.report.making import make_report
+from fedsim.report.result import FORMATS, file_names
 from fedsim.report.terminal import printable
 from fedsim.runs import print_warning
-from fedsim.runs.grouping.cases import has_scenarios
+from fedsim.runs.grouping.cases import has_scenarios, lists_cases
 from fedsim.runs.grouping.groups import Groups, Labels, as_groups, common_folder, prefer_finished
 
 
@@ -76,30 +77,36 @@ def main(
         warnings.append(line)
         print_warning(line)
 
-    if len(directories) == 1 and has_scenarios(Path(directories[0])):
-        if best:
+    is_study = len(directories) == 1 and lists_cases(Path(directories[0]))
+    has_cases = is_study and has_scenarios(Path(directories[0]))
+    if has_cases and folder is not None:
+        check_outputs(folder, FIGURE_FILES, overwrite)
+    groups: Groups = {}
+    tried = []
+    if best:
+        if has_cases:
             raise ConfigError(f"best={best[0]}: the study has chosen its settings in each scenario; leave it out")
-        given = {"target": target, "metric": metric, "baseline": baseline, "better": better, "in_a_row": in_a_row}
-        report = study_report(directories[0], labels=labels, warn=warn, **given)
-        if folder is not None:
-            check_outputs(folder, FIGURE_FILES, overwrite)
-    else:
-        groups: Groups = as_groups(directories, warn)
-        tried = []
-        if best:
-            from fedsim.report.best import keep_best  # imports torch, which takes seconds
-            from fedsim.report.choice import choice_table, criterion_for
+        from fedsim.report.best import keep_best  # imports torch, which takes seconds
+        from fedsim.report.choice import choice_table, criterion_for
 
-            runs = [run for each in prefer_finished(groups).values() for run in each]
-            level = target[0] if isinstance(target, Sequence) else target
-            criterion = criterion_for(runs, by or "final", metric, better, level, warn, in_a_row or 1)
-            groups, choices = keep_best(groups, ",".join(best).split(","), criterion, warn)
-            tried = [choice_table(choices)] if choices else []
-        report = make_report(
-            groups, target=target, metric=metric, baseline=baseline, better=better, labels=labels, warnings=warnings,
-            extra_tables=tried, in_a_row=in_a_row or 1,
-        )  # fmt: skip
-    report.print(format)
+        groups = as_groups(directories, warn)
+        runs = [run for each in prefer_finished(groups).values() for run in each]
+        level = target[0] if isinstance(target, Sequence) else target
+        criterion = criterion_for(runs, by or "final", metric, better, level, warn, in_a_row or 1)
+        groups, choices = keep_best(groups, ",".join(best).split(","), criterion, warn)
+        tried = [choice_table(choices)] if choices else []
+    make = partial(
+        make_report, target=target, metric=metric, baseline=baseline, better=better, labels=labels, in_a_row=in_a_row
+    )
+    printed = report = make(groups or directories, warnings=warnings, extra_tables=tried)
+    if format is not None and is_study and not (has_cases or best):
+        # Programs read this output, which has never had the target and the baseline of the study.
+        printed = make(as_groups(directories, warnings.append), warnings=warnings, warn=lambda _: None)
+        if printed.tables != report.tables:
+            print_warning(
+                f"format={format}: prints tables without the study's target and baseline; the files have them"
+            )
+    printed.print(format)
     if folder is None:
         message = "no figure: the runs have no common folder; name a folder with --out"
     else:

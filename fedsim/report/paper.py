@@ -152,7 +152,7 @@ def _by_cases(
 
 
 def _is_bold(ranking: Ranking, label: str) -> bool:
-    return len(ranking.order) > 1 and label in (ranking.first if ranking.is_tested else ranking.first[:1])
+    return len(ranking.order) > 1 and label in ranking.marked
 
 
 def _cost_cell(outcome: Outcome, cost: str, label: str) -> Cell:
@@ -210,7 +210,8 @@ def _cost_name(cost: str) -> str:
 
 def _cost_sentence(outcomes: Sequence[Outcome], cost: str) -> str:
     goals, target = {each.goal for each in outcomes}, outcomes[0].comparison.target
-    goal = goals.pop() if len(goals) == 1 else "the target on validation data"
+    metrics = " or ".join(sorted({each.rpartition(" ")[0] for each in goals}))
+    goal = goals.pop() if len(goals) == 1 else f"the target {metrics}"
     goal += f" in {target.in_a_row} evaluations in a row" * (target.in_a_row > 1)
     goal += ", a level chosen from the results" * target.is_automatic
     rankings = [each.rankings[cost] for each in outcomes]

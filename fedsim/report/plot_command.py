@@ -14,9 +14,9 @@ from fedsim.plots.command import write_figure
 from fedsim.plots.options import CurveOptions, check_options, set_limits
 from fedsim.report.command import parse_levels
 from fedsim.report.figures import FIGURES, RATIOS
-from fedsim.report.result import make_report
-from fedsim.report.scenarios import ScenarioReport, report_of_cases
-from fedsim.runs.grouping.cases import listed_cases
+from fedsim.report.making import make_report
+from fedsim.report.result import Report
+from fedsim.report.scenarios import ScenarioReport
 from fedsim.runs.grouping.groups import Labels
 
 __all__: list[str] = []
@@ -56,10 +56,8 @@ def main(
         raise ConfigError(f"target={target}: must be one level; draw a figure for each")
 
     def draw() -> Figure:
-        if cases := listed_cases(directories, labels):
-            report = report_of_cases(cases, target=levels, metric=metric, baseline=baseline)
-        else:
-            report = make_report(directories, target=levels, metric=metric, baseline=baseline, labels=labels)
+        report: Report | ScenarioReport
+        report = make_report(directories, target=levels, metric=metric, baseline=baseline, labels=labels)
         figure = FIGURES[name](report._outcomes if isinstance(report, ScenarioReport) else [report._outcome], width)
         for ax in figure.axes:
             set_limits(ax, options)

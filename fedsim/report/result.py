@@ -15,13 +15,12 @@ from typing import TYPE_CHECKING, TextIO, Unpack, cast
 from matplotlib.figure import Figure
 
 from fedsim import plots
-from fedsim.core.checks import check_choice, check_int
+from fedsim.core.checks import check_choice
 from fedsim.core.errors import one_line
 from fedsim.core.outputs import check_outputs, output
 from fedsim.plots import CurveOptions
 from fedsim.plots.names import shown_label
-from fedsim.report.caveats import divergence_warnings, run_warnings, spacing_warnings
-from fedsim.report.comparison import Comparison, check_level, choose_target, compare, find_baselines, unequal_conditions
+from fedsim.report.comparison import Comparison
 from fedsim.report.figures import RATIOS, Panel, curves_with_ratios, has_ratios, save_both
 from fedsim.report.formats import TEXT_COLUMNS, as_csv, as_markdown, ranking_csv
 from fedsim.report.latex import as_latex, as_paper_latex
@@ -34,11 +33,9 @@ from fedsim.report.sites import SITE_FILES, SiteReport, alone_notes, with_own_ro
 from fedsim.report.tables import TextTable, text_tables
 from fedsim.report.terminal import as_text, print_rich, print_verdict, printable
 from fedsim.report.verdict import verdict
-from fedsim.runs.grouping.cases import Case, has_scenarios
-from fedsim.runs.grouping.groups import Labels, Runs, as_groups, prefer_evaluated, prefer_finished, relabelled
-from fedsim.runs.grouping.origins import origin_warnings
+from fedsim.runs.grouping.cases import Case
+from fedsim.runs.grouping.groups import prefer_evaluated
 from fedsim.runs.grouping.ranking import Ranking
-from fedsim.runs.loading import Warn, print_warning
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -246,69 +243,3 @@ def file_names(html: bool, latex: bool) -> list[str]:
     """Return the names of the files that :meth:`Report.write` writes."""
     kinds = ("png", "pdf", "csv", "md", *["html"] * html, *["tex"] * latex)
     return [*(f"report.{kind}" for kind in kinds), RANKING_FILE, *[TABLE_FILE] * latex]
-
-
-def make_report(
-    runs: Runs,
-    *,
-    target: float | Sequence[float] | None = None,
-    metric: str | None = None,
-    baseline: str | None = None,
-    better: str | None = None,
-    labels: Labels | None = None,
-    warn: Warn = print_warning,
-    warnings: Sequence[str] = (),
-    notes: Sequence[str] = (),
-    extra_tables: Sequence[TextTable] = (),
-    in_a_row: int = 1,
-    failed: Sequence[str] = (),
-) -> Report:
-    """Compare groups of runs. No files are written.
-
-    Args:
-        runs: runs, their directories, or a mapping from the label of each group to these.
-        target: level of the metric that groups should reach, or several levels; default: see :func:`choose_target`.
-        metric: column to compare; default: see :func:`choose_target`.
-        baseline: label of a group, or name of a strategy, from which differences are computed; default: none.
-        better: ``larger`` or ``smaller``, the better values of the metric; default: see :func:`choose_target`.
-        labels: new labels, by the label of a group or the name of a strategy.
-        warn: receives each warning.
-        warnings: earlier warnings for the report, which ``warn`` does not receive.
-        notes: see :class:`Report`.
-        extra_tables: see :class:`Report`.
-        in_a_row: a target is reached at the first of so many evaluations in a row that are at least as good.
-        failed: see :class:`Report`.
-
-    Raises:
-        ConfigError: if an argument is wrong, or there are no runs.
-    """
-    lines = list(warnings)
-
-    def note(line: str) -> None:
-        if line not in lines:
-            lines.append(line)
-            warn(line)
-
-    found = as_groups(runs, note)
-    if isinstance(runs, str | os.PathLike) and has_scenarios(Path(runs)):
-        note(f"{runs}: its scenarios are ranked against each other here; fedsim.report.study_report keeps them apart")
-    groups = relabelled(found, labels)
-    if baseline not in groups:  # the label from before the renaming
-        baseline = dict(zip(found, groups, strict=True)).get(baseline or "", baseline)
-    complete = prefer_finished(groups)
-    levels = target if isinstance(target, Sequence) else [] if target is None else [target]
-    first = choose_target(complete, metric=metric, level=levels[0] if levels else None, better=better, warn=note)
-    first = replace(first, in_a_row=check_int("in_a_row", in_a_row, minimum=1))
-    if in_a_row > 1 and first.level is None:
-        note(f"in_a_row={in_a_row}: has no effect without a target; give one, such as 0.7")
-    elif in_a_row > 1 and any(run.summary.get("stopped") == "target" for runs in groups.values() for run in runs):
-        note(f"in_a_row={in_a_row}: some runs have stopped at their own target, and may miss it; run them without")
-    targets = [first, *(replace(first, level=check_level(complete, first.metric, level)) for level in levels[1:])]
-    # Groups that a study or the user has set were not compared by `as_groups`.
-    for line in (*origin_warnings(found), *unequal_conditions(complete), *run_warnings(groups)):
-        note(line)
-    comparison = compare(groups, targets, {} if baseline is None else find_baselines(complete, baseline, note))
-    for line in (*divergence_warnings(comparison), *spacing_warnings(comparison)):
-        note(line)
-    prefer_evaluated(groups, note, first.metric)  # names the groups that the figure lacks
-    return Report(comparison, lines, notes, extra_tables, failed)

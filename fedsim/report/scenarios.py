@@ -6,32 +6,28 @@ import csv
 import io
 import os
 import sys
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TextIO, Unpack
+from typing import TYPE_CHECKING, TextIO, Unpack
 
 from matplotlib.figure import Figure
 
 from fedsim.core.checks import check_choice, parse_scalar
-from fedsim.core.errors import ConfigError, one_line
+from fedsim.core.errors import one_line
 from fedsim.core.outputs import check_outputs, output
 from fedsim.plots.options import CurveOptions
-from fedsim.report.comparison import choose_target, compare
 from fedsim.report.figures import FIGURE_FILES, Panel, curve_panels, save_both, write_figures
 from fedsim.report.formats import _inert, as_csv, as_markdown, ranking_csv
 from fedsim.report.latex import as_paper_latex
 from fedsim.report.page import as_cell, cases_page
 from fedsim.report.paper import Outcome, as_text_table, paper_tables
-from fedsim.report.result import FORMATS, RANKING_FILE, TABLE_FILE, Report, file_names, make_report
+from fedsim.report.result import FORMATS, RANKING_FILE, TABLE_FILE, Report, file_names
 from fedsim.report.sites import SITE_FILES, SiteReport, write_sites
 from fedsim.report.tables import TextTable
 from fedsim.report.terminal import as_text, print_rich, print_verdict, printable
-from fedsim.runs.grouping.cases import Case, label_in, listed_cases
-from fedsim.runs.grouping.groups import Labels
-from fedsim.runs.loading import Warn, print_warning
+from fedsim.runs.grouping.cases import Case, label_in
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -219,70 +215,3 @@ def _case_fields(case: Case) -> dict[str, str]:
     """Return the fields that name a case in a CSV file. ``rounds`` and ``bytes`` are also the names of results."""
     setting = f"budget.{case.setting}" if case.setting in ("rounds", "bytes", "joules") else case.setting
     return ({"scenario": case.scenario} if case.scenario else {}) | ({setting: case.value} if setting else {})
-
-
-def study_report(
-    folder: str | os.PathLike[str], *, labels: Labels | None = None, warn: Warn = print_warning, **options: Any
-) -> Report | ScenarioReport:
-    """Return the report of a finished study, with its scenarios, targets and baseline. No files are written.
-
-    Args:
-        folder: the folder of the study.
-        labels: new labels of methods.
-        warn: receives each warning.
-        options: ``target``, ``metric``, ``baseline``, ``better`` or ``in_a_row`` in place of those of the study.
-
-    Raises:
-        ConfigError: if the folder has no study, or an argument is wrong.
-    """
-    if not (cases := listed_cases([Path(folder)], labels, warn)):
-        raise ConfigError(f"{folder}: has no list of cases; run fedsim compare again, or take make_report")
-    return report_of_cases(cases, warn, **options)
-
-
-def report_of_cases(
-    cases: Sequence[Case],
-    warn: Warn = print_warning,
-    warnings: Sequence[str] = (),
-    notes: Sequence[str] = (),
-    **options: Any,
-) -> Report | ScenarioReport:
-    """Compare the methods within each case; arguments as for :func:`~fedsim.report.make_report`.
-
-    A study without scenarios and without a varied setting gets a plain report.
-    """
-    given = {key: each for key, each in options.items() if each is not None}
-
-    def report(case: Case, **more: Any) -> Report:
-        baseline = case.baseline if case.baseline in case.groups and len(case.groups) > 1 else None
-        own: dict[str, Any] = {"target": case.targets, "metric": case.metric, "better": case.better}
-        if "metric" in given and given["metric"] != (case.metric or choose_target(case.groups, warn=_ignore).metric):
-            own = {}  # the study's target is a level of its own metric
-        own |= {"baseline": baseline, "in_a_row": case.in_a_row, "failed": case.failed}
-        return make_report(case.groups, **own | given, **more)
-
-    if not cases[0].label:
-        return report(cases[0], warn=warn, warnings=warnings, notes=notes)
-    reports = {case.label: _without_automatic_target(report(case, warn=_ignore)) for case in cases}
-    places = defaultdict(list)
-    for label, each in reports.items():
-        for line in each.warnings:
-            places[line].append(label)
-    lines = [line if len(labels) == len(cases) else f"{'; '.join(labels)}: {line}" for line, labels in places.items()]
-    lines = [line for line in lines if line not in warnings]
-    for line in lines:
-        warn(line)
-    return ScenarioReport(cases, reports, [*warnings, *lines], notes)
-
-
-def _ignore(line: str) -> None:
-    """Drop a warning, which the report keeps."""
-
-
-def _without_automatic_target(report: Report) -> Report:
-    """Return a report without a target that was chosen from its results. Each case would have another one."""
-    comparison, target = report.comparison, report.comparison.target
-    if not target.is_automatic or target.metric == "round":
-        return report
-    targets = [replace(target, level=None, is_automatic=False)]
-    return replace(report, comparison=compare(comparison.groups, targets, comparison.baselines))

@@ -79,6 +79,8 @@ class _Sentences:
         other = next((label for label in self.others if label not in self.tied), self.others[0])
         pair, name = ranking.pair(self.best, other), _name(other)
         details = [f"{best} wins {pair.wins} of {_count(pair.seeds)}" if pair.seeds else "the seeds are not paired"]
+        if draws := pair.seeds - pair.wins - pair.losses:  # frequent on a grid of evaluations
+            details[0] += f", with {_count(draws, 'draw')}"
         if other not in self.tied and len(self.others) > len(self.tied) + 1:
             name = f"The next, {name},"
         if not ranking.reached(other) or math.isnan(pair.estimate.value):

@@ -9,7 +9,7 @@ from typing import Any
 
 from fedsim.core.errors import FedsimError
 from fedsim.report.choice import Candidate, Choice, choose, criterion_for, values_text
-from fedsim.report.scenarios import report_of_cases
+from fedsim.report.making import report_of_cases
 from fedsim.runs import Run, print_warning
 from fedsim.studies.file import LIMITS
 from fedsim.studies.launch import complete_runs

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 from dataclasses import replace
 
@@ -14,11 +15,11 @@ from support.written_runs import FEDAVG, FEDBUFF, write_run
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.report import make_report, study_report
+from fedsim.report import Report, make_report
 from fedsim.report.figures import cost_figure, ratio_figure, vary_figure
 from fedsim.report.latex import as_paper_latex
+from fedsim.report.making import report_of_cases
 from fedsim.report.paper import paper_tables
-from fedsim.report.scenarios import report_of_cases
 from fedsim.runs.grouping.cases import Case, case_list
 
 TIMES = {"slow": [40.0, 50.0, 60.0], "fast": [10.0, 12.0, 16.0], "close": [11.0, 11.0, 17.0], "never": [None] * 3}
@@ -61,6 +62,36 @@ def test_the_table_has_the_numbers_of_the_runs_and_the_first_in_bold(cases):
     assert r"\label{tab:time}" in time
 
 
+def test_methods_that_misses_keep_from_being_tested_are_all_bold(groups):
+    halves = {label: [groups[label][0], groups["never"][1]] for label in ("fast", "close")}
+    cases = [Case(str(level), targets=[level], groups=halves) for level in (0.7, 0.75)]
+    report = report_of_cases(cases)
+    assert not report.reports["0.7"].rankings["time"].is_tested
+    assert all(cell.startswith("*") for row in report.overview.rows[1:] for cell in row[1:])
+    assert "the target accuracy" in report.overview.heading
+    assert "wins 1 of 2 seeds, with 1 draw)" in report.verdict[0]
+
+
+def test_the_folder_of_a_study_gets_the_verdict_of_the_study(groups, tmp_path, capsys, monkeypatch):
+    for run in (run for runs in groups.values() for run in runs):
+        shutil.copytree(run.path, tmp_path / run.path.name)
+    (tmp_path / "groups.json").write_text(json.dumps({k: [run.path.name for run in v] for k, v in groups.items()}))
+    case = Case(targets=[0.85], baseline="close", groups=groups, in_a_row=2, failed=["lost"])
+    (tmp_path / "cases.json").write_text(case_list([case]))
+    wanted = make_report(groups, target=0.85, baseline="close", in_a_row=2, failed=["lost"])
+    assert make_report(tmp_path).tables == wanted.tables
+    changed = make_report(tmp_path, target=0.75, in_a_row=1, labels={"slow": "Base"}, baseline="slow").comparison
+    assert (changed.target.level, changed.target.in_a_row, changed.baselines["fast"]) == (0.75, 1, "Base")
+
+    written = []
+    monkeypatch.setattr(Report, "write", lambda report, *_, **__: written.append(report.verdict))
+    assert main(["report", str(tmp_path)]) == 0
+    assert " ".join(capsys.readouterr().out.split()).startswith(" ".join(wanted.verdict))
+    assert main(["report", str(tmp_path), "--format", "csv"]) == 0
+    assert capsys.readouterr().out == make_report(groups).text("csv")
+    assert written == [wanted.verdict] * 2
+
+
 def test_the_ratios_are_ranked_with_intervals_and_a_miss_is_a_bound(groups):
     (ax,) = ratio_figure([make_report(groups, target=0.75, baseline="slow")._outcome]).axes
     labels = [(each.get_text(), each.get_fontweight()) for each in ax.get_yticklabels()]
@@ -68,6 +99,7 @@ def test_the_ratios_are_ranked_with_intervals_and_a_miss_is_a_bound(groups):
     logs = np.log(TIMES["slow"]) - np.log(TIMES["fast"])
     interval = next(line for line in ax.lines if line.get_gid() == "interval")
     np.testing.assert_allclose(interval.get_xdata(), np.exp(stats.t.interval(0.95, 2, logs.mean(), stats.sem(logs))))
+    assert interval.get_marker() == "|"
     assert ax.texts[-1].get_text() == f"< {stats.gmean(TIMES['slow']) / 100:.2f}\u00d7"
 
 
@@ -93,7 +125,7 @@ def test_report_and_plot_keep_the_cases_of_a_folder_apart(cases, groups, capsys)
     assert main(["plot", "vary", str(folder), "--band", "none"]) == 2
     (folder / "cases.json").write_text('{"cases": [{"scenario": 1}]}')
     with pytest.raises(fedsim.ConfigError, match="is not a list of cases"):
-        study_report(folder)
+        make_report(folder)
 
 
 @pytest.mark.slow

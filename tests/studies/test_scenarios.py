@@ -95,7 +95,7 @@ def test_each_case_is_tuned_by_itself_and_a_stopped_study_continues(
     monkeypatch.setattr(StudyResult, "write", lambda *_: None)
     assert fedsim.compare("runs/study/chosen.yaml", out="runs/study").table.final.equals(result.table.final)
     assert len(started) == 10
-    assert fedsim.report.study_report("runs/study").tables == result.report.tables
+    assert fedsim.report.make_report("runs/study").tables == result.report.tables
 
 
 def test_a_method_precedes_the_varied_value_which_precedes_scenario_and_study() -> None:

@@ -79,9 +79,16 @@ def listed_cases(
         case = Case(**{**entry, "groups": {}})
         own = {name: groups[label] for name in entry["groups"] if (label := label_in(name, case.label)) in groups}
         cases += [replace(case, groups=own)] if own else []
+    return relabelled_cases(cases, labels)[0]
+
+
+def relabelled_cases(
+    cases: Sequence[Case], labels: Labels | None, baseline: str | None = None
+) -> tuple[list[Case], str | None]:
+    """Return the cases with new labels of methods, and the new label of ``baseline`` if it is an old one."""
     methods = {name: runs for case in cases for name, runs in case.groups.items()}
     names = dict(zip(methods, relabelled(methods, labels), strict=True)) if methods else {}
-    return [
+    renamed = [
         replace(
             each,
             groups={names[name]: runs for name, runs in each.groups.items()},
@@ -89,6 +96,12 @@ def listed_cases(
         )
         for each in cases
     ]
+    return renamed, baseline if baseline in names.values() else names.get(baseline or "", baseline)
+
+
+def lists_cases(folder: Path) -> bool:
+    """Return whether a folder has a study that lists its cases."""
+    return bool(_entries(folder))
 
 
 def has_scenarios(folder: Path) -> bool:

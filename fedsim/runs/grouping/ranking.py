@@ -105,6 +105,11 @@ class Ranking:
         """Whether the best method could be tested against any other. With one seed, ``first`` has all methods."""
         return any(not math.isnan(self._compare(self.order[0], label).effect) for label in self.order[1:])
 
+    @property
+    def marked(self) -> list[str]:
+        """The methods that a table or figure shows in bold: those that are first, but with one seed only the best."""
+        return self.first if any(len(self.samples[label]) > 1 for label in self.order) else self.first[:1]
+
     def seeds_to_decide(self, label: str, other: str) -> int | None:
         """Return about how many seeds a new study needs to decide a tie; None if unknown, or if 1000 are too few."""
         undecided = math.comb(len(self._contestants), 2) - sum(p <= ALPHA for p in self._p_values.values())

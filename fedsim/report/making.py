@@ -1,0 +1,147 @@
+"""Makes the report of runs, or of the cases of a study."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, cast
+
+from fedsim.core.checks import check_int
+from fedsim.report.caveats import divergence_warnings, run_warnings, spacing_warnings
+from fedsim.report.comparison import check_level, choose_target, compare, find_baselines, unequal_conditions
+from fedsim.report.result import Report
+from fedsim.report.scenarios import ScenarioReport
+from fedsim.report.tables import TextTable
+from fedsim.runs.grouping.cases import Case, listed_cases, relabelled_cases
+from fedsim.runs.grouping.groups import Labels, Runs, as_groups, prefer_evaluated, prefer_finished, relabelled
+from fedsim.runs.grouping.origins import origin_warnings
+from fedsim.runs.loading import Warn, print_warning
+
+__all__ = ["make_report"]
+
+
+def make_report(
+    runs: Runs,
+    *,
+    target: float | Sequence[float] | None = None,
+    metric: str | None = None,
+    baseline: str | None = None,
+    better: str | None = None,
+    labels: Labels | None = None,
+    warn: Warn = print_warning,
+    warnings: Sequence[str] = (),
+    notes: Sequence[str] = (),
+    extra_tables: Sequence[TextTable] = (),
+    in_a_row: int | None = None,
+    failed: Sequence[str] = (),
+) -> Report:
+    """Compare groups of runs. No files are written.
+
+    For the folder of a study, the defaults are those of the study. With ``scenarios`` or ``vary``, the result is a
+    :class:`ScenarioReport`, which is used in the same way.
+
+    Args:
+        runs: runs, their directories, or a mapping from the label of each group to these.
+        target: level of the metric that groups should reach, or several levels; default: see :func:`choose_target`.
+        metric: column to compare; default: see :func:`choose_target`.
+        baseline: label of a group, or name of a strategy, from which differences are computed; default: none.
+        better: ``larger`` or ``smaller``, the better values of the metric; default: see :func:`choose_target`.
+        labels: new labels, by the label of a group or the name of a strategy.
+        warn: receives each warning.
+        warnings: earlier warnings for the report, which ``warn`` does not receive.
+        notes: see :class:`Report`.
+        extra_tables: see :class:`Report`.
+        in_a_row: a target is reached at the first of so many evaluations in a row that are at least as good;
+            default: 1.
+        failed: see :class:`Report`.
+
+    Raises:
+        ConfigError: if an argument is wrong, or there are no runs.
+    """
+    lines = list(warnings)
+
+    def note(line: str) -> None:
+        if line not in lines:
+            lines.append(line)
+            warn(line)
+
+    runs = runs if isinstance(runs, str | Mapping) or not isinstance(runs, Iterable) else list(runs)
+    only = runs[0] if isinstance(runs, list) and len(runs) == 1 else runs
+    if isinstance(only, str | os.PathLike) and (listed := listed_cases([Path(only)], warn=note)):
+        cases, baseline = relabelled_cases(listed, labels, baseline)
+        given = {"target": target, "metric": metric, "baseline": baseline, "better": better, "in_a_row": in_a_row}
+        report = report_of_cases(cases, warn, lines, notes, extra_tables=extra_tables, failed=failed or None, **given)
+        return cast("Report", report)
+    in_a_row = 1 if in_a_row is None else in_a_row
+    found = as_groups(runs, note)
+    groups = relabelled(found, labels)
+    if baseline not in groups:  # the label from before the renaming
+        baseline = dict(zip(found, groups, strict=True)).get(baseline or "", baseline)
+    complete = prefer_finished(groups)
+    levels = target if isinstance(target, Sequence) else [] if target is None else [target]
+    first = choose_target(complete, metric=metric, level=levels[0] if levels else None, better=better, warn=note)
+    first = replace(first, in_a_row=check_int("in_a_row", in_a_row, minimum=1))
+    if in_a_row > 1 and first.level is None:
+        note(f"in_a_row={in_a_row}: has no effect without a target; give one, such as 0.7")
+    elif in_a_row > 1 and any(run.summary.get("stopped") == "target" for runs in groups.values() for run in runs):
+        note(f"in_a_row={in_a_row}: some runs have stopped at their own target, and may miss it; run them without")
+    targets = [first, *(replace(first, level=check_level(complete, first.metric, level)) for level in levels[1:])]
+    # Groups that a study or the user has set were not compared by `as_groups`.
+    for line in (*origin_warnings(found), *unequal_conditions(complete), *run_warnings(groups)):
+        note(line)
+    comparison = compare(groups, targets, {} if baseline is None else find_baselines(complete, baseline, note))
+    for line in (*divergence_warnings(comparison), *spacing_warnings(comparison)):
+        note(line)
+    prefer_evaluated(groups, note, first.metric)  # names the groups that the figure lacks
+    return Report(comparison, lines, notes, extra_tables, failed)
+
+
+def report_of_cases(
+    cases: Sequence[Case],
+    warn: Warn = print_warning,
+    warnings: Sequence[str] = (),
+    notes: Sequence[str] = (),
+    **options: Any,
+) -> Report | ScenarioReport:
+    """Compare the methods within each case; arguments as for :func:`~fedsim.report.make_report`.
+
+    A study without scenarios and without a varied setting gets a plain report.
+    """
+    given = {key: each for key, each in options.items() if each is not None}
+
+    def report(case: Case, **more: Any) -> Report:
+        baseline = case.baseline if case.baseline in case.groups and len(case.groups) > 1 else None
+        own: dict[str, Any] = {"target": case.targets, "metric": case.metric, "better": case.better}
+        if "metric" in given and given["metric"] != (case.metric or choose_target(case.groups, warn=_ignore).metric):
+            own = {}  # the study's target is a level of its own metric
+        own |= {"baseline": baseline, "in_a_row": case.in_a_row, "failed": case.failed}
+        return make_report(case.groups, **own | given, **more)
+
+    if not cases[0].label:
+        return report(cases[0], warn=warn, warnings=warnings, notes=notes)
+    reports = {case.label: _without_automatic_target(report(case, warn=_ignore)) for case in cases}
+    places = defaultdict(list)
+    for label, each in reports.items():
+        for line in each.warnings:
+            places[line].append(label)
+    lines = [line if len(labels) == len(cases) else f"{'; '.join(labels)}: {line}" for line, labels in places.items()]
+    lines = [line for line in lines if line not in warnings]
+    for line in lines:
+        warn(line)
+    return ScenarioReport(cases, reports, [*warnings, *lines], notes)
+
+
+def _ignore(line: str) -> None:
+    """Drop a warning, which the report keeps."""
+
+
+def _without_automatic_target(report: Report) -> Report:
+    """Return a report without a target that was chosen from its results. Each case would have another one."""
+    comparison, target = report.comparison, report.comparison.target
+    if not target.is_automatic or target.metric == "round":
+        return report
+    targets = [replace(target, level=None, is_automatic=False)]
+    return replace(report, comparison=compare(comparison.groups, targets, comparison.baselines))
