@@ -82,6 +82,7 @@ figures with a curve for each group of runs that differ only in the seed: mean a
   bytes            a metric against traffic, up plus down
   staleness        staleness of the applied updates
   calibration      observed share against predicted probability
+  calibration      observed share against predicted probability
   client_accuracy  final accuracy on held-out examples of clients (problem.client_test=0.2)
   consensus        distance of the peers' models from their mean
 

@@ -56,9 +56,7 @@ def site_figure(panels: Sequence[SitePanel]) -> Figure:
             (_draw_distribution if panel.is_distribution else _draw_rows)(ax, estimates, lines, panel.names)
             ax.set_xlabel(literal(title), fontsize=FONT)
             ax.tick_params(labelleft=ax is axes[0], labelbottom=True)
-        axes[0].set_ylabel(
-            "share of sites up to this value" if panel.is_distribution else "site (test rows)", size=FONT
-        )
+        axes[0].set_ylabel("share of sites" if panel.is_distribution else "site (test rows)", size=FONT)
         axes[0].set_title(literal(panel.title), fontsize=FONT, loc="left")
         for ax in axes[1:]:
             ax.axvline(0, color=GREY, linewidth=0.6, zorder=2)

@@ -74,7 +74,7 @@ class LabelFit:
         if self.moments is not None:
             function: MeasureFunction = partial(_in_own_unit, measure.function, self.moments)
         elif self.positive is not None and measure.function in OF_POSITIVE_CLASS:
-            function = partial(measure.function, positive=self.positive)  # type: ignore[call-arg]
+            function = partial(measure.function, positive=self.positive)
         else:
             return measure
         return Measure(measure.name, function, measure.target_kinds, measure.by_example)
@@ -165,13 +165,13 @@ def _moments(wanted: bool, data: Dataset, given: Encoding | None) -> Moments | N
 
 def _standardised(targets: Tensor, moments: Moments) -> Tensor:
     mean, deviation = torch.tensor(moments, dtype=torch.float64).T
-    return ((targets.reshape(len(targets), -1) - mean) / deviation).reshape(targets.shape).to(targets.dtype)
+    return targets.reshape(len(targets), -1).sub(mean).div(deviation).reshape(targets.shape).to(targets.dtype)
 
 
 def unscaled(values: Tensor, moments: Moments) -> Tensor:
     """Return standardised targets or predictions ``[n, ...]`` in the unit of the data, as float64."""
     mean, deviation = torch.tensor(moments, dtype=torch.float64, device=values.device).T
-    return (values.reshape(len(values), -1) * deviation + mean).reshape(values.shape)
+    return values.reshape(len(values), -1).mul(deviation).add(mean).reshape(values.shape)
 
 
 def _in_own_unit(metric: MeasureFunction, moments: Moments, outputs: Tensor, targets: Tensor) -> Any:
