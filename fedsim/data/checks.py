@@ -17,7 +17,7 @@ from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset
 from fedsim.data.findings import Findings
 from fedsim.data.sites import Sites
-from fedsim.data.summary import counted, listed, shown
+from fedsim.data.summary import listed, shown
 
 SAMPLE = 20_000
 """Number of rows that show whether a column gives the label away."""
@@ -36,13 +36,16 @@ class _Column(NamedTuple):
     values: NDArray[Any]
 
 
-def check_data(data: Dataset, sites: Sites | None, has_client_tests: bool = False) -> Findings:
+def check_data(
+    data: Dataset, sites: Sites | None, has_client_tests: bool = False, is_weighted: bool = False
+) -> Findings:
     """Return the findings of the reader and of all checks.
 
     Args:
         data: the data. Only tables have columns to check.
         sites: their natural clients; None if they have none.
         has_client_tests: whether clients hold out examples for testing.
+        is_weighted: whether the classes have weights, which is the remedy for rare ones.
     """
     found = data.findings or Findings()
     lines, leaks, odd = [*found.lines], [], {}
@@ -61,7 +64,7 @@ def check_data(data: Dataset, sites: Sites | None, has_client_tests: bool = Fals
     lines += list(odd.values())[:10]
     if others := list(odd)[10:]:
         lines.append(f"further columns are constant or far off at a site: {listed(others, 20)}")
-    lines += [*_repeated_rows(data), *_rare_classes(data), *_unused_sites(sites, has_client_tests)]
+    lines += [*_repeated_rows(data), *_rare_classes(data, is_weighted), *_unused_sites(sites, has_client_tests)]
     return replace(found, lines=tuple(lines), unwanted=(*found.unwanted, *leaks, *odd))
 
 
@@ -154,7 +157,7 @@ def _odd_sites(column: _Column, rows: NDArray[np.int64], site: NDArray[np.int64]
     far = np.flatnonzero(is_far)
     return (
         f"column {shown(column.name)} is far off at {listed(names[each] for each in ids[far])}: its median is "
-        f"{median[far[0]]:.4g}, but {median[usual]:.4g} at {shown(names[ids[usual]])}; has it another unit there?"
+        f"{median[far[0]]:.4g}, but {median[usual]:.4g} at {shown(names[ids[usual]])}; is its unit different there?"
     )
 
 
@@ -190,7 +193,7 @@ def _row_hashes(x: NDArray[Any], purpose: str = "inputs") -> NDArray[np.uint64]:
     return np.concatenate(parts)
 
 
-def _rare_classes(data: Dataset) -> Iterator[str]:
+def _rare_classes(data: Dataset, is_weighted: bool) -> Iterator[str]:
     if data.targets != "classes" or data.classes is None:
         return
     names = [*(data.encoding.known_labels or ()), "other"]
@@ -200,7 +203,7 @@ def _rare_classes(data: Dataset) -> Iterator[str]:
     if untested := [names[each] for each in np.flatnonzero((train >= 5) & (test == 0))]:
         yield f"no test row has the class {listed(untested)}, so no metric shows how well it is predicted"
     shares = train / train.sum()
-    if len(rare := np.flatnonzero((train > 0) & (shares < min(0.06, 0.2 / data.classes)))):
+    if not is_weighted and len(rare := np.flatnonzero((train > 0) & (shares < min(0.06, 0.2 / data.classes)))):
         parts = [f"{shown(names[each])[:40]} ({100 * shares[each]:.2g}%)" for each in rare]
         yield (
             f"rare in the training rows: class {listed(parts)}; always predicting {shown(names[train.argmax()])} has "
@@ -213,15 +216,15 @@ def _unused_sites(sites: Sites | None, has_client_tests: bool) -> Iterator[str]:
     if sites is None or sites.of_client is None:
         return
     rows = np.bincount(sites.of_train)
-    if unused := len(rows) - len(sites.of_client):
+    if len(unused := np.setdiff1d(np.arange(len(rows)), sites.of_client)):
         yield (
-            f"{unused:,} of {len(rows):,} sites take no part, so their rows are not trained on, while their test rows "
-            f"count; clients={len(rows)} takes all"
+            f"{len(unused):,} of {len(rows):,} sites take no part ({listed(sites.names[each] for each in unused)} with "
+            f"this seed), so their rows are not trained on, while their test rows count; clients={len(rows)} takes all"
         )
     tested = np.bincount(sites.of_test + 1, minlength=len(rows) + 1)[1 : len(rows) + 1]
     untested = np.flatnonzero((tested == 0) & (rows >= 50))
     if len(untested) and tested.any() and not (has_client_tests or sites.held_out):
         yield (
-            f"no test row is of {counted(len(untested), 'site')} ({listed(sites.names[each] for each in untested)}); "
+            f"there are no test rows for {listed(sites.names[each] for each in untested)}; "
             "problem.client_test=0.2 holds some out at the clients"
         )

@@ -141,7 +141,9 @@ class LabelledProblem(Problem):
         """Check the data, and log and return the warnings. fedsim's own data sets are known to be sound."""
         from fedsim.data.checks import check_data  # late, because pandas takes half a second
 
-        found = self._findings = check_data(data, self._sites, "test" in self.client_parts) if is_users else Findings()
+        is_weighted = getattr(self, "class_weights", None) is not None
+        found = check_data(data, self._sites, "test" in self.client_parts, is_weighted) if is_users else Findings()
+        self._findings = found
         lines = [*found.lines, *([found.advice] if found.lines and found.advice else [])]
         for line in lines:
             warn_once(f"{data.name}: {line}")

@@ -73,6 +73,7 @@ def test_one_setting_mends_all_findings(
     monkeypatch.chdir(tmp_path)
     frame = clean().assign(note="x", **{"it's over": lambda t: 1 - t["label"], "patient": lambda t: t.index // 3})
     frame = frame.assign(street=[f"road {at}x" for at in range(600)], town=[f"town {at}x" for at in range(600)])
+    frame["patient"] += 2**60
     PLANTED["column b is constant (0) at 007"](frame).to_csv("t.csv", index=False)
     assert main(["check", *TABLE, "data.exclude=[note]"]) == 2
     printed = capsys.readouterr().out
@@ -84,6 +85,24 @@ def test_one_setting_mends_all_findings(
     assert "numbers (a), 1 column of categories (sex)" in printed
     assert main(["check", *TABLE, *remedy, "clients=2"]) == 0
     assert "1 of 3 sites take no part" in capsys.readouterr().out
+
+
+def test_class_weights_mend_a_rare_class(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    PLANTED["class 1 ("](clean()).to_csv("t.csv", index=False)
+    assert main(["check", *TABLE]) == 0
+    advice = [each for each in capsys.readouterr().out.split() if each.startswith("problem.")]
+    assert advice
+    assert main(["check", *TABLE, *advice]) == 0
+    assert "no findings" in capsys.readouterr().out
+
+
+def test_a_site_with_only_late_rows_is_announced(caplog: pytest.LogCaptureFixture) -> None:
+    frame = clean().assign(day=range(600, 0, -1))[100:]
+    Dataset.from_frame(frame, client="site", time="day", exclude="day")
+    assert "no training row for 007" in caplog.text
 
 
 @pytest.mark.parametrize(("factor", "is_far"), [(1, False), (88, True), (1 / 88, True)])

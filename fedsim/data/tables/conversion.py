@@ -17,7 +17,15 @@ from fedsim.data.encoding import SCALINGS, Encoding, fit_and_scale, fit_moments,
 from fedsim.data.labels import TARGETS
 from fedsim.data.summary import counted, listed, shown
 from fedsim.data.tables.codes import unify_codes
-from fedsim.data.tables.features import Feature, common_dtype, feature_values, fit_feature, numbers_with_gaps, with_fill
+from fedsim.data.tables.features import (
+    Feature,
+    check_digits,
+    common_dtype,
+    feature_values,
+    fit_feature,
+    numbers_with_gaps,
+    with_fill,
+)
 from fedsim.data.tables.inputs import TableInputs
 from fedsim.data.tables.oddities import check_rows, names_rows, warn_of_counter
 from fedsim.data.tables.ranges import ranges_of
@@ -275,7 +283,7 @@ def _with_all_columns(
         try:
             if (feature := fit(name)) is not None:
                 for table in tables:
-                    common_dtype(table, [feature], [feature_values(table, feature, roles.markers)])
+                    check_digits(table, feature.name, feature_values(table, feature, roles.markers))
         except ConfigError:
             unusable.append(name)
     advice = (each.leave_out(name) for each in tables for name in each.unwanted[:])

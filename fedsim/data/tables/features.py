@@ -260,10 +260,14 @@ def common_dtype(table: Table, features: Sequence[Feature], values: Sequence[NDA
     else:
         too_large, dtype = 2**53, np.dtype(np.float32 if dtype.itemsize <= 4 else np.float64)
     for feature, each in pairs:
-        if each.dtype.kind in "iu" and max(int(each.max()), -int(each.min()) - 1) > too_large:
-            name = shown(feature.name)
-            raise table.error(name, f"has whole numbers that would lose digits as inputs; {table.leave_out(name)}")
+        check_digits(table, feature.name, each, too_large)
     return dtype
+
+
+def check_digits(table: Table, name: str, values: NDArray[Any], limit: int = 2**53) -> None:
+    """Reject a column with whole numbers above ``limit``; by default those that float64 cannot hold."""
+    if values.dtype.kind in "iu" and max(int(values.max()), -int(values.min()) - 1) > limit:
+        raise table.error(name, f"has whole numbers that would lose digits as inputs; {table.leave_out(name)}")
 
 
 def matrix(features: Sequence[Feature], values: Sequence[NDArray[Any]], dtype: np.dtype[Any]) -> NDArray[Any]:

@@ -97,6 +97,9 @@ def split_tables(tables: Sequence[Table], roles: ColumnRoles, classes: Indices |
         if not len(test):
             raise ConfigError(f"{table.where}: cannot be split into training and test rows: {ties.too_few}")
         table.notes.append(_described(table, roles, ties, train, test))
+        if sites is not None and len(untrained := np.setdiff1d(sites, sites[train])):
+            names = listed(table.texts(roles.client)[0][each] for each in untrained)
+            table.warn(f"the split leaves no training row for {names}")
     return Split(train, [test, *given], None if ties is None else ties.of(train))
 
 
