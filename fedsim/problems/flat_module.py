@@ -107,7 +107,7 @@ class FlatModule:
             if name := next((name for name, each in self._frozen.items() if each.requires_grad), None):
                 warn_once(
                     f"model: {name} was unfrozen during the run, but is not trained; to train it, start another run "
-                    "with the unfrozen model and initial= the directory of this one"
+                    "with the unfrozen model and initial= the model.safetensors of this one"
                 )
         elif self._is_bound():
             return

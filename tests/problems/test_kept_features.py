@@ -216,3 +216,18 @@ def test_padded_texts_of_a_pretrained_model(kind: str) -> None:
     run, remarks = simulate(make, data)
     assert "not kept" not in remarks
     assert_as_without(make, run, data)
+
+
+def test_weights_are_unfrozen_by_another_run(tmp_path: Path) -> None:
+    def unfreezing(net: Net, x: Tensor) -> Tensor:
+        net.calls += net.training
+        net.body.requires_grad_(net.calls > 8)
+        return net.head(net.body(x))
+
+    first, _ = simulate(lambda: Net(unfreezing), out=tmp_path)
+    assert "body.0.weight was unfrozen during the run" in (tmp_path / "run.log").read_text()
+    second, _ = simulate(
+        lambda: Net(lambda net, x: net.head(net.body(x))).requires_grad_(), initial=tmp_path / "model.safetensors"
+    )
+    assert second.metrics["loss"].iloc[0] == pytest.approx(first.metrics["loss"].iloc[-1])
+    assert not second.model["body.0.weight"].equal(first.model["body.0.weight"])
