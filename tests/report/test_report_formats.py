@@ -92,7 +92,8 @@ def test_latex_compiles_within_the_page(report, folder, tmp_path, capsys):
 
 MEASURE = """<script>addEventListener("load", () => document.body.dataset.found = JSON.stringify({
   sections: [...document.querySelectorAll("h2")].map(each => each.innerText),
-  rows: [...document.querySelector("tbody").rows].map(row => [...row.cells].map(each => each.innerText)),
+  rows: [...document.evaluate("//h2[.='What was run']/following::tbody", document).iterateNext().rows]
+    .map(row => [...row.cells].map(each => each.innerText)),
   pictures: [...document.images].map(each => each.naturalWidth),
   scripts: document.scripts.length,
   requests: performance.getEntriesByType("resource").length,
@@ -102,7 +103,7 @@ MEASURE = """<script>addEventListener("load", () => document.body.dataset.found 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Glyph .* missing from font")
-def test_the_page_in_a_browser_begins_with_what_was_run(report, tmp_path):
+def test_the_page_in_a_browser_begins_with_the_results(report, tmp_path):
     browser = program("chromium", "chromium-browser")
     report.write(tmp_path, html=True)
     page = tmp_path / "measured.html"
@@ -116,7 +117,7 @@ def test_the_page_in_a_browser_begins_with_what_was_run(report, tmp_path):
     match = re.search(r'data-found="([^"]*)"', done.stdout)
     assert match, done.stderr
     found = json.loads(html.unescape(match[1]))
-    assert found["sections"][0] == "What was run"
+    assert found["sections"][0] == "Results"
     assert [row[0] for row in found["rows"]] == LABELS
     assert found["rows"][0][1:4] == ["FedAvg", "0, 1, 2", "rounds=2, time_limit=300"]
     assert len(found["pictures"]) >= 3
