@@ -12,7 +12,7 @@ from support.grids import IMAGES, deployed, grid_of, killed
 
 from fedsim.cli.main import main
 from fedsim.communication.privacy import epsilon
-from fedsim.flower.messages import TRAIN, DeploymentConfig
+from fedsim.flower.messages import TRAIN, DataEncoding, DeploymentConfig
 
 PRIVATE = ("privacy=gaussian", "strategy.weighting=uniform")
 AT_NODES = (*PRIVATE, "privacy.noise_by=client")
@@ -95,6 +95,16 @@ def test_the_server_plans_for_all_clients_before_their_nodes_report_examples(tmp
     run = deployed(grid_of(tmp_path, *settings, loader="support.own_data:examples"))
     assert run.summary["version"] == 1
     assert all(torch.isfinite(each).all() for each in run.model.values())
+
+
+def test_nodes_get_no_ranges_of_columns(tmp_path, monkeypatch):
+    sent, pack = [], DataEncoding.pack
+    monkeypatch.setattr(DataEncoding, "pack", lambda self: sent.append(self.json) or pack(self))
+    (tmp_path / "rows.csv").write_text("age,label\n" + "".join(f"{row % 17},{row % 2}\n" for row in range(60)))
+    table = ("problem=classification", "data=table", f"data.path={tmp_path}/rows.csv", "partition=iid", "clients=3")
+    deployed(grid_of(tmp_path, *table, "privacy=examples", "rounds=1"))
+    assert sent
+    assert all("age" in each and "ranges" not in each for each in sent)
 
 
 EXAMPLES = (*IMAGES, "privacy=examples", "local.steps=2", "local.batch_size=50", "local.lr=0.1")

@@ -15,7 +15,7 @@ from support.app_grid import AppGrid, descending
 from support.flower_apps import arrays
 
 import fedsim
-from fedsim import ConfigError, LocalSGD, Round
+from fedsim import ConfigError, ExampleNoise, LocalSGD, Round
 from fedsim.aggregation.robust import Median
 from fedsim.communication.privacy import GaussianNoise
 from fedsim.flower import as_strategy
@@ -210,6 +210,7 @@ REFUSED = [
     (lambda: as_strategy(FedAvg(round=Round(partial_work=0.5))), "steps_key=None"),
     (lambda: as_strategy(FedAvg(LocalSGD(schedule=ExponentialDecay()))), "lr_key=None"),
     (lambda: as_strategy(FedBuff(), privacy=GaussianNoise(noise_by="client")), "must be server"),
+    (lambda: as_strategy(FedAvg(), privacy=ExampleNoise()), "needs private local steps"),
     (lambda: as_strategy(FedAvg(), privacy=GaussianNoise(noise_by="server")), "must be uniform"),
     (lambda: as_strategy(flowers.FedAvg()), "must be a fedsim.Strategy"),
     (lambda: as_strategy(FedAvg(), step_key="k"), "step_key='k': is no setting.*steps_key"),

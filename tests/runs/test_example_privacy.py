@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from support.small_runs import flat, small
@@ -14,6 +15,7 @@ from fedsim import ConfigError, ExampleNoise, LocalSGD, Round, Stop
 from fedsim.cli.main import main
 from fedsim.communication.example_privacy import epsilon_of_steps
 from fedsim.communication.privacy import Releases, composed_epsilon, epsilon
+from fedsim.data.partitions import Natural
 from fedsim.devices.availability import Markov
 from fedsim.devices.faults import Faults
 from fedsim.strategies.afa import AfaCd
@@ -123,6 +125,31 @@ def test_code_of_the_user_is_listed_as_not_covered():
     run = fedsim.simulate(FedAvg(RULE), own_loss, clients=2, cohort=1, privacy=ExampleNoise(), stop=Stop(rounds=1))
     assert run.guarantee.not_covered == ()  # it sees one example at a time
     assert RULE._private is None  # other runs use the same object
+
+
+def hospitals(out, seed=0, target=None, initial=None, **settings):
+    sites = np.repeat(list("abc"), [15, 30, 60])
+    frame = pd.DataFrame({"age": np.arange(105.0) % 17, "site": sites, "label": np.arange(105) % 2})
+    problem = fedsim.Classification(fedsim.Dataset.from_frame(frame, client="site"), partition=Natural(), **settings)
+    more = {"stop": Stop(rounds=1, target=target), "seed": seed, "out": out, "initial": initial}
+    return fedsim.simulate(FedAvg(RULE), problem, clients=3, cohort=3, privacy=ExampleNoise(), **more)
+
+
+def test_what_reads_rows_without_noise_is_listed_or_left_out(tmp_path, caplog):
+    run = hospitals(tmp_path / "run", target=1, class_weights="balanced")
+    assert {"pooled class weights", "early stopping"} <= set(run.guarantee.not_covered)
+    assert "Test and validation examples" in caplog.text
+    assert "ranges" not in (run.path / "encoding.json").read_text()
+
+
+def test_sites_inherit_their_own_epsilon_from_a_run_with_another_seed(tmp_path):
+    first = hospitals(tmp_path / "first")
+    second = hospitals(None, seed=1, initial=first.path / "model.safetensors")
+    assert list(first.clients["natural_client"]) != list(second.clients["natural_client"])
+    rates = first.clients.set_index("natural_client")["sampling_rate"]
+    for site in second.clients.itertuples():
+        both = [Releases(2, 1.1, rates[site.natural_client]), Releases(2, 1.1, site.sampling_rate)]
+        assert site.epsilon == pytest.approx(composed_epsilon(both, 1e-5))
 
 
 def test_a_resumed_run_has_the_same_bits_and_epsilons(tmp_path):

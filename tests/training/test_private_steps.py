@@ -109,6 +109,19 @@ def test_one_example_moves_the_sum_by_at_most_the_clip(name, loss, size):
     assert float((with_it - without).norm()) <= 0.5 * (1 + 1e-4)
 
 
+def test_the_gradient_of_the_augmented_example_is_clipped():
+    module, image = MODULES["chain"](), torch.rand(1, 1, 4, 4)
+    label, rule = torch.full((40,), 2), LocalSGD(lr=1, steps=1, batch_size=None)
+    plain, mirrored = (trained(module, each, label[:1]) for each in (image, image.flip(-1)))
+    images = image.repeat(40, 1, 1, 1)
+    data = Dataset.from_arrays(images, label, images[:3], torch.arange(3), augment=["flip"], mean=0, std=1)
+    problem, privacy = Classification(data, module, Iid(), validation=0), ExampleNoise(clip=0.5, noise_multiplier=0)
+    run = fedsim.simulate(FedAvg(rule), problem, clients=1, cohort=1, privacy=privacy, stop=Stop(rounds=1))
+    change = torch.cat([(run.model[name] - each).flatten() for name, each in module.state_dict().items()])
+    mixtures = [(k * mirrored + (40 - k) * plain) / 40 for k in range(1, 40)]
+    assert any(torch.allclose(change, each, atol=1e-6) for each in mixtures)
+
+
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("loss", ["squared", "huber"])
 def test_an_outlier_of_a_regression_moves_the_sum_by_the_clip(loss):

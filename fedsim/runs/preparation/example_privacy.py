@@ -160,7 +160,8 @@ def _leaks(sim: Simulation) -> dict[str, object]:
             if _has_user_code(part)
         },
         LOADER: getattr(sim.pool, "local_data", False) and not getattr(vars(sim).get("settings"), "node_data", ""),
-        "early stopping": sim.limits.patience is not None,  # the server's validation rows are records, too
+        # The server's validation rows are records, too.
+        "early stopping": sim.limits.patience is not None or sim.limits.target is not None,
         GROUPS: getattr(problem, "has_groups", False),
         # Other problems evaluate the objective on the training examples.
         CLIENT_METRICS: problem.client_parts or not isinstance(problem, Supervised),
@@ -217,14 +218,14 @@ def initial_epsilon(accountant: ExampleAccountant) -> float:
 
 
 def _holders_sha256(sim: Simulation) -> str | None:
-    """Return a hash that is equal for runs in which each example has the same client; None if this is not known."""
+    """Return a hash that is equal for runs whose clients hold the same examples; None if this is not known."""
     problem = sim.problem
     if getattr(sim.pool, "local_data", False) or not isinstance(problem, Supervised):
         return None
     if isinstance(problem.partition, Sampled):
         return None
     if (names := problem.client_table().get("natural_client")) is not None:
-        return hashlib.sha256(repr(names.tolist()).encode()).hexdigest()
+        return hashlib.sha256(repr(sorted(map(str, names))).encode()).hexdigest()  # their order follows the seed
     rows = problem.training_rows(np.arange(sim.clients)).numpy()
     return hashlib.sha256(rows.tobytes() + problem.samples.tobytes()).hexdigest()
 
@@ -254,6 +255,9 @@ def _inherit(sim: Simulation, accountant: ExampleAccountant, file: Path) -> Inhe
     inherited, holders = inherited_from(run, guarantee, file, sim), _holders_sha256(sim)
     if holders is not None and holders == entry["holders_sha256"]:
         accountant.earlier, accountant.earlier_of = earlier, kind_of.ravel()
+        if (names := sim.problem.client_table().get("natural_client")) is not None:
+            kind_by_name = dict(zip(map(str, run.clients["natural_client"]), kind_of.ravel(), strict=True))
+            accountant.earlier_of = np.array([kind_by_name[str(name)] for name in names])
     else:
         accountant.earlier = earlier.max(axis=0, keepdims=True)
     accountant.earlier_runs = guarantee.earlier_runs + 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,9 @@ import numpy as np
 from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.communication.privacy import Accountant, GaussianNoise, PrivateMean, composed_epsilon
 from fedsim.core.errors import ConfigError
+from fedsim.data.tables.settings import RANGES
 from fedsim.devices.availability import Always
+from fedsim.problems import LabelledProblem
 from fedsim.runs.guarantee import NEIGHBOURS, Guarantee
 from fedsim.runs.preparation import example_privacy as examples
 from fedsim.runs.preparation.noise_level import choose_noise, warn_of_spare_noise
@@ -26,9 +29,12 @@ REMEDIES = examples.REMEDIES | {
         "constants, and set data.scaling=none"
     ),
     "pooled categories": "a client's own value adds a feature; encode such columns by a public list of values",
+    "pooled fill values": "they are means or medians of all clients; fill the gaps by public constants",
+    "pooled class weights": "they count the labels of all clients; give problem.class_weights as public numbers",
+    "pooled target scaling": "it uses the targets of all clients; scale them by public constants",
     "the losses that select clients": "they are sent without noise; set selection=random",
     "colluding attackers": "they see honest updates without noise; set privacy.noise_by=client",
-    "early stopping": "it reads validation examples of clients without noise; leave out patience",
+    "early stopping": "it reads validation examples without noise; leave out patience and target",
     "the teacher's model": "it orders every client's examples; train it on public data, or set local.teacher=global",
     INITIAL_MODEL: (
         "it is not known to come from private runs with these data and clients, so epsilon holds only if it does not "
@@ -48,6 +54,11 @@ def prepare_privacy(sim: Simulation) -> None:
             too small for a single update, or if no noise can be chosen for ``privacy.epsilon``.
     """
     privacy, accountant = sim.channel.privacy, sim.channel.accountant
+    problem = sim.problem
+    if (privacy.active or sim.strategy.adds_noise) and isinstance(problem, LabelledProblem) and problem.encoding:
+        # The encoding is saved and sent to nodes, and each end of a range is the value of one person.
+        inputs = {key: each for key, each in problem.encoding.inputs.items() if key != RANGES}
+        problem.encoding = replace(problem.encoding, inputs=inputs)
     if isinstance(privacy, ExampleNoise):
         examples.prepare_examples(sim, privacy)
     elif any(rule._private is not None for rule in sim.strategy.jobs.values()):
@@ -177,7 +188,13 @@ def announce_privacy(sim: Simulation) -> None:
         _announce_chain(sim, of_examples.privacy, examples.initial_epsilon(of_examples))
     for name in guarantee.not_covered:
         logger.warning("privacy: epsilon does not cover %s%s", name, f": {REMEDIES[name]}" if name in REMEDIES else "")
-    if sim.evaluation.every and _validates_on_clients(sim):
+    if of_examples is not None:
+        logger.warning(
+            "privacy: epsilon covers the training examples in models and updates. Test and validation examples, the "
+            "choice of the best model, and the run's log and tables get no noise; publish only model.safetensors and "
+            "encoding.json"
+        )
+    elif sim.evaluation.every and _validates_on_clients(sim):
         logger.warning(
             "privacy: epsilon does not cover the choice of the best model, which reads validation examples of clients "
             "without noise; publish model.safetensors, not best_model.safetensors"

@@ -15,7 +15,7 @@ from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.files import read_json, read_yaml
 from fedsim.core.randomness import Randomness
 from fedsim.data.encoding import EARLIER, Encoding
-from fedsim.data.tables.settings import RANGES, READING
+from fedsim.data.tables.settings import READING
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.convex import LogisticRegression
 from fedsim.problems.huggingface import HuggingFace, at_commit
@@ -59,8 +59,6 @@ def encoding_files(problem: Problem, config: Mapping[str, Any], directory: Path)
     if (saved := saved_of(problem)) is None or getattr(problem, "given_encoding", None) is EARLIER:
         return {}
     content: dict[str, Any] = {"data": saved.encoding.to_json(), "model": saved.interface and asdict(saved.interface)}
-    if not str(section_of(config, "privacy").get("_target_", ".Privacy")).endswith(".Privacy"):
-        content["data"]["inputs"].pop(RANGES, None)  # each end of a range is the value of one person
     model = section_of(config, "model")
     if is_foreign(model):
         content["signature"] = model_signature(model)
