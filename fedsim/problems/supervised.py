@@ -333,7 +333,7 @@ class Supervised(SupervisedEvaluation):
 
     def _hashed(self) -> dict[str, Any]:
         """The attributes that :func:`~fedsim.content_sha256` takes with other values."""
-        added = dict.fromkeys(("_assistance", "_cost", "_trace", "_frozen", "_features"))
+        added = dict.fromkeys(("_assistance", "_cost", "_trace", "_frozen", "_features", "_label_fit"))
         return added if self._trace is None else added | {"_backend": self._flat}
 
     def __getstate__(self) -> dict[str, Any]:

@@ -8,10 +8,17 @@ from torch import Tensor, nn
 
 import fedsim
 from fedsim.core.randomness import Randomness
+from fedsim.data.hashing import _parts
 from fedsim.data.partitions import Iid
 from fedsim.pool import InlinePool
 
 X, Y = torch.randn(40, 4, generator=torch.Generator().manual_seed(0)), torch.arange(40) % 2
+
+HASHED_IN_0_2 = """
+_backend _data_remarks _derived_target _encoding _flat _initial _interface _limit _loss _metrics _model_metrics _split
+client_parts counters data data_summary distributed_rows labels layout model partition pooled_statistics remarks
+run_randomness samples spread target_metric test_x test_y train_x train_y val_rows val_x val_y
+"""
 
 
 class Net(nn.Module):
@@ -26,6 +33,7 @@ class Net(nn.Module):
 def hashed(model: object, x: Tensor = X) -> str:
     problem = fedsim.Classification((x, Y), model, Iid())
     problem.prepare(2, Randomness(0))
+    assert set(_parts(problem, [])[::2]) <= set(HASHED_IN_0_2.split())  # a new attribute belongs into `_hashed`
     before = fedsim.content_sha256(problem)
     problem._evaluate_with(InlinePool()._assistance())
     assert fedsim.content_sha256(problem) == before
