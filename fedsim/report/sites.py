@@ -223,7 +223,8 @@ def _shares_text(shares: Mapping[str, float]) -> str:
     """Return the share of the second of two classes, or those of the three largest classes."""
     largest = sorted(shares, key=shares.__getitem__, reverse=True)[:3]
     names = list(shares)[1:] if len(shares) == 2 else [name for name in largest if shares[name]]
-    return ", ".join(f"{name}: {shares[name]:.0%}" for name in names)
+    # A class of one row in a thousand must not read as absent.
+    return ", ".join(f"{name}: {shares[name]:.{0 if 0.01 <= shares[name] <= 0.99 else 2}%}" for name in names)
 
 
 def alone_notes(comparison: Comparison, sites: SiteReport | None) -> dict[str, str]:

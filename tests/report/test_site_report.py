@@ -17,6 +17,7 @@ import fedsim
 from fedsim.data.partitions import Natural
 from fedsim.problems.models import Logistic
 from fedsim.report import make_report
+from fedsim.report.sites import _shares_text
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.local import Local
 
@@ -69,6 +70,10 @@ def test_a_site_is_measured_on_its_own_rows(hospitals) -> None:
         assert sites.loc[name, "accuracy"] == pytest.approx(hits(run, rows, name).mean())
         assert sites.loc[name, "auc"] == pytest.approx(roc_auc_score(rows["label"], risk))
     assert sites.index[sites["client"] < 0].tolist() == [HELD_OUT]
+
+
+def test_a_rare_class_is_not_rounded_away() -> None:
+    assert _shares_text({"no": 0.9983, "fraud": 0.0017}) == "fraud: 0.17%"
 
 
 def test_the_interval_covers_seeds_and_rows(hospitals) -> None:
