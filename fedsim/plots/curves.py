@@ -19,6 +19,7 @@ from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
 from fedsim.plots.bands import Band, band_name, common_points, evaluations, mean_and_band, trailing_mean
 from fedsim.plots.lines import group_lines
+from fedsim.plots.names import shown_label
 from fedsim.plots.options import CurveOptions, check_options, set_limits
 from fedsim.plots.style import (
     COLUMN,
@@ -37,6 +38,7 @@ from fedsim.plots.style import (
 from fedsim.runs import Run, main_metric
 from fedsim.runs.grouping.groups import Groups, Runs, as_groups, prefer_evaluated, without_references
 from fedsim.runs.meanings import metric_title
+from fedsim.runs.own_rows import OWN_ROWS, is_judged_on_other_sites, own_means
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats
 
@@ -67,7 +69,8 @@ def metric_against(
     """Draw a line for each group: the mean of a metric over seeds, with a band around it that the figure names.
 
     A value holds until the next evaluation, so curves are steps. Groups of ``strategy=centralized`` and
-    ``strategy=local`` are horizontal lines at their final value.
+    ``strategy=local`` are horizontal lines at their final value; natural clients that train alone are measured on
+    their own test rows.
 
     Metrics other than accuracies get a logarithmic axis if they change by more than a factor of 50. Their means on a
     logarithmic axis are geometric, which the label of the axis says.
@@ -116,6 +119,7 @@ def draw_curves(
     if options.get("xscale") == "log":
         ax.set_xscale("log")
     means, positions, lines = [], [], group_lines(among or groups)
+    own, on_own_rows = own_means(groups, metric), []
     for index, (label, line) in enumerate((label, lines[label]) for label in groups):
         # Without other groups, a reference is a curve against rounds. Its time and traffic mean nothing.
         if not is_reference(groups[label][0]) or (label in curves and x == "round"):
@@ -128,6 +132,9 @@ def draw_curves(
         else:
             points = np.array([0.0, 1.0])
             by_run = np.array([[evaluations(run, "round", metric)[1][-1]] * 2 for run in groups[label]])
+            if own and is_judged_on_other_sites(groups[label], metric):
+                by_run = np.array([[each] * 2 for each in own[label] if math.isfinite(each)])
+                on_own_rows.append(shown_label(label, groups[label]))
             line.set_transform(ax.get_yaxis_transform())  # x is a share of the width of the axes
             positions.append(np.full(2, math.nan))
         means.append(_draw_group(ax, line, points, by_run, band, geometric, opacity))
@@ -145,7 +152,8 @@ def draw_curves(
     format_logarithmic_ticks(ax)
     share = options.get("smooth")
     smoothed = f"smoothed over the last {100 * share:g} % of the run so far" if share else ""
-    return "; ".join(filter(None, (band_name(among or groups, band), smoothed)))
+    rows = literal(f"{', '.join(on_own_rows)}: on {OWN_ROWS}, mean over sites") if on_own_rows else ""
+    return "; ".join(filter(None, (band_name(among or groups, band), smoothed, rows)))
 
 
 def _after_start(positions: Sequence[Floats], means: Sequence[Floats]) -> Floats:

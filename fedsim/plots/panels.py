@@ -90,7 +90,7 @@ def case_curves(
     for panel, (case, axis) in zip(panels, places, strict=True):
         groups = prefer_evaluated(case.groups, lambda _: None, case.metric)
         own: CurveOptions = options if axis == x[0] else {**options, "xlim": None}
-        name = draw_curves(panel, groups, axis, case.metric, own, methods)
+        name = max(name, draw_curves(panel, groups, axis, case.metric, own, methods), key=len)  # with all remarks
         panel.set_ylabel(wrapped(panel.get_ylabel(), 1.4), fontsize=FONT)
         if case.targets:
             target = [mark_targets(panel, case.targets, "target", options)]

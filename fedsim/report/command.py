@@ -6,7 +6,7 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Unpack
+from typing import Any, Unpack
 
 from fedsim.core.checks import check_choice, check_optional_int
 from fedsim.core.errors import ConfigError
@@ -15,9 +15,10 @@ from fedsim.plots.options import CurveOptions, check_options
 from fedsim.report.figures import FIGURE_FILES
 from fedsim.report.making import make_report
 from fedsim.report.result import FORMATS, file_names
+from fedsim.report.scenarios import study_figure
 from fedsim.report.terminal import printable
 from fedsim.runs import print_warning
-from fedsim.runs.grouping.cases import has_scenarios, lists_cases
+from fedsim.runs.grouping.cases import has_scenarios, listed_figure, lists_cases
 from fedsim.runs.grouping.groups import Groups, Labels, as_groups, common_folder, prefer_finished
 
 
@@ -110,7 +111,15 @@ def main(
     if folder is None:
         message = "no figure: the runs have no common folder; name a folder with --out"
     else:
-        report.write(folder, html=html, latex=format == "latex", overwrite=overwrite, **options)
+        drawn: dict[str, Any] = {key: each for key, each in options.items() if each is not None}
+        if is_study and not best:
+            stored = listed_figure(Path(directories[0]))
+            # Limit and scale of an axis belong together, and those of the y axis to the study's metric.
+            axes = {key[0] for key in drawn if key[0] in "xy"} | ({"y"} if metric else set())
+            unsuitable = [axis + kind for axis in axes for kind in ("lim", "scale")]
+            drawn = study_figure(report, {key: each for key, each in stored.items() if key not in unsuitable} | drawn)
+            check_options({key: each for key, each in drawn.items() if key != "x"})
+        report.write(folder, html=html, latex=format == "latex", overwrite=overwrite, **drawn)
         message = f"page: {folder / 'report.html'}\n" if html else ""
         others = f"report.pdf, report.csv, report.md{', report.tex, report_table.tex' if format == 'latex' else ''}"
         message += f"figure: {folder / 'report.png'} (also {others})"

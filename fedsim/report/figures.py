@@ -29,7 +29,7 @@ from fedsim.plots.style import (
     wrapped,
 )
 from fedsim.report.measures import COSTS
-from fedsim.report.paper import COST_NAMES, Outcome, _over_seeds
+from fedsim.report.paper import COST_NAMES, Outcome, _over_seeds, _period
 from fedsim.runs.grouping.groups import Groups, prefer_evaluated
 from fedsim.runs.grouping.paired import Estimate
 from fedsim.runs.reference import is_reference
@@ -221,14 +221,14 @@ def cost_figure(outcomes: Sequence[Outcome], width: float | None = None) -> Figu
 def _points(outcomes: Sequence[Outcome], x_of: Callable[[Outcome, str], float]) -> dict[str, list[Point]]:
     points: dict[str, list[Point]] = {}
     for each in outcomes:
-        estimates: dict[str, Estimate] = each.rankings["late"].estimates
+        estimates: dict[str, Estimate] = each.rankings[each.metric_key].estimates
         for label in (label for label in estimates if each.shows(label)):
             points.setdefault(label, []).append((x_of(each, label), estimates[label]))
     return points
 
 
 def _is_relative(outcomes: Sequence[Outcome]) -> bool:
-    return all(each.rankings["late"].relative for each in outcomes)
+    return all(each.rankings[each.metric_key].relative for each in outcomes)
 
 
 def _metric_figure(
@@ -251,8 +251,8 @@ def _metric_figure(
             panel.set_ylim(max(-0.02, panel.get_ylim()[0]), min(1.02, panel.get_ylim()[1]))
         panel.set_ylabel(literal(wrapped(row[0].metric_name, 1.7)), fontsize=FONT)
     label_edges(panels)
-    key = f"last fifth of each run; {_over_seeds(outcomes, 'mean and 95 % t-interval of')}{remark}"
-    key += _divergences(outcomes)
+    key = f"{_period(outcomes, 'last fifth of each run')}; {_over_seeds(outcomes, 'mean and 95 % t-interval of')}"
+    key += remark + _divergences(outcomes)
     add_legend(figure, point_legend(methods, is_joined) if len(methods) <= MAXIMUM_LEGEND else [], key)
     return figure
 

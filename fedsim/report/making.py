@@ -85,7 +85,7 @@ def make_report(
     first = choose_target(complete, metric=metric, level=levels[0] if levels else None, better=better, warn=note)
     first = replace(first, in_a_row=check_int("in_a_row", in_a_row, minimum=1))
     if in_a_row > 1 and first.level is None:
-        note(f"in_a_row={in_a_row}: has no effect without a target; give one, such as 0.7")
+        note(_no_streak(in_a_row))
     elif in_a_row > 1 and any(run.summary.get("stopped") == "target" for runs in groups.values() for run in runs):
         note(f"in_a_row={in_a_row}: some runs have stopped at their own target, and may miss it; run them without")
     targets = [first, *(replace(first, level=check_level(complete, first.metric, level)) for level in levels[1:])]
@@ -123,6 +123,10 @@ def report_of_cases(
     if not cases[0].label:
         return report(cases[0], warn=warn, warnings=warnings, notes=notes)
     reports = {case.label: _without_automatic_target(report(case, warn=_ignore)) for case in cases}
+    if all(each.comparison.target.level is None for each in reports.values()):
+        for label, each in reports.items():
+            if (count := each.comparison.target.in_a_row) > 1:
+                reports[label] = replace(each, warnings=list(dict.fromkeys([*each.warnings, _no_streak(count)])))
     places = defaultdict(list)
     for label, each in reports.items():
         for line in each.warnings:
@@ -132,6 +136,10 @@ def report_of_cases(
     for line in lines:
         warn(line)
     return ScenarioReport(cases, reports, [*warnings, *lines], notes)
+
+
+def _no_streak(in_a_row: int) -> str:
+    return f"in_a_row={in_a_row}: has no effect without a target; give one, such as 0.7"
 
 
 def _ignore(line: str) -> None:

@@ -13,11 +13,15 @@ from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Groups, prefer_finished, without_references
 from fedsim.runs.grouping.paired import Sample, Value
 from fedsim.runs.grouping.ranking import Ranking
+from fedsim.runs.own_rows import is_judged_on_other_sites, own_means
 
 __all__: list[str] = []
 
 COSTS = {"time": "time", "rounds": "round", "bytes": "bytes", "joules": "joules"}
 """The column of ``metrics`` for each cost."""
+
+OWN = "own_rows"
+"""The key of the ranking by the final metric on each site's own test rows, as a mean over sites."""
 
 _NAMES = {"time": "time", "rounds": "rounds", "bytes": "traffic", "joules": "energy"}
 
@@ -30,14 +34,25 @@ def rankings(comparison: Comparison, target: Target | None = None) -> dict[str, 
 
     The keys are those of ``COSTS`` if there is a target (default: the first one), and ``late`` and ``final`` for the
     metric. References and unfinished runs do not compete, and neither do diverged groups by their metric.
+    Natural clients that train alone are only in ``OWN``, which then has all groups.
     """
     target = target or comparison.target
     result = {cost: cost_ranking(comparison, target, cost) for cost in COSTS}
     outsiders = [*_outsiders(comparison.groups), *comparison.diverged]
+    groups, own = comparison.groups, own_means(comparison.groups, target.metric)
+    comparable = {label: runs for label, runs in groups.items() if not is_judged_on_other_sites(runs, target.metric)}
     for kind in ("late", "final") if target.metric != "round" else ():
-        samples = _samples(comparison.groups, partial(_metric, metric=target.metric, kind=kind))
+        samples = _samples(
+            comparable if own and comparable else groups, partial(_metric, metric=target.metric, kind=kind)
+        )
         relative = target.metric.rpartition("_")[2] in _SPAN_DECADES and _is_positive(samples.values())
         result[kind] = Ranking(samples, f"{kind} {target.metric}", "", relative, target.larger_is_better, outsiders)
+    samples = {
+        label: dict(zip(by_seed(groups[label]), map(Value, means), strict=True))
+        for label, means in own.items()
+        if np.isfinite(means).all()
+    }
+    result[OWN] = Ranking(samples, f"{target.metric} on own rows", "", False, target.larger_is_better, outsiders)
     return {key: each for key, each in result.items() if each.samples}
 
 

@@ -10,13 +10,14 @@ from fedsim.plots.names import shown_label
 from fedsim.plots.panels import all_methods
 from fedsim.report.comparison import Comparison
 from fedsim.report.latex import Cell, PaperTable
-from fedsim.report.measures import COSTS
+from fedsim.report.measures import COSTS, OWN
 from fedsim.report.overview import estimate_text, number_text, pair_text
 from fedsim.report.tables import NONE, TextTable, _decimals
 from fedsim.runs.grouping.cases import Case, label_in
 from fedsim.runs.grouping.groups import without_references
 from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.meanings import metric_title
+from fedsim.runs.own_rows import OWN_ROWS
 
 __all__: list[str] = []
 
@@ -50,9 +51,16 @@ class Outcome(NamedTuple):
         return f"{' '.join(words)} {target.level or 0:g}"
 
     @property
+    def metric_key(self) -> str:
+        """The key of the ranking that tables and figures show as the metric."""
+        return OWN if OWN in self.rankings else "late"
+
+    @property
     def metric_name(self) -> str:
         """The metric with its examples, such as ``accuracy on the test set``."""
         metric = self.comparison.target.metric
+        if OWN in self.rankings:
+            return f"{metric.replace('_', ' ')} on {OWN_ROWS}"
         runs = [run for runs in self.comparison.groups.values() for run in runs]
         return metric_title(metric, runs, metric.replace("_", " "))
 
@@ -63,8 +71,9 @@ class Outcome(NamedTuple):
         return self.comparison.target.metric.endswith("accuracy") and all(0 <= each.value <= 1 for each in means)
 
     def shows(self, label: str) -> bool:
-        """Return whether a method has a late metric to show. After a divergence, only a share stays readable."""
-        return label in self.rankings["late"].samples and (self.in_per_cent or label not in self.comparison.diverged)
+        """Return whether a method has a metric to show. After a divergence, only a share stays readable."""
+        has_metric = label in self.rankings[self.metric_key].samples
+        return has_metric and (self.in_per_cent or label not in self.comparison.diverged)
 
 
 def paper_tables(outcomes: Sequence[Outcome]) -> list[PaperTable]:
@@ -163,9 +172,9 @@ def _cost_cell(outcome: Outcome, cost: str, label: str) -> Cell:
     return Cell(estimate_text(ranking, label) + f" ({reached}/{seeds})" * (reached < seeds), _is_bold(ranking, label))
 
 
-def _metric_cell(outcome: Outcome, measure: str, label: str) -> Cell:
+def _metric_cell(outcome: Outcome, _: str, label: str) -> Cell:
     """Return a mean with as many digits as the intervals of its column support."""
-    ranking, scale = outcome.rankings[measure], 100 if outcome.in_per_cent else 1
+    ranking, scale = outcome.rankings[outcome.metric_key], 100 if outcome.in_per_cent else 1
     has_diverged = label in outcome.comparison.diverged
     if has_diverged and not outcome.shows(label):
         return Cell("diverged")
@@ -197,11 +206,19 @@ def _over_seeds(outcomes: Sequence[Outcome], what: str) -> str:
 def _metric_sentence(outcomes: Sequence[Outcome]) -> str:
     names = " or ".join(dict.fromkeys(each.metric_name + " in per cent" * each.in_per_cent for each in outcomes))
     kinds = {
-        "geometric mean over" if each.rankings["late"].relative else "mean ± half-width of the 95 % t-interval over"
+        "geometric mean over"
+        if each.rankings[each.metric_key].relative
+        else "mean ± half-width of the 95 % t-interval over"
         for each in outcomes
     }
     over = _over_seeds(outcomes, " or ".join(sorted(kinds)))
-    return f"{_capital(names)}, averaged over the last fifth of each run; {over}."
+    return f"{_capital(names)}, {_period(outcomes, 'averaged over the last fifth of each run')}; {over}."
+
+
+def _period(outcomes: Sequence[Outcome], late: str) -> str:
+    """Return when the metric is measured, given the words for the late metric."""
+    own, keys = "at the end of each run, mean over sites", {each.metric_key for each in outcomes}
+    return late if OWN not in keys else own if len(keys) == 1 else f"{late} (on own rows: {own})"
 
 
 def _cost_name(cost: str) -> str:
@@ -223,7 +240,7 @@ def _cost_sentence(outcomes: Sequence[Outcome], cost: str) -> str:
 
 
 def _bold_sentence(outcomes: Sequence[Outcome], measure: str) -> str:
-    rankings = [each.rankings[measure] for each in outcomes]
+    rankings = [each.rankings[each.metric_key if measure == "late" else measure] for each in outcomes]
     if not any(_is_bold(each, label) for each in rankings for label in each.order):
         return ""
     if _seed_counts(outcomes) == [1]:

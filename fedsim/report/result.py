@@ -24,7 +24,7 @@ from fedsim.report.comparison import Comparison
 from fedsim.report.figures import RATIOS, Panel, curves_with_ratios, has_ratios, save_both
 from fedsim.report.formats import TEXT_COLUMNS, as_csv, as_markdown, ranking_csv
 from fedsim.report.latex import as_latex, as_paper_latex
-from fedsim.report.measures import deciding_measure, rankings
+from fedsim.report.measures import OWN, deciding_measure, rankings
 from fedsim.report.overview import overview_table
 from fedsim.report.page import as_cell, as_page
 from fedsim.report.paper import Outcome, paper_tables
@@ -64,7 +64,8 @@ class Report:
     @cached_property
     def rankings(self) -> dict[str, Ranking]:
         """The ranking by each measure: ``time``, ``rounds``, ``bytes`` and ``joules`` to the first target, and the
-        ``late`` and ``final`` metric. Measures that the runs do not have are left out."""
+        ``late`` and ``final`` metric; ``own_rows`` if natural clients train alone. Measures that the runs do not have
+        are left out."""
         return rankings(self.comparison)
 
     @cached_property
@@ -134,7 +135,11 @@ class Report:
 
     @property
     def _outcome(self) -> Outcome:
-        return Outcome(Case(groups=self.comparison.groups), self.comparison, self.rankings, self.measure)
+        measure, ranked = self.measure, self.rankings
+        if measure == "late" and OWN in ranked:
+            only_there = ranked[OWN].samples.keys() - ranked["late"].samples.keys()
+            measure = OWN if only_there.intersection(self.comparison.baselines.values()) else measure
+        return Outcome(Case(groups=self.comparison.groups), self.comparison, ranked, measure)
 
     def figure(self, x: Sequence[Panel] = ("time", "bytes"), **options: Unpack[CurveOptions]) -> Figure:
         """Return the metric against each of ``x``, with lines at the targets; see :func:`fedsim.plots.overview`.

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, TextIO, Unpack
+from typing import TYPE_CHECKING, Any, TextIO, Unpack, cast
 
 from matplotlib.figure import Figure
 
@@ -18,9 +18,19 @@ from fedsim.core.checks import check_choice, parse_scalar
 from fedsim.core.errors import one_line
 from fedsim.core.outputs import check_outputs, output
 from fedsim.plots.options import CurveOptions
-from fedsim.report.figures import FIGURE_FILES, Panel, curve_panels, save_both, write_figures
+from fedsim.report.figures import (
+    FIGURE_FILES,
+    RATIOS,
+    Panel,
+    curve_panels,
+    has_ratios,
+    main_axis,
+    save_both,
+    write_figures,
+)
 from fedsim.report.formats import _inert, as_csv, as_markdown, ranking_csv
 from fedsim.report.latex import as_paper_latex
+from fedsim.report.measures import OWN
 from fedsim.report.page import as_cell, cases_page
 from fedsim.report.paper import Outcome, as_text_table, paper_tables
 from fedsim.report.result import FORMATS, RANKING_FILE, TABLE_FILE, Report, file_names
@@ -69,7 +79,8 @@ class ScenarioReport:
     @cached_property
     def _summaries(self) -> list[TextTable]:
         """The tables of methods by cases."""
-        notes = dict.fromkeys(line for each in self.reports.values() for line in each._alone_notes.values())
+        uncorrected = [each for each in self.reports.values() if OWN not in each.rankings]
+        notes = dict.fromkeys(line for each in uncorrected for line in each._alone_notes.values())
         tables = map(as_text_table, paper_tables(self._outcomes))
         return [replace(each, notes=[*each.notes, *notes]) if notes else each for each in tables]
 
@@ -209,6 +220,13 @@ class ScenarioReport:
     def _repr_html_(self, figure: Figure | None = None) -> str:
         overview = self._with_warnings(self.overview)
         return as_cell([overview], self.notes, figure or self.figure(), self._short_verdict, self.tables)
+
+
+def study_figure(report: Report | ScenarioReport, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of a study's figure. By default, that of a single comparison has the curves and the ratios."""
+    if isinstance(report, Report) and has_ratios(report._outcome):
+        return {"x": [main_axis([report._outcome], cast("CurveOptions", options)), RATIOS], **options}
+    return dict(options)
 
 
 def _case_fields(case: Case) -> dict[str, str]:

@@ -12,11 +12,10 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.special import stdtrit
 
-from fedsim.core.errors import FedsimError
 from fedsim.report.comparison import Comparison, by_seed
-from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Groups, prefer_finished
 from fedsim.runs.grouping.paired import ALPHA, Estimate, Value, compare_pair
+from fedsim.runs.own_rows import has_sites, have_client_test, own_results
 from fedsim.runs.reference import REFERENCES, reference_of
 
 if TYPE_CHECKING:
@@ -117,34 +116,32 @@ class SiteResults:
         return "unclear" if not is_decided else "gains" if value > 0 else "loses"
 
     def mean(self, label: str) -> float:
-        """Return the unweighted mean of a group over the clients that have a result."""
-        values = [value for site in self.clients if not math.isnan(value := site.value(label))]
-        return sum(values) / len(values) if values else math.nan
+        """Return the unweighted mean of a group over the clients that have a result, and then over seeds."""
+        of_sites = [site.values.get(label, {}) for site in self.clients]
+        seeds = dict.fromkeys(seed for each in of_sites for seed in each)
+        means = [np.mean([each[seed].value for each in of_sites if seed in each]) for seed in seeds]
+        return float(np.mean(means)) if means else math.nan
 
 
 def site_results(comparison: Comparison, order: Sequence[str]) -> SiteResults | None:
     """Return the results by site, given the groups from the best to the worst; None if the runs have none."""
     metric = _DERIVED.sub("", comparison.target.metric)
-    tables = {
-        label: {seed: each for seed, run in by_seed(runs).items() if (each := _tables_of(run))}
+    complete = {
+        label: {seed: run for seed, run in by_seed(runs).items() if has_sites(run)}
         for label, runs in prefer_finished(comparison.groups).items()
     }
-    found = [each for of_group in tables.values() for each in of_group.values()]
-    is_client_test = all("test_samples" in clients and metric in clients for clients, _ in found)
+    is_client_test = have_client_test((run for runs in complete.values() for run in runs.values()), metric)
     trained: dict[str, Site] = {}
     others: dict[str, Site] = {}
-    for label, of_group in tables.items():
-        for seed, (clients, sites) in of_group.items():
-            _add_clients(trained, clients, label)
-            if is_client_test:  # releases before 0.3.0 have no personal_NAME
-                own = clients.get(f"own_{metric}", clients[metric]).fillna(clients[metric])
-                _add_results(trained, clients.assign(**{metric: own}), metric, label, seed)
-            if metric in sites:
+    for label, of_group in complete.items():
+        for seed, run in of_group.items():
+            _add_clients(trained, run.clients, label)
+            if (own := own_results(run, metric, is_client_test)) is not None:
+                _add_results(trained, own, metric, label, seed)
+            if metric in (sites := run.sites):
                 _add_results(others, sites[(sites["client"] < 0) & (sites["test_samples"] > 0)], metric, label, seed)
-                if not is_client_test:
-                    _add_results(trained, sites[sites["client"] >= 0], metric, label, seed)
     held_out = [site for name, site in others.items() if name not in trained]
-    labels = [label for label in tables if any(site.values.get(label) for site in (*trained.values(), *held_out))]
+    labels = [label for label in complete if any(site.values.get(label) for site in (*trained.values(), *held_out))]
     if not labels:
         return None
     kinds = {label: reference_of(comparison.groups[label][0]) for label in labels}
@@ -158,16 +155,6 @@ def site_results(comparison: Comparison, order: Sequence[str]) -> SiteResults | 
     # Of several ways to train alone, a site would take the best.
     best = max(alone, key=lambda label: sign * results.mean(label), default=None)
     return SiteResults(metric, sign, is_client_test, groups, best, methods, *fields)
-
-
-def _tables_of(run: Run) -> tuple[pd.DataFrame, pd.DataFrame] | None:
-    """Return the tables ``clients`` and ``sites`` of a complete run with natural clients."""
-    try:
-        return (
-            (run.clients, run.sites) if run.finished and ("natural_client" in run.clients or len(run.sites)) else None
-        )
-    except FedsimError:  # the rest of a report does not need these files
-        return None
 
 
 def _named(sites: dict[str, Site], table: pd.DataFrame) -> list[Site]:

@@ -16,9 +16,9 @@ from fedsim.core.files import yaml_text
 from fedsim.core.outputs import check_outputs, is_output, output
 from fedsim.report import Report, as_markdown
 from fedsim.report.choice import Choice, choice_table
-from fedsim.report.figures import FIGURE_FILES, RATIOS, has_ratios, main_axis, write_figures
+from fedsim.report.figures import FIGURE_FILES, RATIOS, write_figures
 from fedsim.report.result import file_names
-from fedsim.report.scenarios import ScenarioReport
+from fedsim.report.scenarios import ScenarioReport, study_figure
 from fedsim.runs import Run
 from fedsim.runs.grouping.cases import CASE_LIST, Case, case_list, label_in
 from fedsim.runs.grouping.group_list import GROUP_LIST
@@ -104,11 +104,7 @@ class StudyResult:
         return self.report.figure(**self._figure_options(options))
 
     def _figure_options(self, changes: Mapping[str, Any]) -> dict[str, Any]:
-        """By default, the figure of a single comparison has the curves and the ratios."""
-        options: Any = {**self.study.figure, **changes}
-        if isinstance(self.report, Report) and has_ratios(self.report._outcome):
-            return {"x": [main_axis([self.report._outcome], options), RATIOS], **options}
-        return dict(options)
+        return study_figure(self.report, {**self.study.figure, **changes})
 
     def write(self, html: bool = False, overwrite: bool = False) -> None:
         """Write all files but those of the runs. None that an earlier study has written stays as it is."""

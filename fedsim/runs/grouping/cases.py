@@ -6,7 +6,7 @@ Methods are only compared within a case. A study without ``scenarios`` and ``var
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -29,7 +29,7 @@ class Case:
         scenario: label of the scenario; empty without scenarios.
         setting: key of the varied setting; empty without one.
         value: its value as text.
-        targets, metric, better, baseline, in_a_row: as in the study file.
+        targets, metric, better, baseline, in_a_row, figure: as in the study file.
         groups: the final runs, by the label of the method.
         failed: the labels of methods without a complete run.
     """
@@ -44,6 +44,7 @@ class Case:
     groups: Groups = field(default_factory=dict)
     in_a_row: int = 1
     failed: Sequence[str] = ()
+    figure: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def label(self) -> str:
@@ -109,6 +110,11 @@ def has_scenarios(folder: Path) -> bool:
     return any(each["scenario"] or each["setting"] for each in _entries(folder))
 
 
+def listed_figure(folder: Path) -> dict[str, Any]:
+    """Return what the study in a folder has under ``figure``. The values are not checked."""
+    return dict(_entries(folder)[0].get("figure", {}))
+
+
 def _entries(folder: Path) -> list[dict[str, Any]]:
     if not all((folder / name).is_file() for name in (CASE_LIST, GROUP_LIST)):
         return []
@@ -122,7 +128,8 @@ def _is_case(entry: Any) -> bool:
     """Return whether an entry has the keys and types of a case. The file of another person may contain anything."""
     return (
         isinstance(entry, dict)
-        and entry.keys() == vars(Case()).keys()
+        and entry.keys() | {"figure"} == vars(Case()).keys()
+        and isinstance(entry.get("figure", {}), dict)
         and all(isinstance(entry[key], str) for key in ("scenario", "setting", "value"))
         and all(isinstance(entry[key], str | None) for key in ("metric", "better", "baseline"))
         and all(
