@@ -172,7 +172,7 @@ def _cost_cell(outcome: Outcome, cost: str, label: str) -> Cell:
     return Cell(estimate_text(ranking, label) + f" ({reached}/{seeds})" * (reached < seeds), _is_bold(ranking, label))
 
 
-def _metric_cell(outcome: Outcome, _: str, label: str) -> Cell:
+def _metric_cell(outcome: Outcome, _measure: str, label: str) -> Cell:
     """Return a mean with as many digits as the intervals of its column support."""
     ranking, scale = outcome.rankings[outcome.metric_key], 100 if outcome.in_per_cent else 1
     has_diverged = label in outcome.comparison.diverged

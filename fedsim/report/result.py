@@ -90,7 +90,7 @@ class Report:
     def sites(self) -> SiteReport | None:
         """The report by site; None unless the runs have natural clients with test rows of their own."""
         results = site_results(self.comparison, self.rankings[self.measure].order if self.measure else ())
-        return results and SiteReport(results)
+        return None if results is None else SiteReport(results)
 
     @cached_property
     def _alone_notes(self) -> dict[str, str]:

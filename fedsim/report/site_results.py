@@ -212,6 +212,6 @@ def site_rows(results: SiteResults) -> list[Mapping[str, Any]]:
 
 def class_shares(results: SiteResults, site: Site) -> dict[str, float]:
     """Return the share of each class among the training examples of a site, by name."""
-    counts = np.sum(site.classes or [[]], axis=0)
+    counts = np.sum(site.classes or [np.empty(0)], axis=0)
     names = results.class_names if len(results.class_names) == len(counts) else map(str, range(len(counts)))
     return dict(zip(names, (counts / counts.sum()).tolist(), strict=True)) if counts.sum() else {}

@@ -22,12 +22,11 @@ from fedsim.report.figures import save_both
 from fedsim.report.formats import _inert, _raw
 from fedsim.report.latex import as_latex
 from fedsim.report.overview import number_text
-from fedsim.report.site_results import ALONE, FEWEST_ROWS, Site, SiteResults, class_shares, site_rows
+from fedsim.report.site_results import FEWEST_ROWS, Site, SiteResults, class_shares, site_rows
 from fedsim.report.tables import NONE, TextTable
 from fedsim.report.terminal import print_verdict
 from fedsim.report.verdict import MOST_NAMES, _count, _name, _names
-from fedsim.runs.meanings import TEST_SET, examples_of
-from fedsim.runs.reference import reference_of
+from fedsim.runs.own_rows import is_judged_on_other_sites
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -234,9 +233,7 @@ def alone_notes(comparison: Comparison, sites: SiteReport | None) -> dict[str, s
         label: f"{label}: {comparison.target.metric} is that of each site's model on the test rows of all sites, which "
         f"does not show whether a site gains; {remedy}"
         for label, runs in comparison.groups.items()
-        if reference_of(runs[0]) == ALONE
-        and str(runs[0].setting("partition._target_")).endswith(".Natural")
-        and examples_of(comparison.target.metric, runs) == TEST_SET
+        if is_judged_on_other_sites(runs, comparison.target.metric)
     }
 
 

@@ -76,7 +76,7 @@ def test_the_folder_of_a_study_gets_the_verdict_of_the_study(groups, tmp_path, c
     for run in (run for runs in groups.values() for run in runs):
         shutil.copytree(run.path, tmp_path / run.path.name)
     (tmp_path / "groups.json").write_text(json.dumps({k: [run.path.name for run in v] for k, v in groups.items()}))
-    case = Case(targets=[0.85], baseline="close", groups=groups, in_a_row=2, failed=["lost"])
+    case = Case(targets=[0.85], baseline="close", groups=groups, in_a_row=2, failed=["lost"], figure={"smooth": 0.2})
     (tmp_path / "cases.json").write_text(case_list([case]))
     wanted = make_report(groups, target=0.85, baseline="close", in_a_row=2, failed=["lost"])
     assert make_report(tmp_path).tables == wanted.tables
@@ -84,12 +84,14 @@ def test_the_folder_of_a_study_gets_the_verdict_of_the_study(groups, tmp_path, c
     assert (changed.target.level, changed.target.in_a_row, changed.baselines["fast"]) == (0.75, 1, "Base")
 
     written = []
-    monkeypatch.setattr(Report, "write", lambda report, *_, **__: written.append(report.verdict))
+    monkeypatch.setattr(
+        Report, "write", lambda report, *_, x, smooth, **__: written.append((report.verdict, x, smooth))
+    )
     assert main(["report", str(tmp_path)]) == 0
     assert " ".join(capsys.readouterr().out.split()).startswith(" ".join(wanted.verdict))
     assert main(["report", str(tmp_path), "--format", "csv"]) == 0
     assert capsys.readouterr().out == make_report(groups).text("csv")
-    assert written == [wanted.verdict] * 2
+    assert written == [(wanted.verdict, ["time", "ratios"], 0.2)] * 2
 
 
 def test_the_ratios_are_ranked_with_intervals_and_a_miss_is_a_bound(groups):

@@ -17,7 +17,10 @@ import fedsim
 from fedsim.data.partitions import Natural
 from fedsim.problems.models import Logistic
 from fedsim.report import make_report
+from fedsim.report.figures import cost_figure, vary_figure
+from fedsim.report.making import report_of_cases
 from fedsim.report.sites import _shares_text
+from fedsim.runs.grouping.cases import Case
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.local import Local
 
@@ -104,6 +107,27 @@ def test_alone_is_not_judged_on_other_sites(hospitals) -> None:
         np.mean([run.sites["accuracy"].mean() for run in hospitals[1]["Alone"]]), abs=1e-3
     )
     assert all(name in repr(report) for name in (*NAMES, HELD_OUT))
+
+
+def test_figures_and_tables_of_cases_judge_alone_on_own_rows(hospitals) -> None:
+    groups = hospitals[1]
+    wanted = {
+        label: np.mean([run.sites.query("client >= 0")["accuracy"].mean() for run in runs])
+        for label, runs in groups.items()
+    }
+    assert wanted["Alone"] > np.mean([run.column("accuracy")[-1] for run in groups["Alone"]]) + 0.05
+    cases = [Case("", "local.lr", value, groups=groups, in_a_row=2) for value in "12"]
+    report = report_of_cases(cases, warn=lambda _: None)
+    assert sum("in_a_row=2: has no effect" in line for line in report.warnings) == 1
+    assert "own test rows" in report.overview.heading
+    for label, cell, _ in report.overview.rows:
+        assert float(cell.lstrip("*").split()[0]) == pytest.approx(100 * wanted[label], abs=0.051)
+    for figure in (report.figure(), vary_figure(report._outcomes), cost_figure(report._outcomes)):
+        (line,) = (each for each in figure.axes[0].lines if each.get_label() == "Alone")
+        assert line.get_ydata() == pytest.approx([wanted["Alone"]] * 2)
+        assert "mean over sites" in " ".join(figure.legends[0].get_title().get_text().split())
+    single = report_of(groups, baseline="Alone", metric="loss")._outcome
+    assert (single.measure, single.baseline) == ("own_rows", "Alone")
 
 
 def test_names_stay_text(hospitals) -> None:

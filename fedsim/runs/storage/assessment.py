@@ -60,7 +60,7 @@ def site_table(sim: Simulation) -> pa.Table | None:
     - ``jackknife_NAME``: with at most 20 clients, a list of the metric without each twentieth of these rows
     """
     problem = _assessed(sim)
-    sites = problem and problem.sites
+    sites = None if problem is None else problem.sites
     if problem is None or sites is None or getattr(sim.pool, "local_data", False):
         return None
     if sites.of_client is None and not sites.held_out:
