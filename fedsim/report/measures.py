@@ -69,8 +69,10 @@ def deciding_measure(comparison: Comparison, ranked: dict[str, Ranking]) -> str 
 
     It is the cost in which the budget is given. A budget of rounds or updates leaves the time to decide, unless a run
     has used up its rounds before another one reached the target. If there is no target, or no run or every initial
-    model reaches it, the late metric decides.
+    model reaches it, the late metric decides. A level that was chosen from the results is no target.
     """
+    if comparison.target.is_automatic and "late" in ranked:
+        return "late"
     runs = [run for runs in without_references(comparison.groups).values() for run in runs]
     budgets = {"time": "time_limit", "bytes": "bytes", "joules": "joules"}
     given = [cost for cost, key in budgets.items() if all(run.setting(key) is not None for run in runs)]

@@ -40,7 +40,8 @@ def verdict(
     ranking = ranked[measure]
     sentences = _Sentences(comparison, ranking, measure)
     first = "; ".join([sentences.first(), *_remarks(comparison, ranking, failed)])
-    if measure not in COSTS and comparison.target.level is not None and "time" in ranked:
+    has_target = comparison.target.level is not None and not comparison.target.is_automatic
+    if measure not in COSTS and has_target and "time" in ranked:
         who = "The initial model already" if ranked["time"].first else "No method"
         first = f"{who} reaches {sentences.goal}, and {first}"
     return [f"{each}." for each in (first, sentences.margin(), sentences.outlook()) if each]

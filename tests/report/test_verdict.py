@@ -96,6 +96,7 @@ def test_the_numbers_are_those_of_the_run_files(groups):
         ("AC", 5, {"target": 0.99}, "^No method reaches val_accuracy >= 0.99, and A is first in late accuracy"),
         ("AC", 5, {"target": 1, "metric": "loss"}, "^The initial model already reaches loss <= 1"),
         ("CA", 5, {"target": None, "metric": "loss"}, r"^A is first in late loss .* C is 0\.\d+ behind A"),
+        ("CA", 5, {"target": None}, r"^A is first in late accuracy"),
         ("AD", 5, {"target": 0.6}, "D never reaches the target, which A reaches with 5 of 5 seeds"),
         (["Pooled", "C", "A"], 5, {"target": None, "metric": "loss"}, "^A is first"),
         ("AC", 5, {"failed": ["E"]}, "; E has failed"),
