@@ -445,7 +445,8 @@ def test_evaluation_does_not_show_even_with_a_model_that_draws(name: str) -> Non
     assert len(never.metrics) == 0
     assert len(always.metrics) > len(sometimes.metrics) > 1
     common = always.metrics.merge(sometimes.metrics[["version", "updates"]])
-    pd.testing.assert_frame_equal(common, sometimes.metrics)
+    # The training loss is the mean since the previous row.
+    pd.testing.assert_frame_equal(common.drop(columns="train_loss"), sometimes.metrics.drop(columns="train_loss"))
 
 
 def test_an_observer_does_not_show_and_global_generators_neither_matter_nor_move() -> None:
