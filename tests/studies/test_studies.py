@@ -322,7 +322,7 @@ def test_a_sweep_from_python_returns_its_own_runs() -> None:
     assert again.path in small["out"].iterdir()
 
 
-@pytest.mark.parametrize("settings", [{"strategy": fedsim.Strategy}, {"seed": []}, {"jobs": 0}])
+@pytest.mark.parametrize("settings", [{"local": fedsim.LocalSGD()}, {"seed": []}, {"jobs": 0}])
 def test_a_sweep_from_python_rejects_what_is_no_setting(settings: dict[str, Any]) -> None:
     with pytest.raises(fedsim.ConfigError):
         fedsim.sweep(**settings)
