@@ -16,9 +16,9 @@ settings:
   network: none
   round.sampling: online
   strategy.weighting: uniform
-  eval_every: 20
+  eval_seconds: 20
 budget: {time_limit: 600}  # rounds of a second
-seeds: [0, 1, 2, 3, 4]
+seeds: [5, 6, 7, 8, 9, 10, 11, 12, 13, 14]
 tuning: {seeds: [100], by: late}  # accuracy depends much on which clients took part last
 baseline: FedAU
 methods:

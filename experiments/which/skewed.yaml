@@ -12,7 +12,7 @@ settings:
   strategy.weighting: uniform  # all methods minimise the same objective
   eval_every: 5
 budget: {rounds: 200}
-seeds: [0, 1, 2, 3, 4]
+seeds: [5, 6, 7, 8, 9, 10, 11, 12, 13, 14]
 tuning: {seeds: [100], by: late}
 target: 0.8
 baseline: SCAFFOLD-M

@@ -10,8 +10,9 @@ settings:
   compute.sigma: 0.5
   local.batch_size: 32
   strategy.weighting: uniform  # all methods minimise the same objective
+  eval_seconds: 1
 budget: {time_limit: 200}
-seeds: [0, 1, 2, 3, 4]
+seeds: [5, 6, 7, 8, 9, 10, 11, 12, 13, 14]
 tuning: {seeds: [100], by: mean}
 target: 0.75
 baseline: FedCompass
