@@ -499,7 +499,7 @@ def test_rich_table_is_whole_in_a_pipe(sweep: Path, capsys: pytest.CaptureFixtur
 def test_figure_is_written_whole_and_not_blank(sweep: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = sweep / "deep" / "figures"
     report.main([str(sweep)], out=str(out))
-    names = {".fedsim-outputs", "report.csv", "report.md", "report.pdf", "report.png"}
+    names = {".fedsim-outputs", "report.csv", "report.md", "report.pdf", "report.png", "report_ranking.csv"}
     assert {path.name for path in out.iterdir()} == names
     image = matplotlib.image.imread(out / "report.png")
     height, width = image.shape[:2]

@@ -123,7 +123,7 @@ def given_hashes(names: list[str]) -> dict[str, str]:
 class _Digest:
     """The hash of a class or function with all that it uses: other definitions, global values, and the user's files.
 
-    It is the same in another session. The hash of a pickle would not be, because that has the names of cells.
+    It is the same in another process. The hash of a pickle would not be, because that has the names of cells.
     """
 
     def __init__(self, value: Any) -> None:
@@ -136,7 +136,7 @@ class _Digest:
     def _add(self, value: Any) -> None:
         if isinstance(value, (bool, int, float, complex, str, bytes, type(None), type(...))):
             self.sha256.update(f"{value!r};".encode())
-        elif isinstance(value, (tuple, frozenset)):  # whether equal ones are the same object differs between sessions
+        elif isinstance(value, (tuple, frozenset)):  # whether equal ones are the same object differs between processes
             self._add_all(type(value).__name__, *(value if isinstance(value, tuple) else sorted(value, key=repr)))
         elif id(value) in self._seen:
             self._add(f"object {self._seen[id(value)][0]}")
@@ -195,7 +195,7 @@ def _data_of(value: Any) -> tuple[Any, ...]:
         return (value.to_csv(),)
     if type(value).__module__.partition(".")[0] in ("logging", "typing", "builtins"):
         return type(value).__name__, getattr(value, "__name__", None)
-    attributes = dict(sorted(attributes_of(value).items()))  # the order of slots differs between sessions
+    attributes = dict(sorted(attributes_of(value).items()))  # the order of slots differs between processes
     with contextlib.suppress(Exception):  # objects that are written in C; those without a pickle are rejected later
         return type(value), attributes or value.__reduce_ex__(2)[1:3]
     return (type(value),)
