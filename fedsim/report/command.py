@@ -104,28 +104,30 @@ def main(
         # Programs read this output, which has never had the target and the baseline of the study.
         printed = make(as_groups(directories, warnings.append), warnings=warnings, warn=lambda _: None)
         if printed.tables != report.tables:
-            print_warning(
-                f"format={format}: prints tables without the study's target and baseline; the files have them"
-            )
+            print_warning(f"format={format}: prints tables without the study's target and baseline; files have them")
     printed.print(format)
     if folder is None:
         message = "no figure: the runs have no common folder; name a folder with --out"
     else:
         drawn: dict[str, Any] = {key: each for key, each in options.items() if each is not None}
         if is_study and not best:
-            stored = listed_figure(Path(directories[0]))
-            # Limit and scale of an axis belong together, and those of the y axis to the study's metric.
-            axes = {key[0] for key in drawn if key[0] in "xy"} | ({"y"} if metric else set())
-            unsuitable = [axis + kind for axis in axes for kind in ("lim", "scale")]
-            drawn = study_figure(report, {key: each for key, each in stored.items() if key not in unsuitable} | drawn)
+            drawn = study_figure(report, _with_stored_options(Path(directories[0]), drawn, metric))
             check_options({key: each for key, each in drawn.items() if key != "x"})
         report.write(folder, html=html, latex=format == "latex", overwrite=overwrite, **drawn)
         message = f"page: {folder / 'report.html'}\n" if html else ""
-        others = f"report.pdf, report.csv, report.md{', report.tex, report_table.tex' if format == 'latex' else ''}"
-        message += f"figure: {folder / 'report.png'} (also {others})"
+        latex = ", report.tex, report_table.tex" if format == "latex" else ""
+        message += f"figure: {folder / 'report.png'} (also report.pdf, report.csv, report.md{latex})"
     # With the formats for other programs, standard output contains only the tables.
     print(printable(message), file=sys.stdout if format in (None, "rich") else sys.stderr)
     return 0
+
+
+def _with_stored_options(study: Path, given: dict[str, Any], metric: str | None) -> dict[str, Any]:
+    """Return the options of a study's figure, with the given ones in their place."""
+    # Limit and scale of an axis belong together, and those of the y axis to the study's metric.
+    axes = {key[0] for key in given if key[0] in "xy"} | ({"y"} if metric else set())
+    unsuitable = [axis + kind for axis in axes for kind in ("lim", "scale")]
+    return {key: each for key, each in listed_figure(study).items() if key not in unsuitable} | given
 
 
 def parse_levels(texts: Sequence[str] | None) -> list[float] | None:
