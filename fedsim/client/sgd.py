@@ -416,7 +416,7 @@ class LocalSGD(Overridable):
 
         Args:
             module: the client's model, in training mode.
-            batch: the examples, with ``inputs`` and ``targets``; see :class:`fedsim.problems.batch.Batch`.
+            batch: the examples, with ``inputs`` and ``targets``; see :class:`fedsim.problems.gradients.batch.Batch`.
             client: the server's message, the client's state, and the outputs and features of its models.
 
         Returns:

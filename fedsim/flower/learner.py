@@ -41,8 +41,8 @@ from fedsim.flower.messages import (
 )
 from fedsim.flower.node_data import read_node_data
 from fedsim.problems import Problem
-from fedsim.problems.huggingface import at_commit, at_image_size
 from fedsim.problems.labelled import LabelledProblem
+from fedsim.problems.pretrained.huggingface import at_commit, at_image_size
 from fedsim.problems.supervised import Supervised
 from fedsim.runs.parts import owned_by
 from fedsim.runs.preparation.example_privacy import private_jobs

@@ -388,6 +388,39 @@ _THIRD = (
     ("runs.unused", "runs.preparation.unused"),
 )
 
+_FOURTH = (
+    ("problems.modules", "problems.gradients.stackable", "StackableModule"),
+    ("problems.accumulation", "problems.gradients.accumulation"),
+    ("problems.backbone", "problems.gradients.backbone"),
+    ("problems.batch", "problems.gradients.batch"),
+    ("problems.calls", "problems.torch_modules.calls"),
+    ("problems.causality", "problems.torch_modules.causality"),
+    ("problems.chats", "problems.pretrained.chats"),
+    ("problems.evaluation_batches", "problems.evaluating.evaluation_batches"),
+    ("problems.evaluator", "problems.evaluating.evaluator"),
+    ("problems.flat_module", "problems.gradients.flat_module"),
+    ("problems.frozen", "problems.torch_modules.frozen"),
+    ("problems.head", "problems.gradients.head"),
+    ("problems.heap", "problems.torch_modules.heap"),
+    ("problems.hub", "problems.pretrained.hub"),
+    ("problems.huggingface", "problems.pretrained.huggingface"),
+    ("problems.huggingface_inputs", "problems.pretrained.huggingface_inputs"),
+    ("problems.huggingface_tasks", "problems.pretrained.huggingface_tasks"),
+    ("problems.kept_features", "problems.gradients.kept_features"),
+    ("problems.label_fit", "problems.scoring.label_fit"),
+    ("problems.layers", "problems.gradients.layers"),
+    ("problems.losses", "problems.scoring.losses"),
+    ("problems.measures", "problems.scoring.measures"),
+    ("problems.metrics", "problems.scoring.metrics"),
+    ("problems.module_checks", "problems.torch_modules.module_checks"),
+    ("problems.modules", "problems.torch_modules.modules"),
+    ("problems.predictions", "problems.scoring.predictions"),
+    ("problems.pretrained_start", "problems.pretrained.pretrained_start"),
+    ("problems.restricted", "problems.gradients.restricted"),
+    ("problems.tracing", "problems.gradients.tracing"),
+    ("problems.trial_batch", "problems.torch_modules.trial_batch"),
+)
+
 
 class Row(NamedTuple):
     """A name or a module that has moved."""
@@ -412,7 +445,12 @@ def _rows(release: str, warns: bool, lines: tuple[tuple[str, ...], ...]) -> list
     ]
 
 
-ROWS = (*_rows("1f05eae", True, _FIRST), *_rows("f901ad3", False, _SECOND), *_rows("f47e8e9", False, _THIRD))
+ROWS = (
+    *_rows("1f05eae", True, _FIRST),
+    *_rows("f901ad3", False, _SECOND),
+    *_rows("f47e8e9", False, _THIRD),
+    *_rows("f10fe811", False, _FOURTH),
+)
 """The table, the oldest release first."""
 
 TODAY = {f"{row.old}.{row.name}": f"{row.new}.{row.new_name}" for row in ROWS if row.warns}

@@ -14,7 +14,7 @@ from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.core.gpu import check_device
 from fedsim.core.randomness import Randomness
 from fedsim.problems import Problem
-from fedsim.problems.evaluator import Assistance
+from fedsim.problems.evaluating.evaluator import Assistance
 from fedsim.training import TaskInput, TaskResult
 from fedsim.training.native import NativeConvolution, kernel_for
 from fedsim.training.native.loading import KERNELS

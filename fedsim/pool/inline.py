@@ -20,7 +20,7 @@ from fedsim.core.process.threads import Threads, free_cores
 from fedsim.core.randomness import Randomness
 from fedsim.pool.base import BYTES_AT_ONCE, Pool, no_result
 from fedsim.problems import Problem
-from fedsim.problems.evaluator import Assistance
+from fedsim.problems.evaluating.evaluator import Assistance
 from fedsim.training import TaskInput, TaskResult, Trainer
 from fedsim.training.backend import trainer_for
 from fedsim.training.engines import MAX_PARAMETERS

@@ -54,8 +54,8 @@ from fedsim.pool.transport import (
     unpack,
 )
 from fedsim.problems import Problem
-from fedsim.problems.evaluator import Assistance
-from fedsim.problems.modules import global_hook_state
+from fedsim.problems.evaluating.evaluator import Assistance
+from fedsim.problems.torch_modules.modules import global_hook_state
 from fedsim.training import TaskInput, TaskResult, out_of_memory_message
 from fedsim.training.native import kernel_for
 

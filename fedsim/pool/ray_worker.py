@@ -20,7 +20,7 @@ from fedsim.pool.transport import (
     unpack_with_code,
     view_of,
 )
-from fedsim.problems.modules import set_global_hook_state
+from fedsim.problems.torch_modules.modules import set_global_hook_state
 from fedsim.training.backend import trainer_for
 from fedsim.training.native import kernel_for
 

@@ -20,12 +20,12 @@ from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import Layout, read_tensors, same_values
 from fedsim.data.hashing import content_sha256
-from fedsim.problems.evaluator import Assistance, ForwardCost
-from fedsim.problems.frozen import FROZEN_HASH, frozen_sha256, saved_state, tied_names
-from fedsim.problems.layers import Chain, ManualLayer
-from fedsim.problems.modules import StackableModule
-from fedsim.problems.predictions import Predictions
+from fedsim.problems.evaluating.evaluator import Assistance, ForwardCost
+from fedsim.problems.gradients.layers import Chain, ManualLayer
+from fedsim.problems.gradients.stackable import StackableModule
+from fedsim.problems.scoring.predictions import Predictions
 from fedsim.problems.sharing import Sharing
+from fedsim.problems.torch_modules.frozen import FROZEN_HASH, frozen_sha256, saved_state, tied_names
 
 WEIGHTINGS = ("samples", "uniform")
 """Weights of clients in an objective: proportional to their numbers of examples, or equal."""

@@ -7,8 +7,8 @@ from torch import nn
 
 from fedsim.data.labels import IGNORED
 from fedsim.problems.labelled import LabelledProblem
-from fedsim.problems.losses import CrossEntropy
-from fedsim.problems.measures import MeasureFunction
+from fedsim.problems.scoring.losses import CrossEntropy
+from fedsim.problems.scoring.measures import MeasureFunction
 
 CHECKED_CLIENTS = 1000
 """Maximum number of clients whose classes are looked up, because a partition may draw the examples on each use."""

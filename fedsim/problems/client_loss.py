@@ -21,13 +21,13 @@ from fedsim.client import Context, LocalSGD, LossContext, ModelOnBatch
 from fedsim.client.context import ExampleChange
 from fedsim.core.errors import ConfigError
 from fedsim.problems.base import Problem
-from fedsim.problems.batch import Batch
-from fedsim.problems.calls import Forward
 from fedsim.problems.features import FeatureLayer, before_head, feature_layer, reading
-from fedsim.problems.flat_module import aligned_vector
-from fedsim.problems.losses import DEFAULTS, LOSSES
-from fedsim.problems.modules import evaluation_mode
+from fedsim.problems.gradients.batch import Batch
+from fedsim.problems.gradients.flat_module import aligned_vector
+from fedsim.problems.scoring.losses import DEFAULTS, LOSSES
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.torch_modules.calls import Forward
+from fedsim.problems.torch_modules.modules import evaluation_mode
 
 PREVIOUS = "previous_model"
 """Name of the previous model in a client's state. It is ``[p + b + 1]``, with a zero at the end: ``Sharing`` would take

@@ -13,10 +13,10 @@ from torch import Tensor, nn
 
 from fedsim.core.errors import ConfigError
 from fedsim.problems.base import Problem
-from fedsim.problems.batch import Batch
-from fedsim.problems.head import head_names
-from fedsim.problems.modules import evaluation_mode
+from fedsim.problems.gradients.batch import Batch
+from fedsim.problems.gradients.head import head_names
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.torch_modules.modules import evaluation_mode
 
 
 class FeatureLayer(NamedTuple):

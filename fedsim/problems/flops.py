@@ -17,9 +17,9 @@ from fedsim.data.batches import tensors_in
 from fedsim.data.examples import Examples
 from fedsim.devices.flop_compute import Flops
 from fedsim.problems.base import Problem
-from fedsim.problems.batch import Batch
-from fedsim.problems.modules import copy_module
+from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.torch_modules.modules import copy_module
 
 __all__: list[str] = []
 

@@ -8,7 +8,7 @@ from typing import Any
 from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset
 from fedsim.data.examples import Examples
-from fedsim.problems.huggingface_inputs import input_kind
+from fedsim.problems.pretrained.huggingface_inputs import input_kind
 
 
 @dataclass(frozen=True)
@@ -19,8 +19,8 @@ class ModelInterface:
         outputs: number of outputs for one example or position.
         batch: number of examples that are evaluated at once.
         takes_integers: whether whole numbers are passed as they are, as for an embedding.
-        keyword, unused, labels: see :class:`~fedsim.problems.calls.ModuleCall`.
-        single_output, classes_first: see :class:`~fedsim.problems.predictions.Predictions`.
+        keyword, unused, labels: see :class:`~fedsim.problems.torch_modules.calls.ModuleCall`.
+        single_output, classes_first: see :class:`~fedsim.problems.scoring.predictions.Predictions`.
         has_user_loss: whether the loss is a function of the user, which may take probabilities.
         is_personal: whether each client has its own values of some parameters or running statistics.
         is_lazy: whether batches were made of single examples.

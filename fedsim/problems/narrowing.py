@@ -21,9 +21,9 @@ from torch import Tensor, fx, nn
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.vectors import Layout
 from fedsim.problems.base import Problem
-from fedsim.problems.evaluator import Assistance
-from fedsim.problems.flat_module import FlatModule
-from fedsim.problems.layers import (
+from fedsim.problems.evaluating.evaluator import Assistance
+from fedsim.problems.gradients.flat_module import FlatModule
+from fedsim.problems.gradients.layers import (
     LinearLayer,
     ManualLayer,
     _Activation,
@@ -36,11 +36,11 @@ from fedsim.problems.layers import (
     is_altered,
     sequence,
 )
-from fedsim.problems.modules import copy_module, evaluation_mode
-from fedsim.problems.restricted import UntraceableError
+from fedsim.problems.gradients.restricted import UntraceableError
+from fedsim.problems.gradients.tracing import Trace, trace
 from fedsim.problems.sharing import Sharing
 from fedsim.problems.supervised import Supervised
-from fedsim.problems.tracing import Trace, trace
+from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode
 
 __all__: list[str] = []
 

@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.data.examples import Examples
-from fedsim.problems.measures import Measure, Measured, finished, measure_batches
-from fedsim.problems.metrics import class_probabilities
+from fedsim.problems.scoring.measures import Measure, Measured, finished, measure_batches
+from fedsim.problems.scoring.metrics import class_probabilities
 from fedsim.problems.supervised import Supervised
 
 __all__: list[str] = []

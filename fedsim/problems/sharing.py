@@ -17,8 +17,8 @@ from torch import Tensor, nn
 
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.vectors import Layout
-from fedsim.problems.head import head_names
-from fedsim.problems.modules import evaluation_mode
+from fedsim.problems.gradients.head import head_names
+from fedsim.problems.torch_modules.modules import evaluation_mode
 
 
 def private_parameters(module: nn.Module, private: str, examples: Tensor | None = None) -> set[str]:

@@ -15,7 +15,7 @@ engine for ``stackable_module()`` on a GPU: modules that draw no random numbers 
 :class:`FlatModule`               all others, by autograd
 ================================= ====================================================================================
 
-A user's class counts as a sequence if :mod:`fedsim.problems.tracing` finds its layers. Evaluations are in
+A user's class counts as a sequence if :mod:`fedsim.problems.gradients.tracing` finds its layers. Evaluations are in
 :mod:`fedsim.problems.supervised_evaluation`.
 """
 
@@ -48,27 +48,22 @@ from fedsim.data.examples import Examples
 from fedsim.data.files import TableFile
 from fedsim.data.labels import IGNORED
 from fedsim.data.partitions import Partition
-from fedsim.problems.accumulation import accumulated, weight_in_mean
-from fedsim.problems.backbone import frozen_weights
 from fedsim.problems.base import ModelMetric, Poison
-from fedsim.problems.batch import Batch, Objective
-from fedsim.problems.calls import ModuleCall
-from fedsim.problems.causality import check_targets_unseen, without_second_shift
 from fedsim.problems.class_weights import cancelling_weights
 from fedsim.problems.client_split import ClientSplit, TiedClientSplit
-from fedsim.problems.evaluation_batches import try_evaluation
-from fedsim.problems.evaluator import (
+from fedsim.problems.evaluating.evaluation_batches import try_evaluation
+from fedsim.problems.evaluating.evaluator import (
     Assistance,
     ForwardCost,
     forward_cost,
     has_only_known_layers,
 )
-from fedsim.problems.flat_module import FlatModule, aligned_vector
-from fedsim.problems.frozen import saved_state, train_below_adapters
-from fedsim.problems.interface import ModelInterface, interface_of
-from fedsim.problems.kept_features import FrozenBackbone, TrainingFeatures
-from fedsim.problems.label_fit import BALANCED, LabelFit, balanced_loss, checked_loss
-from fedsim.problems.layers import (
+from fedsim.problems.gradients.accumulation import accumulated, weight_in_mean
+from fedsim.problems.gradients.backbone import frozen_weights
+from fedsim.problems.gradients.batch import Batch, Objective
+from fedsim.problems.gradients.flat_module import FlatModule, aligned_vector
+from fedsim.problems.gradients.kept_features import FrozenBackbone, TrainingFeatures
+from fedsim.problems.gradients.layers import (
     Chain,
     LinearLayer,
     ManualLayer,
@@ -78,20 +73,37 @@ from fedsim.problems.layers import (
     manual_layers,
     sequence,
 )
-from fedsim.problems.losses import DEFAULTS, MODEL_LOSS, check_user_loss
-from fedsim.problems.measures import (
+from fedsim.problems.gradients.restricted import UntraceableError
+from fedsim.problems.gradients.stackable import StackableModule
+from fedsim.problems.gradients.tracing import Trace, trace
+from fedsim.problems.interface import ModelInterface, interface_of
+from fedsim.problems.models import Mlp, Model
+from fedsim.problems.relabelling import Relabelling, relabelling_of
+from fedsim.problems.scoring.label_fit import BALANCED, LabelFit, balanced_loss, checked_loss
+from fedsim.problems.scoring.losses import DEFAULTS, MODEL_LOSS, check_user_loss
+from fedsim.problems.scoring.measures import (
     HALF_PRECISION,
     Measure,
     MeasureFunction,
     has_ignored,
     measure_groups,
 )
-from fedsim.problems.metrics import METRICS, metrics_of
-from fedsim.problems.models import Mlp, Model
-from fedsim.problems.module_checks import changed_tensors, check_compiler, check_module, restore_values, trained_values
-from fedsim.problems.modules import (
+from fedsim.problems.scoring.metrics import METRICS, metrics_of
+from fedsim.problems.scoring.predictions import predictions_for
+from fedsim.problems.sharing import Sharing, private_parameters
+from fedsim.problems.supervised_evaluation import SupervisedEvaluation
+from fedsim.problems.torch_modules.calls import ModuleCall
+from fedsim.problems.torch_modules.causality import check_targets_unseen, without_second_shift
+from fedsim.problems.torch_modules.frozen import saved_state, train_below_adapters
+from fedsim.problems.torch_modules.module_checks import (
+    changed_tensors,
+    check_compiler,
+    check_module,
+    restore_values,
+    trained_values,
+)
+from fedsim.problems.torch_modules.modules import (
     PRECISIONS,
-    StackableModule,
     copy_module,
     copy_to_device,
     evaluation_mode,
@@ -100,13 +112,7 @@ from fedsim.problems.modules import (
     in_main_memory,
     warn_of_evaluation_mode,
 )
-from fedsim.problems.predictions import predictions_for
-from fedsim.problems.relabelling import Relabelling, relabelling_of
-from fedsim.problems.restricted import UntraceableError
-from fedsim.problems.sharing import Sharing, private_parameters
-from fedsim.problems.supervised_evaluation import SupervisedEvaluation
-from fedsim.problems.tracing import Trace, trace
-from fedsim.problems.trial_batch import call_for, floating_dtype, inputs_for, trial_batch
+from fedsim.problems.torch_modules.trial_batch import call_for, floating_dtype, inputs_for, trial_batch
 
 EVALUATED_AT_ONCE = 500
 """Maximum number of examples that are evaluated together: enough to keep a core busy. Large models get fewer."""

@@ -22,32 +22,32 @@ from fedsim.core.randomness import has_drawn
 from fedsim.data.batches import moved
 from fedsim.data.examples import Examples
 from fedsim.problems.base import ModelMetric
-from fedsim.problems.calls import Forward, ModuleCall
 from fedsim.problems.client_split import ClientSplit
-from fedsim.problems.evaluation_batches import BatchLimit, batch_rows, read_batches
-from fedsim.problems.evaluator import (
+from fedsim.problems.evaluating.evaluation_batches import BatchLimit, batch_rows, read_batches
+from fedsim.problems.evaluating.evaluator import (
     Assistance,
     ForwardCost,
     forwards_in_threads,
     has_only_known_layers,
     layers_forward,
 )
-from fedsim.problems.flat_module import FlatModule
-from fedsim.problems.kept_features import FrozenBackbone
-from fedsim.problems.label_fit import LabelFit
-from fedsim.problems.labelled import CLIENTS_AT_ONCE, LabelledProblem
-from fedsim.problems.layers import (
+from fedsim.problems.gradients.flat_module import FlatModule
+from fedsim.problems.gradients.kept_features import FrozenBackbone
+from fedsim.problems.gradients.layers import (
     ManualLayer,
 )
-from fedsim.problems.measures import (
+from fedsim.problems.labelled import CLIENTS_AT_ONCE, LabelledProblem
+from fedsim.problems.scoring.label_fit import LabelFit
+from fedsim.problems.scoring.measures import (
     Measure,
     Measured,
     MeasureFunction,
     finished,
     measure_batches,
 )
-from fedsim.problems.metrics import METRICS
-from fedsim.problems.modules import (
+from fedsim.problems.scoring.metrics import METRICS
+from fedsim.problems.torch_modules.calls import Forward, ModuleCall
+from fedsim.problems.torch_modules.modules import (
     evaluation_mode,
 )
 

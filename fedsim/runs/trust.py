@@ -21,6 +21,7 @@ from typing import Any
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.files import read_text, write_draft
+from fedsim.legacy.names import stored_module
 from fedsim.legacy.table import CHOICES as OLD_CHOICES
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, named_code, sections
 
@@ -118,7 +119,7 @@ def _is_own(dotted: str) -> bool:
             except ImportError:
                 return False
             # A module also has the names that it imports.
-            return isinstance(found, type) and f"{found.__module__}.".startswith(prefix) and hasattr(found, method)
+            return isinstance(found, type) and f"{stored_module(found)}.".startswith(prefix) and hasattr(found, method)
     return False
 
 

@@ -22,8 +22,9 @@ from typing_extensions import override
 from fedsim.core import step_losses
 from fedsim.core.vectors import ALIGNED, aligned_stack
 from fedsim.optimizers import LayerInputs
-from fedsim.problems.layers import Chain
-from fedsim.problems.modules import StackableModule, computing_in, copy_to_device
+from fedsim.problems.gradients.layers import Chain
+from fedsim.problems.gradients.stackable import StackableModule
+from fedsim.problems.torch_modules.modules import computing_in, copy_to_device
 from fedsim.training.batches import Batch
 from fedsim.training.interfaces import MAX_CLIENTS, MIN_CLIENTS, Engine, EqualBits
 

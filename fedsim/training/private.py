@@ -34,8 +34,9 @@ from fedsim.communication.example_privacy import PrivateSteps, ReadsExamplesErro
 from fedsim.core.randomness import Randomness, seeded
 from fedsim.core.vectors import aligned_stack, is_aligned
 from fedsim.problems import Problem
-from fedsim.problems.layers import Chain
-from fedsim.problems.modules import StackableModule, computing_in
+from fedsim.problems.gradients.layers import Chain
+from fedsim.problems.gradients.stackable import StackableModule
+from fedsim.problems.torch_modules.modules import computing_in
 from fedsim.training.batches import Batch, Integers, StackBatches
 from fedsim.training.contexts import EngineContext, ProblemContext, StackContext
 from fedsim.training.engines import ClosedForm

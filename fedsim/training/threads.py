@@ -22,7 +22,7 @@ from fedsim.communication.example_privacy import PrivateSteps
 from fedsim.core.process.threads import Threads
 from fedsim.core.vectors import Layout
 from fedsim.problems import Problem
-from fedsim.problems.evaluator import ForwardCost
+from fedsim.problems.evaluating.evaluator import ForwardCost
 from fedsim.training.by_job import TrainerByJob
 from fedsim.training.interfaces import Trainer
 from fedsim.training.native import NativeEngine

@@ -22,7 +22,7 @@ from fedsim.core.gpu import reproducible
 from fedsim.data.partitions import Iid
 from fedsim.pool import InlinePool
 from fedsim.pool.ray import RayPool
-from fedsim.problems.modules import copy_to_device
+from fedsim.problems.torch_modules.modules import copy_to_device
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.sweeps.gpus import GpuShares
 

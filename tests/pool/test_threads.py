@@ -43,7 +43,7 @@ def helped(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     """No work is too small for threads, and helpers always get some. The result names the functions that they ran."""
     monkeypatch.setattr("fedsim.training.threads.STACK_MULTIPLICATIONS", 1)
     monkeypatch.setattr("fedsim.training.threads.LAYER_MULTIPLICATIONS", 1)
-    monkeypatch.setattr("fedsim.problems.evaluator.THREAD_MULTIPLICATIONS", 1)
+    monkeypatch.setattr("fedsim.problems.evaluating.evaluator.THREAD_MULTIPLICATIONS", 1)
     monkeypatch.setattr("fedsim.problems.supervised.EVALUATED_AT_ONCE", 16)
     names, plain = set(), Threads.map
 

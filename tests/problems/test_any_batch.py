@@ -139,7 +139,7 @@ TOKEN_DATA = {"resident": (IDS, TOKENS, IDS, TOKENS), "lazy": (LAZY_TOKENS, LAZY
 @pytest.mark.parametrize("shift", [True, False])
 @pytest.mark.parametrize("loss", [None, "cross_entropy"])
 def test_token_metrics_count_real_tokens(form: str, shift: bool, loss: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedsim.problems.evaluation_batches.BATCH_BYTES", 9000)  # two or three examples
+    monkeypatch.setattr("fedsim.problems.evaluating.evaluation_batches.BATCH_BYTES", 9000)  # two or three examples
     model = Causal(shift)
     metrics = {name: name for name in ("accuracy", "perplexity", "macro_f1")}
     metrics["tokens"] = tokens
@@ -210,7 +210,7 @@ def test_masks_of_yes_and_no(shape: tuple[int, ...]) -> None:
 
 
 def test_long_examples_are_evaluated_in_smaller_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedsim.problems.evaluation_batches.BATCH_BYTES", 40_000)
+    monkeypatch.setattr("fedsim.problems.evaluating.evaluation_batches.BATCH_BYTES", 40_000)
     model, sizes = nn.Embedding(20, 20), []
     model.register_forward_hook(lambda _, __, outputs: sizes.append(outputs.nbytes))
     long = [(each * 8, each * 8) for each in TEXTS]

@@ -12,7 +12,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 import fedsim
-from fedsim.problems.huggingface import HuggingFace
+from fedsim.problems.pretrained.huggingface import HuggingFace
 from fedsim.strategies.fedavg import FedAvg
 
 TOKENS = torch.randint(6, 16, (10, 7), generator=torch.Generator().manual_seed(0))

@@ -15,9 +15,9 @@ import fedsim
 from fedsim.core.randomness import Randomness
 from fedsim.data.partitions import Iid
 from fedsim.pool import InlinePool
-from fedsim.problems.evaluator import CACHED_BYTES
-from fedsim.problems.huggingface import HuggingFace
+from fedsim.problems.evaluating.evaluator import CACHED_BYTES
 from fedsim.problems.models import Cnn, LeNet
+from fedsim.problems.pretrained.huggingface import HuggingFace
 
 
 def images(model: Any, side: int = 28) -> fedsim.Classification:

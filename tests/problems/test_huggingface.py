@@ -35,7 +35,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.configuration.stored import reject_foreign_code
 from fedsim.core.randomness import Draw
-from fedsim.problems.huggingface import HuggingFace
+from fedsim.problems.pretrained.huggingface import HuggingFace
 from fedsim.strategies.lora import LoRA
 
 pytestmark = [needs("transformers"), needs("peft")]
@@ -262,7 +262,7 @@ def test_loading_a_large_model_frees_that_of_a_finished_run(monkeypatch):
     gc.disable()
     try:
         assembled("bert", "model.lora=2 rounds=1", out="first").run()
-        monkeypatch.setattr("fedsim.problems.huggingface.LARGE_MODEL", 0)
+        monkeypatch.setattr("fedsim.problems.pretrained.huggingface.LARGE_MODEL", 0)
         assembled("bert", "model.lora=2 rounds=1").run()
         assert weights[0]() is None
     finally:
@@ -298,7 +298,7 @@ def test_a_wrong_setting_gets_one_line(settings, message, capfd):
 
 
 def test_a_missing_extra_gets_one_line(capfd, monkeypatch):
-    monkeypatch.setattr("fedsim.problems.hub.find_spec", lambda _: None)
+    monkeypatch.setattr("fedsim.problems.pretrained.hub.find_spec", lambda _: None)
     assert error_line(capfd, "").endswith("needs the package transformers: pip install 'fedsim-ray[huggingface]'")
 
 

@@ -17,7 +17,8 @@ from torch.nn import functional
 import fedsim
 from fedsim.data.partitions import Iid
 from fedsim.pool import InlinePool
-from fedsim.problems import kept_features, supervised
+from fedsim.problems import supervised
+from fedsim.problems.gradients import kept_features
 from fedsim.strategies.fedavg import FedAvg
 
 X, Y = torch.randn(60, 1, 6, 6, generator=torch.Generator().manual_seed(0)), torch.arange(60) % 3

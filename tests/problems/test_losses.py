@@ -19,10 +19,10 @@ from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.core.randomness import Randomness
 from fedsim.data import Dataset, Iid
 from fedsim.pool import InlinePool
-from fedsim.problems.losses import is_rising
-from fedsim.problems.measures import Measure, measure_groups
-from fedsim.problems.metrics import METRICS, metrics_of
 from fedsim.problems.models import Logistic, Mlp
+from fedsim.problems.scoring.losses import is_rising
+from fedsim.problems.scoring.measures import Measure, measure_groups
+from fedsim.problems.scoring.metrics import METRICS, metrics_of
 from fedsim.problems.supervised import Supervised
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.scaffold import Scaffold

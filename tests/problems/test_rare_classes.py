@@ -14,8 +14,8 @@ from fedsim import plots
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data.partitions import Iid
-from fedsim.problems.metrics import METRICS
 from fedsim.problems.models import Logistic
+from fedsim.problems.scoring.metrics import METRICS
 from fedsim.strategies.fedavg import FedAvg
 
 RNG = np.random.default_rng(0)

@@ -12,7 +12,7 @@ from torch.nn.functional import cross_entropy
 import fedsim
 from fedsim.core.randomness import Randomness
 from fedsim.data import Iid
-from fedsim.problems import layers
+from fedsim.problems.gradients import layers
 
 
 @pytest.mark.parametrize(

@@ -16,8 +16,8 @@ from torch.nn import functional
 
 import fedsim
 from fedsim.core.randomness import Randomness, torch_seeded
-from fedsim.problems import tracing
 from fedsim.problems.classification import Classification
+from fedsim.problems.gradients import tracing
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.training.backend import trainer_for
 

@@ -20,10 +20,10 @@ from fedsim.client import Context, LocalSGD
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.problems.classification import Classification
-from fedsim.problems.flat_module import FlatModule, aligned_vector
-from fedsim.problems.layers import ManualSequential, manual_layers
+from fedsim.problems.gradients.flat_module import FlatModule, aligned_vector
+from fedsim.problems.gradients.layers import ManualSequential, manual_layers
 from fedsim.problems.models import CharLstm, Cnn, LeNet, Mlp, Model, ResNet18Gn
-from fedsim.problems.modules import torch_seeded
+from fedsim.problems.torch_modules.modules import torch_seeded
 from fedsim.training.backend import trainer_for
 from fedsim.training.trainer import GroupTrainer
 

@@ -15,10 +15,10 @@ from fedsim.client import Context, LocalSGD
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import Layout
-from fedsim.problems.flat_module import FlatModule
-from fedsim.problems.layers import GradientWriter, LinearLayer, ManualSequential, Views, manual_layers
+from fedsim.problems.gradients.flat_module import FlatModule
+from fedsim.problems.gradients.layers import GradientWriter, LinearLayer, ManualSequential, Views, manual_layers
 from fedsim.problems.models import Cnn, LeNet
-from fedsim.problems.modules import torch_seeded
+from fedsim.problems.torch_modules.modules import torch_seeded
 from fedsim.training import Trainer
 from fedsim.training.backend import trainer_for
 from fedsim.training.native import NativeLinear, instruction_sets

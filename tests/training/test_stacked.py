@@ -17,7 +17,7 @@ from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import Layout
 from fedsim.data.dataset import Dataset
 from fedsim.data.partitions import DisjointSpread, Iid, LabelTable, Partition, Spread
-from fedsim.problems.layers import chain_layers, manual_layers
+from fedsim.problems.gradients.layers import chain_layers, manual_layers
 from fedsim.problems.models import Logistic, Mlp
 from fedsim.training import EqualBits, TaskInput, TaskResult, Trainer, batches, engines
 from fedsim.training.backend import trainer_for

@@ -19,7 +19,7 @@ from fedsim.data.dataset import Dataset
 from fedsim.data.partitions import Partition
 from fedsim.problems.convex.linear import MAXIMUM_FEATURES, check_size
 from fedsim.problems.labelled import LabelledProblem
-from fedsim.problems.metrics import auc
+from fedsim.problems.scoring.metrics import auc
 
 
 class PrincipalComponents(LabelledProblem):

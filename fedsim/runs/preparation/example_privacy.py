@@ -22,9 +22,9 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import needs_seeding
 from fedsim.data.partitions import Sampled
 from fedsim.devices.availability import LabelCorrelated
-from fedsim.problems.measures import has_ignored
-from fedsim.problems.modules import evaluation_mode
+from fedsim.problems.scoring.measures import has_ignored
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.torch_modules.modules import evaluation_mode
 from fedsim.runs.guarantee import EXAMPLE, Guarantee
 from fedsim.runs.provenance.initial_privacy import INITIAL_MODEL, UNREADABLE, earlier_run, inherited_from, stored_with
 from fedsim.simulation import Stop

@@ -31,7 +31,7 @@ from fedsim.data.dataset import Dataset
 from fedsim.legacy.migrations import FORMAT, UNHASHED_DEFAULTS, UNHASHED_SETTINGS
 from fedsim.legacy.names import stored_name
 from fedsim.problems import LabelledProblem, Problem
-from fedsim.problems.frozen import FROZEN_HASH, frozen_sha256, huggingface_packages
+from fedsim.problems.torch_modules.frozen import FROZEN_HASH, frozen_sha256, huggingface_packages
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, find, named_code, objects_of, with_nested
 from fedsim.runs.provenance.added_settings import changed_settings, implied_settings
 from fedsim.runs.provenance.given_code import given_hashes

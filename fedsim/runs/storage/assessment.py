@@ -11,8 +11,8 @@ from torch import Tensor
 
 from fedsim.core.arrow import from_numpy, from_values
 from fedsim.data.summary import listed
-from fedsim.problems.metrics import METRICS, OF_POSITIVE_CLASS, brier_score
 from fedsim.problems.row_groups import class_predictions, jackknife, measure_rows
+from fedsim.problems.scoring.metrics import METRICS, OF_POSITIVE_CLASS, brier_score
 from fedsim.problems.supervised import Supervised
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.evaluation import _clients_and_models, _has_private_parameters, _own_models

@@ -29,7 +29,7 @@ from fedsim.core.files import (
 )
 from fedsim.core.process import peak_memory
 from fedsim.legacy.names import is_fedsim
-from fedsim.problems.frozen import FROZEN_HASH
+from fedsim.problems.torch_modules.frozen import FROZEN_HASH
 from fedsim.runs.limits import FINAL_STATE, LIMITS, cut_short
 from fedsim.runs.loading import IDENTITY_FILE, load
 from fedsim.runs.parts import objects_of, with_nested

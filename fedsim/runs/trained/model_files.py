@@ -15,9 +15,9 @@ from torch import Tensor
 from fedsim.core.errors import FedsimError, error_text
 from fedsim.core.files import open_plain, write
 from fedsim.problems import Problem
-from fedsim.problems.frozen import FROZEN_HASH, frozen_parameters, is_huggingface
-from fedsim.problems.hub import quietly
-from fedsim.problems.modules import copy_module
+from fedsim.problems.pretrained.hub import quietly
+from fedsim.problems.torch_modules.frozen import FROZEN_HASH, frozen_parameters, is_huggingface
+from fedsim.problems.torch_modules.modules import copy_module
 from fedsim.runs.trained.pretrained_folder import describe_outputs, write_base, write_preprocessor
 
 logger = logging.getLogger("fedsim")

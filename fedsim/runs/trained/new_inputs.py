@@ -30,7 +30,7 @@ from fedsim.data.files.table import encode_table, read_ids, read_table, read_tex
 from fedsim.data.scaling import rescaled
 from fedsim.data.summary import listed
 from fedsim.data.tables.folders import table_kind, tables_among
-from fedsim.problems.evaluation_batches import READ_AT_ONCE
+from fedsim.problems.evaluating.evaluation_batches import READ_AT_ONCE
 from fedsim.problems.interface import ModelInterface
 
 TEXTS_AT_ONCE = 16

@@ -13,8 +13,8 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.batches import Inputs
 from fedsim.data.encoding import Encoding
 from fedsim.problems.interface import ModelInterface
-from fedsim.problems.label_fit import unscaled
-from fedsim.problems.predictions import Predictions
+from fedsim.problems.scoring.label_fit import unscaled
+from fedsim.problems.scoring.predictions import Predictions
 
 
 def predicted_table(outputs: Tensor, encoding: Encoding, interface: ModelInterface, inputs: Any = None) -> pd.DataFrame:

@@ -18,12 +18,12 @@ from fedsim.core.files import shown
 from fedsim.core.gpu import available_device, reproducible
 from fedsim.data.batches import map_tensors, moved, tensors_in
 from fedsim.data.encoding import Encoding
-from fedsim.problems.calls import ModuleCall, described, part_of
-from fedsim.problems.huggingface import HuggingFace
 from fedsim.problems.interface import ModelInterface
 from fedsim.problems.labelled import client_number
-from fedsim.problems.modules import copy_to_device, evaluation_mode
-from fedsim.problems.trial_batch import floating_dtype
+from fedsim.problems.pretrained.huggingface import HuggingFace
+from fedsim.problems.torch_modules.calls import ModuleCall, described, part_of
+from fedsim.problems.torch_modules.modules import copy_to_device, evaluation_mode
+from fedsim.problems.torch_modules.trial_batch import floating_dtype
 from fedsim.runs.trained.model_files import read_model_file
 from fedsim.runs.trained.new_inputs import ids_of, read_inputs
 from fedsim.runs.trained.predicted_table import predicted_table

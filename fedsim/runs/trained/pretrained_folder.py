@@ -20,10 +20,10 @@ from fedsim.data.batches import tensors_in
 from fedsim.data.encoding import Encoding
 from fedsim.data.examples import Examples
 from fedsim.data.tables.settings import as_list
-from fedsim.problems.chats import end_tokens
-from fedsim.problems.hub import image_settings, load
-from fedsim.problems.huggingface import PROBLEM_TYPES
-from fedsim.problems.pretrained_start import change_unit
+from fedsim.problems.pretrained.chats import end_tokens
+from fedsim.problems.pretrained.hub import image_settings, load
+from fedsim.problems.pretrained.huggingface import PROBLEM_TYPES
+from fedsim.problems.pretrained.pretrained_start import change_unit
 
 __all__: list[str] = []
 

@@ -19,7 +19,10 @@ from fedsim.data.partitions import Iid
 from fedsim.problems import Problem
 from fedsim.problems.classification import Classification, Regression
 from fedsim.problems.convex import LogisticRegression
-from fedsim.problems.frozen import (
+from fedsim.problems.interface import ModelInterface
+from fedsim.problems.models import Model
+from fedsim.problems.pretrained.huggingface import HuggingFace, at_commit, at_image_size
+from fedsim.problems.torch_modules.frozen import (
     FROZEN_HASH,
     frozen_sha256,
     is_huggingface,
@@ -27,10 +30,7 @@ from fedsim.problems.frozen import (
     tied_names,
     train_below_adapters,
 )
-from fedsim.problems.huggingface import HuggingFace, at_commit, at_image_size
-from fedsim.problems.interface import ModelInterface
-from fedsim.problems.models import Model
-from fedsim.problems.modules import copy_module, in_main_memory
+from fedsim.problems.torch_modules.modules import copy_module, in_main_memory
 from fedsim.runs.trained.saved_encoding import Saved, saved_of
 from fedsim.runs.trained.stored_parts import build_part, import_named, is_signed, section_of
 from fedsim.runs.trust import is_foreign

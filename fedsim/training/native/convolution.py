@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.problems.layers import GradientWriter, PooledConvolution, Views
+from fedsim.problems.gradients.layers import GradientWriter, PooledConvolution, Views
 from fedsim.training.native.loading import compiled
 
 REGISTER = 8

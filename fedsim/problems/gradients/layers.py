@@ -2,7 +2,7 @@
 
 If a torch module is a sequence of common layers, :func:`manual_layers` converts each of them to a :class:`ManualLayer`,
 which has its own code for the forward and the backward pass. :class:`ManualSequential` runs these layers for one client
-at a time. :mod:`fedsim.problems.tracing` finds such layers in a user's class.
+at a time. :mod:`fedsim.problems.gradients.tracing` finds such layers in a user's class.
 
 If the module has only linear layers and activations, it is also described by a :class:`Chain`. This has no code, only
 the sizes of the layers, the loss and the examples, with which :mod:`fedsim.training` trains many clients at once.
@@ -24,7 +24,7 @@ from torch import Tensor, nn
 
 from fedsim.core import step_losses
 from fedsim.core.vectors import Layout
-from fedsim.problems.modules import global_hooks
+from fedsim.problems.torch_modules.modules import global_hooks
 
 Kind = TypeVar("Kind", bound=nn.Module)
 

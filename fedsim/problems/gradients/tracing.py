@@ -1,6 +1,6 @@
 """Traces a user's class with ``torch.fx`` into manual layers, so that it is trained like a sequence of these layers.
 
-:mod:`fedsim.problems.restricted` ensures that ``forward`` has no side effects. It is traced in training and in
+``restricted.py`` ensures that ``forward`` has no side effects. It is traced in training and in
 evaluation, which may only differ by dropout, and a trial step of the layers must agree with autograd.
 """
 
@@ -18,7 +18,7 @@ from typing_extensions import override
 from fedsim.core.errors import error_text
 from fedsim.core.randomness import torch_seeded
 from fedsim.core.vectors import Layout
-from fedsim.problems.layers import (
+from fedsim.problems.gradients.layers import (
     GradientWriter,
     ManualLayer,
     _Activation,
@@ -32,7 +32,7 @@ from fedsim.problems.layers import (
     is_altered,
     to_channels_last,
 )
-from fedsim.problems.restricted import Restricted, Size, UntraceableError, refuse
+from fedsim.problems.gradients.restricted import Restricted, Size, UntraceableError, refuse
 
 __all__: list[str] = []
 

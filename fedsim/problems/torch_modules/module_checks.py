@@ -14,8 +14,8 @@ from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.randomness import has_drawn, seeded
 from fedsim.core.vectors import same_values
 from fedsim.data.batches import tensors_in
-from fedsim.problems.calls import PLAIN, ModuleCall, described
-from fedsim.problems.modules import evaluation_mode, train_mode
+from fedsim.problems.torch_modules.calls import PLAIN, ModuleCall, described
+from fedsim.problems.torch_modules.modules import evaluation_mode, train_mode
 
 
 class SideEffects(NamedTuple):

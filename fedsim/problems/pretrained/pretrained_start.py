@@ -14,7 +14,7 @@ from torch import nn
 
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.data.scaling import Moments
-from fedsim.problems.hub import check_installed, quietly
+from fedsim.problems.pretrained.hub import check_installed, quietly
 
 __all__: list[str] = []
 

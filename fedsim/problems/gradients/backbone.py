@@ -31,8 +31,8 @@ from fedsim.core.errors import error_text
 from fedsim.core.introspection import is_user_code
 from fedsim.core.randomness import has_drawn, seeded
 from fedsim.data.batches import tensors_in
-from fedsim.problems.calls import ModuleCall
-from fedsim.problems.modules import copy_module, global_hooks
+from fedsim.problems.torch_modules.calls import ModuleCall
+from fedsim.problems.torch_modules.modules import copy_module, global_hooks
 
 Features = tuple[Tensor, ...]
 """The tensors among the arguments of the head's first layer, ``[n, ...]`` each."""

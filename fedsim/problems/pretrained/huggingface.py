@@ -26,12 +26,25 @@ from fedsim.data.batches import map_tensors
 from fedsim.data.dataset import Dataset
 from fedsim.data.examples import Examples
 from fedsim.data.scaling import Moments
-from fedsim.problems.frozen import align_weights
-from fedsim.problems.hub import check_installed, commit_of, image_settings, is_commit, load, optional_file, quietly
-from fedsim.problems.huggingface_inputs import FitImages, Tokenize, input_kind
-from fedsim.problems.huggingface_tasks import TokenizeAnswers, TokenizePairs, TokenizeTask, TokenizeWords, find_task
 from fedsim.problems.models import Model
-from fedsim.problems.pretrained_start import (
+from fedsim.problems.pretrained.hub import (
+    check_installed,
+    commit_of,
+    image_settings,
+    is_commit,
+    load,
+    optional_file,
+    quietly,
+)
+from fedsim.problems.pretrained.huggingface_inputs import FitImages, Tokenize, input_kind
+from fedsim.problems.pretrained.huggingface_tasks import (
+    TokenizeAnswers,
+    TokenizePairs,
+    TokenizeTask,
+    TokenizeWords,
+    find_task,
+)
+from fedsim.problems.pretrained.pretrained_start import (
     ADAPTER_CONFIG,
     LONGEST,
     USED_LENGTH,
@@ -42,6 +55,7 @@ from fedsim.problems.pretrained_start import (
     reorder_outputs,
     saved_length,
 )
+from fedsim.problems.torch_modules.frozen import align_weights
 
 PROBLEM_TYPES = {
     "classes": "single_label_classification",

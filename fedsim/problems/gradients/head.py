@@ -13,7 +13,7 @@ from torch.overrides import TorchFunctionMode
 from typing_extensions import override
 
 from fedsim.data.batches import tensors_in
-from fedsim.problems.batch import Batch
+from fedsim.problems.gradients.batch import Batch
 
 PRODUCTS = ("linear", "bilinear", "matmul", "rmatmul", "mm", "mv", "addmm", "einsum", "conv1d", "conv2d", "conv3d")
 """Operations that make a layer of their weights, also if these have a single row."""

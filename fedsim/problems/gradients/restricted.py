@@ -25,7 +25,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from fedsim.problems.layers import is_altered
+from fedsim.problems.gradients.layers import is_altered
 
 __all__: list[str] = []
 

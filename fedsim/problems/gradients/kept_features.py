@@ -23,12 +23,12 @@ from fedsim.core.randomness import has_drawn, seeded
 from fedsim.data.batches import Inputs, moved, tensors_in
 from fedsim.data.examples import Examples
 from fedsim.data.hashing import content_sha256
-from fedsim.problems.backbone import Backbone, Features, NotKeptError, find_backbone
-from fedsim.problems.batch import Batch
-from fedsim.problems.calls import Forward, ModuleCall
-from fedsim.problems.flat_module import FlatModule
-from fedsim.problems.frozen import huggingface_packages
-from fedsim.problems.modules import computing_in
+from fedsim.problems.gradients.backbone import Backbone, Features, NotKeptError, find_backbone
+from fedsim.problems.gradients.batch import Batch
+from fedsim.problems.gradients.flat_module import FlatModule
+from fedsim.problems.torch_modules.calls import Forward, ModuleCall
+from fedsim.problems.torch_modules.frozen import huggingface_packages
+from fedsim.problems.torch_modules.modules import computing_in
 
 _Read = Callable[[Tensor], tuple[Any, Tensor]]
 

@@ -17,9 +17,9 @@ from fedsim.data.examples import Examples
 from fedsim.data.labels import IGNORED
 from fedsim.data.scaling import Moments
 from fedsim.data.summary import listed
-from fedsim.problems.losses import loss_of
-from fedsim.problems.measures import Measure, MeasureFunction, label_counts
-from fedsim.problems.metrics import OF_POSITIVE_CLASS
+from fedsim.problems.scoring.losses import loss_of
+from fedsim.problems.scoring.measures import Measure, MeasureFunction, label_counts
+from fedsim.problems.scoring.metrics import OF_POSITIVE_CLASS
 
 __all__: list[str] = []
 

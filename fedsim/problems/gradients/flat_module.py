@@ -18,12 +18,12 @@ from fedsim.core import step_losses
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import torch_seeded
 from fedsim.core.vectors import ALIGNED, Layout
-from fedsim.problems.batch import Batch, Objective
-from fedsim.problems.calls import PLAIN, ModuleCall
-from fedsim.problems.frozen import shared_weights
-from fedsim.problems.losses import CROSS_ENTROPY
-from fedsim.problems.measures import Measure
-from fedsim.problems.modules import (
+from fedsim.problems.gradients.batch import Batch, Objective
+from fedsim.problems.scoring.losses import CROSS_ENTROPY
+from fedsim.problems.scoring.measures import Measure
+from fedsim.problems.torch_modules.calls import PLAIN, ModuleCall
+from fedsim.problems.torch_modules.frozen import shared_weights
+from fedsim.problems.torch_modules.modules import (
     add_hooks,
     computed_tensors,
     computing_in,

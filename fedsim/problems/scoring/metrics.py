@@ -1,4 +1,4 @@
-"""Metrics. Users give keys of ``METRICS`` or functions; :mod:`fedsim.problems.measures` describes their arguments."""
+"""Metrics. Users give keys of ``METRICS`` or functions; ``measures.py`` describes their arguments."""
 
 from __future__ import annotations
 
@@ -14,9 +14,16 @@ from torch import Tensor
 from fedsim.core.errors import ConfigError
 from fedsim.core.log import METRIC_COLUMNS
 from fedsim.data.labels import IGNORED
-from fedsim.problems.losses import CrossEntropy, binary
-from fedsim.problems.measures import Measure, example_means, label_counts, measure_by_name, measure_name, predictions
-from fedsim.problems.predictions import Predictions
+from fedsim.problems.scoring.losses import CrossEntropy, binary
+from fedsim.problems.scoring.measures import (
+    Measure,
+    example_means,
+    label_counts,
+    measure_by_name,
+    measure_name,
+    predictions,
+)
+from fedsim.problems.scoring.predictions import Predictions
 
 
 def _has_single_outputs(outputs: Tensor, targets: Tensor) -> bool:

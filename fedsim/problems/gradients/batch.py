@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.data.labels import IGNORED
-from fedsim.problems.calls import Forward, ModuleCall
-from fedsim.problems.measures import Measure
+from fedsim.problems.scoring.measures import Measure
+from fedsim.problems.torch_modules.calls import Forward, ModuleCall
 
 
 @dataclass

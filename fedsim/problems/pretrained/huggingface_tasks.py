@@ -10,9 +10,9 @@ from typing_extensions import override
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.data.dataset import Dataset
 from fedsim.data.labels import IGNORED
-from fedsim.problems.causality import label_offset, tokens_in
-from fedsim.problems.chats import chat_tokens, prompt_tokens
-from fedsim.problems.huggingface_inputs import Tokenize
+from fedsim.problems.pretrained.chats import chat_tokens, prompt_tokens
+from fedsim.problems.pretrained.huggingface_inputs import Tokenize
+from fedsim.problems.torch_modules.causality import label_offset, tokens_in
 
 __all__: list[str] = []
 

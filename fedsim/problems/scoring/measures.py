@@ -30,9 +30,9 @@ from torch.nn import functional
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError, SimulationError, error_text
 from fedsim.data.labels import IGNORED
-from fedsim.problems.calls import PLAIN, Forward, ModuleCall
-from fedsim.problems.heap import release_after
-from fedsim.problems.predictions import Predictions
+from fedsim.problems.scoring.predictions import Predictions
+from fedsim.problems.torch_modules.calls import PLAIN, Forward, ModuleCall
+from fedsim.problems.torch_modules.heap import release_after
 
 MeasureFunction: TypeAlias = Callable[[Tensor, Tensor], Any]
 """A function that computes a loss or metric. It takes outputs and targets of ``n`` examples, and returns one number, or

@@ -13,10 +13,10 @@ from torch import Tensor, nn
 from fedsim.core.randomness import seeded
 from fedsim.data.batches import tensors_in
 from fedsim.data.examples import Examples
-from fedsim.problems.calls import ModuleCall
-from fedsim.problems.heap import release_after
-from fedsim.problems.huggingface_inputs import Tokenize
-from fedsim.problems.modules import evaluation_mode
+from fedsim.problems.pretrained.huggingface_inputs import Tokenize
+from fedsim.problems.torch_modules.calls import ModuleCall
+from fedsim.problems.torch_modules.heap import release_after
+from fedsim.problems.torch_modules.modules import evaluation_mode
 
 BATCH_BYTES = 2**27
 """Size of the largest tensor of a batch. With this size, a ResNet still evaluates 500 images of CIFAR at once."""

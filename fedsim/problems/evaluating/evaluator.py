@@ -16,9 +16,9 @@ from torch import Tensor, nn
 from fedsim.core.process.threads import Threads
 from fedsim.core.randomness import needs_seeding
 from fedsim.data.batches import tensors_in
-from fedsim.problems.calls import Forward, ModuleCall
-from fedsim.problems.layers import ManualLayer, Views, _Dropout, is_altered, to_channels_last
-from fedsim.problems.modules import evaluation_mode
+from fedsim.problems.gradients.layers import ManualLayer, Views, _Dropout, is_altered, to_channels_last
+from fedsim.problems.torch_modules.calls import Forward, ModuleCall
+from fedsim.problems.torch_modules.modules import evaluation_mode
 
 BATCH_MULTIPLICATIONS, FEW_EXAMPLES = 2**26, 64
 """A batch with more multiplications is halved for threads and workers, unless it has few examples: each batch reads all

@@ -5,22 +5,16 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass
 from importlib import import_module
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.randomness import seeded
-from fedsim.core.vectors import Layout
-from fedsim.problems.frozen import is_huggingface, shared_weights
-from fedsim.problems.losses import CROSS_ENTROPY
-from fedsim.problems.measures import Measure
+from fedsim.problems.torch_modules.frozen import is_huggingface, shared_weights
 
 PRECISIONS = ("float32", "bfloat16")
 """Precisions of forward passes in training. The dtype of parameters and gradients does not change."""
@@ -31,30 +25,6 @@ _GLOBAL_HOOKS = (
 _GLOBAL_HOOK_OPTIONS = (
     "_global_forward_hooks_with_kwargs", "_global_forward_hooks_always_called", "_global_is_full_backward_hook",
 )  # fmt: skip
-
-
-@dataclass(frozen=True)
-class StackableModule:
-    """What :class:`~fedsim.training.engines.Vmapped` needs to train the models of several clients in the same calls.
-
-    The loss of a client is the mean of ``loss(module(example), target)`` over its examples. The module draws no random
-    numbers.
-    """
-
-    module: nn.Module
-    """The module from examples ``[n, ...]`` to outputs, in training mode; must not be changed."""
-    layout: Layout
-    """Names and shapes of the module's trainable parameters in a flat vector."""
-    inputs: Tensor
-    """All examples ``[n, ...]``."""
-    targets: Tensor
-    """The target of each example, ``[n, ...]``."""
-    examples_of: Callable[[NDArray[np.int64]], Tensor]
-    """Returns the rows ``[examples]`` of ``inputs`` on which clients ``[k]`` train, in the order of these clients."""
-    precision: str = "float32"
-    """Precision of forward passes, one of ``PRECISIONS``."""
-    loss: Measure = CROSS_ENTROPY
-    """The loss, which returns one number for each example."""
 
 
 def train_mode(module: nn.Module) -> nn.Module:

@@ -10,8 +10,8 @@ from torch.nn.parameter import is_lazy
 
 from fedsim.data.dataset import Dataset
 from fedsim.data.examples import Examples
-from fedsim.problems.calls import ModuleCall, call_by_signature, find_call, label_argument
-from fedsim.problems.modules import copy_module, evaluation_mode
+from fedsim.problems.torch_modules.calls import ModuleCall, call_by_signature, find_call, label_argument
+from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode
 
 
 def floating_dtype(module: nn.Module) -> torch.dtype:

@@ -12,9 +12,9 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import seeded
 from fedsim.data.batches import Inputs, map_tensors, tensors_in
 from fedsim.data.labels import IGNORED
-from fedsim.problems.calls import ModuleCall
-from fedsim.problems.frozen import is_huggingface
-from fedsim.problems.modules import copy_module, evaluation_mode
+from fedsim.problems.torch_modules.calls import ModuleCall
+from fedsim.problems.torch_modules.frozen import is_huggingface
+from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode
 
 __all__: list[str] = []
 

@@ -1,4 +1,4 @@
-"""Losses. Users give a key of ``LOSSES`` or a function; :mod:`fedsim.problems.measures` describes their arguments."""
+"""Losses. Users give a key of ``LOSSES`` or a function; ``measures.py`` describes their arguments."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from torch.nn import functional
 
 from fedsim.core.checks import check_number
 from fedsim.core.errors import ConfigError, error_text
-from fedsim.problems.measures import (
+from fedsim.problems.scoring.measures import (
     Measure,
     MeasureFunction,
     example_means,
@@ -78,7 +78,7 @@ def _of_model(outputs: Tensor, targets: Tensor) -> Tensor:
 
 
 MODEL_LOSS = Measure("model", _of_model)
-"""Stands for the loss that the module returns, see :class:`~fedsim.problems.calls.ModuleCall`."""
+"""Stands for the loss that the module returns, see :class:`~fedsim.problems.torch_modules.calls.ModuleCall`."""
 
 CROSS_ENTROPY = Measure("cross_entropy", CrossEntropy(), ("classes", "sequence"))
 

@@ -10,8 +10,8 @@ from torch import Tensor
 
 from fedsim.core import step_losses
 from fedsim.data.labels import IGNORED
-from fedsim.problems.losses import CrossEntropy
-from fedsim.problems.measures import Measure, label_counts
+from fedsim.problems.scoring.losses import CrossEntropy
+from fedsim.problems.scoring.measures import Measure, label_counts
 
 __all__: list[str] = []
 

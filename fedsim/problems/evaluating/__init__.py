@@ -1,0 +1,1 @@
+"""Runs the forward passes of evaluations."""

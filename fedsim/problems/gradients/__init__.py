@@ -1,0 +1,1 @@
+"""Computes the gradients of a module whose parameters are one flat vector."""

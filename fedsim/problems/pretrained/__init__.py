@@ -1,0 +1,1 @@
+"""Models of Hugging Face: their files, inputs and tasks."""

@@ -1,0 +1,1 @@
+"""Losses, metrics, and the predictions that a model's outputs stand for."""

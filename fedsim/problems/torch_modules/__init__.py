@@ -1,0 +1,1 @@
+"""Copies, checks and calls the torch modules of users."""
