@@ -50,7 +50,7 @@ from fedsim.flower.messages import (
     pack_tensors,
     unpack_tensors,
 )
-from fedsim.simulation.tasks import untrained_payload
+from fedsim.simulation.starting import untrained_payload
 from fedsim.simulation.waiting import is_mirrored
 from fedsim.training import TaskInput
 

@@ -351,6 +351,8 @@ _THIRD = (
     ("runs.stored_parts", "runs.trust", "OWN_CLASSES is_foreign"),
     ("simulation.divergence", "core.explosion", "ALL_REJECTED CERTAIN_GROWTH FINAL_GROWTH LARGE_GROWTH LEARNT"),
     ("simulation.divergence", "core.explosion", "RECOVERED SMALL_GROWTH describe_growth explosion growth watched"),
+    ("simulation.links", "simulation.messages", "Transfer"),
+    ("simulation.tasks", "simulation.starting", "Preparation *"),
     ("runs.added_settings", "runs.provenance.added_settings"),
     ("runs.added_state", "runs.storage.added_state"),
     ("runs.checkpoint", "runs.storage.checkpoint"),

@@ -18,7 +18,7 @@ from fedsim.core.event_queue import LONGEST, NS, to_ns
 from fedsim.devices.costs import Energy
 
 if TYPE_CHECKING:
-    from fedsim.simulation.links import Transfer
+    from fedsim.simulation.messages import Transfer
     from fedsim.simulation.state import RunState
     from fedsim.simulation.tasks import LiveTask
 

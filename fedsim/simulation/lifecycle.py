@@ -65,6 +65,7 @@ from fedsim.core.vectors import RunningSum, all_finite, widened
 from fedsim.federation import Clients, Reply
 from fedsim.simulation.large_models import large_bytes
 from fedsim.simulation.server_queue import ServerQueue
+from fedsim.simulation.starting import Preparation, plan_times, untrained_payload
 from fedsim.simulation.state import ClientStates, RunState
 from fedsim.simulation.submodels import HELD, Submodel
 from fedsim.simulation.tasks import (
@@ -74,11 +75,8 @@ from fedsim.simulation.tasks import (
     RUNNING,
     DispatchArguments,
     LiveTask,
-    Preparation,
     named_tuple,
-    plan_times,
     transferred_bytes,
-    untrained_payload,
     whole_numbers,
 )
 from fedsim.simulation.transfers import ServerLink

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING
 
 from fedsim.core.event_queue import EventQueue, Phase, to_ns
 from fedsim.federation import Timer
+from fedsim.simulation.messages import Transfer
 from fedsim.simulation.tasks import CLOSED, LiveTask
-
-if TYPE_CHECKING:
-    from fedsim.simulation.links import Transfer
 
 
 class ServerQueue:

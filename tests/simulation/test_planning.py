@@ -17,7 +17,8 @@ from fedsim.core.randomness import Randomness
 from fedsim.devices import Faults, System, availability, compute, network
 from fedsim.pool import InlinePool
 from fedsim.simulation.engine import Simulation
-from fedsim.simulation.tasks import DispatchArguments, LiveTask, plan_times, transferred_bytes
+from fedsim.simulation.starting import plan_times
+from fedsim.simulation.tasks import DispatchArguments, LiveTask, transferred_bytes
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 
