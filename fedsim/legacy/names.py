@@ -391,6 +391,7 @@ _THIRD = (
 )
 
 _FOURTH = (
+    ("simulation.evaluation", "simulation.personal_measure", "PREFIXES personal_models"),
     ("problems.modules", "problems.gradients.stackable", "StackableModule"),
     ("problems.accumulation", "problems.gradients.accumulation"),
     ("problems.backbone", "problems.gradients.backbone"),

@@ -1,53 +1,46 @@
 """Evaluation of models during a run. It takes no virtual time and does not change the run.
 
 :class:`Evaluation` decides when to evaluate, and writes the table ``metrics``. The functions after the class compute
-three kinds of metrics:
-
-- metrics of the strategy's *views* on the problem's test and validation examples. Views are the models that
-  :meth:`fedsim.Strategy.views` returns, such as the server's model.
-- metrics of the server's model on the *held-out examples* of each client. These are the examples that a client keeps
-  for test and validation (``problem.client_test`` and ``problem.client_validation``).
-- metrics of *personal models* on the held-out examples of their clients. A personal model is trained by one client for
-  itself.
-
-The *personal measure* joins the last two, so that all methods have it: each client's personal model, or else the
-server's, on the held-out examples of this client.
+the metrics of the strategy's *views* on the problem's test and validation examples. Views are the models that
+:meth:`fedsim.Strategy.views` returns, such as the server's model. Metrics on the held-out examples of clients are in
+:mod:`fedsim.simulation.personal_measure`.
 """
 
 from __future__ import annotations
 
 import hashlib
 import math
-import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.communication.privacy import Accountant, Privacy
 from fedsim.core import explosion
-from fedsim.core.directions import assume_direction, direction, has_known_word, is_error
-from fedsim.core.errors import SimulationError, warn_once
+from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import to_ns
 from fedsim.core.log import METRIC_COLUMNS, PERSONAL, Log
 from fedsim.core.randomness import needs_seeding, seeded
 from fedsim.problems import Problem
-from fedsim.problems.sharing import PRIVATE
 from fedsim.simulation import divergence
 from fedsim.simulation.best import BestModel, validation_metric
+from fedsim.simulation.personal_measure import (
+    Columns,
+    client_metrics,
+    client_summary,
+    column_summary,
+    evaluate_clients,
+    has_private_parameters,
+    is_evaluated,
+    personal_measure,
+    personal_summary,
+)
 from fedsim.simulation.state import RunState, logger
 from fedsim.strategy import Reference, Strategy
-
-Columns = dict[str, NDArray[np.float64]]
-"""Metrics by name, with one value per client or per model, ``[n]``."""
-
-PREFIXES = {"test": "", "validation": "val_"}
-"""Prefixes of the names of metrics, by the part of the examples on which they are computed."""
 
 _MAXIMUM_UNCHANGED = 1000
 """A run whose only limit is ``patience`` ends after so many evaluations of one model, for example if all updates are
@@ -94,9 +87,9 @@ class Evaluation:
         self._clients_evaluated_at: Moment | None = None
         """Moment of the newest evaluation that included the held-out examples of clients."""
         self._per_client: tuple[object, Columns] | None = None
-        """The newest result of :func:`_client_metrics`, and a value that changes when the models do."""
+        """The newest result of :func:`client_metrics`, and a value that changes when the models do."""
         followed = sim.problem.target_metric or ("",)
-        self._is_always_personal = _has_private_parameters(sim.problem) or followed[0].startswith(PERSONAL)
+        self._is_always_personal = has_private_parameters(sim.problem) or followed[0].startswith(PERSONAL)
         """Whether all rows have the personal measure, and not only the last one and those of ``client_every``."""
         self._deferred: Callable[[], None] | None = None
         """A function that makes the deferred evaluation; None if there is none. See :meth:`_evaluate`."""
@@ -157,9 +150,9 @@ class Evaluation:
             return
         metrics, columns = dict(self.latest), self._client_columns()
         if include_clients and self._clients_evaluated_at != moment:
-            _add_metrics(metrics, _client_summary(columns, self.sim.problem), "the clients")
+            _add_metrics(metrics, client_summary(columns, self.sim.problem), "the clients")
             self._clients_evaluated_at = moment
-        _add_new(metrics, _personal_summary(columns, self.sim.problem))
+        _add_new(metrics, personal_summary(columns, self.sim.problem))
         if len(metrics) > len(self.latest):  # the last row lacks the held-out examples of clients
             self.log.pop()
             self.add_row(self.progress(), metrics)
@@ -173,7 +166,7 @@ class Evaluation:
         ``personal_`` marks the personal measure. The result is empty if no client has held-out examples.
         """
         columns = self._client_columns()
-        personal = {PERSONAL + name: values for name, values in _personal(columns).items()}
+        personal = {PERSONAL + name: values for name, values in personal_measure(columns).items()}
         return columns | {name: values for name, values in personal.items() if name not in columns}
 
     def _client_columns(self) -> Columns:
@@ -187,7 +180,7 @@ class Evaluation:
             key = self._views_key(sim.strategy.views(sim)), sim.accepted, is_stored or sim.queue.handled
         if self._per_client is None or self._per_client[0] != key:
             with self._seeded():
-                self._per_client = key, _client_metrics(sim)
+                self._per_client = key, client_metrics(sim)
         return self._per_client[1]
 
     def reached(self, target: float) -> bool:
@@ -349,10 +342,10 @@ class Evaluation:
             self._deferred = partial(self._evaluate_views, progress, copies, other_metrics, optional, key)
             return
         if include_clients:
-            _add_metrics(other_metrics, _client_summary(self._client_columns(), sim.problem), "the clients")
+            _add_metrics(other_metrics, client_summary(self._client_columns(), sim.problem), "the clients")
             self._clients_evaluated_at = self._evaluated_at
         if is_personal:
-            optional = _personal_summary(self._client_columns(), sim.problem) | optional
+            optional = personal_summary(self._client_columns(), sim.problem) | optional
         self._evaluate_views(progress, views, other_metrics, optional, key)
 
     def _training_loss(self) -> dict[str, float]:
@@ -421,12 +414,12 @@ def _view_metrics(sim: RunState, views: Mapping[str, Tensor], of_clients: Callab
 
     If clients have private parameters, the view is completed with the parameters of each client and evaluated on the
     held-out examples of this client. The metrics are means over all clients. ``of_clients`` returns
-    :func:`_client_metrics`, which has them for the current model already.
+    :func:`client_metrics`, which has them for the current model already.
     """
     problem = sim.problem
     metrics: dict[str, float] = {}
     for view, vectors in views.items():
-        if _has_private_parameters(problem):
+        if has_private_parameters(problem):
             if vectors.ndim == 2 and len(vectors) != sim.clients:
                 raise SimulationError(
                     f"the view '{view}' has {len(vectors)} models: with private parameters it must have one, or one "
@@ -435,14 +428,14 @@ def _view_metrics(sim: RunState, views: Mapping[str, Tensor], of_clients: Callab
             if view == "global" and vectors.ndim == 1:
                 columns = {name: column for name, column in of_clients().items() if not name.startswith("own_")}
             else:
-                columns = _evaluate_clients(sim, vectors)
-            columns = {name: column[_evaluated(columns, name)] for name, column in columns.items()}
-            view_metrics = _summary(columns, problem)
+                columns = evaluate_clients(sim, vectors)
+            columns = {name: column[is_evaluated(columns, name)] for name, column in columns.items()}
+            view_metrics = column_summary(columns, problem)
         elif vectors.ndim == 1:
             view_metrics = _model_metrics(problem, vectors)
         else:
             rows = [_model_metrics(problem, each) for each in vectors]
-            view_metrics = _summary({name: np.array([row[name] for row in rows]) for name in rows[0]}, problem)
+            view_metrics = column_summary({name: np.array([row[name] for row in rows]) for name in rows[0]}, problem)
         if view != "global":
             view_metrics = {f"{view}_{name}": value for name, value in view_metrics.items()}
         if vectors.ndim == 2:
@@ -466,147 +459,3 @@ def consensus(models: Tensor) -> float:
     """Return the mean squared distance of models ``[k, d]`` from their mean; 0 if all are equal."""
     mean = models.mean(dim=0, dtype=torch.float64)
     return float(sum((each - mean).square().sum() for each in models) / len(models))
-
-
-# ---- metrics on the held-out examples of clients -------------------------------------------------------
-
-
-def _client_metrics(sim: RunState) -> Columns:
-    """Return the columns described at :meth:`Evaluation.per_client`.
-
-    The current model is the strategy's view ``"global"`` if that is a single model, and otherwise ``sim.current``.
-    """
-    model = sim.strategy.views(sim).get("global", sim.current)
-    if model.ndim == 2 and isinstance(sim.strategy, Reference):  # its clients have no common model
-        own = _evaluate_clients(sim, _own_models(sim))
-        return own | {f"own_{name}": column for name, column in own.items()}
-    model = model if model.ndim == 1 else sim.current
-    return _evaluate_clients(sim, model) | _evaluate_clients(sim, _own_models(sim), "own_")
-
-
-def _evaluate_clients(sim: RunState, models: Tensor | Mapping[int, Tensor], prefix: str = "") -> Columns:
-    """Evaluate models on the held-out examples of each client, and return the metrics, ``[clients]`` each.
-
-    Args:
-        sim: state of the run.
-        models: one model for all clients, ``[d]``; one model for each client, ``[clients, d]``; or the models of some
-            clients, by client. If clients have private parameters, the models are completed with these.
-        prefix: prefix of the metrics' names.
-    """
-    problem, columns = sim.problem, Columns()
-    for clients, model in _clients_and_models(sim, models):
-        for part in problem.client_parts:
-            for name, values in problem.evaluate_clients(model, clients, part).items():
-                columns.setdefault(prefix + PREFIXES[part] + name, np.full(sim.clients, np.nan))[clients] = values
-    return columns
-
-
-def _has_private_parameters(problem: Problem) -> bool:
-    """Return whether clients keep some parameters, so that each client has a different model."""
-    return problem.sharing is not None and len(problem.sharing.private_positions) > 0
-
-
-def _own_models(sim: RunState) -> Mapping[int, Tensor]:
-    """Return the strategy's :meth:`~fedsim.Strategy.own_models`; if possible without loading all of them at once."""
-    return (
-        sim.strategy.own_models(sim) if sim.strategy.redefines(Strategy, "own_models") else sim.states_on_demand("own")
-    )
-
-
-def personal_models(sim: RunState) -> Iterator[tuple[int, Tensor]]:
-    """Yield each client that has a personal model, and this model ``[d]``.
-
-    Personal models are the strategy's :meth:`~fedsim.Strategy.own_models`. If there are none, they are the current
-    model, completed with the private parameters of each client that has trained such parameters.
-    """
-    models = _own_models(sim) or dict.fromkeys(sim.states_on_demand(PRIVATE), sim.current)
-    for clients, model in _clients_and_models(sim, models):
-        yield int(clients[0]), model
-
-
-def _clients_and_models(
-    sim: RunState, models: Tensor | Mapping[int, Tensor]
-) -> Iterator[tuple[NDArray[np.int64], Tensor]]:
-    """Yield groups of clients ``[k]`` that have the same model, and the model of each group.
-
-    The arguments are those of :func:`_evaluate_clients`.
-    """
-    sharing = sim.problem.sharing
-    private = {} if sharing is None else sim.states_on_demand(PRIVATE)
-    if isinstance(models, Tensor) and models.ndim == 1:
-        # Clients that have not trained private parameters all have the initial ones, so their models are equal.
-        same_model = np.setdiff1d(np.arange(sim.clients), list(private))
-        if len(same_model):
-            yield same_model, models
-        models = dict.fromkeys(private, models)
-    for client in range(len(models)) if isinstance(models, Tensor) else sorted(models):
-        model = models[client]
-        yield np.array([client]), model if sharing is None else sharing.whole(model, private.get(client))
-
-
-def _client_summary(columns: Columns, problem: Problem) -> dict[str, float]:
-    """Summarise the result of :meth:`Evaluation.per_client` over all clients with held-out examples.
-
-    Clients without a personal model count with the metrics of the current model.
-    """
-    values, personal = Columns(), _personal(columns)
-    for name, column in columns.items():
-        if name.startswith("own_"):
-            shared = name.removeprefix("own_")  # the same metric of the current model
-            values[f"own_client_{shared}"] = personal[shared][_evaluated(columns, shared)]
-        else:
-            values[f"client_{name}"] = column[_evaluated(columns, name)]
-    return _summary(values, problem)
-
-
-def _personal(columns: Columns) -> Columns:
-    """Return the personal measure of each client, without a prefix, given the result of :func:`_client_metrics`."""
-    return {
-        name: np.where(_evaluated(columns, own), columns[own], shared) if (own := f"own_{name}") in columns else shared
-        for name, shared in columns.items()
-        if not name.startswith("own_")
-    }
-
-
-def _personal_summary(columns: Columns, problem: Problem) -> dict[str, float]:
-    """Summarise :func:`_personal` over all clients with held-out examples."""
-    personal = _personal(columns)
-    return _summary({PERSONAL + name: each[_evaluated(columns, name)] for name, each in personal.items()}, problem)
-
-
-def _evaluated(columns: Columns, name: str) -> NDArray[np.bool_]:
-    """Return which clients have the model and the examples that the metric ``name`` needs, ``[clients]``.
-
-    Clients without them have NaN in all metrics of this model on these examples. A single NaN does not show this,
-    because a model that has diverged has NaN in some of its metrics.
-    """
-
-    def model_and_part(name: str) -> tuple[bool, bool]:
-        """Return whether a metric is of personal models, and whether it is on validation examples."""
-        return name.startswith("own_"), name.removeprefix("own_").startswith("val_")
-
-    same_source = [column for other, column in columns.items() if model_and_part(other) == model_and_part(name)]
-    evaluated: NDArray[np.bool_] = np.logical_or.reduce(~np.isnan(same_source))
-    return evaluated
-
-
-def _summary(columns: Columns, problem: Problem) -> dict[str, float]:
-    """Return the mean of each column, and for metrics with a direction the deviation and the mean of the worst tenth.
-
-    The loss only gets its mean. Metrics such as F1 may be undefined (NaN) for some clients. These clients are left out,
-    except for losses and errors, which are only NaN if a model has diverged.
-    """
-    metrics: dict[str, float] = {}
-    stated = problem.metric_directions
-    for name, values in columns.items():
-        if not is_error(name):
-            values = values[~np.isnan(values)]
-        metrics[name] = float(values.mean()) if len(values) else math.nan
-        is_loss = re.fullmatch("(personal_|(own_)?(client_)?)(val_)?loss", name)
-        if is_loss or not len(values) or not (direction(name, stated) or has_known_word(name)):
-            continue
-        ascending, count = np.sort(values), math.ceil(len(values) / 10)
-        worst = ascending[:count] if assume_direction(name, stated, warn_once) == "larger" else ascending[-count:]
-        with np.errstate(all="ignore"):  # the errors of a model that has diverged may be infinite
-            metrics |= {f"{name}_std": float(values.std()), f"{name}_worst": float(worst.mean())}
-    return metrics

@@ -15,7 +15,7 @@ from fedsim.problems.row_groups import class_predictions, jackknife, measure_row
 from fedsim.problems.scoring.metrics import METRICS, OF_POSITIVE_CLASS, brier_score
 from fedsim.problems.supervised import Supervised
 from fedsim.simulation.engine import Simulation
-from fedsim.simulation.evaluation import _clients_and_models, _has_private_parameters, _own_models
+from fedsim.simulation.personal_measure import clients_and_models, has_private_parameters, own_models
 from fedsim.strategy import Reference
 
 if TYPE_CHECKING:
@@ -95,15 +95,15 @@ def site_table(sim: Simulation) -> pa.Table | None:
 
 def _site_models(sim: Simulation, client: NDArray[np.int64]) -> Iterator[tuple[NDArray[np.int64], Tensor]]:
     """Yield the sites that use one model, and this model, given the client of each site."""
-    shared, own = _server_model(sim), _own_models(sim)
-    if shared is not None and not _has_private_parameters(sim.problem):
+    shared, own = _server_model(sim), own_models(sim)
+    if shared is not None and not has_private_parameters(sim.problem):
         yield np.flatnonzero(client < 0), shared
     if (client < 0).all():
         return
     site = np.argsort(client)[-sim.clients :]
-    for clients, model in () if shared is None else _clients_and_models(sim, shared):
+    for clients, model in () if shared is None else clients_and_models(sim, shared):
         yield site[[each for each in clients.tolist() if each not in own]], model
-    for clients, model in _clients_and_models(sim, own):
+    for clients, model in clients_and_models(sim, own):
         yield site[clients], model
 
 
@@ -122,7 +122,7 @@ def class_summary(sim: Simulation) -> dict[str, Any]:
     is_rare = (shares > 0) & (shares < RARE / len(names))
     # This costs one more evaluation, which fedsim's balanced sets of images do not need.
     is_wanted = positive is not None or is_rare.any() or problem.data_summary or brier_score in functions
-    model = _server_model(sim) if is_wanted and not _has_private_parameters(problem) else None
+    model = _server_model(sim) if is_wanted and not has_private_parameters(problem) else None
     if model is None or not any(each in functions for each in _OF_CLASSES):  # other outputs may be no scores of classes
         return entries
     with sim.evaluation._seeded():

@@ -14,7 +14,7 @@ from fedsim.core.budget import tensor_of
 from fedsim.runs.storage.directory import BEST
 from fedsim.runs.trained.model_files import COPIED_BYTES, final_tensors, write_model, write_pretrained
 from fedsim.simulation.engine import Simulation
-from fedsim.simulation.evaluation import personal_models
+from fedsim.simulation.personal_measure import personal_models
 
 logger = logging.getLogger("fedsim")
 

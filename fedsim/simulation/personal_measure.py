@@ -1,0 +1,178 @@
+"""Evaluates models on the *held-out examples* of each client, and summarises the results.
+
+These are the examples that a client keeps for test and validation (``problem.client_test`` and
+``problem.client_validation``). The server's model is evaluated on them, and so is the client's *personal model*, which
+it trains for itself. The *personal measure* joins the two, so that all methods have it: each client's personal model,
+or else the server's, on the held-out examples of this client.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator, Mapping
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedsim.core.directions import assume_direction, direction, has_known_word, is_error
+from fedsim.core.errors import warn_once
+from fedsim.core.log import PERSONAL
+from fedsim.problems import Problem
+from fedsim.problems.sharing import PRIVATE
+from fedsim.simulation.state import RunState
+from fedsim.strategy import Reference, Strategy
+
+__all__: list[str] = []
+
+Columns = dict[str, NDArray[np.float64]]
+"""Metrics by name, with one value per client or per model, ``[n]``."""
+
+PREFIXES = {"test": "", "validation": "val_"}
+"""Prefixes of the names of metrics, by the part of the examples on which they are computed."""
+
+
+def client_metrics(sim: RunState) -> Columns:
+    """Return the columns described at :meth:`Evaluation.per_client`.
+
+    The current model is the strategy's view ``"global"`` if that is a single model, and otherwise ``sim.current``.
+    """
+    model = sim.strategy.views(sim).get("global", sim.current)
+    if model.ndim == 2 and isinstance(sim.strategy, Reference):  # its clients have no common model
+        own = evaluate_clients(sim, own_models(sim))
+        return own | {f"own_{name}": column for name, column in own.items()}
+    model = model if model.ndim == 1 else sim.current
+    return evaluate_clients(sim, model) | evaluate_clients(sim, own_models(sim), "own_")
+
+
+def evaluate_clients(sim: RunState, models: Tensor | Mapping[int, Tensor], prefix: str = "") -> Columns:
+    """Evaluate models on the held-out examples of each client, and return the metrics, ``[clients]`` each.
+
+    Args:
+        sim: state of the run.
+        models: one model for all clients, ``[d]``; one model for each client, ``[clients, d]``; or the models of some
+            clients, by client. If clients have private parameters, the models are completed with these.
+        prefix: prefix of the metrics' names.
+    """
+    problem, columns = sim.problem, Columns()
+    for clients, model in clients_and_models(sim, models):
+        for part in problem.client_parts:
+            for name, values in problem.evaluate_clients(model, clients, part).items():
+                columns.setdefault(prefix + PREFIXES[part] + name, np.full(sim.clients, np.nan))[clients] = values
+    return columns
+
+
+def has_private_parameters(problem: Problem) -> bool:
+    """Return whether clients keep some parameters, so that each client has a different model."""
+    return problem.sharing is not None and len(problem.sharing.private_positions) > 0
+
+
+def own_models(sim: RunState) -> Mapping[int, Tensor]:
+    """Return the strategy's :meth:`~fedsim.Strategy.own_models`; if possible without loading all of them at once."""
+    return (
+        sim.strategy.own_models(sim) if sim.strategy.redefines(Strategy, "own_models") else sim.states_on_demand("own")
+    )
+
+
+def personal_models(sim: RunState) -> Iterator[tuple[int, Tensor]]:
+    """Yield each client that has a personal model, and this model ``[d]``.
+
+    Personal models are the strategy's :meth:`~fedsim.Strategy.own_models`. If there are none, they are the current
+    model, completed with the private parameters of each client that has trained such parameters.
+    """
+    models = own_models(sim) or dict.fromkeys(sim.states_on_demand(PRIVATE), sim.current)
+    for clients, model in clients_and_models(sim, models):
+        yield int(clients[0]), model
+
+
+def clients_and_models(
+    sim: RunState, models: Tensor | Mapping[int, Tensor]
+) -> Iterator[tuple[NDArray[np.int64], Tensor]]:
+    """Yield groups of clients ``[k]`` that have the same model, and the model of each group.
+
+    The arguments are those of :func:`evaluate_clients`.
+    """
+    sharing = sim.problem.sharing
+    private = {} if sharing is None else sim.states_on_demand(PRIVATE)
+    if isinstance(models, Tensor) and models.ndim == 1:
+        # Clients that have not trained private parameters all have the initial ones, so their models are equal.
+        same_model = np.setdiff1d(np.arange(sim.clients), list(private))
+        if len(same_model):
+            yield same_model, models
+        models = dict.fromkeys(private, models)
+    for client in range(len(models)) if isinstance(models, Tensor) else sorted(models):
+        model = models[client]
+        yield np.array([client]), model if sharing is None else sharing.whole(model, private.get(client))
+
+
+def client_summary(columns: Columns, problem: Problem) -> dict[str, float]:
+    """Summarise the result of :meth:`Evaluation.per_client` over all clients with held-out examples.
+
+    Clients without a personal model count with the metrics of the current model.
+    """
+    values, personal = Columns(), personal_measure(columns)
+    for name, column in columns.items():
+        if name.startswith("own_"):
+            shared = name.removeprefix("own_")  # the same metric of the current model
+            values[f"own_client_{shared}"] = personal[shared][is_evaluated(columns, shared)]
+        else:
+            values[f"client_{name}"] = column[is_evaluated(columns, name)]
+    return column_summary(values, problem)
+
+
+def personal_measure(columns: Columns) -> Columns:
+    """Return the personal measure of each client, without a prefix, given the result of :func:`client_metrics`."""
+    return {
+        name: np.where(is_evaluated(columns, own), columns[own], shared)
+        if (own := f"own_{name}") in columns
+        else shared
+        for name, shared in columns.items()
+        if not name.startswith("own_")
+    }
+
+
+def personal_summary(columns: Columns, problem: Problem) -> dict[str, float]:
+    """Summarise :func:`personal_measure` over all clients with held-out examples."""
+    personal = personal_measure(columns)
+    return column_summary(
+        {PERSONAL + name: each[is_evaluated(columns, name)] for name, each in personal.items()}, problem
+    )
+
+
+def is_evaluated(columns: Columns, name: str) -> NDArray[np.bool_]:
+    """Return which clients have the model and the examples that the metric ``name`` needs, ``[clients]``.
+
+    Clients without them have NaN in all metrics of this model on these examples. A single NaN does not show this,
+    because a model that has diverged has NaN in some of its metrics.
+    """
+
+    def model_and_part(name: str) -> tuple[bool, bool]:
+        """Return whether a metric is of personal models, and whether it is on validation examples."""
+        return name.startswith("own_"), name.removeprefix("own_").startswith("val_")
+
+    same_source = [column for other, column in columns.items() if model_and_part(other) == model_and_part(name)]
+    evaluated: NDArray[np.bool_] = np.logical_or.reduce(~np.isnan(same_source))
+    return evaluated
+
+
+def column_summary(columns: Columns, problem: Problem) -> dict[str, float]:
+    """Return the mean of each column, and for metrics with a direction the deviation and the mean of the worst tenth.
+
+    The loss only gets its mean. Metrics such as F1 may be undefined (NaN) for some clients. These clients are left out,
+    except for losses and errors, which are only NaN if a model has diverged.
+    """
+    metrics: dict[str, float] = {}
+    stated = problem.metric_directions
+    for name, values in columns.items():
+        if not is_error(name):
+            values = values[~np.isnan(values)]
+        metrics[name] = float(values.mean()) if len(values) else math.nan
+        is_loss = re.fullmatch("(personal_|(own_)?(client_)?)(val_)?loss", name)
+        if is_loss or not len(values) or not (direction(name, stated) or has_known_word(name)):
+            continue
+        ascending, count = np.sort(values), math.ceil(len(values) / 10)
+        worst = ascending[:count] if assume_direction(name, stated, warn_once) == "larger" else ascending[-count:]
+        with np.errstate(all="ignore"):  # the errors of a model that has diverged may be infinite
+            metrics |= {f"{name}_std": float(values.std()), f"{name}_worst": float(worst.mean())}
+    return metrics
