@@ -19,7 +19,9 @@ jobs:
           python-version: "3.11"
           cache: pip
           cache-dependency-path: constraints.txt
-      - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends texlive-latex-recommended
+      - run: >-
+          sudo apt-get update && sudo apt-get install -y --no-install-recommends
+          texlive-latex-recommended gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user
       - run: make lint
       - run: make test
       - run: make run

@@ -23,7 +23,7 @@ from fedsim.strategies.scaffold import Scaffold, ScaffoldSteps
 from fedsim.strategies.scaffold_m import ScaffoldMomentum, ScaffoldMomentumVR
 from fedsim.training.native import NativeEngine, instruction_sets
 
-pytestmark = pytest.mark.skipif(not instruction_sets(), reason="was not built, or this processor has no AVX2")
+pytestmark = pytest.mark.skipif(not instruction_sets(), reason="the C kernel is not available")
 
 LOCAL = LocalSGD(batch_size=4, epochs=2)
 EXTRAS = LOCAL.replace(momentum=0.5, weight_decay=0.01, prox=0.1, lr=0.03)

@@ -37,7 +37,7 @@ from fedsim.training.native import NativeEngine, instruction_sets, kernel_for
 from fedsim.training.native import loading as built
 from fedsim.training.trainer import GroupTrainer
 
-pytestmark = pytest.mark.skipif(not instruction_sets(), reason="was not built, or this processor has no AVX2")
+pytestmark = pytest.mark.skipif(not instruction_sets(), reason="the C kernel is not available")
 
 EXAMPLES = 60
 EVERYTHING = StepTerms(clip=0.4, weight_decay=0.05, prox=0.3, momentum=0.8)
@@ -348,7 +348,7 @@ def test_a_module_that_is_missing_or_of_another_text_is_not_used(monkeypatch: py
         (
             "import_module",
             lambda name: SimpleNamespace(REVISION=built.REVISION, variants=list),
-            "the processor has no AVX2",
+            "the processor has neither AVX2 nor NEON",
         ),
     ):
         with monkeypatch.context() as patch:

@@ -17,7 +17,7 @@ from fedsim.problems.models import Cnn, LeNet
 from fedsim.training.backend import trainer_for
 from fedsim.training.native import NativeConvolution, instruction_sets
 
-pytestmark = pytest.mark.skipif(not instruction_sets(), reason="was not built, or this processor has no AVX2")
+pytestmark = pytest.mark.skipif(not instruction_sets(), reason="the C kernel is not available")
 
 ORDERS = {
     "channels first": lambda x: x,

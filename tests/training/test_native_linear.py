@@ -25,7 +25,7 @@ from fedsim.training.native import NativeLinear, instruction_sets
 from fedsim.training.native import loading as built
 from fedsim.training.trainer import GroupTrainer
 
-pytestmark = pytest.mark.skipif(not instruction_sets(), reason="was not built, or this processor has no AVX2")
+pytestmark = pytest.mark.skipif(not instruction_sets(), reason="the C kernel is not available")
 
 LAYERS = [(each, lambda weight, bias, name=each: NativeLinear(weight, bias, name)) for each in instruction_sets()]
 

@@ -25,7 +25,7 @@ from fedsim.training.backend import trainer_for
 from fedsim.training.batches import Block
 from fedsim.training.native import NativeEngine, instruction_sets
 
-pytestmark = pytest.mark.skipif(not instruction_sets(), reason="was not built, or this processor has no AVX2")
+pytestmark = pytest.mark.skipif(not instruction_sets(), reason="the C kernel is not available")
 
 EXTRAS = {"momentum": 0.5, "prox": 0.3}
 

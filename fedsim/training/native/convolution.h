@@ -4,7 +4,8 @@
  * skips all others, which are at least three quarters of the arithmetic of a convolution's backward pass.
  *
  * Images are [height, width, channels], so a patch under the kernel is a few rows of adjacent numbers. The backward pass
- * is limited by loads, not by arithmetic, so there is only code for AVX2; all processors get the same bits. */
+ * is limited by loads, not by arithmetic, so AVX-512 has no code of its own; all processors get the same bits.
+ * A register is an eight_t here, for which NEON takes two of its own. */
 
 typedef struct {
     int64_t size, channels, height, width; /* of the input */
@@ -51,8 +52,7 @@ static void *zeros(int64_t bytes) {
 }
 
 #ifdef HAS_VARIANTS
-#define WITH_AVX2 static __attribute__((target("avx2,fma")))
-#define INLINE WITH_AVX2 inline __attribute__((always_inline))
+#define INLINE FOR_EIGHT static inline __attribute__((always_inline))
 #define UNROLL _Pragma("GCC unroll 10")
 
 /* Copy one example into the middle of a padded image, or with `back` out of it. */
@@ -96,25 +96,26 @@ static inline int64_t tile_registers(int64_t remaining) { return remaining == 4 
 /* Compute `registers` times eight outputs of `windows` adjacent windows. `at` is their place in `pooled`. */
 INLINE void pool_tile(int windows, int registers, const convolution_t *c, sizes_t s, const float *corner,
                       const float *weights, const float *bias, int64_t at) {
-    __m256 sum[2][4][3];
+    eight_t sum[2][4][3];
     UNROLL
     for (int i = 0; i < 4 * windows; i++) {
         UNROLL
         for (int r = 0; r < registers; r++)
-            sum[i / 4][i % 4][r] = _mm256_load_ps(bias + 8 * r);
+            sum[i / 4][i % 4][r] = eight_load_aligned(bias + 8 * r);
     }
     for (int64_t y = 0; y < c->kernel_height; y++, corner += s.line) {
         for (int64_t k = 0; k < s.span; k++, weights += 8 * registers) {
-            __m256 weight[3];
+            eight_t weight[3];
             UNROLL
             for (int r = 0; r < registers; r++)
-                weight[r] = _mm256_load_ps(weights + 8 * r);
+                weight[r] = eight_load_aligned(weights + 8 * r);
             UNROLL
             for (int i = 0; i < 4 * windows; i++) {
-                const __m256 pixel = _mm256_set1_ps(corner[k + (i & 2 ? s.line : 0) + (i / 4 * 2 + i % 2) * c->channels]);
+                const eight_t pixel =
+                    eight_broadcast(corner[k + (i & 2 ? s.line : 0) + (i / 4 * 2 + i % 2) * c->channels]);
                 UNROLL
                 for (int r = 0; r < registers; r++)
-                    sum[i / 4][i % 4][r] = _mm256_fmadd_ps(pixel, weight[r], sum[i / 4][i % 4][r]);
+                    sum[i / 4][i % 4][r] = eight_multiply_add(pixel, weight[r], sum[i / 4][i % 4][r]);
             }
         }
     }
@@ -122,25 +123,24 @@ INLINE void pool_tile(int windows, int registers, const convolution_t *c, sizes_
     for (int w = 0; w < windows; w++) {
         UNROLL
         for (int r = 0; r < registers; r++) {
-            __m256 largest = sum[w][0][r], winner = _mm256_setzero_ps();
+            eight_t largest = sum[w][0][r], winner = eight_zero();
             UNROLL
             for (int i = 1; i < 4; i++) { /* as in torch, the first of equal pixels wins, and NaN always */
-                const __m256 pixel = sum[w][i][r];
-                const __m256 wins =
-                    _mm256_or_ps(_mm256_cmp_ps(pixel, largest, _CMP_GT_OQ), _mm256_cmp_ps(pixel, pixel, _CMP_UNORD_Q));
-                largest = _mm256_blendv_ps(largest, pixel, wins);
-                winner = _mm256_blendv_ps(winner, _mm256_castsi256_ps(_mm256_set1_epi32(i)), wins);
+                const eight_t pixel = sum[w][i][r];
+                const eight_t wins = eight_exceeds(pixel, largest);
+                largest = eight_where(wins, pixel, largest);
+                winner = eight_where(wins, eight_integers(i), winner);
             }
             const int64_t place = at + w * whole(c->outputs) + 8 * r;
-            _mm256_storeu_ps(c->pooled + place, _mm256_max_ps(_mm256_setzero_ps(), largest));
-            _mm256_storeu_si256((__m256i *)(c->winner + place), _mm256_castps_si256(winner));
+            eight_store(c->pooled + place, eight_maximum(eight_zero(), largest));
+            eight_store_integers(c->winner + place, winner);
         }
     }
 }
 
 /* Compute `registers` times eight outputs for all windows of an image. */
-WITH_AVX2 void pool_image(int64_t registers, const convolution_t *c, sizes_t s, const float *image, const float *weights,
-                          const float *bias, int64_t at) {
+FOR_EIGHT static void pool_image(int64_t registers, const convolution_t *c, sizes_t s, const float *image,
+                                 const float *weights, const float *bias, int64_t at) {
     for (int64_t y = 0; y < s.rows; y++) {
         for (int64_t x = 0; x < s.columns; x++) {
             const float *corner = image + 2 * (y * s.line + x * c->channels);
@@ -158,7 +158,7 @@ WITH_AVX2 void pool_image(int64_t registers, const convolution_t *c, sizes_t s, 
 }
 
 /* Write `pooled` and `winner`. `bias` may be NULL. Returns 0 if there is not enough memory. */
-WITH_AVX2 int convolve(const convolution_t *c, const images_t *inputs, const float *bias) {
+FOR_EIGHT static int convolve(const convolution_t *c, const images_t *inputs, const float *bias) {
     const sizes_t s = sizes_of(c);
     const int64_t patch = c->kernel_height * s.span, outputs = whole(c->outputs);
     float *image = zeros((s.image + (patch + 1) * outputs) * (int64_t)sizeof(float));
@@ -188,21 +188,21 @@ WITH_AVX2 int convolve(const convolution_t *c, const images_t *inputs, const flo
  * image; in a patch of weights they follow each other. Either `from` or, with `to_image`, `to` is an image. */
 INLINE void add_tile(int pieces, int to_image, const term_t *terms, int64_t count, const float *from, float *to,
                      const int64_t *place) {
-    __m256 sum[PIECES];
+    eight_t sum[PIECES];
     UNROLL
     for (int i = 0; i < pieces; i++)
-        sum[i] = _mm256_setzero_ps();
+        sum[i] = eight_zero();
     for (int64_t t = 0; t < count; t++) {
-        const __m256 factor = _mm256_set1_ps(terms[t].factor);
+        const eight_t factor = eight_broadcast(terms[t].factor);
         const float *patch = from + terms[t].offset;
         UNROLL
         for (int i = 0; i < pieces; i++)
-            sum[i] = _mm256_fmadd_ps(factor, _mm256_loadu_ps(patch + (to_image ? 8 * i : place[i])), sum[i]);
+            sum[i] = eight_multiply_add(factor, eight_load(patch + (to_image ? 8 * i : place[i])), sum[i]);
     }
     UNROLL
     for (int i = 0; i < pieces; i++) {
         float *piece = to + (to_image ? place[i] : 8 * i);
-        _mm256_storeu_ps(piece, _mm256_add_ps(_mm256_loadu_ps(piece), sum[i]));
+        eight_store(piece, eight_add(eight_load(piece), sum[i]));
     }
 }
 
@@ -267,8 +267,8 @@ INLINE void list_terms(const convolution_t *c, sizes_t s, const images_t *gradie
 
 /* Write the gradients of the weights and biases, and of the inputs unless `below->values` is NULL, given the gradient of
  * `pooled`. Returns 0 if there is not enough memory. */
-WITH_AVX2 int convolve_back(const convolution_t *c, const images_t *inputs, const images_t *gradient,
-                            const images_t *below, float *weight_gradient, float *bias_gradient) {
+FOR_EIGHT static int convolve_back(const convolution_t *c, const images_t *inputs, const images_t *gradient,
+                                   const images_t *below, float *weight_gradient, float *bias_gradient) {
     const sizes_t s = sizes_of(c);
     /* Patches of weights have rows of whole pieces. Beyond a row's end, `weights` has zeros, and `sums` is not read. */
     const int64_t span = whole(s.span), patch = c->kernel_height * span, pieces = patch / 8;
@@ -313,59 +313,9 @@ WITH_AVX2 int convolve_back(const convolution_t *c, const images_t *inputs, cons
     return has_memory;
 }
 
-#undef WITH_AVX2
 #undef INLINE
 #undef UNROLL
 #else /* variants() is empty, so Python does not call these */
 #define convolve(...) 0
 #define convolve_back(...) 0
 #endif
-
-/* Converters for PyArg_ParseTuple. */
-static int read_convolution(PyObject *tuple, void *result) {
-    long long n[9];
-    unsigned long long weight, pooled, winner;
-    if (!variant("avx2") || !PyArg_ParseTuple(tuple, "(LLLL)(LLL)(LL)KKK", n, n + 1, n + 2, n + 3, n + 4, n + 5, n + 6,
-                                              n + 7, n + 8, &weight, &pooled, &winner))
-        return 0;
-    *(convolution_t *)result = (convolution_t){n[0], n[1], n[2], n[3], n[4], n[5], n[6], n[7], n[8],
-                                               (const float *)(uintptr_t)weight, (float *)(uintptr_t)pooled,
-                                               (int32_t *)(uintptr_t)winner};
-    return 1;
-}
-
-static int read_images(PyObject *tuple, void *result) {
-    unsigned long long values;
-    long long n[4];
-    if (!PyArg_ParseTuple(tuple, "KLLLL", &values, n, n + 1, n + 2, n + 3))
-        return 0;
-    *(images_t *)result = (images_t){(float *)(uintptr_t)values, n[0], n[1], n[2], n[3]};
-    return 1;
-}
-
-static PyObject *convolution_forward(PyObject *module, PyObject *args) {
-    convolution_t c;
-    images_t inputs;
-    unsigned long long bias;
-    int has_memory;
-    if (!PyArg_ParseTuple(args, "O&O&K", read_convolution, &c, read_images, &inputs, &bias))
-        return NULL;
-    Py_BEGIN_ALLOW_THREADS;
-    has_memory = convolve(&c, &inputs, (const float *)(uintptr_t)bias);
-    Py_END_ALLOW_THREADS;
-    return has_memory ? Py_NewRef(Py_None) : PyErr_NoMemory();
-}
-
-static PyObject *convolution_backward(PyObject *module, PyObject *args) {
-    convolution_t c;
-    images_t inputs, gradient, below;
-    unsigned long long weight, bias;
-    int has_memory;
-    if (!PyArg_ParseTuple(args, "O&O&O&O&KK", read_convolution, &c, read_images, &inputs, read_images, &gradient,
-                          read_images, &below, &weight, &bias))
-        return NULL;
-    Py_BEGIN_ALLOW_THREADS;
-    has_memory = convolve_back(&c, &inputs, &gradient, &below, (float *)(uintptr_t)weight, (float *)(uintptr_t)bias);
-    Py_END_ALLOW_THREADS;
-    return has_memory ? Py_NewRef(Py_None) : PyErr_NoMemory();
-}

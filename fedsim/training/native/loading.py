@@ -32,7 +32,7 @@ def _import_compiled() -> tuple[Any, str]:
         return None, f"the compiled module cannot be loaded: {error_text(error)}"
     if module.REVISION != REVISION:
         return None, "the compiled module belongs to another version of fedsim, install fedsim again"
-    return (module, "") if module.variants() else (None, "the processor has no AVX2")
+    return (module, "") if module.variants() else (None, "the processor has neither AVX2 nor NEON")
 
 
 @cache
@@ -53,7 +53,7 @@ def instruction_sets() -> tuple[str, ...]:
     ``ATEN_CPU_CAPABILITY=avx2``, which limits torch, limits the C code, too.
     """
     found = () if compiled() is None else tuple(compiled().variants())
-    return tuple(each for each in found if each == "avx2" or os.environ.get("ATEN_CPU_CAPABILITY") != "avx2")
+    return tuple(each for each in found if each != "avx512" or os.environ.get("ATEN_CPU_CAPABILITY") != "avx2")
 
 
 def kernel_for(setting: str) -> str:

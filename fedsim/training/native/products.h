@@ -49,7 +49,7 @@ INLINE void VARIANT(dot_tile)(int rows, int outputs, const float *const *a, cons
             UNROLL
             for (int n = 0; n < outputs; n++) {
                 PART right = part_load(w + n * w_stride + k);
-                __asm__("" : "+v"(right)); /* or the compiler loads it again for each row */
+                keep_in_register(right);
                 UNROLL
                 for (int m = 0; m < rows; m++)
                     parts[part][m][n] = part_multiply_add(left[m], right, parts[part][m][n]);

@@ -7,74 +7,7 @@
 #define Py_LIMITED_API 0x030B0000
 #include <Python.h>
 
-#include <math.h>
-#include <stdint.h>
-#include <stdlib.h>
-#include <string.h>
-
-#include "chain.h"
-
-#if defined(__x86_64__) && defined(__GNUC__)
-#include <immintrin.h>
-#define HAS_VARIANTS
-#endif
-
-/* Memory for a step, which all steps use in turn. */
-typedef struct {
-    /* For each layer: the address of each example of its input; its output [size, outputs padded]; and the gradient of
-     * the loss with respect to this output. */
-    const float ***rows;
-    float **outputs, **output_gradients;
-    /* Addresses of the rows of W, and of the rows of an output's gradient. */
-    const float **weight_rows, **gradient_rows;
-    float *scale, *ones;
-    float *losses;   /* [size, 2]: the loss of an example is the first number plus the logarithm of the second */
-    float *partial;  /* [outputs or size, BAND]: sums that lack some groups of terms */
-    uint64_t *marks; /* [groups, outputs]: a bit for each example of a group, set if its term is not 0 */
-    float *gradient; /* [parameters], for steps with extras */
-} scratch_t;
-
-/* Add the mean loss of the last step, and 1, to total [2]; it may be NULL. The examples that are no padding have the same
- * scale. Logarithms are taken of products, because one for each example would slow down small models. */
-static void add_loss(double *total, const scratch_t *scratch, const float *scale, int64_t size) {
-    if (!total)
-        return;
-    double sum = 0, product = 1, weight = 0;
-    for (int64_t m = 0; m < size; m++) {
-        if (!scale[m])
-            continue;
-        weight = scale[m], sum += scratch->losses[2 * m], product *= scratch->losses[2 * m + 1];
-        if (product > 1e200)
-            sum += log(product), product = 1;
-    }
-    total[0] += weight * (sum + log(product)), total[1] += 1;
-}
-
-/* The same code is compiled for each instruction set: it is included after the header with the operations of this set.
- * VARIANT(name) adds the name of the instruction set to a function's name. FOR_VARIANT compiles a function for the
- * instruction set, and INLINE also inlines it. */
-#ifdef HAS_VARIANTS
-#include "avx512.h"
-#include "products.h"
-#include "sparse.h"
-#include "steps.h"
-
-#include "avx2.h"
-#include "products.h"
-#include "sparse.h"
-#include "steps.h"
-#endif
-
-/* The functions that are compiled for every instruction set. */
-typedef struct {
-    const char *name;
-    int (*train)(const chain_t *, const training_t *, scratch_t *);
-    void (*forward)(const layer_t *, const float *, const float *const *, int64_t, float *);
-    void (*input_gradient)(const layer_t *, const float *, const float *, int64_t, int64_t, float *, int64_t,
-                           scratch_t *);
-    void (*parameter_gradient)(const layer_t *, float *, int, const float *, int64_t, const float *const *, int64_t,
-                               scratch_t *);
-} variant_t;
+#include "kernel.h"
 
 /* What chain() returns to Python, and train() needs. */
 typedef struct {
@@ -83,103 +16,25 @@ typedef struct {
     const variant_t *variant;
 } prepared_t;
 
-/* ---- memory ----------------------------------------------------------------------------------------- */
-
-static void free_scratch(scratch_t *scratch, int64_t layers) {
-    for (int64_t l = 0; l < layers; l++) {
-        if (scratch->rows)
-            free(scratch->rows[l]);
-        if (scratch->outputs)
-            free(scratch->outputs[l]);
-        if (scratch->output_gradients)
-            free(scratch->output_gradients[l]);
-    }
-    free(scratch->rows), free(scratch->outputs), free(scratch->output_gradients);
-    free(scratch->weight_rows), free(scratch->gradient_rows), free(scratch->scale), free(scratch->ones),
-        free(scratch->gradient);
-    free(scratch->partial), free(scratch->marks), free(scratch->losses);
-}
-
-/* Allocate memory for batches of `size` examples, and for a gradient if needed. Returns 0 if there is not enough. */
-static int make_scratch(scratch_t *scratch, const chain_t *chain, int64_t size, int gradient) {
-    const size_t layers = (size_t)chain->layers, rows = (size_t)size;
-    size_t widest = 0;
-    memset(scratch, 0, sizeof *scratch);
-    scratch->rows = calloc(layers, sizeof *scratch->rows);
-    scratch->outputs = calloc(layers, sizeof *scratch->outputs);
-    scratch->output_gradients = calloc(layers, sizeof *scratch->output_gradients);
-    if (!scratch->rows || !scratch->outputs || !scratch->output_gradients)
-        return 0;
-    for (size_t l = 0; l < layers; l++) {
-        const size_t width = (size_t)padded(chain->layer[l].outputs);
-        if (width > widest)
-            widest = width;
-        scratch->rows[l] = calloc(rows, sizeof **scratch->rows);
-        scratch->outputs[l] = calloc(rows * width, sizeof(float));
-        scratch->output_gradients[l] = calloc(rows * width, sizeof(float));
-        if (!scratch->rows[l] || !scratch->outputs[l] || !scratch->output_gradients[l])
-            return 0;
-        for (size_t m = 0; l && m < rows; m++) {
-            scratch->rows[l][m] = scratch->outputs[l - 1] + m * (size_t)padded(chain->layer[l].inputs);
-        }
-    }
-    scratch->weight_rows = calloc(widest, sizeof *scratch->weight_rows);
-    scratch->gradient_rows = calloc(rows, sizeof *scratch->gradient_rows);
-    scratch->scale = calloc(rows, sizeof *scratch->scale);
-    scratch->losses = calloc(2 * rows, sizeof *scratch->losses);
-    scratch->ones = calloc(1, sizeof *scratch->ones);
-    scratch->partial = aligned_alloc(64, (widest > rows ? widest : rows) * BAND * sizeof(float));
-    scratch->marks = malloc((rows / GROUP + 1) * widest * sizeof *scratch->marks);
-    if (!scratch->weight_rows || !scratch->gradient_rows || !scratch->scale || !scratch->ones || !scratch->partial ||
-        !scratch->marks || !scratch->losses)
-        return 0;
-    scratch->ones[0] = 1.0f;
-    if (gradient)
-        scratch->gradient = aligned_alloc(64, (size_t)padded(chain->parameters) * sizeof *scratch->gradient);
-    return !gradient || scratch->gradient;
-}
-
 /* ---- instruction sets -------------------------------------------------------------------------------- */
-
-#ifdef HAS_VARIANTS
-static const variant_t VARIANTS[] = {
-    {"avx512", train_avx512, forward_avx512, input_gradient_avx512, parameter_gradient_avx512},
-    {"avx2", train_avx2, forward_avx2, input_gradient_avx2, parameter_gradient_avx2},
-};
-#endif
 
 /* Returns the functions for an instruction set. If the machine lacks it, sets an exception and returns NULL. */
 static const variant_t *variant(const char *name) {
-#ifdef HAS_VARIANTS
-    __builtin_cpu_init();
-    /* For each of VARIANTS; all of them also need AVX2 and FMA. */
-    const int is_supported[] = {__builtin_cpu_supports("avx512f") && __builtin_cpu_supports("avx512dq") &&
-                                    __builtin_cpu_supports("avx512vl"),
-                                1};
-    for (size_t i = 0; i < sizeof VARIANTS / sizeof *VARIANTS; i++) {
-        if (!strcmp(name, VARIANTS[i].name) && is_supported[i] && __builtin_cpu_supports("fma") &&
-            __builtin_cpu_supports("avx2")) {
-            return VARIANTS + i;
-        }
+    for (const variant_t *each = supported_variants(); each->name; each++) {
+        if (!strcmp(name, each->name))
+            return each;
     }
-#endif
     return PyErr_Format(PyExc_ValueError, "this machine has no instruction set '%s'", name), NULL;
 }
 
 static PyObject *variants(PyObject *module, PyObject *none) {
     PyObject *found = PyList_New(0);
-#ifdef HAS_VARIANTS
-    for (size_t i = 0; found && i < sizeof VARIANTS / sizeof *VARIANTS; i++) {
-        if (!variant(VARIANTS[i].name)) {
-            PyErr_Clear();
-            continue;
-        }
-        PyObject *name = PyUnicode_FromString(VARIANTS[i].name);
+    for (const variant_t *each = supported_variants(); found && each->name; each++) {
+        PyObject *name = PyUnicode_FromString(each->name);
         if (!name || PyList_Append(found, name))
             Py_CLEAR(found);
         Py_XDECREF(name);
     }
-#endif
     return found;
 }
 
@@ -383,7 +238,58 @@ static PyObject *backward(PyObject *module, PyObject *args) {
     Py_RETURN_NONE;
 }
 
-#include "convolution.h"
+/* ---- convolutions ------------------------------------------------------------------------------------ */
+
+/* Converters for PyArg_ParseTuple. */
+static int read_convolution(PyObject *tuple, void *result) {
+    long long n[9];
+    unsigned long long weight, pooled, winner;
+    if (!supported_variants()->name)
+        return PyErr_SetString(PyExc_ValueError, "this machine has neither AVX2 nor NEON"), 0;
+    if (!PyArg_ParseTuple(tuple, "(LLLL)(LLL)(LL)KKK", n, n + 1, n + 2, n + 3, n + 4, n + 5, n + 6, n + 7, n + 8, &weight,
+                          &pooled, &winner))
+        return 0;
+    *(convolution_t *)result = (convolution_t){n[0], n[1], n[2], n[3], n[4], n[5], n[6], n[7], n[8],
+                                               (const float *)(uintptr_t)weight, (float *)(uintptr_t)pooled,
+                                               (int32_t *)(uintptr_t)winner};
+    return 1;
+}
+
+static int read_images(PyObject *tuple, void *result) {
+    unsigned long long values;
+    long long n[4];
+    if (!PyArg_ParseTuple(tuple, "KLLLL", &values, n, n + 1, n + 2, n + 3))
+        return 0;
+    *(images_t *)result = (images_t){(float *)(uintptr_t)values, n[0], n[1], n[2], n[3]};
+    return 1;
+}
+
+static PyObject *convolution_forward(PyObject *module, PyObject *args) {
+    convolution_t c;
+    images_t inputs;
+    unsigned long long bias;
+    int has_memory;
+    if (!PyArg_ParseTuple(args, "O&O&K", read_convolution, &c, read_images, &inputs, &bias))
+        return NULL;
+    Py_BEGIN_ALLOW_THREADS;
+    has_memory = convolve(&c, &inputs, (const float *)(uintptr_t)bias);
+    Py_END_ALLOW_THREADS;
+    return has_memory ? Py_NewRef(Py_None) : PyErr_NoMemory();
+}
+
+static PyObject *convolution_backward(PyObject *module, PyObject *args) {
+    convolution_t c;
+    images_t inputs, gradient, below;
+    unsigned long long weight, bias;
+    int has_memory;
+    if (!PyArg_ParseTuple(args, "O&O&O&O&KK", read_convolution, &c, read_images, &inputs, read_images, &gradient,
+                          read_images, &below, &weight, &bias))
+        return NULL;
+    Py_BEGIN_ALLOW_THREADS;
+    has_memory = convolve_back(&c, &inputs, &gradient, &below, (float *)(uintptr_t)weight, (float *)(uintptr_t)bias);
+    Py_END_ALLOW_THREADS;
+    return has_memory ? Py_NewRef(Py_None) : PyErr_NoMemory();
+}
 
 static PyMethodDef methods[] = {
     {"variants", variants, METH_NOARGS, "Names of the instruction sets this machine has, the fastest first."},

@@ -207,13 +207,13 @@ FOR_VARIANT static float VARIANT(norm)(const float *a, int64_t length) {
 /* The norm of a, rounded as by torch on x86: eight sums of rounded squares, then the remaining numbers, of which the
  * last up to three are added without rounding their squares. */
 INLINE float VARIANT(norm_as_torch)(const float *a, int64_t length) {
-    __m256 sums = _mm256_setzero_ps();
+    eight_t sums = eight_zero();
     int64_t i = 0;
     for (; i + 8 <= length; i += 8)
-        sums = _mm256_add_ps(sums, _mm256_mul_ps(_mm256_loadu_ps(a + i), _mm256_loadu_ps(a + i)));
-    float total = sums[0];
+        sums = eight_add(sums, eight_multiply(eight_load(a + i), eight_load(a + i)));
+    float total = eight_lane(sums, 0);
     for (int lane = 1; lane < 8; lane++)
-        total += sums[lane];
+        total += eight_lane(sums, lane);
     for (; i < length; i++)
         total = i < length / 4 * 4 ? total + a[i] * a[i] : __builtin_fmaf(a[i], a[i], total);
     return sqrtf(total);
