@@ -135,12 +135,6 @@ One float64 column per metric follows. Strategies may add others, see :meth:`fed
 - ``epsilon``: the privacy spent so far, with ``privacy``
 """
 
-JOULES = "joules"
-"""The column of ``metrics`` that follows ``METRIC_COLUMNS`` in a run that counts energy."""
-
-BACKHAUL = "backhaul_bytes"
-"""The next column in a run with edge servers."""
-
 PERSONAL = "personal_"
 """The prefix of the personal measure in ``metrics`` and ``clients``."""
 

@@ -36,6 +36,7 @@ from fedsim.runs.storage.directory import RunDirectory
 from fedsim.runs.storage.recorder import Recorder
 from fedsim.runs.trust import sign
 from fedsim.simulation.engine import Simulation
+from fedsim.simulation.privacy_accounts import exceeds_budget
 
 logger = logging.getLogger("fedsim")
 
@@ -85,7 +86,7 @@ class DeploymentRecorder(Recorder):
         accountant = sim.channel.accountant
         if accountant is not None:
             _count_recorded_releases(accountant, self.directory.path / RELEASES_FILE)
-            if accountant.is_spent(sim._waiting_clients):
+            if exceeds_budget(sim):
                 sim.stop("privacy budget")
             if sim.stopped is not None:
                 sim.queue.now += 1  # so that the last evaluation is a new one, with the epsilon of all releases

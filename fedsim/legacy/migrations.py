@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core import __version__
+from fedsim.core.costs import limited_costs
 from fedsim.core.errors import ConfigError
 from fedsim.legacy.stored import from_format_0, is_format_0
 
@@ -31,7 +32,7 @@ A step must accept its own results, because a resumed run keeps its ``config.yam
 """
 
 UNHASHED_DEFAULTS: dict[str, Any] = {
-    "joules": None,
+    **{name: None for name, cost in limited_costs().items() if cost.is_optional},
     "eval_seconds": None,
     "costs": {"_target_": "fedsim.devices.costs.Costs"},
     "edges": {

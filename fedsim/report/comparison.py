@@ -19,10 +19,11 @@ from typing import NamedTuple
 import numpy as np
 
 from fedsim.core.checks import check_accuracy, check_choice, check_int, check_number, suggest
+from fedsim.core.costs import BACKHAUL, limited_costs, optional_costs
 from fedsim.core.directions import DIRECTIONS, assume_direction, direction
 from fedsim.core.errors import ConfigError
 from fedsim.core.explosion import explosion
-from fedsim.core.log import BACKHAUL, METRIC_COLUMNS, PERSONAL
+from fedsim.core.log import METRIC_COLUMNS, PERSONAL
 from fedsim.runs import Run, main_metric, print_warning
 from fedsim.runs.grouping.groups import Groups, Interval, distinctions, over_seeds, without_references
 from fedsim.runs.grouping.labels import present_label
@@ -268,23 +269,21 @@ def first_reaching(run: Run, target: Target) -> int | None:
     return int(measured[starts[0]]) if starts.size else None
 
 
-_BUDGET_OF = {"time": "time_limit", "round": "rounds", "bytes": "bytes", "joules": "joules"}
-
-
 def cost_to_target(run: Run, target: Target, column: str) -> Value | None:
-    """Return ``time``, ``round``, ``bytes`` or ``joules`` until a run reached the target; None without such a number.
+    """Return a cost, such as ``time`` or ``bytes``, until a run reached the target; None without such a number.
 
     For a miss, it is the cost of the whole run, or the budget if the run has given up earlier, as by ``patience``.
     """
     # The time and traffic of a reference mean nothing.
-    has_costs = not is_reference(run) and (column not in ("joules", BACKHAUL) or run.has_metric(column))
+    has_costs = not is_reference(run) and (column not in optional_costs() or run.has_metric(column))
     if target.level is None or not has_costs or not run.has_metric(target.selection_column):
         return None
     costs, row = run.column(column), first_reaching(run, target)
     if row is not None:
         return Value(float(costs[row]), step=float(costs[row] - costs[max(0, row - 1)]))
-    budget = run.setting(_BUDGET_OF[column]) if column in _BUDGET_OF else None
-    gave_up = run.finished and run.summary.get("stopped") not in (*_BUDGET_OF.values(), "updates", "target")
+    limits = limited_costs()
+    budget = next((run.setting(name) for name, cost in limits.items() if cost.column == column), None)
+    gave_up = run.finished and run.summary.get("stopped") not in (*limits, "target")
     least = budget if gave_up and isinstance(budget, (int, float)) else 0
     return Value(max(float(costs[-1]), float(least)), missed=True)
 

@@ -28,8 +28,8 @@ from fedsim.plots.style import (
     save,
     wrapped,
 )
-from fedsim.report.measures import COSTS
-from fedsim.report.paper import COST_NAMES, Outcome, _over_seeds, _period
+from fedsim.report.measures import COSTS, WORDS
+from fedsim.report.paper import Outcome, _over_seeds, _period
 from fedsim.runs.grouping.groups import Groups, prefer_evaluated
 from fedsim.runs.grouping.paired import Estimate
 from fedsim.runs.reference import is_reference
@@ -133,7 +133,7 @@ def _ratio_panel(ax: Axes, outcome: Outcome, methods: Groups, inches: float) -> 
     elif measure == "time":
         lines = [f"speed-up over {name}", f"to {outcome.goal}"]
     elif measure in COSTS:
-        lines = [f"saving over {name} in {COST_NAMES[measure]}", f"to {outcome.goal}"]
+        lines = [f"saving over {name} in {WORDS[measure].word}", f"to {outcome.goal}"]
     else:
         lines = [f"gain over {name}", f"as a factor of {metric}"]
     ax.set_xlabel(literal("\n".join(wrapped(line, 0.88 * inches) for line in lines)), fontsize=FONT)

@@ -8,6 +8,7 @@ from functools import partial
 
 import numpy as np
 
+from fedsim.core import costs
 from fedsim.report.comparison import Comparison, Target, by_seed, cost_to_target, late_mean
 from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Groups, prefer_finished, without_references
@@ -17,13 +18,14 @@ from fedsim.runs.own_rows import is_judged_on_other_sites, own_means
 
 __all__: list[str] = []
 
-COSTS = {"time": "time", "rounds": "round", "bytes": "bytes", "joules": "joules"}
-"""The column of ``metrics`` for each cost."""
+COSTS = {cost.ranked.key: cost for cost in costs.COSTS if cost.ranked}
+"""The costs by which methods are ranked, by the key of the ranking."""
+
+WORDS = {cost.ranked.key: cost.ranked for cost in costs.COSTS if cost.ranked}
+"""Their words and units."""
 
 OWN = "own_rows"
 """The key of the ranking by the final metric on each site's own test rows, as a mean over sites."""
-
-_NAMES = {"time": "time", "rounds": "rounds", "bytes": "traffic", "joules": "energy"}
 
 _SPAN_DECADES = ("distance", "gap", "residual")
 """The last words of metrics that fall by orders of magnitude, and are therefore compared as ratios."""
@@ -58,10 +60,10 @@ def rankings(comparison: Comparison, target: Target | None = None) -> dict[str, 
 
 def cost_ranking(comparison: Comparison, target: Target, cost: str) -> Ranking:
     """Return the ranking by one of ``COSTS``. It has ratios, unless a run needs nothing to reach the target."""
-    samples = _samples(comparison.groups, partial(cost_to_target, target=target, column=COSTS[cost]))
-    unit = {"time": comparison.time_unit, "rounds": "", "bytes": "bytes", "joules": "J"}[cost]
+    samples = _samples(comparison.groups, partial(cost_to_target, target=target, column=COSTS[cost].column))
+    unit = comparison.time_unit if cost == "time" else WORDS[cost].unit
     relative = _is_positive(samples.values())
-    return Ranking(samples, f"{_NAMES[cost]} to target", unit, relative, outsiders=_outsiders(comparison.groups))
+    return Ranking(samples, f"{WORDS[cost].word} to target", unit, relative, outsiders=_outsiders(comparison.groups))
 
 
 def deciding_measure(comparison: Comparison, ranked: dict[str, Ranking]) -> str | None:
@@ -74,7 +76,7 @@ def deciding_measure(comparison: Comparison, ranked: dict[str, Ranking]) -> str 
     if comparison.target.is_automatic and "late" in ranked:
         return "late"
     runs = [run for runs in without_references(comparison.groups).values() for run in runs]
-    budgets = {"time": "time_limit", "bytes": "bytes", "joules": "joules"}
+    budgets = {key: cost.limit for key, cost in COSTS.items() if cost.limit and key != "rounds"}
     given = [cost for cost, key in budgets.items() if all(run.setting(key) is not None for run in runs)]
     stops = [run.summary.get("stopped") for run in runs]
     cost = max(given, key=lambda cost: stops.count(budgets[cost]), default="time")

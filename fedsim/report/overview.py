@@ -26,7 +26,7 @@ def overview_table(comparison: Comparison, ranked: Mapping[str, Ranking], measur
     labels = [*ranking.order, *(label for label in comparison.groups if label not in ranking.order)]
     columns = {"group": labels, "place": [place_text(comparison, ranking, label) for label in labels]}
     if measure in COSTS:
-        unit = "MB" if measure == "bytes" else ranking.unit.removeprefix("virtual ")
+        unit = ranking.unit.removeprefix("virtual ").replace("bytes", "MB")
         for each in comparison.targets:
             of_target = ranking if each is target else cost_ranking(comparison, each, measure)
             name = ranking.name.replace("target", f"{each.level:g}") + (f" [{unit}]" if unit else "")

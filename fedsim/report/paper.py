@@ -10,7 +10,7 @@ from fedsim.plots.names import shown_label
 from fedsim.plots.panels import all_methods
 from fedsim.report.comparison import Comparison
 from fedsim.report.latex import Cell, PaperTable
-from fedsim.report.measures import COSTS, OWN
+from fedsim.report.measures import COSTS, OWN, WORDS
 from fedsim.report.overview import estimate_text, number_text, pair_text
 from fedsim.report.tables import NONE, TextTable, _decimals
 from fedsim.runs.grouping.cases import Case, label_in
@@ -20,10 +20,6 @@ from fedsim.runs.meanings import metric_title
 from fedsim.runs.own_rows import OWN_ROWS
 
 __all__: list[str] = []
-
-COST_NAMES = {"time": "time", "rounds": "rounds", "bytes": "traffic", "joules": "energy"}
-
-_COST_UNITS = {"time": "s", "bytes": "MB", "joules": "J"}
 
 _BOLD = "Bold: the best method"
 
@@ -157,7 +153,8 @@ def _by_cases(
         for label, runs in (without_references(methods) if measure in COSTS else methods).items():
             cells = (cell(each, measure, label) if each else Cell(NONE) for each in row)
             rows.append([Cell(shown_label(label, runs)), *cells])
-    return PaperTable(COST_NAMES.get(measure, "metric"), caption, ["Method", *columns], sections, setting)
+    name = WORDS[measure].word if measure in COSTS else "metric"
+    return PaperTable(name, caption, ["Method", *columns], sections, setting)
 
 
 def _is_bold(ranking: Ranking, label: str) -> bool:
@@ -222,7 +219,8 @@ def _period(outcomes: Sequence[Outcome], late: str) -> str:
 
 
 def _cost_name(cost: str) -> str:
-    return _capital(COST_NAMES[cost]) + (f" ({_COST_UNITS[cost]})" if cost in _COST_UNITS else "")
+    unit = WORDS[cost].unit.replace("bytes", "MB")
+    return _capital(WORDS[cost].word) + f" ({unit})" * bool(unit)
 
 
 def _cost_sentence(outcomes: Sequence[Outcome], cost: str) -> str:

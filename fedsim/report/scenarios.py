@@ -30,7 +30,7 @@ from fedsim.report.figures import (
 )
 from fedsim.report.formats import _inert, as_csv, as_markdown, ranking_csv
 from fedsim.report.latex import as_paper_latex
-from fedsim.report.measures import OWN
+from fedsim.report.measures import COSTS, OWN
 from fedsim.report.page import as_cell, cases_page
 from fedsim.report.paper import Outcome, as_text_table, paper_tables
 from fedsim.report.result import FORMATS, RANKING_FILE, TABLE_FILE, Report, file_names
@@ -231,5 +231,5 @@ def study_figure(report: Report | ScenarioReport, options: Mapping[str, Any]) ->
 
 def _case_fields(case: Case) -> dict[str, str]:
     """Return the fields that name a case in a CSV file. ``rounds`` and ``bytes`` are also the names of results."""
-    setting = f"budget.{case.setting}" if case.setting in ("rounds", "bytes", "joules") else case.setting
+    setting = f"budget.{case.setting}" if case.setting in COSTS else case.setting
     return ({"scenario": case.scenario} if case.scenario else {}) | ({setting: case.value} if setting else {})

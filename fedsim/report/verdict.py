@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 
 from fedsim.report.comparison import Comparison
-from fedsim.report.measures import COSTS
+from fedsim.report.measures import COSTS, WORDS
 from fedsim.report.overview import estimate_text, estimate_texts
 from fedsim.runs.grouping.paired import MOST_SEEDS
 from fedsim.runs.grouping.ranking import Ranking
@@ -17,8 +17,6 @@ __all__: list[str] = []
 
 MOST_NAMES = 4
 """A list with more labels is shortened."""
-
-_MULTIPLES = {"time": "as long", "rounds": "as many rounds", "bytes": "as much traffic", "joules": "as much energy"}
 
 _QUALIFIERS = {"": "", ">": "more than ", "<": "less than ", "~": "about "}
 
@@ -98,7 +96,7 @@ class _Sentences:
         if not ranking.relative:
             claim = f"is {value}{self._unit()} behind {best}"
         elif self.measure in COSTS:
-            claim = f"needs {value} times {_MULTIPLES[self.measure]} as {best}"
+            claim = f"needs {value} times {WORDS[self.measure].multiple} as {best}"
         else:
             claim = f"is behind {best} by a factor of {value}"
         doubt = ", which may be chance" if other in self.tied and ranking.is_tested else ""
@@ -131,7 +129,7 @@ class _Sentences:
         assert baseline is not None
         estimate = ranking.pair(baseline, self.best).estimate
         value = _QUALIFIERS[estimate.bound] + estimate_texts(ranking, estimate)[0]
-        text = f"The baseline {_name(baseline)} needs {value} times {_MULTIPLES[self.measure]}"
+        text = f"The baseline {_name(baseline)} needs {value} times {WORDS[self.measure].multiple}"
         return text if estimate.value > 1 else ""
 
     def _mean(self) -> str:

@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from fedsim.core.costs import limited_costs
 from fedsim.core.errors import ConfigError
 from fedsim.core.shell import override
 from fedsim.runs.loading import IDENTITY_FILE, is_complete, load, load_unfinished
@@ -17,7 +18,7 @@ from fedsim.runs.settings import command_line_key, find_setting, settings_view
 DEFAULT_ROUNDS = 100
 """The default of the setting ``rounds``."""
 
-BUDGETS = ("time_limit", "updates", "bytes", "joules")
+BUDGETS = tuple(name for name in limited_costs() if name != "rounds")
 """The limits besides ``rounds`` that a run reaches sooner or later."""
 
 LIMITS = ("rounds", *BUDGETS, "target", "patience")

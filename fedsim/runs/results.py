@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.core.costs import optional_costs
 from fedsim.core.errors import FedsimError, error_text, one_line
 from fedsim.core.files import read_json, shown
-from fedsim.core.log import BACKHAUL, JOULES, LINK_COLUMNS, METRIC_COLUMNS, PERSONAL, read_table
+from fedsim.core.log import LINK_COLUMNS, METRIC_COLUMNS, PERSONAL, read_table
 from fedsim.runs.guarantee import Guarantee, guarantee_of
 from fedsim.runs.meanings import has_private_layers, metric_title
 from fedsim.runs.settings import find_setting, is_from_python, recorded_attributes, settings_view
@@ -24,9 +25,6 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 Floats = NDArray[np.floating[Any]]
-
-
-_ENERGY = (JOULES, "wasted_joules", "largest_client_joules")
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -195,7 +193,8 @@ class Run:
         if table.empty and self.totals:
             import pandas as pd
 
-            table = pd.DataFrame([self.totals]).drop(columns=list(_ENERGY[1:]), errors="ignore")
+            details = [name for cost in optional_costs().values() for name in cost.details]
+            table = pd.DataFrame([self.totals]).drop(columns=details, errors="ignore")
         missing = [name for name in ("round", "time", "up_bytes", "down_bytes") if name not in table.columns]
         if missing or table.empty:
             what = f"lacks the columns {', '.join(missing)}" if missing else "has no rows"
@@ -218,7 +217,7 @@ class Run:
     @property
     def evaluated(self) -> bool:
         """Whether the run has at least one metric."""
-        totals = {*METRIC_COLUMNS, *self.summary.keys() & {JOULES, BACKHAUL}}
+        totals = {*METRIC_COLUMNS, *self.summary.keys() & optional_costs().keys()}
         return any(self.has_metric(str(name)) for name in self.history.columns if name not in totals)
 
     @property
@@ -229,7 +228,8 @@ class Run:
         servers ``backhaul_bytes``.
         """
         numbers = _numbers(self.summary)
-        return {name: numbers[name] for name in (*METRIC_COLUMNS, *_ENERGY, BACKHAUL) if name in numbers}
+        optional = [name for cost in optional_costs().values() for name in (cost.column, *cost.details)]
+        return {name: numbers[name] for name in (*METRIC_COLUMNS, *optional) if name in numbers}
 
     @property
     def outcomes(self) -> dict[str, float]:
@@ -250,10 +250,9 @@ class Run:
             f"{summary['updates']} updates",
             _megabytes(summary["down_bytes"] + summary["up_bytes"]),
         ]
-        if BACKHAUL in summary:
-            parts.append(f"{_megabytes(summary[BACKHAUL])} on the backhaul")
-        if JOULES in summary:
-            parts.append(f"{summary[JOULES]:,.1f} J")
+        for cost in reversed(optional_costs().values()):  # so that the backhaul follows the other bytes
+            if cost.column in summary:
+                parts.append(cost.text.format(value=summary[cost.column], millions=summary[cost.column] / 1e6))
         main = main_metric(summary["metrics"])
         # With private layers the two are equal.
         for name in (main,) if has_private_layers(self) else (main, f"{PERSONAL}{main}"):
@@ -324,15 +323,17 @@ def main_metric(columns: Iterable[Any]) -> str | None:
     Args:
         columns: names of metrics in the order of the problem. Other columns of the table ``metrics`` are ignored.
     """
-    names = [str(name) for name in columns if name not in (*METRIC_COLUMNS, BACKHAUL)]
+    names = [str(name) for name in columns if name not in METRIC_COLUMNS]
     candidates = [name for name in names if name != "loss" and f"val_{name}" in names]
+    totals = optional_costs()  # a run without their accounts may have a metric of such a name, with validation
+    names = [name for name in names if name not in totals]
     candidates += [name for name in ("accuracy", "distance") if name in names]
     if "loss" in names:  # every problem has a loss; metrics without one are not those of a problem
         # Names such as nodes_accuracy belong to other models or examples, for which there is also a nodes_loss.
         of_others = {name for name in names if f"{name.partition('_')[0]}_loss" in names}
         # An app's clients need not report a loss, and a strategy's rates say nothing about the model.
         of_others |= {name for name in names if name.startswith(("client_", "train_", "server_rate", "local_rate"))}
-        candidates += [name for name in names if name not in {*of_others, "loss", "epsilon", "consensus", JOULES}]
+        candidates += [name for name in names if name not in {*of_others, "loss", "epsilon", "consensus"}]
         candidates.append("loss")
     return candidates[0] if candidates else _metric_of_app(names)
 

@@ -8,6 +8,7 @@
 - ``picking`` and ``selection``: which idle clients get a task
 - ``statistics``: the running statistics of the server's model
 - ``evaluation``: the metrics
+- ``accounts`` and ``opening``: optional totals and their limits, such as ``energy`` and ``privacy_accounts``
 - ``program``: strategies that call the event loop themselves
 - ``compatibility``: which parts of a run work together
 

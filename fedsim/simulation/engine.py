@@ -2,7 +2,8 @@
 
 Both are the class :class:`Simulation`. The states of tasks, messages between clients and evaluations have their own
 classes, which it calls: :class:`~fedsim.simulation.lifecycle.Lifecycle`, :class:`~fedsim.simulation.links.Links` and
-:class:`~fedsim.simulation.evaluation.Evaluation`.
+:class:`~fedsim.simulation.evaluation.Evaluation`. Optional totals, such as energy and privacy, are
+:mod:`~fedsim.simulation.accounts`.
 
 The clock moves from one *instant* to the next. An instant consists of all events of the same virtual time, and has
 these steps:
@@ -34,29 +35,30 @@ from fedsim.aggregation import reply_weights
 from fedsim.aggregation.robust import RobustRule
 from fedsim.communication import Channel
 from fedsim.core.budget import MemoryBudget
+from fedsim.core.costs import optional_costs
 from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.core.event_queue import NS, EventQueue, Phase, to_ns
 from fedsim.core.introspection import attributes_of
-from fedsim.core.log import BACKHAUL, JOULES
 from fedsim.core.process import rare_garbage_collection
 from fedsim.core.randomness import Draw, Randomness, needs_seeding, seeded
 from fedsim.core.vectors import all_finite
 from fedsim.devices import System
-from fedsim.devices.costs import Energy
 from fedsim.federation import SERVER, Clients, Reply, Timer
 from fedsim.pool import Pool
 from fedsim.problems import Problem
 from fedsim.problems.sharing import PRIVATE, private_parameters
+from fedsim.simulation.accounts import Account, AccountedRun, Accounts
 from fedsim.simulation.compatibility import Combination, check
-from fedsim.simulation.energy import Meter
 from fedsim.simulation.evaluation import Evaluation
 from fedsim.simulation.large_models import sums_on_arrival
 from fedsim.simulation.lifecycle import Lifecycle
 from fedsim.simulation.links import Links
+from fedsim.simulation.messages import Transfer
+from fedsim.simulation.opening import open_accounts
 from fedsim.simulation.picking import Candidates
 from fedsim.simulation.program import ServerProgram
 from fedsim.simulation.selection import Selection
-from fedsim.simulation.state import RunState, logger
+from fedsim.simulation.state import logger
 from fedsim.simulation.statistics import RunningStatistics, of_widest_holders
 from fedsim.simulation.stop import Stop
 from fedsim.simulation.submodels import HELD
@@ -77,7 +79,7 @@ SAVED = (
 """Attributes of a simulation that checkpoints contain, besides those of its parts."""
 
 
-class Simulation(RunState):
+class Simulation(AccountedRun):
     """One run of a strategy.
 
     Args:
@@ -97,9 +99,6 @@ class Simulation(RunState):
 
     clock: ClassVar[str] = "virtual"
     """``"virtual"``, or ``"wall"`` for the real clock of a deployment."""
-    meter: Meter | None = None
-    _retired_instants = 0
-    """Number of instants since the last client has retired and ended its task."""
 
     def __init__(
         self,
@@ -136,16 +135,9 @@ class Simulation(RunState):
         self.evaluation = Evaluation(self, eval_every, client_eval_every, eval_seconds)
         self.tasks = Lifecycle(self, self.evaluation.finish_deferred)
         self.links = Links(self, self.tasks.server_link)
-        if isinstance(system.costs, Energy):
-            self.meter = Meter(self, system.costs, self.tasks.open_tasks, self.links.open_transfers)
-            self.evaluation.log.columns[JOULES] = "float64"
-        elif stop.joules is not None:
-            raise ConfigError(
-                f"joules={stop.joules:g}: energy is not counted; set costs=energy, and costs.train_watts if the "
-                "devices have no watts"
-            )
-        if self.edge_of is not None:
-            self.evaluation.log.columns[BACKHAUL] = "int64"
+        self.accounts = Accounts()
+        for account in open_accounts(self):
+            self.add_account(account)
         self._statistics = RunningStatistics(self.layout, strategy.aggregator)
         self._started = False
         self._scheduled = True
@@ -163,6 +155,13 @@ class Simulation(RunState):
         parts = [strategy, *vars(strategy).values(), *strategy.jobs.values(), *vars(system).values(), *of_problem]
         self._needs_seeds = needs_seeding(*parts, self.selection)
         """Whether user code that runs in this process may draw from the global generators."""
+
+    def add_account(self, account: Account) -> None:
+        """Let the run count one more thing; called before the run is started or restored."""
+        self.accounts = Accounts(*self.accounts.all, account)
+        if account.column is not None:
+            is_whole = optional_costs()[account.column].is_whole
+            self.evaluation.log.columns[account.column] = "int64" if is_whole else "float64"
 
     def _assign_edges(self) -> NDArray[np.int64] | None:
         """Return :attr:`edge_of`."""
@@ -196,11 +195,11 @@ class Simulation(RunState):
     @property
     @override
     def online(self) -> NDArray[np.bool_]:
-        online, accountant = self.system.availability.online, self.channel.example_accountant
-        # A retired client is gone for a server, but as a peer it still exchanges models.
-        return _read_only(
-            online if accountant is None or not self.strategy.has_server else online & ~accountant.retired
-        )
+        online = self.system.availability.online
+        for retired in self.accounts.retired:
+            if self.strategy.has_server:  # a retired peer still exchanges models
+                online = online & ~retired(self)
+        return _read_only(online)
 
     @property
     @override
@@ -215,8 +214,8 @@ class Simulation(RunState):
     @override
     def idle(self) -> NDArray[np.int64]:
         free = np.flatnonzero(self.online & ~self.busy)
-        if (accountant := self.channel.example_accountant) is not None:
-            free = free[~accountant.retired[free]]
+        for retired in self.accounts.retired:
+            free = free[~retired(self)[free]]
         return free[self.samples[free] > 0]
 
     @override
@@ -226,8 +225,8 @@ class Simulation(RunState):
             return self._select(k, among)
         if among is None and 0 < 4 * k <= self.clients:  # with fewer clients, many candidates would be the same
             online, busy = self.system.availability.online, self.tasks.of_client
-            if (accountant := self.channel.example_accountant) is not None:
-                online = online & ~accountant.retired
+            for retired in self.accounts.retired:
+                online = online & ~retired(self)
             clients = self._candidates.first_idle(self.picks, k, online, busy, self.samples)
             if clients is not None:
                 return clients
@@ -403,6 +402,25 @@ class Simulation(RunState):
     def rng(self, purpose: str, *ids: Any) -> Draw:
         return self.randomness(f"strategy: {purpose}", *ids)
 
+    # ---- what accounts and results read ----------------------------------------------------------------
+
+    @override
+    def open_tasks(self) -> Iterable[LiveTask]:
+        return self.tasks.open_tasks()
+
+    @override
+    def open_transfers(self) -> Iterable[tuple[Transfer, NDArray[np.int64]]]:
+        return self.links.open_transfers()
+
+    @override
+    def waiting_clients(self) -> list[int]:
+        return self.tasks.waiting()
+
+    @override
+    def has_events(self) -> bool:
+        events = len(self.queue) - (self.system.availability.next_change() is not None)
+        return events > 0 or self.tasks.server_link.next_time() is not None
+
     @override
     def bytes_moved(self) -> tuple[int, int]:
         (task_down, task_up), (down, up) = self.tasks.bytes_moved(), self.links.bytes_moved()
@@ -457,6 +475,8 @@ class Simulation(RunState):
         Args:
             failed: id of the task whose error ended the run; None if there was no such error.
         """
+        for call in self.accounts.on_run_end:
+            call(self)
         self.tasks.finish(failed)
         self.links.finish()
 
@@ -513,8 +533,8 @@ class Simulation(RunState):
         if due is None:
             self._end_stuck("nothing is left to happen")
             return
-        if self.channel.example_accountant is not None:
-            self.channel.example_accountant.count_reserved()
+        for call in self.accounts.on_clock_advance:
+            call(self)
         if grid is not None and grid < due and (limit is None or grid <= to_ns(limit)):
             self.queue.now = grid
             self._evaluate_between_instants()
@@ -597,8 +617,8 @@ class Simulation(RunState):
 
     def _change_availability(self) -> None:
         came_online, went_offline = self.system.availability.advance(self.queue.now)
-        if self.meter is not None:
-            self.meter.availability_changes(came_online, went_offline)
+        for call in self.accounts.on_availability:
+            call(self, came_online, went_offline)
         self.tasks.went_offline(went_offline)
         self.tasks.came_online(came_online)
         self._report_online(came_online)
@@ -620,8 +640,8 @@ class Simulation(RunState):
             self.evaluation.evaluate_round(round)
         elif self.evaluation.due_time is not None and self.queue.now >= self.evaluation.due_time:
             self.evaluation.evaluate_time()
-        if self.meter is not None:
-            self.meter.instant_ends()
+        for call in self.accounts.on_instant_end:
+            call(self)
         self.check_limits(round)
 
     def check_limits(self, round: int) -> None:
@@ -635,47 +655,21 @@ class Simulation(RunState):
             why = "updates"
         elif limits.bytes is not None and sum(self.bytes_moved()) >= limits.bytes:
             why = "bytes"
-        elif limits.joules is not None and self.meter is not None and self.meter.has_used(limits.joules):
-            why = "joules"
+        elif self.accounts.by_limit and (used := self.accounts.used_limit(self)):
+            why = used
         elif limits.patience is not None and self.evaluation.is_out_of_patience(limits.patience):
             why = "patience"
-        accountant = self.channel.accountant
-        if why is None and accountant is not None and accountant.is_spent(self._waiting_clients):
-            why = "privacy budget"
-        if why is None and self.channel.example_accountant is not None and self._all_have_retired():
-            why = "privacy budget"
+        for reason in self.accounts.stop_reason:
+            why = why or reason(self)
         if why is not None:
             self.stop(why)
 
-    def _all_have_retired(self) -> bool:
-        """Return whether no client can train any more, and the strategy has had the time to use the last updates."""
-        accountant = self.channel.example_accountant
-        if accountant is None or self.in_flight or not accountant.is_spent:
-            return False
-        self._retired_instants += 1
-        # A gossip step or a timer may still use the waiting updates. A buffer that is not full never will.
-        events = len(self.queue) - (self.system.availability.next_change() is not None)
-        may_go_on = events > 0 or self.tasks.server_link.next_time() is not None
-        return not (may_go_on and self.tasks.waiting()) or self._retired_instants > MAXIMUM_IDLE_CHANGES
-
     def _end_stuck(self, reason: str) -> None:
-        """End a run that cannot go on: by its privacy budget if clients have retired, else with an error."""
-        accountant = self.channel.example_accountant
-        if accountant is None or not accountant.retired.any():
+        """End a run that cannot go on: regularly if an account explains it, else with an error."""
+        why = next(filter(None, (each.reason_if_stuck(self) for each in self.accounts.all)), None)
+        if why is None:
             raise SimulationError(self._stuck_message(reason))
-        logger.warning(
-            "privacy: %d of %d clients have retired, and %s cannot go on with the others",
-            accountant.retired.sum(), self.clients, type(self.strategy).__name__,
-        )  # fmt: skip
-        self.stop("privacy budget")
-
-    def _waiting_clients(self) -> Sequence[int]:
-        """Return the client of each update that will be in the next release, for ``Accountant.is_spent``.
-
-        The result is empty if no client can have two updates in a release.
-        """
-        one_each = self.channel.clients_add_noise or isinstance(self.strategy, Synchronous)
-        return () if one_each else self.tasks.waiting()
+        self.stop(why)
 
     def _stuck_message(self, reason: str) -> str:
         """Return the message of the error for a run that would never end.
@@ -716,8 +710,7 @@ class Simulation(RunState):
             "channel": self.channel.snapshot(),
             "evaluation": self.evaluation.snapshot(),
             "statistics": self._statistics.snapshot(),
-            **({} if self.meter is None else {"meter": self.meter.snapshot()}),
-            **({} if (examples := self.channel.example_accountant) is None else {"examples": examples.snapshot()}),
+            **self.accounts.snapshot(),
             "accepted": self.accepted,
             "private_names": self._private_names(),
             "strategy": attributes_of(self.strategy),
@@ -750,8 +743,6 @@ class Simulation(RunState):
                 for state in states.values():
                     state.update(budget.keep(state))
         self.evaluation.restore(snapshot["evaluation"])
-        if self.meter is not None:
-            self.meter.restore(snapshot["meter"])
         if "statistics" in snapshot:  # checkpoints of version 0.1 lack them
             self._statistics.restore(snapshot["statistics"])
         availability = self.system.availability
@@ -762,11 +753,7 @@ class Simulation(RunState):
             for name, value in snapshot[saved].items():
                 object.__setattr__(part, name, value)
         self._started = True
-        if (examples := self.channel.example_accountant) is not None and len(
-            back := examples.restore(snapshot["examples"])
-        ):
-            self.queue.add(self.queue.now + 1, Phase.TIMER, ("revived", back))  # by a larger privacy.budget
-            self.stopped = None if self.stopped == "privacy budget" else self.stopped
+        self.accounts.restore(self, snapshot)
         if self.stopped in vars(self.limits):  # the run may have got other limits since
             self.stopped = None
             self.check_limits(self.round)

@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedsim.communication.privacy import Accountant, Privacy
+from fedsim.communication.privacy import Privacy
 from fedsim.core import explosion
 from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import to_ns
@@ -27,6 +27,7 @@ from fedsim.core.log import METRIC_COLUMNS, PERSONAL, Log
 from fedsim.core.randomness import needs_seeding, seeded
 from fedsim.problems import Problem
 from fedsim.simulation import divergence
+from fedsim.simulation.accounts import AccountedRun
 from fedsim.simulation.best import BestModel, validation_metric
 from fedsim.simulation.personal_measure import (
     Columns,
@@ -65,7 +66,7 @@ class Evaluation:
             because their time has no meaning.
     """
 
-    def __init__(self, sim: RunState, every: int, client_every: int = 0, seconds: float | None = None) -> None:
+    def __init__(self, sim: AccountedRun, every: int, client_every: int = 0, seconds: float | None = None) -> None:
         self.sim = sim
         self.every, self.client_every, self.seconds = every, client_every, seconds
         self.log = Log(METRIC_COLUMNS)
@@ -209,9 +210,8 @@ class Evaluation:
         """Return the values with which a row in ``metrics`` begins: time, rounds, updates, and all costs so far."""
         sim = self.sim
         down, up = sim.bytes_moved()
-        joules = () if sim.meter is None else (sim.meter.joules(),)
-        backhaul = () if sim.edge_of is None else (sim.backhaul_bytes(),)
-        return sim.version, sim.round, sim.now, sim.updates, sim.samples_done, up, down, *joules, *backhaul
+        totals = [account.total(sim) for account in sim.accounts.by_column.values()]
+        return sim.version, sim.round, sim.now, sim.updates, sim.samples_done, up, down, *totals
 
     def add_row(self, progress: tuple[Any, ...], metrics: Mapping[str, float]) -> None:
         """Add a row to ``metrics``.
@@ -325,9 +325,8 @@ class Evaluation:
         self._evaluated_at, key = self._moment(), self._views_key(views)
         other_metrics = sim.channel.metrics()
         _add_metrics(other_metrics, sim.strategy.metrics(sim), f"{type(sim.strategy).__name__}.metrics()")
-        earlier, accountant = sim.channel.inherited.releases, getattr(sim.strategy, "accountant", None)
-        if earlier and isinstance(accountant, Accountant):  # a strategy with its own noise reports its run alone
-            other_metrics["epsilon"] = accountant.epsilon(earlier)
+        for call in sim.accounts.metrics:
+            other_metrics |= call(sim)
         is_personal = include_clients or self._is_always_personal
         optional = self._training_loss()
         if (

@@ -63,10 +63,11 @@ from fedsim.core.event_queue import NS, Phase, to_ns
 from fedsim.core.log import EVENT_COLUMNS, Log
 from fedsim.core.vectors import RunningSum, all_finite, widened
 from fedsim.federation import Clients, Reply
+from fedsim.simulation.accounts import AccountedRun
 from fedsim.simulation.large_models import large_bytes
 from fedsim.simulation.server_queue import ServerQueue
 from fedsim.simulation.starting import Preparation, plan_times, untrained_payload
-from fedsim.simulation.state import ClientStates, RunState
+from fedsim.simulation.state import ClientStates
 from fedsim.simulation.submodels import HELD, Submodel
 from fedsim.simulation.tasks import (
     ARRIVED,
@@ -111,7 +112,7 @@ class Lifecycle:
     """
 
     def __init__(
-        self, sim: RunState, while_training: Callable[[], None], client_states: ClientStates | None = None
+        self, sim: AccountedRun, while_training: Callable[[], None], client_states: ClientStates | None = None
     ) -> None:
         self.sim = sim
         self.log = Log(EVENT_COLUMNS)
@@ -587,8 +588,8 @@ class Lifecycle:
         for client in clients.tolist():
             task = self.of_client.get(client)
             if task is not None and task.paused_at is not None:
-                if self.sim.meter is not None:
-                    self.sim.meter.task_resumes(task)
+                for call in self.sim.accounts.on_task_resume:
+                    call(self.sim, task)
                 paused_at, task.paused_at = task.paused_at, None
                 task.postpone(paused_at, self.sim.queue.now - paused_at)
                 self._schedule_end(task)
@@ -683,8 +684,8 @@ class Lifecycle:
         closed_down, closed_up = self._closed_bytes
         self._closed_bytes = closed_down + down, closed_up + up
         self.log.put(task.id, task.row(now, outcome, (down, up), applied_version))
-        if self.sim.meter is not None:
-            self.sim.meter.task_closes(task, outcome == "applied")
+        for call in self.sim.accounts.on_task_close:
+            call(self.sim, task, outcome)
         self.outcomes[outcome] += 1
         task.status = CLOSED
         task.result = None
@@ -701,9 +702,6 @@ class Lifecycle:
             failed: id of the task whose error ended the run; this task gets the outcome ``failed``. None if the run
                 ended without such an error.
         """
-        if (accountant := self.sim.channel.example_accountant) is not None:
-            for client in accountant.reserved.keys() & self.of_client.keys():  # these tasks have had no time for a step
-                self.of_client[client].steps = self.of_client[client].samples = 0
         for task in list(self.open_tasks()):
             self._close(task, "failed" if task.id == failed else "pending")
 

@@ -27,10 +27,10 @@ from fedsim.communication import message_bytes
 from fedsim.core.event_queue import LONGEST, NS, Phase, to_ns
 from fedsim.core.log import LINK_COLUMNS, Log
 from fedsim.federation import SERVER
+from fedsim.simulation.accounts import AccountedRun
 from fedsim.simulation.messages import Transfer
 from fedsim.simulation.peer_links import PeerLinks
 from fedsim.simulation.shared_link import Flow, SharedLink
-from fedsim.simulation.state import RunState
 from fedsim.simulation.tasks import LiveTask
 from fedsim.simulation.transfers import Awaited, ServerLink
 from fedsim.topology import mix, mix_with_variance
@@ -51,7 +51,7 @@ class Links:
         server_link: the link that messages share with tasks.
     """
 
-    def __init__(self, sim: RunState, server_link: ServerLink | None = None) -> None:
+    def __init__(self, sim: AccountedRun, server_link: ServerLink | None = None) -> None:
         self.sim = sim
         self._server_link = server_link or ServerLink(sim.system.network)
         self._peer_links: PeerLinks | None = PeerLinks(sim.clients)
@@ -296,8 +296,8 @@ class Links:
         arrived_bytes = self._arrived_bytes(transfer)
         self._logged_bytes = _add_bytes(self._logged_bytes, transfer, arrived_bytes)
         self._logged_backhaul += _server_bytes(transfer, arrived_bytes)
-        if self.sim.meter is not None:
-            self.sim.meter.transfer_ends(transfer, arrived_bytes)
+        for call in self.sim.accounts.on_transfer_end:
+            call(self.sim, transfer, arrived_bytes)
         due = transfer.sent_at + np.maximum(1, transfer.late + transfer.duration)
         tag = "" if transfer.tag is None else str(transfer.tag)
         columns = np.broadcast_arrays(transfer.src, transfer.dst, transfer.sent_at, due, arrived_bytes)

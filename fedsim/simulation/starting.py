@@ -22,7 +22,8 @@ from fedsim.core.errors import SimulationError
 from fedsim.core.randomness import Randomness
 from fedsim.devices import System
 from fedsim.problems.narrowing import Narrowing
-from fedsim.simulation.state import ClientStates, RunState
+from fedsim.simulation.accounts import AccountedRun
+from fedsim.simulation.state import ClientStates
 from fedsim.simulation.submodels import Submodel
 from fedsim.simulation.tasks import LiveTask, whole_numbers
 from fedsim.strategy import Strategy
@@ -47,7 +48,7 @@ class Preparation:
         client_states: the tensors that clients keep between their tasks.
     """
 
-    def __init__(self, sim: RunState, client_states: ClientStates) -> None:
+    def __init__(self, sim: AccountedRun, client_states: ClientStates) -> None:
         self.sim, self.client_states = sim, client_states
         layout, jobs = sim.layout, sim.strategy.jobs
         self.narrowings = {
@@ -95,29 +96,12 @@ class Preparation:
             if not of_job:
                 continue
             self._set_steps(of_job, job, rule)
-            if self.sim.channel.example_accountant is not None:
-                self.reserve_privacy(of_job)
+            for call in self.sim.accounts.on_tasks_start:
+                call(self.sim, of_job)
             self._set_inputs(of_job, job, rule, copies)
             if rule.trains_at_dispatch:
                 for task in of_job:
                     train_now(task)
-
-    def reserve_privacy(self, tasks: Sequence[LiveTask]) -> None:
-        """Reserve the private steps of tasks that start. A task gets no more steps than its client has left."""
-        sim, accountant = self.sim, self.sim.channel.example_accountant
-        assert accountant is not None
-        for task in tasks:
-            rule = sim.strategy.jobs[task.arguments.job]
-            left = 0 if accountant.retired[task.client] else accountant.steps_left(task.client, rule.batch_size)
-            if task.steps > left:
-                if not left and sim.strategy.has_server:
-                    name = type(sim.strategy).__name__
-                    text = f"{name} gives tasks to retired clients, which make no steps; choose among fed.idle()"
-                    sim.announce(text, "tasks of retired clients")
-                task.steps = int(left)
-                task.samples = rule.examples(np.array([task.steps]), sim.samples[[task.client]]).item()
-            accountant.reserve(task.client, task.steps, rule.batch_size)
-        accountant.review([task.client for task in tasks])
 
     def _set_inputs(
         self, tasks: Sequence[LiveTask], job: str, rule: LocalSGD, copies: dict[int, tuple[Tensor, Tensor]]

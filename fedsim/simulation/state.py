@@ -70,8 +70,6 @@ class RunState(Federation):
     trains_from: dict[int, int]
     """Earliest time at which the next task of a client can begin its training (ns), by client. It is the arrival of the
     last report for clients that were chosen by :meth:`report_losses`."""
-    meter: Any = None
-    """The run's :class:`~fedsim.simulation.energy.Meter`; None if it counts no energy."""
     accepted = 0
     """Number of updates that the strategy has passed to :meth:`accept`."""
     _version = 0
@@ -95,6 +93,11 @@ class RunState(Federation):
     @override
     def round_limit(self) -> int | None:
         return self.limits.rounds
+
+    @property
+    def meter(self) -> Any:
+        """Readings of the energy that clients have used; None if the run counts none."""
+        return None
 
     @override
     def network(self, x: Tensor) -> tuple[nn.Module, Tensor]:

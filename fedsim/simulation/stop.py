@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from fedsim.core.checks import check_optional_int, check_optional_number, check_optional_seconds
+from fedsim.core.costs import limited_costs
 from fedsim.core.errors import ConfigError
 
 
@@ -43,8 +44,12 @@ class Stop:
             "bytes": check_optional_int("bytes", self.bytes, minimum=1),
             "target": check_optional_number("target", self.target, above=0),
             "patience": check_optional_int("patience", self.patience, minimum=1),
-            "joules": check_optional_number("joules", self.joules, above=0),
         }
+        for name, cost in limited_costs().items():
+            if cost.is_optional and cost.is_whole:
+                checked[name] = check_optional_int(name, getattr(self, name), minimum=1)
+            elif cost.is_optional:
+                checked[name] = check_optional_number(name, getattr(self, name), above=0)
         for name, value in checked.items():
             object.__setattr__(self, name, value)
         if all(limit is None for name, limit in checked.items() if name != "target"):

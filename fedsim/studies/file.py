@@ -14,6 +14,7 @@ from typing import Any, get_args
 from fedsim.configuration.choices import GROUPS
 from fedsim.configuration.compose import MAX_MEMBERS, _full_override
 from fedsim.core.checks import check_choice, check_int, check_number, suggest
+from fedsim.core.costs import limited_costs
 from fedsim.core.directions import DIRECTIONS
 from fedsim.core.errors import ConfigError
 from fedsim.plots.curves import XAxis
@@ -331,9 +332,9 @@ def _budget(value: Any) -> dict[str, float]:
         given = f"has {' and '.join(budget)}, but " if budget else ""
         raise ConfigError(f"budget: {given}must have one of {', '.join(LIMITS)}, such as budget: {{time_limit: 300}}")
     return {
-        key: check_number(f"budget.{key}", each, above=0)
-        if key in ("time_limit", "joules")
-        else check_int(f"budget.{key}", each, minimum=1)
+        key: check_int(f"budget.{key}", each, minimum=1)
+        if limited_costs()[key].is_whole
+        else check_number(f"budget.{key}", each, above=0)
         for key, each in budget.items()
     }
 

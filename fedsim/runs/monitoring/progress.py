@@ -173,9 +173,8 @@ def with_progress(sim: Simulation, observer: Callable[[Simulation], None] | None
 def completed_share(sim: Simulation) -> float:
     """Return the completed share of a run, 0 to 1: the largest share of a limit, such as rounds or time."""
     reached = {"rounds": sim.round, "time_limit": sim.now, "updates": sim.updates, "bytes": sum(sim.bytes_moved())}
-    if sim.limits.joules is not None and sim.meter is not None:
-        reached["joules"] = sim.meter.joules()
     limits = vars(sim.limits)  # None for no limit; a run with only `patience` has no known length
+    reached |= {name: account.total(sim) for name, account in sim.accounts.by_limit.items() if limits[name]}
     return min(1.0, max((float(reached[key] / limits[key]) for key in reached if limits[key]), default=0.0))
 
 

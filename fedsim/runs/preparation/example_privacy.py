@@ -30,6 +30,7 @@ from fedsim.runs.provenance.initial_privacy import INITIAL_MODEL, UNREADABLE, ea
 from fedsim.simulation import Stop
 from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.engine import Simulation
+from fedsim.simulation.privacy_accounts import ExamplePrivacy
 from fedsim.strategy import Strategy, Synchronous
 from fedsim.training.private import other_reads
 
@@ -101,6 +102,7 @@ def prepare_examples(sim: Simulation, privacy: ExampleNoise) -> None:
     private: PrivateSteps = next(iter(strategy.jobs.values()))._private
     accountant = ExampleAccountant(private, sim.samples, parts.needs_local_steps, strategy.clients_compute_model)
     sim.channel.example_accountant = accountant
+    sim.add_account(ExamplePrivacy(accountant))
     if (largest := int(sim.samples.max())) * privacy.delta >= 1:
         warn_once(f"privacy.delta={privacy.delta:g}: allows the run to publish an example, take < 1 / {largest}")
     if accountant.is_spent:

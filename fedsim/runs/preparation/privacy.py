@@ -20,6 +20,7 @@ from fedsim.runs.preparation.noise_level import choose_noise, warn_of_spare_nois
 from fedsim.runs.provenance.initial_privacy import CHOICE, INITIAL_MODEL, OTHER_NEIGHBOURS, RELEASES, inherited_by
 from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.engine import Simulation
+from fedsim.simulation.privacy_accounts import exceeds_budget
 from fedsim.simulation.state import logger
 from fedsim.strategy import Synchronous
 
@@ -232,5 +233,5 @@ def _correct_old_accountant(sim: Simulation, accountant: Accountant) -> None:
             "privacy: epsilon is %.4g so far; the earlier rows of the metrics, up to %.4g, only hold if %s",
             accountant.epsilon(), recorded, NEIGHBOURS["zero_out"],
         )  # fmt: skip
-    if accountant.is_spent(sim._waiting_clients):
+    if exceeds_budget(sim):
         sim.stop("privacy budget")

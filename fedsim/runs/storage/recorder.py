@@ -170,9 +170,6 @@ class Recorder:
                 if has_new_settings or self.identity.get("changed_on_resume"):
                     complete_state(state, sim.snapshot(), self._checkpoints.shared.values())
                 sim.restore(state, events, links)
-                accountant = sim.channel.accountant
-                if sim.stopped == "privacy budget" and accountant and not accountant.is_spent(sim._waiting_clients):
-                    sim.stopped = None  # the budget was raised
                 if has_new_limits:
                     _check_not_over(sim)
                 (self.directory.path / "manifest.json").unlink(missing_ok=True)  # before the run loses its last rows

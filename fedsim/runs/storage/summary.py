@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.core.arrow import from_numpy, from_values, to_numpy
-from fedsim.core.log import BACKHAUL, METRIC_COLUMNS
+from fedsim.core.log import METRIC_COLUMNS
 from fedsim.federation import SERVER
 from fedsim.runs.preparation.privacy import privacy_summary
 from fedsim.simulation.engine import Simulation
@@ -32,8 +32,8 @@ def summarise(sim: Simulation) -> dict[str, Any]:
         "samples": sim.samples_done,
         "down_bytes": down,
         "up_bytes": up,
-        **({} if sim.edge_of is None else {BACKHAUL: sim.backhaul_bytes()}),
-        **_energy(sim),
+        # In reverse, so that the backhaul follows the other bytes.
+        **{name: value for each in reversed(sim.accounts.all) for name, value in each.summary(sim).items()},
         "mean_staleness": sim.staleness_sum / applied if applied else None,
         "outcomes": dict(sorted(sim.tasks.outcomes.items())),
         # Clients do not send these parameters, so the saved model has their initial values.
@@ -44,15 +44,6 @@ def summarise(sim: Simulation) -> dict[str, Any]:
         **({"best": best} if (best := _best(sim)) else {}),
         "metrics": _finite(sim.evaluation.latest),
     }
-
-
-def _energy(sim: Simulation) -> dict[str, float]:
-    """Return the joules of all clients together, and those of the client that has used most."""
-    if sim.meter is None:
-        return {}
-    columns = sim.meter.per_client()
-    totals = {name: float(values.sum()) for name, values in columns.items()}
-    return {**totals, "largest_client_joules": float(columns["joules"].max())}
 
 
 def _best(sim: Simulation) -> dict[str, Any] | None:
@@ -109,8 +100,7 @@ def client_table(sim: Simulation) -> pa.Table:
         **({} if sim.edge_of is None else {"edge": SERVER - 1 - sim.edge_of}),
         "tasks": np.bincount(clients, minlength=sim.clients),
         "applied": np.bincount(clients[applied], minlength=sim.clients),
-        **({} if sim.meter is None else sim.meter.per_client()),
-        **({} if (accountant := sim.channel.example_accountant) is None else accountant.columns()),
+        **{name: values for account in sim.accounts.all for name, values in account.client_columns(sim).items()},
         **sim.evaluation.per_client(),
     }
     return pa.Table.from_arrays([from_numpy(np.asarray(values)) for values in columns.values()], list(columns))
