@@ -44,6 +44,7 @@ from fedsim.problems.pretrained.huggingface_tasks import (
     TokenizeWords,
     find_task,
 )
+from fedsim.problems.pretrained.named_code import reject_named_code
 from fedsim.problems.pretrained.pretrained_start import (
     ADAPTER_CONFIG,
     LONGEST,
@@ -218,6 +219,8 @@ class HuggingFace(Model):
         self._targets, self._label_names, self._purpose = targets, label_names, task
         # Resolved once, so that all files are of one commit even if the branch moves.
         self._commit = commit_of(self.name, self._pinned or self.revision)
+        if not self.trust_remote_code:
+            reject_named_code(self.name, self._commit or self.revision)
         self._config = self._load("AutoConfig")
         self._task = CAUSAL if targets == "sequence" else IMAGES if kind == "images" else TEXTS
         if task and self._config.is_encoder_decoder and (task, kind) != ("tags", "texts"):
