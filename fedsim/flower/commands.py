@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fedsim.core.errors import ConfigError
+from fedsim.flower import proxies
 from fedsim.flower.certificates import issue_node_key, issue_server
 from fedsim.flower.messages import CONFIG_KEY, LOADER_KEY
 
@@ -207,6 +208,7 @@ def instructions(commands: Commands, folder: Path, out: Path) -> str:
     if not commands.registrations:
         lines.append("# Without --tls any machine that reaches its port can join the run and read its traffic.")
     lines += [*here, commands.superlink.in_shell(), "", "# 2. In a second terminal on this machine.", *here]
+    lines.append(proxies.EXPORT)
     lines += [each.in_shell() for each in commands.registrations]
     lines += ["", "# 3. The supernodes, each in another terminal in this folder or on a machine with fedsim."]
     lines.append("# A supernode runs the code that its server sends, as the user who starts it.")

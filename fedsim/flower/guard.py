@@ -30,6 +30,7 @@ from typing import Any
 from fedsim.core.checks import check_optional_int
 from fedsim.flower import internals, node_clock, task_process
 from fedsim.flower.lost_answers import RepeatedAnswers, retrying_lost_connections, waiting_for_uploads
+from fedsim.flower.proxies import without_proxy
 from fedsim.flower.reply_filter import ReplyFilter
 from fedsim.flower.transfer_times import TransferClock
 
@@ -118,9 +119,12 @@ def _home() -> Path:
 
 
 def _prepare(program: str, arguments: Iterable[str]) -> None:
-    """Set the arguments for a program of Flower, and remove variables with which requests could bypass the guard."""
+    """Set the arguments and the environment for a program of Flower, so that no request bypasses the guard."""
     internals.require_supported()
     sys.argv = [program, *arguments]
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--host", nargs="?")  # the program's own processes connect to this address
+    os.environ.update(without_proxy(parser.parse_known_args(sys.argv[1:])[0].host or "localhost"))
     os.environ["FORWARDED_ALLOW_IPS"] = ""  # otherwise a request could claim another sender in its header
     for name in (internals.GRPC_CONTROL_VARIABLE, internals.GRPC_FLEET_VARIABLE):  # the interfaces without the guard
         os.environ.pop(name, None)

@@ -28,6 +28,7 @@ import psutil
 
 from fedsim.core.errors import ConfigError, Interrupted, SimulationError, one_line
 from fedsim.flower.commands import Command, Commands
+from fedsim.flower.proxies import without_proxy
 from fedsim.runs import is_complete
 from fedsim.runs.loading import DEPLOYMENT_FILE, MARKER
 
@@ -171,8 +172,7 @@ class LocalDeployment:
             **self.environment,
             "PATH": os.pathsep.join([PROGRAMS, os.environ.get("PATH", os.defpath)]),
             "PYTHONUNBUFFERED": "1",  # so that logs are complete at any time
-            "NO_PROXY": HOST,
-            "no_proxy": HOST,
+            **without_proxy(),
         }
         log = self.logs / f"{command.name.replace(' ', '-')}.log"
         try:
