@@ -13,9 +13,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.core.checks import check_choice, check_int, check_number, check_optional_int, check_seconds
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Randomness
 from fedsim.devices.availability.base import ClassCounts
+from fedsim.devices.names import two_spellings
 
 DEFAULT_COUNT = 5
 """The number of edges in HierFAVG's example."""
@@ -104,6 +105,10 @@ class Edges:
         if len(names) != clients:
             raise ConfigError(f"edges.by: has {len(names)} entries for {clients} clients; give one for each client")
         distinct, numbers = np.unique(names, return_inverse=True)
+        if distinct.dtype.kind == "U" and (pair := two_spellings(distinct.tolist())):
+            warn_once(
+                f"edges.by: {pair[0]!r:.40} and {pair[1]!r:.40} are two edges; if they are one, spell them the same"
+            )
         if self.count not in (None, len(distinct)):
             raise ConfigError(f"edges.count={self.count}: edges.by gives {len(distinct)} edges; leave out edges.count")
         return numbers.astype(np.int64)

@@ -19,12 +19,22 @@ from fedsim.topology import Adjacency, Topology, _graph
 
 __all__ = ["EdgeFile"]
 
+PEER_COLUMNS = (
+    ("source", "target"), ("source", "destination"), ("src", "dst"), ("from", "to"), ("node1", "node2"),
+    ("peer1", "peer2"), ("fromnodeid", "tonodeid"), ("sourceid", "targetid"), ("u", "v"), ("v1", "v2"),
+)  # fmt: skip
+"""Usual names of the two columns in a header, in lower case and without punctuation."""
+
+ROW_NUMBERS = ("", "id", "index", "row", "rowid", "unnamed0", "edge", "edgeid")
+"""Names of a first column that numbers the rows."""
+
 
 class EdgeFile(Topology):
     """The graph in a text file, which has a line with two neighbours for each edge. Edges hold in both directions.
 
     Peers are given by their numbers from 0, or by their names in the data, and separated by a comma, semicolon, tab or
-    space. The file may have a header, and comments after ``#``.
+    space. They are in the columns that a header calls ``source`` and ``target``, or ``from`` and ``to``, and otherwise
+    in the first two besides row numbers. Comments begin with ``#``.
 
     Args:
         path: the file.
@@ -73,9 +83,7 @@ class EdgeFile(Topology):
             row, column = np.argwhere(edges < 0)[0]
             cell = shown(rows[row][column + 1])
             hint = f"with clients={peers}, peers are 0 to {peers - 1}" if is_numbered else suggest(cell, names)
-            raise ConfigError(
-                f"{where}: row {rows[row][0]} has '{cell}' in column {column + 1}, which is no peer; {hint}"
-            )
+            raise ConfigError(f"{where}: row {rows[row][0]} has '{cell}', which is no peer; {hint}")
         is_linked = np.isin(np.arange(peers), edges[edges[:, 0] != edges[:, 1]])
         if peers > 1 and not is_linked.all():
             fewer = f", or set clients={edges.max() + 1}" if is_linked[: edges.max() + 1].all() else ""
@@ -88,33 +96,60 @@ class EdgeFile(Topology):
 
 
 def _read_rows(where: str, path: Path) -> list[tuple[int, str, str]]:
-    """Return the number and the first two cells of each line with an edge or a header."""
+    """Return the number and the two peers of each line with an edge. The first line may be a header."""
+    lines = _read_cells(where, path)
+    skipped, columns = _find_columns([cells for _, cells in lines]) if lines else (0, (0, 1))
+    rows = []
+    for number, cells in lines[columns != (0, 1) :]:
+        one, other = (cells[at] if at < len(cells) else "" for at in columns)
+        if not (one and other):
+            raise ConfigError(f"{where}: row {number} must have two peers in {_named(columns)}, such as 0,1")
+        if any(cell for at, cell in enumerate(cells) if at >= skipped and at not in columns):
+            warn_once(f"{where}: only {_named(columns)} are used; weights follow from the numbers of neighbours")
+        rows.append((number, one, other))
+    if not rows:
+        raise ConfigError(f"{where}: has no edge; write a line such as 0,1 for each")
+    return rows
+
+
+def _named(columns: tuple[int, int]) -> str:
+    return f"columns {columns[0] + 1} and {columns[1] + 1}"
+
+
+def _find_columns(lines: list[list[str]]) -> tuple[int, tuple[int, int]]:
+    """Return how many columns only number the rows, and the two columns of the peers, given all cells."""
+    header = [re.sub(r"[\W_]", "", each).casefold() for each in lines[0]]
+    pair = next((each for each in PEER_COLUMNS if set(each) <= set(header)), None)
+    if pair is not None and len(lines[-1]) == len(header) + 1 and _counts_rows(lines[1:]):
+        header.insert(0, "")  # R's write.table gives its column of row numbers no name
+    skipped = int(len(header) > 2 and header[0] in ROW_NUMBERS)
+    one, other = (skipped, skipped + 1) if pair is None else sorted(map(header.index, pair))
+    return skipped, (one, other)
+
+
+def _counts_rows(rows: list[list[str]]) -> bool:
+    return all(cells[0] == str(number) for number, cells in enumerate(rows, 1))
+
+
+def _read_cells(where: str, path: Path) -> list[tuple[int, list[str]]]:
+    """Return the number and the cells of each line that is not empty or a comment."""
     from fedsim.data.tables.charsets import read_utf8
 
     if not path.is_file():
         raise ConfigError(f"{where}: there is no such file")
-    rows = []
     try:
         lines = [
             re.sub(r"(^|\s)#.*|\s\{.*\}\s*$", "", each)
             for each in read_utf8(where, path, None)[0].decode().splitlines()
         ]
         separator = next((each for each in "\t;," if any(each in line for line in lines)), " ")
-        for number, line in enumerate(lines, 1):
-            cells = [each.strip() for each in next(csv.reader([line], delimiter=separator, skipinitialspace=True), [])]
-            if not any(cells) or line.startswith("sep="):
-                continue
-            if len(cells) < 2 or not all(cells[:2]):
-                raise ConfigError(f"{where}: row {number} must have two peers in columns 1 and 2, such as 0,1")
-            if any(cells[2:]):
-                warn_once(
-                    f"{where}: only the first two columns are used; weights follow from the numbers of neighbours"
-                )
-            rows.append((number, cells[0], cells[1]))
+        rows = [
+            (number, next(csv.reader([line], delimiter=separator, skipinitialspace=True), []))
+            for number, line in enumerate(lines, 1)
+            if not line.startswith("sep=")
+        ]
     except ConfigError:
         raise
     except (OSError, EOFError, ValueError, csv.Error) as error:
         raise ConfigError(f"{where}: cannot be read ({error_text(error)})") from None
-    if not rows:
-        raise ConfigError(f"{where}: has no edge; write a line such as 0,1 for each")
-    return rows
+    return [(number, [each.strip() for each in cells]) for number, cells in rows if "".join(cells).strip()]

@@ -24,6 +24,12 @@ def positions_of(wanted: Iterable[str], names: Sequence[str]) -> list[int]:
     return [exact[name] if name in exact else similar.get(_plain(name), -1) for name in wanted]
 
 
+def two_spellings(names: Iterable[str]) -> tuple[str, str] | None:
+    """Return two of the names that differ only in letter case, spaces or leading zeros; None if there are none."""
+    first: dict[str, str] = {}
+    return next(((seen, name) for name in names if (seen := first.setdefault(_plain(name), name)) != name), None)
+
+
 def _plain(name: str) -> str:
     from fedsim.data.tables.table import plain_name  # imports pandas
 

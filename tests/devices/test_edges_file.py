@@ -37,6 +37,13 @@ def test_star_and_line(peers):
         "\ufeffsource;target\r\n2;0\r\n\r\n1;2\r\n0;2",
         "# a, b\n0  2 {}\n1 2 {'w': 1, 'v': 2}\n",
         '"0"\t"2"\n1\t2 # far\n',
+        ",source,target\n0,2,1\n1,0,2\n",  # pandas
+        ",0,1\n0,2,1\n1,0,2\n",
+        '"","from","to"\n"1",2,1\n"2",0,2\n',  # R's write.csv and write.table
+        '"from" "to"\n"1" 2 1\n"2" 0 2\n',
+        "id,a,b\n0,2,1\n1,0,2\n",
+        "Weight,Target,Type,Source\n1,2,Undirected,1\n1,0,Undirected,2\n",
+        "from,to\n2,1,1\n0,2,1\n",
     ],
 )
 def test_files_as_people_and_libraries_write_them(tmp_path, text):
@@ -62,7 +69,7 @@ def test_peers_send_along_edges_between_their_names_also_after_a_resume(tmp_path
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("0,1\n1,3\n", "row 2 has '3' in column 2, which is no peer; with clients=3, peers are 0 to 2"),
+        ("0,1\n1,3\n", "row 2 has '3', which is no peer; with clients=3, peers are 0 to 2"),
         ("0,1\n2\n", "row 2 must have two peers"),
         ("0,1\n", "peer 2 has no neighbour; add an edge, or set clients=2"),
         ("# nothing\n", "has no edge"),
@@ -81,7 +88,7 @@ def test_the_command_line_takes_names_and_rejects_unknown_ones(tmp_path, monkeyp
     words += " strategy=dfedavg topology=file topology.path=edges.txt out=run"
     graph(tmp_path, "Rome,Oslo\nRome,Bonn\n")
     assert main(words.split()) == 2
-    assert "row 2 has 'Bonn' in column 2" in capsys.readouterr().err
+    assert "row 2 has 'Bonn', which is no peer" in capsys.readouterr().err
     assert not (tmp_path / "run").exists()
     graph(tmp_path, "Rome,Oslo\nRome,Bern\n")
     assert main(words.split()) == 0

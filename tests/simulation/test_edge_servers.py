@@ -47,6 +47,14 @@ def test_clients_of_one_class_share_an_edge():
     assert assigned(Edges(3, "label"), [5] * 6, 1 + np.eye(3)[classes]).tolist() == classes.tolist()
 
 
+@pytest.mark.parametrize(
+    ("names", "warns"), [(["East", "east"], True), (["a b", "a_b"], True), (["01", "1"], True), (["a", "b"], False)]
+)
+def test_two_spellings_of_an_edge_get_a_warning(names, warns, caplog):
+    assert sorted(assigned(Edges(by=names), [1, 1])) == [0, 1]
+    assert ("are two edges" in caplog.text) == warns
+
+
 def test_a_table_of_devices_names_the_edges(tmp_path):
     path = tmp_path / "devices.csv"
     path.write_text("seconds_per_step,edge\n1,Rome\n2,Oslo\n3,Rome\n")
