@@ -18,6 +18,7 @@ from fedsim.data.dataset import Dataset
 from fedsim.data.findings import Findings
 from fedsim.data.sites import Sites
 from fedsim.data.summary import listed, shown
+from fedsim.data.target_kinds import target_kind
 
 SAMPLE = 20_000
 """Number of rows that show whether a column gives the label away."""
@@ -87,12 +88,11 @@ def _columns(data: Dataset) -> Iterator[_Column]:
 
 def _labels(data: Dataset, rows: NDArray[np.int64]) -> list[tuple[NDArray[Any], bool]]:
     """Return each column of labels in some training rows, numbers as ranks, and whether it has classes."""
-    if data.is_lazy or data.targets == "sequence":
-        return []
-    y = data.train_y.numpy()[rows].reshape(len(rows), -1).T[:20]
-    if data.targets != "numbers":
-        return [(each.astype(np.int64), True) for each in y]
-    return [(pd.Series(each).rank().to_numpy(), False) for each in y]
+    columns = [] if data.is_lazy else target_kind(data.targets).columns(data.train_y.numpy()[rows])[:20]
+    return [
+        (each.astype(np.int64) if are_classes else pd.Series(each).rank().to_numpy(), are_classes)
+        for each, are_classes in columns
+    ]
 
 
 def _gives_away(x: NDArray[Any], kind: str, y: NDArray[Any], are_classes: bool, groups: NDArray[Any] | None) -> bool:

@@ -30,10 +30,7 @@ from fedsim.data.findings import Findings
 from fedsim.data.hashing import content_sha256
 from fedsim.data.holding_out import Ties
 from fedsim.data.labels import (
-    IGNORED,
-    TARGETS,
     ClientNames,
-    as_labels,
     client_texts,
     number_classes,
     number_clients,
@@ -47,6 +44,7 @@ from fedsim.data.scaling import (
 )
 from fedsim.data.scanning import lazy_fields
 from fedsim.data.tables.settings import ColumnRoles, as_list
+from fedsim.data.target_kinds import TARGET_KINDS, Kept, target_kind
 from fedsim.data.targets import labels_and_classes, split_rows
 
 if TYPE_CHECKING:
@@ -135,10 +133,7 @@ class Dataset:
     findings: Findings | None = field(default=None, compare=False, repr=False)
 
     def __post_init__(self) -> None:
-        if check_choice("targets", self.targets, TARGETS) in ("classes", "sequence"):
-            object.__setattr__(self, "classes", check_int("classes", self.classes, minimum=2))
-        elif self.classes is not None:
-            raise ConfigError(f"classes={self.classes}: must be None for targets={self.targets}")
+        object.__setattr__(self, "classes", target_kind(self.targets).checked_classes(self.targets, self.classes))
         if not self.is_lazy:  # otherwise from_examples has checked the labels, and a batch is checked when it is read
             self._check_tensors()
         object.__setattr__(self, "augment", check_augment(self.augment))
@@ -150,16 +145,16 @@ class Dataset:
 
     def _check_tensors(self) -> None:
         """Convert all arrays to tensors, and check that they match."""
+        kind = target_kind(self.targets)
         for part in ("train", "test"):
             x = as_inputs(f"{self.name}: {part}_x", getattr(self, f"{part}_x"))
-            y = as_labels(f"{self.name}: {part}_y", self.targets, getattr(self, f"{part}_y"))
+            y = kind.convert(f"{self.name}: {part}_y", getattr(self, f"{part}_y"))
             if len(x) != len(y):
                 raise ConfigError(f"{self.name}: {part}_x holds {len(x)} examples, {part}_y {len(y)} labels")
-            known = y.where(y != IGNORED, 0) if self.targets == "sequence" else y
-            if self.classes is not None and (outside := (known < 0) | (known >= self.classes)).any():
+            if self.classes is not None and len(outside := kind.outside(y, self.classes)):
                 raise ConfigError(
-                    f"{self.name}: {part}_y has {int(outside.sum())} labels out of range, the first is "
-                    f"{int(y[outside][0])}; allowed: 0 to {self.classes - 1}"
+                    f"{self.name}: {part}_y has {len(outside)} labels out of range, the first is {int(outside[0])}; "
+                    f"allowed: 0 to {self.classes - 1}"
                 )
             object.__setattr__(self, f"{part}_x", x)
             object.__setattr__(self, f"{part}_y", y)
@@ -255,7 +250,7 @@ class Dataset:
         """
         arguments = {key: value for key, value in locals().items() if key not in ("cls", "encoding")}
         check_choice("scaling", scaling, SCALINGS)
-        check_choice("targets", targets, TARGETS)
+        check_choice("targets", targets, TARGET_KINDS)
         if (x_test is None) != (y_test is None):
             raise ConfigError(f"{name}: x_test and y_test belong together, give both or none")
         inputs = [shaped_inputs(f"{name}: x_train", x_train, shape)]
@@ -336,7 +331,7 @@ class Dataset:
         Raises:
             ConfigError: if an example cannot be read, has no label, or differs between two reads with the same seed.
         """
-        check_choice("targets", targets, TARGETS)
+        check_choice("targets", targets, TARGET_KINDS)
         if isinstance(train, Mapping) and "train" in train:
             train, test = train["train"], train.get("test") if test is None else test
         sources = [train] if test is None else [train, test]
@@ -346,8 +341,8 @@ class Dataset:
             raise ConfigError(f"features={features}: has no effect with collate, which chooses the inputs")
         if labels is not None and (targets != "classes" or (test is not None and len(labels) != 2)):
             raise ConfigError(f"{name}: labels must be the classes of train, or with test a pair of such arrays")
-        if label_names is None and targets == "classes":
-            label_names = _class_names(train, label)
+        if label_names is None:
+            label_names = _as_label_names(_class_names(train, label), targets)
         first = Examples(
             train,
             np.arange(len(train)),
@@ -412,9 +407,9 @@ class Dataset:
         if encoding is EARLIER or encoding.to_json() == (own := self.encoding).to_json():
             return self
         changes: dict[str, Any] = {}
-        if self.targets == "classes" and own.known_labels != encoding.known_labels:
-            labels = [np.array(own.known_labels)[each.numpy()] for each in (self.train_y, self.test_y)]
-            y, classes, names = number_classes(self.name, labels[0], labels[1], encoding.known_labels)
+        targets = self.train_y, self.test_y
+        if new := target_kind(self.targets).renumbered(self.name, targets, own.known_labels, encoding.known_labels):
+            y, classes, names = new
             changes = {"train_y": y[0], "test_y": y[1], "classes": classes, "label_names": names}
         parts: Any = self.train_x, self.test_x
         if self.is_lazy:
@@ -453,8 +448,8 @@ class Dataset:
             options: other arguments of :meth:`from_arrays`.
         """
         names = getattr(train, "classes", None)
-        if isinstance(names, (list, tuple)) and options.get("targets", "classes") == "classes":
-            options = {"label_names": names, **options}
+        if isinstance(names, (list, tuple)):
+            options = {"label_names": _as_label_names(names, options.get("targets", "classes")), **options}
         try:
             arrays = [*_inputs_and_labels(train), *(() if test is None else _inputs_and_labels(test))]
         except _NoTensorError as reason:
@@ -547,8 +542,7 @@ class Dataset:
             reason = ConfigError(f"{name}: has a transform that makes {made[0]}")
             return cls._lazily(reason, *parts, label=label, features=features or made, clients=client, **options)
         label = _label_column(name, label, train.column_names)
-        names = getattr(train.features.get(label), "names", None)
-        if names and options.get("targets", "classes") == "classes":
+        if names := _as_label_names(_class_names(train, label), options.get("targets", "classes")):
             options = {"label_names": names, **options}
         are_chosen = features is not None
         if features is None:
@@ -596,6 +590,12 @@ class Dataset:
         if isinstance(examples, Tensor):
             return examples[:4], self.train_y[:4]
         return examples.read(examples.some_rows())
+
+    @property
+    def has_targets(self) -> bool:
+        """Whether ``train_y`` and ``test_y`` are the targets. Lazy data may have a 0 for each example instead."""
+        kind = target_kind(self.targets)
+        return not self.is_lazy or kind.kept(lambda: self.some_examples()[1], self.classes) is Kept.LABELS
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -687,6 +687,11 @@ def _relabelled(examples: Examples, before: Encoding, after: Encoding) -> Exampl
     return replace(examples, labels=y, classes=classes, label_names=names)
 
 
+def _as_label_names(class_names: Any, targets: str) -> Any:
+    """Return the names that a source gives its classes, unless the labels are of another kind, such as its masks."""
+    return class_names if targets == "classes" else None
+
+
 def _class_names(source: Any, label: str | None) -> Any:
     """The names of the classes in a data set of torchvision or Hugging Face; None if it has none."""
     if hasattr(source, "column_names"):
@@ -706,7 +711,7 @@ class Source(Protocol):
     def load(self) -> Dataset:
         """Return the data set, which must be the same in every process.
 
-        The method may have a parameter ``targets``: the kind of labels that the problem needs, a key of ``TARGETS``.
+        The method may have a parameter ``targets``: the kind of labels that the problem needs, such as ``classes``.
         With a parameter ``encoding`` it gets the :class:`~fedsim.data.encoding.Encoding` that it must use, or None.
         """
         ...
@@ -765,8 +770,8 @@ def load_and_hash(
         raise ConfigError(f"data: {type(source).__name__}.load() must return a Dataset, not another source")
     if data.targets != targets:
         raise ConfigError(
-            f"{data.name}: holds {TARGETS[data.targets]} (targets={data.targets}), but the problem needs "
-            f"{TARGETS[targets]} (targets={targets})"
+            f"{data.name}: holds {target_kind(data.targets).description} (targets={data.targets}), but the problem "
+            f"needs {target_kind(targets).description} (targets={targets})"
         )
     data = data if encoding is None else data.with_encoding(encoding)
     return data, content_sha256(data)

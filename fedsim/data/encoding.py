@@ -13,8 +13,8 @@ from torch import Tensor
 
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.data.arrays import as_inputs
-from fedsim.data.labels import TARGETS
 from fedsim.data.scaling import Moments, as_bytes, as_pixels, channel_moments, given_moments, standardised, white_value
+from fedsim.data.target_kinds import TARGET_KINDS, target_kind
 
 SCALINGS = ("images", "features", "all", "none")
 """Allowed values of ``scaling``, see :meth:`fedsim.Dataset.from_arrays`."""
@@ -81,7 +81,7 @@ class Encoding:
         channels = self.shape[0] if len(self.shape) > 1 else 1
         counts = (math.prod(self.shape),) if self.scaling == "features" else (1, channels)
         valid = {
-            "targets": self.targets in TARGETS,
+            "targets": self.targets in TARGET_KINDS,
             "classes": self.classes is None or (type(self.classes) is int and self.classes >= 2),
             "scaling": self.scaling in (*SCALINGS, "bytes"),
             "moments": self.scaling == "none" or len(self.moments or ()) in counts,
@@ -95,9 +95,7 @@ class Encoding:
     @property
     def known_labels(self) -> tuple[Any, ...] | None:
         """The label of each class, also if the labels are ``0 .. k - 1``; for other targets ``label_names``."""
-        if self.label_names is None and self.targets == "classes":
-            return tuple(range(self.classes or 0))
-        return self.label_names
+        return target_kind(self.targets).known_labels(self.classes, self.label_names)
 
     def encode(self, x: Any, where: str = "inputs") -> Tensor:
         """Shape and scale raw examples ``[n, ...]`` as the training examples were.

@@ -17,8 +17,9 @@ from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.randomness import seeded
 from fedsim.data.batches import Inputs, inputs_and_target, map_tensors, moved, stacked, stacked_inputs
 from fedsim.data.hashing import content_sha256
-from fedsim.data.labels import IGNORED, as_labels, number_classes
+from fedsim.data.labels import IGNORED
 from fedsim.data.scaling import Moments, rescaled
+from fedsim.data.target_kinds import target_kind
 
 Collate = Callable[[list[Any]], Any]
 """Joins a list of examples to a batch: a mapping, or a tuple of inputs and targets."""
@@ -133,7 +134,7 @@ class Examples:
         if self.collate is not None:
             return self._divided(self.collate(items))
         inputs, targets = zip(*map(self._divided, items), strict=True)
-        padding = IGNORED if self.targets == "sequence" else None
+        padding = target_kind(self.targets).padding
         return stacked_inputs(inputs), None if targets[0] is None else stacked(list(targets), padding)
 
     def _divided(self, item: Any) -> tuple[Inputs, Any]:
@@ -146,13 +147,10 @@ class Examples:
         """Check the labels of a batch, and convert them to targets."""
         if raw is None:
             raise ConfigError("an example has no label; give pairs (x, y), mappings with a key label, or collate")
-        if self.targets == "classes":
-            names = self.label_names or range(self.classes or 0)
-            targets = number_classes("a batch", raw, None, names)[0][0]
-        else:
-            targets = as_labels("the target of a batch", self.targets, raw)
-        wrong = targets[(targets != IGNORED) & ((targets < 0) | (targets >= (self.classes or 2**31)))]
-        if self.targets in ("classes", "sequence") and len(wrong):
+        kind = target_kind(self.targets)
+        targets = kind.of_batch(raw, self.classes, self.label_names)
+        outside = kind.outside(targets, self.classes)
+        if len(wrong := outside[outside != IGNORED]):
             allowed = f"0 to {self.classes - 1}" if self.classes else "0 and more"
             raise ConfigError(f"a batch has the label {int(wrong[0])}; allowed: {allowed}, and {IGNORED} for no label")
         return targets

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
@@ -14,17 +14,6 @@ from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.data.arrays import as_array, item_type
 
-if TYPE_CHECKING:
-    pass
-
-TARGETS = {
-    "classes": "a class for each example",
-    "numbers": "numbers for each example",
-    "multilabel": "yes or no for each of several labels",
-    "sequence": "a class for each position of an example",
-}
-"""The kinds of labels that a model can learn to predict, with their descriptions for error messages."""
-
 ClientNames = tuple[Any, ...] | dict[int, str]
 """The original id of each natural client, by its number."""
 
@@ -32,42 +21,7 @@ IGNORED = -100
 """The label of a position that has no class, such as padding or a prompt, as in torch's ``cross_entropy``."""
 
 
-def as_labels(where: str, kind: str, y: Any) -> Tensor:
-    """Convert labels of one kind to a tensor.
-
-    Args:
-        where: name of the array in error messages.
-        kind: a key of ``TARGETS``, which decides the type of the result: int64 ``[n]`` for ``classes``, float64 ``[n]``
-            or ``[n, k]`` for ``numbers``, bool ``[n, labels]`` for ``multilabel``, int64 ``[n, positions]`` for
-            ``sequence``. All but ``classes`` may have further axes, as the masks of images have.
-        y: a tensor, or anything that numpy can convert to an array.
-
-    Raises:
-        ConfigError: for an array of another shape or with other values.
-    """
-    if kind == "classes":
-        return _whole_numbers(where, _one_per_example(where, y))
-    array = as_array(where, y)
-    if array.ndim < 2 and (kind != "numbers" or array.ndim != 1):
-        wanted = {"numbers": "[examples] or [examples, numbers]", "multilabel": "[examples, labels]"}
-        raise ConfigError(f"{where} must be {wanted.get(kind, '[examples, positions]')}: its shape is {array.shape}")
-    if kind == "sequence":
-        return _whole_numbers(where, array)
-    if array.size == 0 or array.dtype.kind not in "fiub":
-        raise ConfigError(
-            f"{where} " + ("is empty" if array.size == 0 else f"holds {item_type(array)} items, not numbers")
-        )
-    if kind == "multilabel":
-        if not ((array == 0) | (array == 1)).all():
-            raise ConfigError(f"{where} must hold 0 and 1 only, to say which labels an example has")
-        return torch.from_numpy(array.astype(np.bool_))
-    numbers = array.astype(np.float64)
-    if not np.isfinite(numbers).all():
-        raise ConfigError(f"{where} has {int((~np.isfinite(numbers)).sum())} values that are not finite")
-    return torch.from_numpy(numbers[:, 0] if numbers.ndim == 2 and numbers.shape[1] == 1 else numbers)
-
-
-def _whole_numbers(where: str, array: NDArray[Any], bits: int = 31) -> Tensor:
+def whole_numbers(where: str, array: NDArray[Any], bits: int = 31) -> Tensor:
     """Convert ``array`` to int64, and reject it if an item is not a whole number below ``2^bits``."""
     if array.size == 0:
         raise ConfigError(f"{where} is empty")
@@ -89,7 +43,7 @@ def _whole_numbers(where: str, array: NDArray[Any], bits: int = 31) -> Tensor:
     return torch.from_numpy(array.astype(np.int64))
 
 
-def _one_per_example(where: str, y: Any) -> NDArray[Any]:
+def one_per_example(where: str, y: Any) -> NDArray[Any]:
     """Convert labels or ids ``[n]``, ``[n, 1]`` or one-hot ``[n, classes]`` to an array ``[n]``."""
     array = as_array(where, y)
     if array.ndim == 2 and array.shape[1] == 1:
@@ -114,10 +68,10 @@ def _numbers_or_texts(where: str, y: Any) -> NDArray[Any]:
     Raises:
         ConfigError: for missing labels, fractions, and values that are neither numbers nor texts.
     """
-    items = _one_per_example(where, y)
+    items = one_per_example(where, y)
     if items.dtype.kind == "S":
         items = np.char.decode(items, "utf-8", "replace")
-    return items if items.dtype.kind == "U" and items.size else _whole_numbers(where, items, bits=63).numpy()
+    return items if items.dtype.kind == "U" and items.size else whole_numbers(where, items, bits=63).numpy()
 
 
 def _as_numbers(arrays: list[NDArray[Any]], merge: bool) -> tuple[list[NDArray[Any]], dict[int, str]]:

@@ -6,6 +6,7 @@ import numpy as np
 
 from fedsim.data.dataset import Dataset
 from fedsim.data.summary import counted, listed
+from fedsim.data.target_kinds import target_kind
 
 
 def overview(data: Dataset) -> tuple[str, ...]:
@@ -14,11 +15,8 @@ def overview(data: Dataset) -> tuple[str, ...]:
     parts = [f"{len(data.train_y):,} training and {len(data.test_y):,} test {unit}"]
     if len(data.shape) > 1 or (data.shape and unit == "examples"):
         parts[0] += f" of shape {list(data.shape)}"
-    names = f" ({listed(data.label_names)})" if data.label_names else ""
-    if data.targets == "classes":
-        parts.append(f"{data.classes:,} classes{names}")
-    elif data.targets != "sequence":
-        parts.append(counted(data.outputs, "number" if data.targets == "numbers" else "label") + f" to predict{names}")
+    if targets := target_kind(data.targets).describe(data.outputs, data.label_names):
+        parts.append(targets)
     if data.train_ids is not None:
         ids = np.unique(data.train_ids.numpy()).tolist()
         clients = ids if data.client_names is None else [data.client_names[each] for each in ids]

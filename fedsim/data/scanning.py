@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch import Tensor
 
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
@@ -18,7 +17,8 @@ from fedsim.data.arrays import as_array, fixed_split
 from fedsim.data.batches import inputs_and_target
 from fedsim.data.examples import Examples, first_sha256, hashable
 from fedsim.data.hashing import content_sha256
-from fedsim.data.labels import as_labels, client_texts, number_classes, number_clients
+from fedsim.data.labels import client_texts, number_clients
+from fedsim.data.target_kinds import Kept, Known, target_kind
 
 
 class Scan(NamedTuple):
@@ -26,7 +26,7 @@ class Scan(NamedTuple):
 
     sha256: str
     labels: Any
-    """The label of each example, for classes and single numbers; otherwise None."""
+    """The label of each example, if its kind keeps them; otherwise None."""
     clients: list[Any]
     largest: int
     """The largest class in the targets of sequences."""
@@ -42,19 +42,12 @@ def lazy_fields(parts: list[Examples], labels: Sequence[Any], clients: Any, fing
         fingerprint: a text that identifies the examples; None hashes them.
     """
     first = parts[0]
-    name, kind, names, classes = first.name, first.targets, first.label_names, first.classes
+    name, kind = first.name, target_kind(first.targets)
     scans = [_scan(part, given, fingerprint, part is first) for part, given in zip(parts, labels, strict=True)]
-    if kind == "classes":
-        known = range(classes) if names is None and classes else names
-        test_labels = scans[1].labels if len(scans) > 1 else None
-        ys, count, names = number_classes(name, scans[0].labels, test_labels, known)
-        if classes not in (None, count):
-            raise ConfigError(f"{name}: classes={classes}, but there are {count} label_names")
-        classes = count
-    else:
-        ys = [_kept_labels(part, scan) for part, scan in zip(parts, scans, strict=True)]
-        if kind == "sequence" and classes is None:
-            classes = max(*(scan.largest + 1 for scan in scans), len(names or ()), 2)
+    known, largest = Known(first.label_names, first.classes), max(scan.largest for scan in scans)
+    ys, classes, names = kind.fit_lazy(name, [scan.labels for scan in scans], largest, known)
+    strata = kind.strata(ys[0].numpy()) if ys else None
+    ys = ys or [torch.zeros(len(part), dtype=torch.int64) for part in parts]  # so that partitions can count them
     clients = scans[0].clients if first.client else clients
     ids, client_names = (None, None) if clients is None else number_clients(f"{name}: clients", clients)
     for key, values, part in (("clients", ids, first), *(("labels", *each) for each in zip(ys, parts, strict=True))):
@@ -64,7 +57,7 @@ def lazy_fields(parts: list[Examples], labels: Sequence[Any], clients: Any, fing
         replace(
             part,
             fingerprint=(scan.sha256,),
-            labels=y if kind == "classes" else None,
+            labels=y if first.targets == "classes" else None,
             label_names=names,
             classes=classes,
         ).with_collate(part.collate)
@@ -72,7 +65,7 @@ def lazy_fields(parts: list[Examples], labels: Sequence[Any], clients: Any, fing
     ]
     tested = None
     if len(parts) == 1:
-        train, test = fixed_split(ys[0].numpy() if kind == "classes" else np.zeros(len(first), dtype=np.int64))
+        train, test = fixed_split(np.zeros(len(first), dtype=np.int64) if strata is None else strata)
         if not len(test):
             raise ConfigError(f"{name}: every class has fewer than 5 examples, too few for a test set; give test")
         parts, ys = [parts[0].subset(train), parts[0].subset(test)], [ys[0][train], ys[0][test]]
@@ -80,15 +73,9 @@ def lazy_fields(parts: list[Examples], labels: Sequence[Any], clients: Any, fing
             ids, tested = ids[train], client_texts(ids[test], client_names)
     return {
         "train_x": parts[0], "train_y": ys[0], "test_x": parts[1], "test_y": ys[1], "classes": classes, "name": name,
-        "train_ids": ids, "targets": kind, "label_names": names, "client_names": client_names, "test_clients": tested,
+        "train_ids": ids, "targets": first.targets, "label_names": names, "client_names": client_names,
+        "test_clients": tested,
     }  # fmt: skip
-
-
-def _kept_labels(part: Examples, scan: Scan) -> Tensor:
-    """One number for each example, for partitions: its target if that is a single number, otherwise 0."""
-    if scan.labels is None:
-        return torch.zeros(len(part), dtype=torch.int64)
-    return as_labels(f"{part.name}: labels", part.targets, scan.labels)
 
 
 def _scan(part: Examples, labels: Any, fingerprint: str | None, is_training: bool) -> Scan:
@@ -107,12 +94,9 @@ def _scan(part: Examples, labels: Any, fingerprint: str | None, is_training: boo
             if key is not None and key not in keys:
                 raise ConfigError(f"an example has no key {key}, {suggest(key, keys) if keys else 'it is no mapping'}")
     batch_labels = part.first_batch()[1]
-    is_single = part.targets == "classes"
-    if not is_single:
-        with part.naming_errors():
-            is_single = part.as_targets(batch_labels).ndim == 1
-    needs_labels = labels is None and is_single
-    needs_classes = part.targets == "sequence" and part.classes is None
+    with part.naming_errors():
+        kept = target_kind(part.targets).kept(lambda: part.as_targets(batch_labels), part.classes)
+    needs_labels, needs_classes = labels is None and kept is Kept.LABELS, kept is Kept.LARGEST
     total, found, clients, largest = hashlib.sha256(), [], [], 0
     if fingerprint is None or needs_labels or needs_classes or client:
         with seeded(0), part.naming_errors():

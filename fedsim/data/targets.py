@@ -12,7 +12,7 @@ from torch import Tensor
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.arrays import fixed_split
 from fedsim.data.encoding import EARLIER, Encoding
-from fedsim.data.labels import as_labels, number_classes
+from fedsim.data.target_kinds import Known, target_kind
 
 
 def labels_and_classes(
@@ -24,19 +24,10 @@ def labels_and_classes(
     :meth:`fedsim.Dataset.from_arrays`.
     """
     names = None if label_names is None else tuple(label_names)
-    given = encoding if encoding is not None and encoding is not EARLIER and encoding.targets == targets else None
-    if targets == "classes":
-        if given is not None and names is not None and given.known_labels != names:  # the labels may be positions
-            own, _, _ = number_classes(name, train, test, names)
-            train, test = (*(np.array(names)[each.numpy()] for each in own), None)[:2]
-        return number_classes(name, train, test, given.known_labels if given else names, merge=encoding is EARLIER)
-    labels = [as_labels(f"{name}: y_train", targets, train)]
-    if test is not None:
-        labels.append(as_labels(f"{name}: y_test", targets, test))
-    if targets != "sequence":
-        return labels, None, names
-    known = (given and given.classes) or 2
-    return labels, max(*(int(each.max()) + 1 for each in labels), len(names or ()), known), names
+    known = Known(names, merge=encoding is EARLIER)
+    if encoding is not None and encoding is not EARLIER and encoding.targets == targets:
+        known = Known(names, encoding.classes, encoding.known_labels)
+    return target_kind(targets).fit(name, train, test, known)
 
 
 def split_rows(name: str, targets: str, labels: Tensor, may_overlap: bool = False) -> tuple[Tensor, Tensor]:
@@ -44,11 +35,12 @@ def split_rows(name: str, targets: str, labels: Tensor, may_overlap: bool = Fals
 
     Args:
         name: name of the data in error messages.
-        targets: kind of the labels. Without classes, the examples are split as if they were all of one class.
+        targets: kind of the labels. Without strata, the examples are split as if they were all of one class.
         labels: the targets of all examples.
         may_overlap: whether too few examples for a test set are tested on themselves, such as those of one node.
     """
-    split_by = labels.numpy() if targets == "classes" else np.zeros(len(labels), dtype=np.int64)
+    strata = target_kind(targets).strata(labels.numpy())
+    split_by = np.zeros(len(labels), dtype=np.int64) if strata is None else strata
     train, test = (torch.from_numpy(rows) for rows in fixed_split(split_by))
     if not len(test) and not may_overlap:
         raise ConfigError(f"{name}: every class has fewer than 5 examples, too few for a test set; give x_test")

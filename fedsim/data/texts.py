@@ -19,7 +19,14 @@ from fedsim.data.tables.oddities import check_rows
 from fedsim.data.tables.settings import ColumnRoles, as_list, reading_entry
 from fedsim.data.tables.splitting import Split, keep_placed_rows, sites_of_test_rows, split_findings, split_tables
 from fedsim.data.tables.table import Table
-from fedsim.data.tables.targets import check_classes, identifiers, keep_labelled_rows, label_columns, plain_labels
+from fedsim.data.tables.targets import (
+    check_classes,
+    identifiers,
+    is_column_of_classes,
+    keep_labelled_rows,
+    label_columns,
+    label_values,
+)
 from fedsim.data.text_tasks import keep_answered_chats, number_tags, task_examples, task_of
 
 if TYPE_CHECKING:
@@ -50,7 +57,8 @@ def text_dataset(
     if task == "tags":
         known = encoding.label_names if encoding is not None else None
         tags = number_tags(train, labels[0], [each for part in parts for each in part], known)
-    if targets == "classes" and len(labels) == 1 and encoding is None and not train.holds_lists(labels[0]):
+    has_classes = is_column_of_classes(train, labels, targets)
+    if has_classes and encoding is None:
         check_classes(train, labels[0], roles, has_test=len(tables) > 1)
     clients = None
     if roles.client is not None:
@@ -59,7 +67,6 @@ def text_dataset(
     used = {*labels, *map(train.find, [*as_list(text), *as_list(roles.client)])}
     if others := [each for each in train.frame.columns if each not in used]:
         train.notes.append(f"left out: {listed(others, None)} (only the texts are inputs)")
-    has_classes = targets == "classes" and len(labels) == 1 and not train.holds_lists(labels[0])
     classes = train.texts(labels[0])[1].astype(np.int64) if has_classes else None
     if (split := split_tables(tables, roles, classes)) is None:
         data = _dataset(parts, text, labels, clients, targets, name, tags)
@@ -144,8 +151,8 @@ def _labels(table: Table, names: Sequence[Any], roles: ColumnRoles, targets: str
     """Return the label of each row. The hash of the data covers its type, so ``1`` is a number as in a data frame."""
     if not names:
         return []
-    if targets != "classes" or len(names) > 1 or table.holds_lists(names[0]):
-        return list(plain_labels(table, names, roles.markers if targets == "numbers" else ()).tolist())
+    if not is_column_of_classes(table, names, targets):
+        return list(label_values(table, names, roles, targets).tolist())
     if table.column(names[0]).dtype.kind in "iub" or table.files[0].lower().endswith(".parquet"):
         return table.column(names[0]).tolist()
     texts, codes = table.texts(names[0])

@@ -392,6 +392,7 @@ _THIRD = (
 
 _FOURTH = (
     ("simulation.evaluation", "simulation.personal_measure", "PREFIXES personal_models"),
+    ("data.labels", "data.target_kinds", "TARGETS as_labels"),
     ("problems.modules", "problems.gradients.stackable", "StackableModule"),
     ("problems.accumulation", "problems.gradients.accumulation"),
     ("problems.backbone", "problems.gradients.backbone"),

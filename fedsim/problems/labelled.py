@@ -23,6 +23,7 @@ from fedsim.data.partitions import Dirichlet, DisjointSpread, FlwrDatasets, Iid,
 from fedsim.data.sites import Sites
 from fedsim.data.summary import WARNING
 from fedsim.data.tables.settings import AS_IN_0_2, RANGES, READING, UNIFIED
+from fedsim.data.target_kinds import target_kind
 from fedsim.problems.base import Problem
 
 CLIENTS_AT_ONCE, EXAMPLES_AT_ONCE = 100, 10**6
@@ -205,14 +206,17 @@ class LabelledProblem(Problem):
     def training_rows(self, clients: NDArray[np.int64]) -> Tensor:
         """The rows ``[examples]`` of the training set on which ``clients [k]`` train, in the order of ``clients``."""
 
+    def _strata(self, data: Dataset) -> NDArray[np.int64] | None:
+        """What splits and partitions divide the training examples by, such as their classes, ``[n]``; or None."""
+        return target_kind(data.targets).strata(self.labels) if data.has_targets else None
+
     def _tied_validation(
         self, data: Dataset, share: float, randomness: Randomness
     ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
         """Return the rows to distribute and those for validation, for data with groups or times."""
         assert data.ties is not None
         sites = None if data.train_ids is None else data.train_ids.numpy()
-        classes = self.labels if data.targets == "classes" else None
-        kept, held = data.ties.split(share, randomness("validation"), sites, classes)
+        kept, held = data.ties.split(share, randomness("validation"), sites, self._strata(data))
         if not len(held):
             raise ConfigError(
                 f"problem.validation={share}: cannot hold training rows out: {data.ties.too_few}; set it to 0"
@@ -225,8 +229,10 @@ class LabelledProblem(Problem):
         The result has the examples of each client as positions in ``rows``.
         """
         natural_ids = None if data.train_ids is None else data.train_ids.numpy()[rows]
-        classes = self.outputs if data.targets == "classes" else None
-        table = LabelTable(self.labels[rows], classes, natural_ids)
+        if (strata := self._strata(data)) is None:
+            table = LabelTable(self.labels[rows], None, natural_ids)
+        else:
+            table = LabelTable(strata[rows], self.outputs if data.classes else int(strata.max()) + 1, natural_ids)
         # Lazy examples reject an index with a message.
         table.feature = lambda position: data.train_x[:].flatten(1)[:, position].double().numpy()[rows]
         spread = self.partition.split(table, self.clients, randomness)

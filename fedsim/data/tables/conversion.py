@@ -14,7 +14,6 @@ from torch import Tensor
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
 from fedsim.data.encoding import SCALINGS, Encoding, fit_and_scale, fit_moments, shaped_inputs
-from fedsim.data.labels import TARGETS
 from fedsim.data.summary import counted, listed, shown
 from fedsim.data.tables.codes import unify_codes
 from fedsim.data.tables.features import (
@@ -33,6 +32,7 @@ from fedsim.data.tables.settings import FILLS, RANGES, READING, ColumnRoles, as_
 from fedsim.data.tables.splitting import Split, keep_placed_rows, sites_of_test_rows, split_findings, split_tables
 from fedsim.data.tables.table import Table, plain_name
 from fedsim.data.tables.targets import keep_labelled_rows, label_columns, table_clients, table_labels
+from fedsim.data.target_kinds import TARGET_KINDS, target_kind
 from fedsim.data.targets import split_rows
 
 
@@ -59,7 +59,7 @@ class Conversion:
 
     def __post_init__(self) -> None:
         check_choice("scaling", self.scaling, SCALINGS)
-        check_choice("targets", self.targets, TARGETS)
+        check_choice("targets", self.targets, TARGET_KINDS)
         if self.roles.fill is not None:
             check_choice("fill", self.roles.fill, FILLS)
 
@@ -84,7 +84,7 @@ class Conversion:
         label_names = None if self.label_names is None else tuple(self.label_names)
         y, classes, names = table_labels(tables, labels, roles, self.targets, label_names, given)
         ids, client_names = (None, None) if roles.client is None else table_clients(train, train.require(roles.client))
-        split = split_tables(tables, roles, y[0].numpy() if self.targets == "classes" else None)
+        split = split_tables(tables, roles, target_kind(self.targets).strata(y[0].numpy()))
         split = split or self._split(train, labels, y[0])
         y = [y[0][split.train], torch.cat([each[rows] for each, rows in zip(y, split.test, strict=True)])]
         ids, test_clients = None if ids is None else ids[split.train], sites_of_test_rows(tables, roles, split)

@@ -22,6 +22,7 @@ from fedsim.data.tables.features import warn_of_spellings
 from fedsim.data.tables.numbers import GAPS, is_number
 from fedsim.data.tables.settings import ColumnRoles, as_list
 from fedsim.data.tables.table import Table
+from fedsim.data.target_kinds import Cell, target_kind
 from fedsim.data.targets import labels_and_classes
 
 MANY_CLASSES = 1000
@@ -45,8 +46,8 @@ def label_columns(table: Table, label: Any) -> list[Any]:
 def keep_labelled_rows(table: Table, names: Sequence[Any], roles: ColumnRoles, targets: str) -> None:
     """Remove the rows that lack a label, if ``roles`` allows this; otherwise reject such rows."""
     is_gap = np.zeros(len(table), dtype=bool)
-    for name in names:
-        is_gap |= _lacks_label(table, name, roles.markers, targets)
+    for name, cell in zip(names, target_kind(targets).cells(len(names)), strict=True):
+        is_gap |= _lacks_label(table, name, roles.markers, cell)
         if is_gap.any() and (not roles.skip_unlabelled or is_gap.all()):
             setting = "data.skip_unlabelled=true" if table.files else "skip_unlabelled=True"
             remedy = "fill them in" + ("" if is_gap.all() else f", or leave these rows out by {setting}")
@@ -57,11 +58,11 @@ def keep_labelled_rows(table: Table, names: Sequence[Any], roles: ColumnRoles, t
     table.keep(~is_gap)
 
 
-def _lacks_label(table: Table, name: Any, markers: Sequence[str], targets: str) -> NDArray[np.bool_]:
+def _lacks_label(table: Table, name: Any, markers: Sequence[str], cell: Cell) -> NDArray[np.bool_]:
     column = table.column(name)
-    if table.holds_lists(name) or (column.dtype.kind in "fiub" and targets != "numbers"):
+    if table.holds_lists(name) or (column.dtype.kind in "fiub" and cell is not Cell.NUMBER):
         return column.isna().to_numpy()
-    if targets == "numbers":
+    if cell is Cell.NUMBER:
         return np.asarray(np.isnan(table.numbers(name, markers)))
     texts, codes = table.texts(name)
     numeric = is_number(pa.array(texts, pa.large_string()))
@@ -83,6 +84,18 @@ def plain_labels(table: Table, names: Sequence[Any], markers: Sequence[str]) -> 
     return columns[0] if len(columns) == 1 else np.column_stack(columns)
 
 
+def label_values(table: Table, names: Sequence[Any], roles: ColumnRoles, targets: str) -> Any:
+    """As :func:`plain_labels`, with each column read as the kind of targets requires."""
+    cells = zip(names, target_kind(targets).cells(len(names)), strict=True)
+    columns = [plain_labels(table, [name], roles.markers if cell is Cell.NUMBER else ()) for name, cell in cells]
+    return columns[0] if len(columns) == 1 else np.column_stack(columns)
+
+
+def is_column_of_classes(table: Table, names: Sequence[Any], targets: str) -> bool:
+    """Return whether the labels are one column with a class in each cell."""
+    return Cell.CLASS in target_kind(targets).cells(len(names)) and not table.holds_lists(names[0])
+
+
 def table_labels(
     tables: Sequence[Table],
     names: Sequence[Any],
@@ -94,8 +107,8 @@ def table_labels(
     """Return the result of :func:`~fedsim.data.targets.labels_and_classes` for the training and the test table."""
     train, name = tables[0], names[0]
     where = f"{train.where}: column {listed(names)}"
-    if targets != "classes" or len(names) > 1 or train.holds_lists(name):
-        y = [plain_labels(each, names, roles.markers if targets == "numbers" else ()) for each in tables]
+    if not is_column_of_classes(train, names, targets):
+        y = [label_values(each, names, roles, targets) for each in tables]
         label_names = names if label_names is None and len(names) > 1 else label_names
         if given is not None and targets == "classes" and len(names) > 1:
             label_names = None
