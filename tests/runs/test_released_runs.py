@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import torch
-from support.stored_runs import COMMANDS, PROGRAMS, SWEEP, default_settings, simulate
+from support.stored_runs import COMMANDS, PRETRAINED, PROGRAMS, SWEEP, default_settings, simulate
 
 import fedsim
 from fedsim.cli.main import main
@@ -27,10 +27,10 @@ CORRECTED = {("0.1.0", "python_private"), ("0.2.0", "buffered_state")}
 """Runs whose models a later release has corrected, also after a resume: a round without clients gets noise, and a task
 starts from the state of its client's update in the buffer."""
 
-OLD_RULE = {"buffered_state", "peers", "python_peers", "gossip", "dpsgd"}
-"""Runs that began with a rule of their release that is corrected since, so that they differ from new runs."""
+OLD_RULE = dict.fromkeys(("buffered_state", "peers", "python_peers", "gossip", "dpsgd"), ("0.1.0", "0.2.0"))
+"""Runs that began with a rule of these releases that is corrected since, so that they differ from new runs."""
 
-SAME_BITS = {"0.2.0"}
+SAME_BITS = {"0.2.0", "0.3.0"}
 """The releases since which the order of sums has not changed."""
 
 
@@ -40,11 +40,12 @@ def names_in(release: Path) -> list[str]:
 
 def stored(slow: bool) -> list[Any]:
     """Return pairs of a release and the name of a run. Those of earlier releases are slow tests, or all."""
-    return [
-        pytest.param(each, name, id=f"{each.name}-{name}", marks=[pytest.mark.slow] * (slow or each != RELEASES[-1]))
-        for each in RELEASES
-        for name in names_in(each)
-    ]
+    found = []
+    for each in RELEASES:
+        for name in names_in(each):
+            is_slow = slow or each != RELEASES[-1] or name in PRETRAINED
+            found.append(pytest.param(each, name, id=f"{each.name}-{name}", marks=[pytest.mark.slow] * is_slow))
+    return found
 
 
 @pytest.fixture(params=RELEASES, ids=lambda path: path.name)
@@ -105,8 +106,13 @@ def test_a_stopped_run_ends_as_the_complete_one(release: Path, name: str) -> Non
 @pytest.mark.parametrize(("release", "name"), stored(slow=True), indirect=["release"])
 def test_a_stopped_run_ends_as_a_new_one_and_groups_with_a_new_seed(release: Path, name: str) -> None:
     resumed = resume(name)
-    if name not in OLD_RULE:
+    if release.name not in OLD_RULE.get(name, ()):
         uninterrupted = run_again(name, 0)
+        if release == RELEASES[-1] and (release.name, name) not in CORRECTED:
+            complete = fedsim.load(f"complete/{name}")
+            assert uninterrupted.manifest["config_sha256"] == complete.manifest["config_sha256"]
+            assert uninterrupted.summary["metrics"] == pytest.approx(complete.summary["metrics"], rel=1e-3)
+            assert_ends_as_in_its_release(uninterrupted, complete)
         assert_same_results(resumed, uninterrupted)
         assert resumed.summary["metrics"] == pytest.approx(uninterrupted.summary["metrics"], rel=1e-3)
     new_seed = run_again(name, 1)
@@ -116,8 +122,9 @@ def test_a_stopped_run_ends_as_a_new_one_and_groups_with_a_new_seed(release: Pat
 
 
 @pytest.mark.slow
-def test_new_settings_at_their_defaults_keep_the_hashes_of_configurations() -> None:
-    stored, present = json.loads((RELEASES[-1] / "settings.json").read_text()), default_settings()
+@pytest.mark.parametrize("folder", RELEASES[1:], ids=lambda path: path.name)
+def test_new_settings_at_their_defaults_keep_the_hashes_of_configurations(folder: Path) -> None:
+    stored, present = json.loads((folder / "settings.json").read_text()), default_settings()
     for origin, sections in stored.items():
         for choice, section in sections.items():
             group = choice.partition("=")[0]
@@ -125,6 +132,8 @@ def test_new_settings_at_their_defaults_keep_the_hashes_of_configurations() -> N
             if isinstance(plain.get("data"), dict):
                 plain["data"].pop("path", None)
             expected = hashlib.sha256(json.dumps({group: plain}, sort_keys=True).encode()).hexdigest()
+            if folder.name != "0.2.0":  # later releases leave their new settings out of the hash
+                expected = config_sha256({group: section})
             assert config_sha256({group: present[origin][choice]}) == expected, (origin, choice)
 
 

@@ -1,19 +1,22 @@
 """The script that writes the public names of a release with their arguments, ``tests/releases/VERSION/names.txt``.
 
 Run the script once per release, with the Python of an environment in which this release is installed. It lists the
-top-level names without ``_`` that a module defines or exports, and the public members of classes::
+names in an ``__all__``, in ``conf/`` and in the manual, and the members without ``_`` of these classes::
 
     python -P tests/support/released_names.py > tests/releases/VERSION/names.txt
 
 A line is a name, followed by its arguments if it can be called: ``fedsim.load(path)``. An argument with a default ends
-with ``=``. Members that a class inherits from another listed class are listed there only.
+with ``=``. Members that a class inherits from another listed class are listed there only. A class is also
+listed in the module that defines it, because runs store this name. The lists up to 0.2.0 have all top-level names.
 """
 
 from __future__ import annotations
 
-import ast
+import contextlib
 import inspect
 import pkgutil
+import re
+import warnings
 from collections.abc import Iterator
 from importlib import import_module
 from inspect import Parameter, Signature
@@ -46,28 +49,30 @@ def line_of(name: str, value: Any) -> str:
     return name + str(Signature(bare)).replace("Ellipsis", "")
 
 
-def names_in(statements: list[ast.stmt]) -> Iterator[str]:
-    """Yield the names that statements define, or export with ``import name as name``."""
-    for each in statements:
-        if isinstance(each, ast.FunctionDef | ast.ClassDef):
-            yield each.name
-        elif isinstance(each, ast.Assign | ast.AnnAssign):
-            for target in each.targets if isinstance(each, ast.Assign) else [each.target]:
-                yield from (one.id for one in getattr(target, "elts", [target]) if isinstance(one, ast.Name))
-        elif isinstance(each, ast.ImportFrom):
-            yield from (one.name for one in each.names if one.asname == one.name)
+def names_in(text: str) -> Iterator[str]:
+    """Yield the dotted names of fedsim that a text mentions or imports."""
+    yield from re.findall(r"(?<![\w./-])fedsim(?:\.\w+)+", text)
+    for module, names in re.findall(r"from (fedsim[\w.]*) import (\([^)]*\)|[\w, ]+)", text):
+        yield from (f"{module}.{name}" for name in re.findall(r"(\w+)(?: as \w+)?", names))
 
 
-def top_level_names() -> list[str]:
-    """Return the dotted names in all modules of the installed fedsim."""
-    found = {"fedsim.__version__"}
+def public_names() -> list[str]:
+    """Return the public dotted names of the installed fedsim. The manual is that of the current folder."""
     folders = [import_module(name) for name in ("fedsim", "fedsim.strategies")]
     modules = {each.name for one in folders for each in pkgutil.walk_packages(one.__path__, f"{one.__name__}.")}
+    found = set()
     for module in map(import_module, ["fedsim", *sorted(each for each in modules if not each.endswith("__main__"))]):
-        source = Path(module.__file__).read_text() if module.__file__.endswith(".py") else ""  # the kernel is in C
-        names = {*names_in(ast.parse(source).body), *vars(module).get("__all__", ())}
-        found |= {f"{module.__name__}.{name}" for name in names if name[0] != "_" and hasattr(module, name)}
-    return sorted(found)
+        found |= {f"{module.__name__}.{name}" for name in vars(module).get("__all__", ())}
+    choices = Path(import_module("fedsim.conf").__file__).parent.rglob("*.yaml")
+    for path in (*choices, Path("README.md"), *Path("docs").rglob("*.md"), *Path("docs").rglob("*.ipynb")):
+        for name in names_in(path.read_text()):
+            # The manual also has names of files, and those of the first release.
+            old_is_error = warnings.catch_warnings(action="error", category=DeprecationWarning)
+            with old_is_error, contextlib.suppress(ImportError, AttributeError, DeprecationWarning):
+                pkgutil.resolve_name(name)
+                found.add(name)
+    classes = [value for value in map(pkgutil.resolve_name, found) if inspect.isclass(value) and is_ours(value)]
+    return sorted(found | {f"{each.__module__}.{each.__name__}" for each in classes})
 
 
 def lines(names: list[str]) -> Iterator[str]:
@@ -84,4 +89,4 @@ def lines(names: list[str]) -> Iterator[str]:
 
 
 if __name__ == "__main__":
-    print("\n".join(lines(top_level_names())))
+    print("\n".join(lines(public_names())))

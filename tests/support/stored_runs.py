@@ -2,7 +2,7 @@
 
 Run the script once per release, with the Python of an environment in which this release is installed::
 
-    python -P tests/support/stored_runs.py tests/releases/VERSION
+    PYTHONPATH=tests python -P tests/support/stored_runs.py tests/releases/VERSION
 
 Never make the files of a release again with a later one. Earlier releases lack the newer runs. The script writes:
 
@@ -11,6 +11,8 @@ Never make the files of a release again with a later one. Earlier releases lack 
 - ``study/complete`` and ``study/stopped``: the ``STUDY``. The stopped one has its tuning and one final run complete,
   the second one stopped, and two not started.
 - ``settings.json``: the default settings of every choice, as the command line and Python store them.
+- ``choices.txt``: the names of all choices.
+- the inputs of the runs: tables, and tiny pretrained models.
 """
 
 from __future__ import annotations
@@ -31,12 +33,15 @@ import fedsim
 from fedsim.aggregation.robust import CentredClipping
 from fedsim.cli.main import main
 from fedsim.communication.attacks import SignFlip
-from fedsim.configuration.choices import CONFIG_FOLDER, PARTS, load_choice, preset
+from fedsim.configuration.choices import CONFIG_FOLDER, GROUPS, PARTS, load_choice, preset
 from fedsim.configuration.constructors import build
 from fedsim.data.files import TableFile
-from fedsim.data.partitions import Iid
+from fedsim.data.partitions import Iid, Natural
 from fedsim.devices import Faults
 from fedsim.devices.availability import Markov
+from fedsim.devices.costs import Energy
+from fedsim.devices.device_classes import DeviceCompute
+from fedsim.devices.edge_servers import Edges
 from fedsim.optimizers import AdamW
 from fedsim.problems.models import Mlp
 from fedsim.runs.monitoring.tracking import LiveProgress
@@ -45,14 +50,20 @@ from fedsim.simulation.selection import Oort
 from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
+from fedsim.strategies.heterofl import HeteroFL
+from fedsim.strategies.hierfavg import HierFAVG
 from fedsim.strategies.scaffold import Scaffold
 from fedsim.studies.launch import Launch
+from support import text_tasks
 
 SIZE = "clients=6 rounds=6"
 QUADRATIC = f"{SIZE} problem=quadratic problem.dimension=4"
 UNEQUAL = "compute=exponential network=lognormal"
 BUFFERED = f"{UNEQUAL} cohort=4 strategy=fedbuff strategy.buffer_size=3"
 TABLE = f"{SIZE} data=table data.path=table.csv data.label=label data.scaling=none partition=iid model.hidden=3"
+NARROW = f"{TABLE.removesuffix('3')}4 cohort=3 strategy.rates=[1,0.5]"
+SITES = f"{SIZE} cohort=3 data=table data.path=sites.csv data.client=site data.scaling=none partition=natural"
+TEXTS = f"{SIZE} cohort=2 data=table data.path=texts.jsonl model=huggingface local.steps=1 eval_every=2"
 
 COMMANDS = {
     "fedadam": f"{QUADRATIC} cohort=3 strategy=fedadam",
@@ -66,10 +77,26 @@ COMMANDS = {
     "buffered": f"{QUADRATIC} {BUFFERED}",
     "buffered_state": f"{TABLE} {BUFFERED} problem.private=head problem.client_test=0.25",
     "kept_optimizer": f"{TABLE} cohort=3 optimizer=adamw local.lr=0.01 local.keep_optimizer=true",
+    "energy": f"{QUADRATIC} {BUFFERED} costs=energy costs.train_watts=5 costs.idle_watts=0.5 availability=markov",
+    "busy_server": f"{QUADRATIC} {BUFFERED} network.server_in=0.001 compute.server_update=0.1 eval_seconds=1",
+    "edges": f"{QUADRATIC} {UNEQUAL} cohort=4 strategy=hierfavg edges.count=2 edges.bandwidth=0.001",
+    "narrow": f"{NARROW} strategy=heterofl model.batch_norm=true",
+    "rolling": f"{NARROW} strategy=fedrolex",
+    "ranks": f"{TABLE} cohort=3 strategy=hlora strategy.ranks=[1,2] strategy.alpha=1",
+    "devices": f"{TABLE} cohort=3 compute=devices problem.micro_batch=2 local.batch_size=4",
+    "examples": f"{TABLE} cohort=3 privacy=examples local.batch_size=4",
+    "sites": f"{SITES} data.label=label data.exclude=amount data.hold_out=g model=logistic problem.client_test=0.25 "
+    "problem.class_weights=balanced problem.metrics=[accuracy,auc]",
+    "regression": f"{SITES} problem=regression data.label=amount problem.scale_targets=true model.hidden=3",
+    "chat": f"{TEXTS} data.messages=messages model.name=llama model.lora=2",
+    "tags": f"{TEXTS} data.text=words data.tags=tags model.name=bert",
 }
 """Runs from the command line: the words after ``fedsim run``."""
 
-MIDWAY = {"gossip", "buffered", "buffered_state"}
+PRETRAINED = {"chat": "llama", "tags": "bert"}
+"""Runs with a model of Hugging Face, and the folders of their models."""
+
+MIDWAY = {"gossip", "buffered", "buffered_state", "energy", "busy_server"}
 """Runs that are stopped within a gossip step, or with updates in the buffer and others in flight."""
 
 STUDY = {
@@ -106,6 +133,22 @@ PROGRAMS: dict[str, Callable[[], dict[str, Any]]] = {
             TableFile("table.csv", label="label", scaling="none"), Mlp(3), Iid(), private="head", client_test=0.25
         ),
         "selection": Oort(),
+    },
+    "python_edges": lambda: {
+        "strategy": HierFAVG(cloud="buffered"),
+        "system": fedsim.System(costs=Energy(train_watts=5), edges=Edges(count=3)),
+    },
+    "python_narrow": lambda: {
+        "strategy": HeteroFL(rates=[1, 0.5]),
+        "problem": fedsim.Classification(TableFile("table.csv", label="label", scaling="none"), Mlp(4), Iid()),
+        "system": fedsim.System(DeviceCompute()),
+    },
+    "python_examples": lambda: {
+        "strategy": FedAvg(fedsim.LocalSGD(batch_size=4)),
+        "problem": fedsim.Classification(
+            TableFile("sites.csv", label="label", client="site", exclude="amount", scaling="none"), Mlp(3), Natural()
+        ),
+        "privacy": fedsim.ExampleNoise(),
     },
 }
 """Runs from Python: the arguments of ``simulate``."""
@@ -163,9 +206,19 @@ def make_studies() -> None:
         fedsim.compare("study.yaml", out="study/stopped", jobs=1)
 
 
-def make() -> None:
+def make_inputs() -> None:
     rows = [(row % 5 / 4, row % 7 / 8, row % 3 / 2, int(row % 5 + row % 3 > 3)) for row in range(96)]
     Path("table.csv").write_text("a,b,c,label\n" + "".join(",".join(map(str, row)) + "\n" for row in rows))
+    lines = [f"{'abcdefg'[at // 14]},{a},{b},{c},{label},{8 * a + 4 * b}\n" for at, (a, b, c, label) in enumerate(rows)]
+    Path("sites.csv").write_text("site,a,b,c,label,amount\n" + "".join(lines))
+    text_tasks.rows(30)[["messages", "words", "tags"]].to_json("texts.jsonl", orient="records", lines=True)
+    for kind in PRETRAINED.values():
+        text_tasks.tiny_model(kind).save_pretrained(kind)
+        text_tasks.tokenizer(kind).save_pretrained(kind)
+
+
+def make() -> None:
+    make_inputs()
     for name, words in COMMANDS.items():
         assert main(["run", *words.split(), f"out=complete/{name}"]) == 0
         stopped_command(f"{words} out=stopped/{name}", stop_midway if name in MIDWAY else stop)
@@ -178,6 +231,8 @@ def make() -> None:
     make_studies()
     for multirun in Path().glob("**/multirun.yaml"):  # Hydra stores the current folder
         multirun.write_text(multirun.read_text().replace(os.getcwd(), "."))
+    for card in Path().glob("**/*pretrained/README.md"):  # peft's empty form
+        card.unlink()
     for reserve in Path().glob("**/checkpoint/reserve"):  # 256 kB of random bytes
         reserve.unlink()
     sections = [
@@ -185,6 +240,8 @@ def make() -> None:
         for kind, by_name in default_settings().items()
     ]
     Path("settings.json").write_text("{" + ",\n".join(sections) + "}\n")
+    choices = [f"{group}={path.stem}\n" for group in GROUPS for path in (CONFIG_FOLDER / group).glob("*.yaml")]
+    Path("choices.txt").write_text("".join(sorted(choices)))
 
 
 if __name__ == "__main__":

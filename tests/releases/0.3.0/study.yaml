@@ -1,0 +1,20 @@
+settings:
+  clients: 6
+  cohort: 3
+  problem: quadratic
+  problem.dimension: 4
+budget:
+  rounds: 6
+seeds:
+- 0
+- 1
+methods:
+  FedAvg:
+    strategy: fedavg
+    grid:
+      local.lr:
+      - 0.03
+      - 0.1
+  FedBuff:
+    strategy: fedbuff
+    strategy.buffer_size: 2
