@@ -43,7 +43,7 @@ from fedsim.flower.node_data import read_node_data
 from fedsim.problems import Problem
 from fedsim.problems.labelled import LabelledProblem
 from fedsim.problems.pretrained.huggingface import at_commit, at_image_size
-from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised import Supervised, use_encoding_of_server
 from fedsim.runs.parts import owned_by
 from fedsim.runs.preparation.example_privacy import private_jobs
 from fedsim.runs.preparation.noise_level import choose_noise
@@ -137,7 +137,7 @@ def _build_learner(
             data = read_node_data(path, config.config["data"], _parse_encoding(encoding))
             problem = problem.with_data(data, OneHolder(client))
         if isinstance(problem, Supervised) and encoding:
-            problem._server_encoding = _parse_encoding(encoding)
+            use_encoding_of_server(problem, _parse_encoding(encoding))
     elif encoding and config.config["initial"] is not None and isinstance(problem, LabelledProblem):
         problem.given_encoding = _parse_encoding(encoding)  # that of the run from whose model this one starts
     if isinstance(problem, LabelledProblem):

@@ -391,6 +391,9 @@ _THIRD = (
 )
 
 _FOURTH = (
+    ("problems.classification", "problems.module_preparation", "*"),
+    ("problems.supervised", "problems.module_preparation", "*"),
+    ("problems.supervised", "problems.gradients.gradients", "*"),
     ("simulation.evaluation", "simulation.personal_measure", "PREFIXES personal_models"),
     ("data.labels", "data.target_kinds", "TARGETS as_labels"),
     ("problems.modules", "problems.gradients.stackable", "StackableModule"),

@@ -20,6 +20,7 @@ from fedsim.pool.transport import (
     unpack_with_code,
     view_of,
 )
+from fedsim.problems.supervised import evaluator_of
 from fedsim.problems.torch_modules.modules import set_global_hook_state
 from fedsim.training.backend import trainer_for
 from fedsim.training.native import kernel_for
@@ -93,8 +94,8 @@ class Worker:
         return pack((results, time.perf_counter() - started))
 
     def evaluate(self, model: Parts, share: int, shares: int) -> Parts:
-        """Return the packed result of ``Supervised._measure_share`` for a packed model."""
-        return pack(self._problem._measure_share(unpack(model), share, shares))
+        """Return the packed result of ``Evaluator.measure_share`` for a packed model."""
+        return pack(evaluator_of(self._problem).measure_share(unpack(model), share, shares))
 
     def train_in_region(self, region_address: RegionAddress, places: Places) -> Places | Parts:
         """Train a group of tasks that is in a region, and write the result of :meth:`train` to the same region.

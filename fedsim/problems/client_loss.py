@@ -25,7 +25,7 @@ from fedsim.problems.features import FeatureLayer, before_head, feature_layer, r
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.flat_module import aligned_vector
 from fedsim.problems.scoring.losses import DEFAULTS, LOSSES
-from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised import Supervised, gradients_of
 from fedsim.problems.torch_modules.calls import Forward
 from fedsim.problems.torch_modules.modules import evaluation_mode
 
@@ -48,13 +48,14 @@ class TaskLoss:
         if not isinstance(problem, Supervised):  # a node's loader may return another problem than the run's
             raise ConfigError(f"problem: {type(problem).__name__} has no torch module, which client_loss() needs")
         self.problem, self.rule, self.ctx, self.downloaded = problem, rule, ctx, aligned_vector(downloaded)
-        self.module, self.layout = problem._flat.module, problem._flat.layout
+        self._flat = flat = gradients_of(problem).flat
+        self.module, self.layout = flat.module, flat.layout
         self.parameter_count = self.layout.size - self.layout.statistics
-        problem._flat.bind(problem._flat.values)  # finding the head must not change the vector of an earlier task
+        flat.bind(flat.values)  # finding the head must not change the vector of an earlier task
         self.head = before_head(problem)
         self.previous = aligned_vector(ctx.state.pop(PREVIOUS)[0, :-1]) if PREVIOUS in ctx.state else None
         self.parameters = {name: each for name, each in self.module.named_parameters() if name in self.layout.names}
-        self.buffers = {name: self.module.get_buffer(name) for name in problem._flat.changed_buffers}
+        self.buffers = {name: self.module.get_buffer(name) for name in flat.changed_buffers}
         """The buffers that a forward pass in training changes: running statistics and counters."""
         self.class_counts: dict[int, Tensor] = {}
 
@@ -95,7 +96,7 @@ class TaskLoss:
     @contextmanager
     def evaluating(self, x: Tensor) -> Iterator[None]:
         """A context in which the module is the model ``x [p + b]``, in evaluation mode and without gradients."""
-        with self.problem._flat.holding(x), evaluation_mode(self.module):
+        with self._flat.holding(x), evaluation_mode(self.module):
             yield
 
 

@@ -15,7 +15,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.problems.base import Problem
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.head import head_names
-from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised import Supervised, gradients_of
 from fedsim.problems.torch_modules.modules import evaluation_mode
 
 
@@ -32,7 +32,7 @@ _HEADS: WeakKeyDictionary[nn.Module, FeatureLayer | None] = WeakKeyDictionary()
 
 def before_head(problem: Supervised) -> FeatureLayer | None:
     """Return where the input of the head can be read; None if the head is not found."""
-    module = problem._flat.module
+    module = gradients_of(problem).flat.module
     if module not in _HEADS:
         with evaluation_mode(module):
             _HEADS[module] = _find_head(module, _trial_batch(problem))
@@ -74,7 +74,7 @@ def feature_layer(problem: Supervised, layer: str | None, setting: str = "layer"
     Raises:
         ConfigError: if there is no such submodule, or the head is not found; the message names ``setting``.
     """
-    module = problem._flat.module
+    module = gradients_of(problem).flat.module
     if layer is None:
         if (found := before_head(problem)) is not None:
             return found
@@ -126,7 +126,7 @@ def check_features(problem: Problem, layer: str | None, setting: str) -> None:
         return
     if not isinstance(problem, Supervised):
         raise ConfigError(f"problem: {type(problem).__name__} has no torch module with features; take classification")
-    module, place = problem._flat.module, feature_layer(problem, layer, setting)
+    module, place = gradients_of(problem).flat.module, feature_layer(problem, layer, setting)
     given = f"{setting}={'null' if layer is None else layer}"
     with evaluation_mode(module), torch.enable_grad(), reading(module, {place}) as found:
         _trial_batch(problem).outputs(module)

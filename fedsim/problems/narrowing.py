@@ -7,7 +7,6 @@ has ``ceil(r W)`` of the ``W`` units of each hidden layer. It is a small module,
 
 from __future__ import annotations
 
-import copy
 import math
 from collections.abc import Sequence
 from contextlib import suppress
@@ -21,8 +20,7 @@ from torch import Tensor, fx, nn
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.vectors import Layout
 from fedsim.problems.base import Problem
-from fedsim.problems.evaluating.evaluator import Assistance
-from fedsim.problems.gradients.flat_module import FlatModule
+from fedsim.problems.gradients.gradients import Gradients
 from fedsim.problems.gradients.layers import (
     LinearLayer,
     ManualLayer,
@@ -38,8 +36,7 @@ from fedsim.problems.gradients.layers import (
 )
 from fedsim.problems.gradients.restricted import UntraceableError
 from fedsim.problems.gradients.tracing import Trace, trace
-from fedsim.problems.sharing import Sharing
-from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised import Supervised, gradients_of, with_other_model
 from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode
 
 __all__: list[str] = []
@@ -69,16 +66,17 @@ def _refuse(reason: str, remedy: str = "take mlp, cnn, lenet, resnet18_gn, or a 
 
 
 class Narrowing:
-    """The model of a prepared problem at one rate.
+    """The model of a prepared problem at one rate; see :func:`narrowing_of`.
 
     Attributes:
         widths: number of units of each hidden layer in the whole model.
         counts: the same in the narrow model.
-        problem: a copy of the problem with the narrow model, for training; it shares the data.
+        gradients: the narrow model, of which :func:`narrow_problem` trains copies.
         work: the FLOPs of a step as a share of the whole model's, counting matrix products and convolutions.
 
     Args:
-        problem: the problem, without private parameters.
+        whole: the whole model, without private parameters.
+        example: the inputs of one example, ``[1, ...]``.
         rate: the share of units that is kept, in (0, 1].
         scaled: whether the outputs of hidden layers are divided by ``rate``, unless a norm follows and undoes this.
 
@@ -86,19 +84,16 @@ class Narrowing:
         ConfigError: if the model has no hidden layer, or other layers than those of fedsim's MLP and CNNs.
     """
 
-    def __init__(self, problem: Problem, rate: float, scaled: bool) -> None:
-        example = problem.network(problem.initial())[1]  # rejects problems without a module
-        if not isinstance(problem, Supervised) or not isinstance(example, Tensor):
-            _refuse("it is no module for classification or regression with one input")
-        self._whole = problem._flat.layout
+    def __init__(self, whole: Gradients, example: Tensor, rate: float, scaled: bool) -> None:
+        self._whole = whole.flat.layout
         self.widths: list[int] = []
         self._axes: dict[str, _Axes] = {}
         """By the name of a layer."""
-        module = copy_module(problem._flat.module, share_frozen=True)
+        module = copy_module(whole.flat.module, share_frozen=True)
         for name, part in module.named_modules():
             if is_altered(part):
                 _refuse(f"{name or type(part).__name__} has a hook, a parametrisation or an assigned forward")
-        traced = _traced(problem, example)
+        traced = _traced(whole, example)
         layers = self._find_layers(module, traced)
         self.counts = [math.ceil(round(rate * width, 9)) or 1 for width in self.widths]
         whole_work = _multiplications(module, example)
@@ -111,8 +106,8 @@ class Narrowing:
             module.get_submodule(name).register_forward_hook(partial(_multiplied, 1 / rate))
         module = module if traced is None else _Traced(module, traced.layers)
         self.work = _multiplications(module, example) / whole_work
-        self.problem = _with_module(problem, module, dict.fromkeys(divided, 1 / rate))
-        self.layout: Layout = self.problem.layout
+        self.gradients = _with_module(whole, module, dict.fromkeys(divided, 1 / rate))
+        self.layout: Layout = self.gradients.flat.layout
 
     def positions(self, units: Sequence[Tensor]) -> Tensor:
         """Return where the numbers of the narrow model are in the whole one, given the units of each hidden layer."""
@@ -239,6 +234,29 @@ class Narrowing:
             layer.normalized_shape = narrowed(layer.normalized_shape[0], axes[0]), *layer.normalized_shape[1:]
 
 
+def narrowing_of(problem: Problem, rate: float, scaled: bool) -> Narrowing:
+    """Return the narrow model of a prepared problem. A process builds it once for the problem and its copies.
+
+    Raises:
+        ConfigError: if the model cannot be made narrower.
+    """
+    built = gradients_of(problem).narrowings if isinstance(problem, Supervised) else {}
+    if (rate, scaled) not in built:
+        example = problem.network(problem.initial())[1]  # rejects problems without a module
+        if not isinstance(problem, Supervised) or not isinstance(example, Tensor):
+            _refuse("it is no module for classification or regression with one input")
+        built[rate, scaled] = Narrowing(gradients_of(problem), example, rate, scaled)
+    narrowing: Narrowing = built[rate, scaled]
+    return narrowing
+
+
+def narrow_problem(problem: Problem, rate: float, scaled: bool) -> Supervised:
+    """Return a copy of a problem that trains its narrow model, with a module of its own; it shares the data."""
+    narrowing = narrowing_of(problem, rate, scaled)
+    assert isinstance(problem, Supervised)
+    return with_other_model(problem, narrowing.gradients.for_thread())
+
+
 def _is_own(module: nn.Module) -> bool:
     """Return whether a module's class is none of torch's."""
     return not type(module).__module__.startswith("torch.")
@@ -250,13 +268,13 @@ def _flattens(node: fx.Node) -> bool:
     return isinstance(shape, (tuple, list)) and list(shape[1:]) == [-1]
 
 
-def _traced(problem: Supervised, example: Tensor) -> Trace | None:
+def _traced(whole: Gradients, example: Tensor) -> Trace | None:
     """Return the manual layers of a class that has some. Unlike its ``forward``, they state no widths."""
-    module = problem._flat.module
-    if problem._trace is None and any(_is_own(part) and list(part.parameters()) for _, part in sequence(module)):
+    module = whole.flat.module
+    if whole.trace is None and any(_is_own(part) and list(part.parameters()) for _, part in sequence(module)):
         with suppress(UntraceableError):
-            return trace(module, problem._flat.layout, tuple(example.shape[1:]))
-    return problem._trace
+            return trace(module, whole.flat.layout, tuple(example.shape[1:]))
+    return whole.trace
 
 
 def _name_of(layer: ManualLayer) -> str:
@@ -307,19 +325,12 @@ class _Traced(nn.Module):
         return x
 
 
-def _with_module(problem: Supervised, module: nn.Module, factors: dict[str, float]) -> Supervised:
-    """Return a copy of a problem that trains a narrow module; ``factors`` multiply the outputs of its layers."""
-    other, flat = copy.copy(problem), problem._flat
-    other._flat = FlatModule(module, flat.precision, flat.compile, flat.loss, flat.changed_buffers, flat.call)
-    other._initial, other.layout = other._flat.values.clone(), other._flat.layout
-    other.sharing = problem.sharing and Sharing(other.layout, other._initial, ())
-    other._model_metrics, other._trace, other._frozen = {}, None, None
-    other._assistance = Assistance()  # that of the problem may hold the whole module on a GPU
-    layers = problem._manual_layers()
-    if layers is not None and not any(isinstance(x, nn.Conv2d) and _damages_memory(x) for x in module.modules()):
-        other._trace = Trace(_with_factors(layers, factors), (problem.outputs,))
-    other._backend = other._choose_backend()
-    return other
+def _with_module(whole: Gradients, module: nn.Module, factors: dict[str, float]) -> Gradients:
+    """Return the gradients of a narrow module; ``factors`` multiply the outputs of its layers."""
+    layers = whole.layers()
+    if layers is None or any(isinstance(x, nn.Conv2d) and _damages_memory(x) for x in module.modules()):
+        return whole.with_module(module, None)
+    return whole.with_module(module, Trace(_with_factors(layers, factors)))
 
 
 def _with_factors(layers: Sequence[ManualLayer], factors: dict[str, float]) -> list[ManualLayer]:

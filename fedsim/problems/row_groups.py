@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import chain
 from typing import Any
 
@@ -11,30 +11,28 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.data.examples import Examples
+from fedsim.problems.evaluating.measuring import Evaluator
 from fedsim.problems.scoring.measures import Measure, Measured, finished, measure_batches
 from fedsim.problems.scoring.metrics import class_probabilities
-from fedsim.problems.supervised import Supervised
 
 __all__: list[str] = []
 
 Rows = NDArray[np.int64]
 
 
-def measure_rows(problem: Supervised, x: Tensor, groups: Sequence[Rows]) -> dict[str, NDArray[np.float64]]:
+def measure_rows(evaluator: Evaluator, x: Tensor, groups: Sequence[Rows]) -> dict[str, NDArray[np.float64]]:
     """Return the loss and the metrics of the model ``x [d]`` on each group of test rows, ``[groups]`` each."""
-    measures = problem._evaluated_measures()
-    return finished(measures, [_measured(problem, x, groups, measures)], list(map(len, groups)))
+    return finished(evaluator.measures, [_measured(evaluator, x, groups)], list(map(len, groups)))
 
 
-def jackknife(problem: Supervised, x: Tensor, rows: Rows, parts: int) -> dict[str, list[float]]:
+def jackknife(evaluator: Evaluator, x: Tensor, rows: Rows, parts: int) -> dict[str, list[float]]:
     """Return the loss and the metrics on at least two test rows, without each of some equal parts in turn.
 
     The parts only depend on the rows, so the results of two models can be subtracted.
     """
     groups = [rows[start::parts] for start in range(min(parts, len(rows)))]
-    measures, sizes = problem._evaluated_measures(), list(map(len, groups))
-    whole = _measured(problem, x, groups, measures)
+    measures, sizes = evaluator.measures, list(map(len, groups))
+    whole = _measured(evaluator, x, groups)
     part_of_row = torch.from_numpy(np.repeat(np.arange(len(sizes)), sizes))
     results: dict[str, list[float]] = {name: [] for name in measures}
     for part, size in enumerate(sizes):
@@ -47,32 +45,24 @@ def jackknife(problem: Supervised, x: Tensor, rows: Rows, parts: int) -> dict[st
     return results
 
 
-def class_predictions(problem: Supervised, x: Tensor, positive: int | None) -> tuple[NDArray[Any], Rows, Rows]:
+def class_predictions(evaluator: Evaluator, x: Tensor, positive: int | None) -> tuple[NDArray[Any], Rows, Rows]:
     """Return for each test row the probability of ``positive`` or else the largest, the prediction, and the class."""
 
     def summary(outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-        probabilities, predicted, _ = class_probabilities(problem.to_predictions.logits(outputs, targets), targets)
+        probabilities, predicted, _ = class_probabilities(evaluator.predictions.logits(outputs, targets), targets)
         chosen = probabilities.amax(1) if positive is None else probabilities[:, positive]
         return chosen, torch.stack([predicted.byte().argmax(1), targets], 1)
 
     measures = {"classes": Measure("classes", summary, by_example=False, summary=summary)}
-    forwards = problem._forwards()
-    with problem._evaluating(x):
-        batches = forwards(problem._batches(problem.test_x, problem.test_y))
-        (pieces,) = measure_batches(measures, batches, [len(problem.test_y)]).pieces["classes"]
+    with evaluator.evaluating(x) as forwards:
+        batches = forwards(evaluator.test.batches(evaluator.batching))
+        (pieces,) = measure_batches(measures, batches, [len(evaluator.test)]).pieces["classes"]
     probability, classes = (torch.cat(each).numpy() for each in zip(*pieces, strict=True))
     return probability, classes[:, 0], classes[:, 1]
 
 
-def _measured(problem: Supervised, x: Tensor, groups: Sequence[Rows], measures: dict[str, Measure]) -> Measured:
-    def batches() -> Iterator[tuple[Any, Tensor]]:
-        inputs = problem.test_x
-        # Lazy examples may be sorted by their length, and a module's own loss is a mean over its batch.
-        is_separate = isinstance(inputs, Examples) or problem.call.own_loss
-        for rows in map(torch.from_numpy, groups if is_separate else [np.concatenate(groups)]):
-            chosen = inputs.subset(rows) if isinstance(inputs, Examples) else inputs[rows]
-            yield from problem._batches(chosen, problem.test_y[rows])
-
-    forwards = problem._forwards()
-    with problem._evaluating(x):
-        return measure_batches(measures, forwards(batches()), list(map(len, groups)))
+def _measured(evaluator: Evaluator, x: Tensor, groups: Sequence[Rows]) -> Measured:
+    parts = map(torch.from_numpy, groups if evaluator.separates(evaluator.test) else [np.concatenate(groups)])
+    batches = chain.from_iterable(evaluator.test.subset(rows).batches(evaluator.batching) for rows in parts)
+    with evaluator.evaluating(x) as forwards:
+        return measure_batches(evaluator.measures, forwards(batches), list(map(len, groups)))

@@ -1,33 +1,21 @@
 """Classification and regression by any torch module.
 
-:class:`Supervised`, the problem of most runs, combines a data set, a model, a loss and metrics. It checks the user's
-module, distributes the examples over the clients, computes gradients for local steps, and evaluates models.
+:class:`Supervised`, the problem of most runs, combines a data set, a model, a loss and metrics. It has the settings,
+the examples of each client, and the methods that users override. Three objects do its work, and other files take these
+from the functions after the class:
 
-The gradients of a model are computed by the first of these ways that is possible. The first two train many clients at
-once, with engines of :mod:`fedsim.training`, and the others one client at a time.
-
-================================= ====================================================================================
-what computes gradients           for which models
-================================= ====================================================================================
-engines for ``chain()``           linear layers with ReLU or tanh between them
-engine for ``stackable_module()`` on a GPU: modules that draw no random numbers and have no running statistics
-:class:`ManualSequential`         sequences of common layers with cross-entropy, without the cost of autograd
-:class:`FlatModule`               all others, by autograd
-================================= ====================================================================================
-
-A user's class counts as a sequence if :mod:`fedsim.problems.gradients.tracing` finds its layers. Evaluations are in
-:mod:`fedsim.problems.supervised_evaluation`.
+- :class:`ExampleSet` reads examples, from tensors or in batches.
+- :class:`Gradients` has the module, and computes its gradients in the fastest way that it allows.
+- :class:`Evaluator` computes the loss and the metrics of models.
 """
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, ClassVar
-from weakref import WeakSet
 
 import numpy as np
 import torch
@@ -38,10 +26,10 @@ from typing_extensions import override
 from fedsim.client.context import ExampleChange
 from fedsim.core.checks import check_bool, check_choice, check_number, check_optional_int
 from fedsim.core.directions import assume_direction, check_better, direction_of_target
-from fedsim.core.errors import ConfigError, SimulationError, error_text, warn_once
-from fedsim.core.randomness import Randomness, needs_seeding, torch_seeded
+from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.randomness import Randomness, needs_seeding
 from fedsim.data.augmentation import augmented
-from fedsim.data.batches import map_tensors, moved
+from fedsim.data.batches import moved
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
 from fedsim.data.examples import Examples
@@ -51,68 +39,58 @@ from fedsim.data.partitions import Partition
 from fedsim.problems.base import ModelMetric, Poison
 from fedsim.problems.class_weights import cancelling_weights
 from fedsim.problems.client_split import ClientSplit, TiedClientSplit
-from fedsim.problems.evaluating.evaluation_batches import try_evaluation
+from fedsim.problems.earlier_attributes import hashed_attributes, unpickled_gradients
+from fedsim.problems.evaluating.evaluation_batches import BatchLimit
 from fedsim.problems.evaluating.evaluator import (
     Assistance,
     ForwardCost,
-    forward_cost,
     has_only_known_layers,
 )
+from fedsim.problems.evaluating.example_sets import ExampleSet, example_set
+from fedsim.problems.evaluating.measuring import Evaluator, load_model
 from fedsim.problems.gradients.accumulation import accumulated, weight_in_mean
 from fedsim.problems.gradients.backbone import frozen_weights
 from fedsim.problems.gradients.batch import Batch, Objective
-from fedsim.problems.gradients.flat_module import FlatModule, aligned_vector
+from fedsim.problems.gradients.gradients import Gradients
 from fedsim.problems.gradients.kept_features import FrozenBackbone, TrainingFeatures
 from fedsim.problems.gradients.layers import (
     Chain,
     LinearLayer,
     ManualLayer,
-    ManualSequential,
-    _LogSoftmax,
-    chain_layers,
-    manual_layers,
-    sequence,
 )
-from fedsim.problems.gradients.restricted import UntraceableError
 from fedsim.problems.gradients.stackable import StackableModule
-from fedsim.problems.gradients.tracing import Trace, trace
 from fedsim.problems.interface import ModelInterface, interface_of
+from fedsim.problems.labelled import CLIENTS_AT_ONCE, LabelledProblem
 from fedsim.problems.models import Mlp, Model
+from fedsim.problems.module_preparation import (
+    PreparedModule,
+    divide_model,
+    output_count,
+    prepare_module,
+    setting_against_layers,
+)
 from fedsim.problems.relabelling import Relabelling, relabelling_of
-from fedsim.problems.scoring.label_fit import BALANCED, LabelFit, balanced_loss, checked_loss
-from fedsim.problems.scoring.losses import DEFAULTS, MODEL_LOSS, check_user_loss
+from fedsim.problems.scoring.label_fit import LabelFit, balanced_loss, checked_loss
+from fedsim.problems.scoring.losses import DEFAULTS, MODEL_LOSS
 from fedsim.problems.scoring.measures import (
     HALF_PRECISION,
     Measure,
     MeasureFunction,
     has_ignored,
-    measure_groups,
 )
-from fedsim.problems.scoring.metrics import METRICS, metrics_of
-from fedsim.problems.scoring.predictions import predictions_for
-from fedsim.problems.sharing import Sharing, private_parameters
-from fedsim.problems.supervised_evaluation import SupervisedEvaluation
+from fedsim.problems.scoring.metrics import metrics_of
+from fedsim.problems.sharing import Sharing
 from fedsim.problems.torch_modules.calls import ModuleCall
-from fedsim.problems.torch_modules.causality import check_targets_unseen, without_second_shift
-from fedsim.problems.torch_modules.frozen import saved_state, train_below_adapters
+from fedsim.problems.torch_modules.frozen import saved_state
 from fedsim.problems.torch_modules.module_checks import (
-    changed_tensors,
     check_compiler,
-    check_module,
-    restore_values,
-    trained_values,
 )
 from fedsim.problems.torch_modules.modules import (
     PRECISIONS,
     copy_module,
-    copy_to_device,
-    evaluation_mode,
     global_hooks,
     has_gradient_hooks,
-    in_main_memory,
-    warn_of_evaluation_mode,
 )
-from fedsim.problems.torch_modules.trial_batch import call_for, floating_dtype, inputs_for, trial_batch
 
 EVALUATED_AT_ONCE = 500
 """Maximum number of examples that are evaluated together: enough to keep a core busy. Large models get fewer."""
@@ -128,11 +106,8 @@ GRADIENT_METHODS = ("gradient", "descend", "examples", "rows")
 """Methods that determine a client's gradients. If a user's subclass overrides one of them, :meth:`Supervised.chain` and
 :meth:`Supervised.stackable_module` return None, because the engines would not call the new method."""
 
-_RETURNED_MODULES: WeakSet[nn.Module] = WeakSet()
-"""The modules that users' functions have returned, to detect a function that returns a trained module again."""
 
-
-class Supervised(SupervisedEvaluation):
+class Supervised(LabelledProblem):
     """The mean loss of a torch module on labelled examples.
 
     All training examples are stored once, as the rows of ``train_x``. Some rows are for validation, and the partition
@@ -216,14 +191,21 @@ class Supervised(SupervisedEvaluation):
 
     _initial: Tensor
     """The initial values of the flat vector."""
-    _backend: ManualSequential | FlatModule
-    """What computes gradients in training."""
-    _trace: Trace | None = None
-    """The layers of a user's class; None for a sequence, and if autograd must be used."""
-    _features: TrainingFeatures | None = None
-    """The kept features of a frozen backbone, in the copy of :meth:`_keeping_features`."""
-    _returns_outputs: bool
-    """Whether ``module(inputs)`` is the tensor that the loss takes, as the engines for several clients assume."""
+    _module_gradients: Gradients
+    """Its name is long so that no attribute of a user's subclass has it."""
+    _split: ClientSplit
+    """Which examples each client holds out."""
+    _exact_y: Tensor | None = None
+    """``train_y`` for evaluations, if its numbers are rounded for a model in half precision."""
+    train_y: Tensor
+    val_y: Tensor
+    test_y: Tensor
+
+    # See the attributes of Evaluator. The defaults are for objects that an earlier release has pickled.
+    _label_fit = LabelFit()
+    _limit: BatchLimit
+    _cost = ForwardCost(0, 1, 0, 0, is_separate=False)
+    _assistance = Assistance()
 
     # Caches of the data of one client, with its id. One client suffices, because a task belongs to one client.
     _last_rows: tuple[int, Tensor] | None = None
@@ -234,8 +216,6 @@ class Supervised(SupervisedEvaluation):
 
     _trains_below_adapters = False
     """Whether the run's strategy changes the weights below the adapters of a model of peft."""
-    _initialised_from_data = False
-    """Whether the first forward pass, over training examples, has changed the initial model."""
     _relabelling: Relabelling | None = None
     """The attack on lazy data, if there is one."""
     _augment: tuple[str, ...] | None = None
@@ -356,11 +336,16 @@ class Supervised(SupervisedEvaluation):
 
     def _hashed(self) -> dict[str, Any]:
         """The attributes that :func:`~fedsim.content_sha256` takes with other values."""
-        added = dict.fromkeys(("_assistance", "_cost", "_trace", "_frozen", "_features", "_label_fit"))
-        return added if self._trace is None else added | {"_backend": self._flat}
+        added = dict.fromkeys(("_assistance", "_cost", "_module_gradients", "_label_fit"))
+        return added | hashed_attributes(self._module_gradients) if "_module_gradients" in vars(self) else added
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_last_rows": None, "_last_examples": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        if "_flat" in state and "_module_gradients" not in state and "train_y" in state:
+            self._module_gradients = unpickled_gradients(self)
 
     # ---- preparation -----------------------------------------------------------------------------
 
@@ -383,94 +368,45 @@ class Supervised(SupervisedEvaluation):
             standardise_outputs(fit.moments)
         if fit.weights:
             self._loss = balanced_loss(self.loss, self.label_smoothing, fit.weights)
-        self._prepare_model(data, randomness)
-        self._interface = interface_of(self, as_read, self._outputs(data), self._at_once(), self._has_personal_models)
+        own_loss = None if self._has_default_loss else self.loss == "model"
+        prepared = prepare_module(self, data, randomness, self._loss, own_loss, self._trains_below_adapters)
+        self._take_module(prepared, data)
         self._prepare_examples(data, randomness)
-        self._interface = replace(self._interface, absent_clients=self._absent_clients)
-        obstacle = self._find_layers()
-        self._backend = self._choose_backend()
-        self.computed_by = type(self).computed_by
-        if self._backend is self._flat and self.chain() is None:
-            obstacle = obstacle or "these layers need the loss cross_entropy, and all parts in training mode"
-            self.computed_by += f", with autograd and not the kernel, because {obstacle}"
-        self._try_user_metrics()
+        self._choose_gradients()
+        evaluator = evaluator_of(self)
+        interface = interface_of(self, as_read, output_count(self, data), evaluator.at_once, self._has_personal_models)
+        self._interface = replace(interface, absent_clients=self._absent_clients)
+        evaluator.try_metrics(self._metrics)
         self._find_backbone()
         has_labels = not data.is_lazy or data.targets == "classes"
         if warning := has_labels and cancelling_weights(self, self._loss.function):
             warn_once(warning)
             self.remarks = (*self.remarks, warning)
 
-    def _prepare_model(self, data: Dataset, randomness: Randomness) -> None:
-        """Build and check the module, convert the inputs to its dtype, and determine which parameters clients send."""
-        with torch_seeded(randomness("model").torch_seed()):
-            module = self._build(data)
-            if self._trains_below_adapters:
-                train_below_adapters(module)
-            dtype, weights = floating_dtype(module), trained_values(module)
-            self.train_x, self.test_x = inputs_for(module, data)
-            if data.train_x.dtype is torch.uint8 and self.train_x.is_floating_point():  # bytes were standardised
-                self.pooled_statistics += ("scaling",)
-            examples, targets = trial_batch(self.train_x, self.test_x, data.train_y, dtype)
-            call, has_outputs = self._choose_call(module, examples, targets, data)
-            # A user's loss function may take outputs of any shape.
-            shape = None if callable(self.loss) or not has_outputs else self._output_shape(data, targets)
-            are_rows, more_classes = has_outputs and not data.is_lazy, data.targets == "sequence"
-            effects = check_module(module, examples, shape, call, targets, are_rows, more_classes)
-            self.draws_random_numbers = effects.draws
-            if data.targets == "sequence":
-                check_targets_unseen(module, call, *self._labelled_trial(data), goes_on=self.reads_as_0_2)
-            if callable(self.loss):
-                with evaluation_mode(module):
-                    outputs, aligned = call(module, examples, targets)[:2]
-                    check_user_loss(self._loss, outputs, aligned)
-                    self.to_predictions = predictions_for(self._loss, outputs, aligned, data.outputs)
-        self._limit, self._returns_outputs = try_evaluation(module, call, examples, targets)
-        self._cost = forward_cost(module, call, examples, targets)
-        if changed_tensors(module, weights):
-            # A change that is made only once, such as a limit or an initialisation from data, stays in the model.
-            tried = trained_values(module)
-            with torch_seeded(0):
-                check_module(module, examples, shape, call, targets, are_rows, more_classes)
-            if changed_tensors(module, tried):
-                restore_values(module, weights)
-            else:
-                self._initialised_from_data = True
-        del weights
-        if self.compile and data.is_lazy:
-            raise ConfigError(f"problem.compile=true: needs examples in one tensor, {data.name} is read in batches")
-        if self.precision == "bfloat16" and dtype is not torch.float32:
-            name = str(dtype).removeprefix("torch.")
-            raise ConfigError(f"problem.precision=bfloat16: needs a model of float32 parameters, this one's are {name}")
-        self._flat = FlatModule(module, self.precision, self.compile, self._loss, effects.changed_buffers, call)
-        self._initial = self._flat.values.clone()
-        self._divide_model(module, self._flat.batch(examples, targets))
-        self.layout = self._flat.layout if self.sharing is None else self.sharing.layout
-
-    def _labelled_trial(self, data: Dataset) -> tuple[Any, Tensor]:
-        """Some training examples with their own targets, in the form that the module takes."""
-        if isinstance(self.train_x, Examples):
-            return self.train_x.read(self.train_x.some_rows())
-        return self.train_x[:4].clone(), data.train_y[:4]
-
-    def _choose_call(self, module: nn.Module, inputs: Any, targets: Tensor, data: Dataset) -> tuple[ModuleCall, bool]:
-        """Return how the module is called, and whether it returns outputs. Its own loss replaces the default loss."""
-        own_loss = None if self._has_default_loss else self.loss == "model"
-        call = call_for(module, self.train_x, inputs, targets, own_loss)
-        call = replace(call, aligns_masks=targets.ndim > 2 and not callable(self.loss))
-        if call.shift and not own_loss:
-            call = without_second_shift(module, call, *self._labelled_trial(data))
-        if not call.own_loss:
-            return call, True
-        self.loss, self._loss = "model", MODEL_LOSS
-        with evaluation_mode(module):
-            if call(module, inputs, targets).outputs is not None:
-                return call, True
-        if self._metrics and not self._has_default_metrics:
-            raise ConfigError(f"problem.metrics={self.metrics}: {type(module).__name__} returns a loss, but no logits")
-        self.metrics, self._metrics = [], {}
-        if self._derived_target is not None and self.target_metric == self._derived_target:
-            self.target_metric = self._derived_target = (self._monitored("loss"), "below")
-        return call, False
+    def _take_module(self, prepared: PreparedModule, data: Dataset) -> None:
+        """Set the attributes that follow from the module."""
+        flat, self.train_x, self.test_x = prepared.flat, prepared.train_x, prepared.test_x
+        if data.train_x.dtype is torch.uint8 and self.train_x.is_floating_point():  # bytes were standardised
+            self.pooled_statistics += ("scaling",)
+        if flat.call.own_loss:
+            self.loss, self._loss = "model", MODEL_LOSS
+        if not prepared.has_outputs:
+            if self._metrics and not self._has_default_metrics:
+                name = type(flat.module).__name__
+                raise ConfigError(f"problem.metrics={self.metrics}: {name} returns a loss, but no logits")
+            self.metrics, self._metrics = [], {}
+            if self._derived_target is not None and self.target_metric == self._derived_target:
+                self.target_metric = self._derived_target = (self._monitored("loss"), "below")
+        if prepared.predictions is not None:
+            self.to_predictions = prepared.predictions
+        self.draws_random_numbers = prepared.draws_random_numbers
+        self._limit, self._cost, self._initial = prepared.limit, prepared.cost, flat.values.clone()
+        self.sharing, self.counters, self.remarks = divide_model(self, prepared, self._initial)
+        self.layout = flat.layout if self.sharing is None else self.sharing.layout
+        # Without manual layers so far. A subclass may use the module when the examples are distributed.
+        self._module_gradients = Gradients(
+            flat, self.loss, (), "of its preparation", prepared.returns_outputs, prepared.initialised_from_data
+        )
 
     @property
     def interface(self) -> ModelInterface:
@@ -478,10 +414,9 @@ class Supervised(SupervisedEvaluation):
         return self._interface
 
     @property
-    @override
     def call(self) -> ModuleCall:
         """Calls the module, or a copy of it, with the inputs and targets of a batch; after :meth:`prepare`."""
-        return self._flat.call
+        return self._module_gradients.flat.call
 
     def _prepare_examples(self, data: Dataset, randomness: Randomness) -> None:
         """Select validation examples, and distribute all other training examples over the clients."""
@@ -511,31 +446,31 @@ class Supervised(SupervisedEvaluation):
         self._exact_y = None
         if self.train_y.dtype in HALF_PRECISION:
             self._exact_y, self.test_y = data.train_y.float(), data.test_y.float()
-        rows = torch.from_numpy(self.val_rows)
-        if isinstance(self.train_x, Examples):
-            self.val_x, self.val_y = self.train_x.subset(rows), self.train_y[rows]
-        else:
-            self.val_x, self.val_y = self._held_out(rows)
+        validation = _held_out(self).subset(torch.from_numpy(self.val_rows))
+        self.val_x, self.val_y = validation.x, validation.y
 
-    def _try_user_metrics(self) -> None:
-        """Compute the user's metrics for test examples from all parts of the set, and reject a metric that fails."""
-        metrics = {name: each for name, each in self._metrics.items() if each not in METRICS.values()}
-        if not metrics:
-            return
-        rows = torch.linspace(0, len(self.test_y) - 1, min(len(self.test_y), self._at_once())).long()
-        inputs = self.test_x.subset(rows) if isinstance(self.test_x, Examples) else self.test_x[rows]
-        try:
-            with evaluation_mode(self._flat.module):
-                measure_groups(
-                    self._flat.module, metrics, self._batches(inputs, self.test_y[rows]), [len(rows)], self.call
-                )
-        except SimulationError as error:
-            raise ConfigError(str(error)) from error
+    def _choose_gradients(self) -> None:
+        """Choose how gradients are computed, without autograd if possible. Sets ``computed_by``."""
+        obstacle = setting_against_layers(self)
+        shape = () if obstacle else tuple(self.train_x.shape[1:])
+        gradients = replace(self._module_gradients, shape=shape, obstacle=obstacle)
+        if not obstacle and gradients.layers() is None:
+            if self.redefines(Supervised, *GRADIENT_METHODS):
+                obstacle = f"{type(self).__name__} overrides how gradients are computed"
+            else:
+                classes = self.outputs if self.targets == "classes" else None
+                gradients, obstacle = gradients.traced(self.train_x.dtype, classes)
+        self._module_gradients, self.computed_by = gradients, type(self).computed_by
+        if self.chain() is None:  # otherwise faster engines train it
+            self._module_gradients = gradients.without_autograd()
+            if self._module_gradients.manual is None:
+                obstacle = obstacle or "these layers need the loss cross_entropy, and all parts in training mode"
+                self.computed_by += f", with autograd and not the kernel, because {obstacle}"
 
     def _find_backbone(self) -> None:
-        """Try whether features of a frozen backbone can be kept. Sets ``_frozen``, and adds to ``remarks``."""
-        self._frozen = None
-        if not frozen_weights(self._flat.module):
+        """Try whether features of a frozen backbone can be kept. Adds to ``remarks``."""
+        flat = self._module_gradients.flat
+        if not frozen_weights(flat.module):
             return
         reasons = {
             "data.augment changes the examples (augmentation)": self._augment,
@@ -543,147 +478,10 @@ class Supervised(SupervisedEvaluation):
             "the problem has its own gradients or examples": self.redefines(Supervised, *GRADIENT_METHODS),
         }
         why_not = next((reason for reason, holds in reasons.items() if holds), "")
-        self._frozen = FrozenBackbone(self._flat, self.train_x, self._gather, why_not)
-        self.remarks = (*self.remarks, *self._frozen.remarks)
-        self._new_remarks += self._frozen.remarks
-
-    def _divide_model(self, module: nn.Module, examples: Any) -> None:
-        """Determine which part of the model clients send. Sets ``sharing``, ``counters`` and ``remarks``."""
-        layout, remarks = self._flat.layout, []
-        private_names = private_parameters(module, self.private, examples)
-        statistics = [name for name in self._flat.changed_buffers if name in layout.names]
-        self.counters = tuple(name for name in self._flat.changed_buffers if name not in layout.names)
-        if statistics and self.buffers == "reject":
-            raise ConfigError(
-                f"problem.buffers=reject: the model has running statistics, {', '.join(statistics)}; use GroupNorm"
-            )
-        if statistics and self.compile:
-            raise ConfigError(
-                f"problem.compile=true: needs a model without running statistics, this one has {statistics[0]}"
-            )
-        if self.buffers == "local":
-            if not statistics:
-                raise ConfigError("problem.buffers=local: has no effect, the model has no running statistics")
-            private_names |= set(statistics)
-        elif statistics:
-            remarks.append(f"the server averages the model's running statistics: {_first_names(statistics)}")
-        if self.counters:
-            remarks.append(f"reset in each task: {_first_names(self.counters)}")
-        self.sharing = Sharing(layout, self._initial, private_names) if private_names or statistics else None
-        if self.sharing is not None and private_names:
-            items = f"{len(self.sharing.private_positions)} of {layout.size} numbers"
-            remarks.append(f"clients do not send {items} of their models: {_first_names(self.sharing.private_names)}")
-        self.remarks = (*remarks, *warn_of_evaluation_mode(module))
-
-    def _build(self, data: Dataset) -> nn.Module:
-        """Return a new module, according to the argument ``model``."""
-        if isinstance(self.model, nn.Module):
-            module = in_main_memory(self.model)
-            return copy_module(module, share_frozen=True) if module is self.model else module
-        if isinstance(self.model, Model):
-            check = getattr(self.model, "check", None)
-            if check is not None:
-                check(data)
-            try:
-                module = self.model.build(data.shape, self._outputs(data))
-            except RuntimeError as error:  # torch: not enough memory
-                raise ConfigError(f"model: {type(self.model).__name__} cannot be built: {error_text(error)}") from error
-        else:
-            try:
-                module = self.model()
-            except Exception as error:  # user code may raise anything
-                text = error_text(error).partition("\n")[0]
-                raise ConfigError(f"model: the function that makes it raised {type(error).__name__}: {text}") from error
-            if isinstance(module, nn.Module) and module in _RETURNED_MODULES:
-                raise ConfigError("model: the function gave a module that was trained before; it must make a new one")
-        if not isinstance(module, nn.Module):
-            raise ConfigError(f"model: made a {type(module).__name__}, not a torch module")
-        _RETURNED_MODULES.add(module)
-        return in_main_memory(module)
-
-    def _output_shape(self, data: Dataset, targets: Tensor) -> tuple[int, ...]:
-        """The shape of a model's output for one example of a batch with these ``targets``."""
-        outputs = self._outputs(data)
-        if data.targets == "sequence":
-            return (*targets.shape[1:], outputs)
-        return tuple(targets.shape[1:]) or (outputs,)
-
-    def _outputs(self, data: Dataset) -> int:
-        """The number of a model's outputs for one example or position.
-
-        Raises:
-            ConfigError: if the loss or ``class_weights`` are for another number of classes.
-        """
-        if self.class_weights and self.class_weights != BALANCED and len(self.class_weights) != data.outputs:
-            raise ConfigError(f"problem.class_weights: {len(self.class_weights)} numbers for {data.outputs} classes")
-        if data.targets == "classes" and self.loss == "binary":
-            if data.outputs != 2:
-                raise ConfigError(
-                    f"problem.loss=binary: is for two classes, {data.name} has {data.outputs}; use cross_entropy"
-                )
-            return 1
-        return data.outputs
-
-    def _named_loss(self) -> str | None:
-        """The name of the loss; None for a user's function, and for a loss with weights of classes or smoothing."""
-        if self._trace is not None and self._trace.makes_cross_entropy(self.loss):
-            return "cross_entropy"
-        return None if callable(self.loss) or self.class_weights or self.label_smoothing else self.loss
-
-    @override
-    def _manual_layers(self) -> list[ManualLayer] | None:
-        """The module's layers, with code that computes their gradients; None if autograd must be used."""
-        if self._setting_against_layers() or self._named_loss() is None:
-            return None
-        if self._trace is not None:
-            return list(self._trace.layers)
-        return manual_layers(self._flat.module, self._flat.layout, tuple(self.train_x.shape[1:]))
-
-    def _setting_against_layers(self) -> str:
-        """What excludes manual layers for any module; empty if nothing does."""
-        if self.precision != "float32" or self.compile:
-            return f"of problem.{'compile' if self.compile else 'precision'}"
-        if self.class_weights or self.label_smoothing:
-            return f"of problem.{'class_weights' if self.class_weights else 'label_smoothing'}"
-        if self.micro_batch:
-            return "of problem.micro_batch"
-        if isinstance(self.train_x, Examples):
-            return "the examples are read in batches"
-        return "the targets are masks or have gaps" if self.train_y.ndim > 2 or has_ignored(self.train_y) else ""
-
-    def _find_layers(self) -> str:
-        """Trace the module unless it is a sequence. Return why it has no manual layers; empty if it has some."""
-        self._trace, module = None, self._flat.module
-        if (obstacle := self._setting_against_layers()) or self._manual_layers() is not None:
-            return obstacle
-        if self.redefines(Supervised, *GRADIENT_METHODS):
-            return f"{type(self).__name__} overrides how gradients are computed"
-        if not self._returns_outputs or self.train_x.dtype not in (torch.float32, torch.float64):
-            return "the model is no function from floats of 32 or 64 bits to a tensor"
-        try:
-            found = trace(module, self._flat.layout, tuple(self.train_x.shape[1:]))
-        except UntraceableError as error:
-            return str(error)
-        has_logits = self.targets == "classes" and found.output_shape == (self.outputs,)
-        if callable(self.loss) and not (has_logits and found.makes_cross_entropy(self.loss)):
-            return "the loss is a function of its own"
-        if all(type(part).__module__.startswith("torch.") for part in module.modules()):
-            # Results of such sequences keep the bits of earlier releases.
-            return "a Sequential needs a loss by name, a padding by numbers, and no Dropout2d or LogSoftmax"
-        if self.loss == "cross_entropy" and not has_logits:
-            return "the model has no output for each class"
-        self._trace = found
-        return ""
-
-    def _choose_backend(self) -> ManualSequential | FlatModule:
-        """The object that computes gradients, without autograd if possible."""
-        layers = self._manual_layers()
-        in_training_mode = all(part.training for _, part in sequence(self._flat.module))  # as manual layers compute
-        if layers is None or not in_training_mode or self._named_loss() != "cross_entropy":
-            return self._flat
-        if self.chain() is not None:  # trained by faster engines, which do not use this object
-            return self._flat
-        return ManualSequential(layers, self._flat.layout)
+        frozen = FrozenBackbone(flat, self.train_x, examples_of(self).read, why_not)
+        self._module_gradients = replace(self._module_gradients, frozen=frozen)
+        self.remarks = (*self.remarks, *frozen.remarks)
+        self._new_remarks += frozen.remarks
 
     # ---- training --------------------------------------------------------------------------------
 
@@ -693,12 +491,10 @@ class Supervised(SupervisedEvaluation):
 
     @override
     def chain(self) -> Chain | None:
-        layers = None if self._augment or self.redefines(Supervised, *GRADIENT_METHODS) else self._manual_layers()
-        loss = self._named_loss()
-        if layers and loss == "cross_entropy" and isinstance(layers[-1], _LogSoftmax):
-            layers = layers[:-1]  # log-probabilities have the cross-entropy of their logits
-        linear_layers = None if layers is None else chain_layers(layers, self._flat.layout)
-        if linear_layers is None or loss not in ("cross_entropy", "binary", "squared") or self.train_y.ndim > 1:
+        if self._augment or self.redefines(Supervised, *GRADIENT_METHODS) or self.train_y.ndim > 1:
+            return None
+        linear_layers, loss = self._module_gradients.linear_layers(), self._module_gradients.loss_name
+        if linear_layers is None or loss is None:
             return None
         targets = self.train_y if loss == "cross_entropy" else self.train_y.to(self.layout.dtype)
         loss_factor = 2.0 if loss == "squared" else 1.0  # the loss of a chain is half the squared error
@@ -706,54 +502,46 @@ class Supervised(SupervisedEvaluation):
 
     @override
     def stackable_module(self) -> StackableModule | None:
-        module = self._flat.module
+        flat, returns_outputs = self._module_gradients.flat, self._module_gradients.returns_outputs
         if self.redefines(Supervised, *GRADIENT_METHODS) or self.draws_random_numbers or self.compile:
             return None
-        if self._augment or has_gradient_hooks(module) or not self._loss.by_example or self._flat.changed_buffers:
+        if self._augment or has_gradient_hooks(flat.module) or not self._loss.by_example or flat.changed_buffers:
             return None
-        if isinstance(self.train_x, Examples) or has_ignored(self.train_y) or not self._returns_outputs:
-            return None
-        if self.micro_batch:
+        if isinstance(self.train_x, Examples) or has_ignored(self.train_y) or not returns_outputs or self.micro_batch:
             return None
         return StackableModule(
-            module, self._flat.layout, self.train_x, self.train_y, self.training_rows, self.precision, self._loss
+            flat.module, flat.layout, self.train_x, self.train_y, self.training_rows, self.precision, self._loss
         )
 
     @override
     def to_device(self, device: torch.device) -> Supervised:
-        other = copy.copy(self)
+        other = self._with_gradients(evaluator_of(self).gradients_on(device))
         other._forget_client()
-        if device == self._assistance.device and frozen_weights(self._flat.module):
-            self._evaluated()  # first, so that there is a module with which to share the frozen weights
         other.train_x, other.train_y = self.train_x.to(device), self.train_y.to(device)
-        other._flat, other._features = self._flat_on(device), copy.copy(self._features)
-        other._backend = other._choose_backend()
         return other
 
-    @override
-    def _flat_on(self, device: torch.device) -> FlatModule:
-        """A copy of the module on a device. On the GPU of the pool, training and evaluations share frozen weights."""
-        if self._assistance.on_gpu and device == self._assistance.device:
-            module = copy_module(self._evaluated().module, share_frozen=True)
-        else:
-            self._flat.bind(self._flat.values)  # resets the counters, which the copy takes for initial values
-            module = copy_to_device(self._flat.module, device)
-        call = self.call if device.type == "cpu" else self.call.on_gpu(module)
-        return FlatModule(module, self.precision, self.compile, self._loss, self._flat.changed_buffers, call)
+    def _with_gradients(self, gradients: Gradients) -> Supervised:
+        """A copy that trains by ``gradients``; the problem itself if it does so already."""
+        if gradients is self._module_gradients:
+            return self
+        other = copy.copy(self)
+        other._module_gradients = gradients
+        return other
 
     @override
     def _keeping_features(self, read_by_task: Callable[[], NDArray[np.int64]]) -> Supervised:
-        if self._frozen is None or self._frozen.in_training is None:
+        frozen = self._module_gradients.frozen
+        if frozen is None or frozen.in_training is None:
             return self
-        other = copy.copy(self)
-        other._features = TrainingFeatures(self._frozen, self.samples, read_by_task())
-        return other
+        features = TrainingFeatures(frozen, self.samples, read_by_task())
+        return self._with_gradients(replace(self._module_gradients, features=features))
 
     def _from_features(self, client: int, batch: Tensor | None) -> Objective | None:
         """The loss of a batch as a function of kept features; None if there are none."""
-        if self._features is None:
+        gradients = self._module_gradients
+        if gradients.features is None:
             return None
-        return partial(self._features.loss, self._flat, client, batch, partial(self._batch, client))
+        return partial(gradients.features.loss, gradients.flat, client, batch, partial(self._batch, client))
 
     @override
     def with_linear(self, make: Callable[[str, str | None], ManualLayer]) -> Supervised:
@@ -763,36 +551,26 @@ class Supervised(SupervisedEvaluation):
 
     @override
     def with_layers(self, convert: Callable[[list[ManualLayer]], list[ManualLayer]]) -> Supervised:
-        if self.layout.dtype is not torch.float32 or not isinstance(self._backend, ManualSequential):
-            return self
-        layers = convert(self._backend.layers)
-        if layers == self._backend.layers:
-            return self
-        other = copy.copy(self)
-        other._backend = ManualSequential(layers, self._flat.layout)
-        return other
+        return self._with_gradients(self._module_gradients.with_layers(convert))
 
     @override
     def _cost_in_threads(self) -> ForwardCost | None:
         if needs_seeding(self, self.spread) or any(name in vars(self) for name in GRADIENT_METHODS):
             return None
-        if self._frozen is not None and self._frozen.in_training is not None:  # each thread would compute the features
+        gradients = self._module_gradients
+        if gradients.frozen is not None and gradients.frozen.in_training is not None:
+            # Each thread would compute the features.
             return None
-        if isinstance(self._backend, ManualSequential) or self.chain() is not None:
+        if gradients.manual is not None or self.chain() is not None:
             return self._cost
         # Under autograd, dropout draws from torch's global generator, and so may the reading of lazy examples.
         is_serial = self.draws_random_numbers or self.compile or isinstance(self.train_x, Examples)
-        is_known = has_only_known_layers(self._flat.module) and not needs_seeding(self._loss.function)
+        is_known = has_only_known_layers(gradients.flat.module) and not needs_seeding(self._loss.function)
         return self._cost if is_known and not is_serial else None
 
     @override
     def _for_thread(self) -> Supervised:
-        self._flat.bind(self._flat.values)  # resets the counters, which the copy takes for initial values
-        other = copy.copy(self)
-        other._flat = copy.copy(self._flat)  # with a module of its own
-        other._features = copy.copy(self._features)
-        other._backend = other._flat if self._backend is self._flat else self._backend
-        return other
+        return self._with_gradients(self._module_gradients.for_thread())
 
     def with_data(self, data: Dataset, partition: Partition) -> Supervised:
         """A copy of this problem with other data, all of them for training. The copy must still be prepared."""
@@ -802,18 +580,16 @@ class Supervised(SupervisedEvaluation):
         other.target_metric, other.client_parts = None, ()
         return other
 
-    @override
     def rows(self, client: int) -> Tensor:
         """The :meth:`training_rows` ``[samples]`` of one client, on the device of ``train_x`` unless it is lazy."""
         if self._last_rows is None or self._last_rows[0] != client:
-            rows = self.training_rows(np.array([client]))
-            self._last_rows = client, rows if isinstance(self.train_x, Examples) else rows.to(self.train_x.device)
+            self._last_rows = client, examples_of(self).placed(self.training_rows(np.array([client])))
         return self._last_rows[1]
 
     def examples(self, client: int) -> tuple[Any, Tensor]:
         """The examples and targets ``[samples, ...]`` on which one client trains; must not be changed."""
         if self._last_examples is None or self._last_examples[0] != client:
-            self._last_examples = client, self._gather(self.rows(client))
+            self._last_examples = client, examples_of(self).read(self.rows(client))
         return self._last_examples[1]
 
     def _forget_client(self) -> None:
@@ -823,7 +599,6 @@ class Supervised(SupervisedEvaluation):
     def training_rows(self, clients: NDArray[np.int64]) -> Tensor:
         return self.part_rows(clients, "training")
 
-    @override
     def part_rows(self, clients: NDArray[np.int64], part: str) -> Tensor:
         """The rows ``[examples]`` of ``train_x`` with one part of the clients' examples, in the order of ``clients``.
 
@@ -838,17 +613,6 @@ class Supervised(SupervisedEvaluation):
                 for client, of_client in zip(clients.tolist(), positions, strict=True)
             ]
         return torch.from_numpy(self.distributed_rows[np.concatenate(positions)])
-
-    @override
-    def _gather(self, rows: Tensor, seed: int = 0) -> tuple[Any, Tensor]:
-        """Copies of the examples and targets in some rows of the training set; lazy ones are read with ``seed``."""
-        if isinstance(self.train_x, Examples):
-            if not len(rows):
-                return torch.empty(0), self.train_y[:0]
-            inputs, targets = self.train_x.read(rows, seed)
-            return inputs, targets if self._relabelling is None else self._relabelling(rows, targets)
-        # index_select takes half the time of train_x[rows].
-        return self.train_x.index_select(0, rows), self.train_y.index_select(0, rows)
 
     @override
     def change_examples(self, clients: NDArray[np.int64], change: Poison) -> None:
@@ -889,13 +653,8 @@ class Supervised(SupervisedEvaluation):
     def _gradient(
         self, x: Tensor, client: int, batch: Tensor | None, seed: int, inputs: Any, targets: Tensor
     ) -> Tensor:
-        if not len(targets):
-            return torch.zeros_like(x)
         drawn = seed if self.draws_random_numbers else None
-        with _aligned(x) as aligned:
-            if objective := self._from_features(client, batch):
-                return self._flat.gradient(aligned, inputs, targets, drawn, objective)
-            return self._backend.gradient(aligned, inputs, targets, drawn)
+        return self._module_gradients.gradient(x, inputs, targets, drawn, self._from_features(client, batch))
 
     @override
     def gradient_at(self, x: Tensor, client: int, batch: Tensor | None, seed: int, change: ExampleChange) -> Tensor:
@@ -906,29 +665,16 @@ class Supervised(SupervisedEvaluation):
         change: ExampleChange | None = None,
     ) -> Tensor:  # fmt: skip
         """As :meth:`gradient`, of ``objective`` unless it is None, and for inputs that ``change`` has changed."""
-        return self._in_parts(x, client, batch, seed, partial(self._gradient_of, objective, change))
+        may_draw = self.draws_random_numbers or objective is not None
 
-    def _gradient_of(
-        self, objective: Objective | None, change: ExampleChange | None,
-        x: Tensor, _: int, __: Tensor | None, seed: int, inputs: Any, targets: Tensor,
-    ) -> Tensor:  # fmt: skip
-        if not len(targets):
-            return torch.zeros_like(x)
-        if change is not None and not isinstance(inputs, Tensor):
-            raise ConfigError("local: changes the examples, which must be one tensor, but these have several inputs")
-        with _aligned(x) as aligned:
-            if change is not None:
-                self._flat.bind(aligned)
-                # In evaluation mode, so that dropout and batch statistics have no effect on the change.
-                with evaluation_mode(self._flat.module):
-                    inputs = change(inputs, lambda changed: self._input_gradient(changed, targets, self._flat))
-                self._flat.keep_changes()
-            may_draw = self.draws_random_numbers or objective is not None
-            return self._flat.gradient(aligned, inputs, targets, seed if may_draw else None, objective)
+        def of_part(x: Tensor, _: int, __: Tensor | None, seed: int, inputs: Any, targets: Tensor) -> Tensor:
+            return self._module_gradients.by_autograd(x, inputs, targets, seed if may_draw else None, objective, change)
+
+        return self._in_parts(x, client, batch, seed, of_part)
 
     def batch_of(self, client: int, batch: Tensor | None, seed: int) -> Batch:
         """The batch that :meth:`gradient` uses for these arguments."""
-        return self._flat.batch(*self._batch(client, batch, seed))
+        return self._module_gradients.flat.batch(*self._batch(client, batch, seed))
 
     @override
     def descend(self, x: Tensor, client: int, batch: Tensor | None, seed: int, lr: Tensor) -> None:
@@ -937,16 +683,9 @@ class Supervised(SupervisedEvaluation):
             super().descend(x, client, batch, seed, lr)
             return
         inputs, targets = self._batch(client, batch, seed)
-        if not len(targets):
-            return
         drawn = seed if self.draws_random_numbers else None
-        with _aligned(x) as aligned:
-            if objective := self._from_features(client, batch):
-                self._flat.descend(aligned, inputs, targets, lr.item(), drawn, objective)
-            else:
-                self._backend.descend(aligned, inputs, targets, lr.item(), drawn)
+        self._module_gradients.descend(x, inputs, targets, lr.item(), drawn, self._from_features(client, batch))
 
-    @override
     def _batch(self, client: int, batch: Tensor | None, seed: int | None = None) -> tuple[Any, Tensor]:
         """The examples and targets of a client's batch; with ``batch=None``, all of the client's training examples.
 
@@ -958,53 +697,79 @@ class Supervised(SupervisedEvaluation):
         return augmented(inputs, targets, self._augment, seed ^ AUGMENT_KEY)
 
     def _stored_batch(self, client: int, batch: Tensor | None, seed: int) -> tuple[Any, Tensor]:
-        if isinstance(self.train_x, Examples) and not self.redefines(Supervised, "examples"):
-            rows = self.rows(client) if batch is None else self.rows(client)[batch.cpu()]
-            return self._gather(rows, seed)
+        stored, has_own = examples_of(self), self.redefines(Supervised, "examples")
         if batch is None:
-            return self.examples(client)
-        batch = moved(batch, self.train_x.device)
-        if self.redefines(Supervised, "examples"):  # a subclass may return other examples than those of `rows`
-            inputs, targets = self.examples(client)
-            return inputs.index_select(0, batch), targets.index_select(0, batch)
-        return self._gather(self.rows(client)[batch])
+            return stored.read(self.rows(client), seed) if stored.is_lazy and not has_own else self.examples(client)
+        if has_own:  # a subclass may return other examples than those of `rows`
+            return example_set(*self.examples(client)).read(moved(batch, self.train_x.device))
+        return stored.read(self.rows(client)[stored.placed(batch)], seed)
 
     @override
     def computing_objects(self) -> Iterable[object]:
-        modules = list(self._flat.module.modules()) if self._trace is None else []  # a trace has only torch's layers
+        gradients = self._module_gradients
+        # A trace has only torch's layers.
+        modules = list(gradients.flat.module.modules()) if gradients.trace is None else []
         hooks = [(*each._forward_hooks.values(), *each._forward_pre_hooks.values()) for each in modules]
         functions = [each.function for each in (self._loss, *self._metrics.values())]
         return [self, *modules, *sum(hooks, ()), *global_hooks(), *functions]
 
     # ---- measures and modules --------------------------------------------------------------------
 
-    @override
     def measures(self) -> dict[str, Measure]:
         """The loss and the metrics, by the names of their columns."""
         return {"loss": self._loss, **self._metrics}
 
     @override
-    def _at_once(self) -> int:
-        return min(EVALUATED_AT_ONCE, self._limit.examples)
+    def evaluate(self, x: Tensor) -> dict[str, float]:
+        """``loss`` and all metrics on the test set, and on the validation examples with the prefix ``val_``."""
+        return evaluator_of(self).evaluate(x, self._model_metrics)
 
     @override
-    def _load(self, x: Tensor) -> None:
-        """Copy a model into the module. If ``x`` has only the part that clients send, the rest has initial values."""
-        if self.sharing is not None and len(x) != len(self._initial):
-            x = self.sharing.whole(x)
-        self._flat.values.copy_(x)
-        self._flat.bind(self._flat.values)
+    def _evaluate_with(self, assistance: Assistance) -> None:
+        self._assistance = assistance
+
+    @override
+    def example_losses(self, x: Tensor, client: int, batch: Tensor | None = None) -> Tensor:
+        if not (stored := examples_of(self)).is_lazy:
+            return evaluator_of(self).example_losses(x, example_set(*self._batch(client, batch)))
+        rows = self.rows(client) if batch is None else self.rows(client)[batch]
+        return evaluator_of(self).example_losses(x, stored, rows)
+
+    @override
+    def add_metric(self, name: str, metric: ModelMetric) -> None:
+        if self.targets == "numbers":
+            super().add_metric(name, metric)  # raises ConfigError
+        if isinstance(self.test_x, Examples) and not isinstance(self.test_x.read(self.test_x.some_rows())[0], Tensor):
+            raise ConfigError(f"{self.test_x.name}: has several inputs, but the metric {name} needs one tensor")
+        self._model_metrics[name] = metric
+
+    @override
+    def evaluate_clients(self, x: Tensor, clients: NDArray[np.int64], part: str) -> dict[str, NDArray[np.float64]]:
+        evaluator, sizes = evaluator_of(self), self._split.held_out[part][clients]
+        # Without personal models, evaluate() computes the added metrics.
+        added = self._model_metrics if self._has_personal_models and part == "test" else {}
+        columns = {name: np.full(len(clients), np.nan) for name in (*evaluator.measures, *added)}
+        with_examples = np.flatnonzero(sizes)
+        with evaluator.evaluating(x) as forwards:
+            for start in range(0, len(with_examples), CLIENTS_AT_ONCE):
+                positions = with_examples[start : start + CLIENTS_AT_ONCE]
+                rows = self.part_rows(clients[positions], part)
+                measured = evaluator.measure(forwards, _held_out(self), rows, sizes[positions].tolist())
+                for name, values in measured.items():
+                    columns[name][positions] = values
+            for name, metric in added.items():
+                for position in with_examples:
+                    examples = examples_of(self).read(self.part_rows(clients[[position]], part))
+                    columns[name][position] = evaluator.of_model(metric, *examples)
+        return columns
 
     def module_at(self, x: Tensor) -> nn.Module:
         """Return a copy of the module with the parameters ``x [d]``, in evaluation mode."""
-        self._load(x)
-        return copy_module(self._flat.module).eval()
+        return copy_module(load_model(self._module_gradients.flat, self.sharing, x)).eval()
 
     @override
     def network(self, x: Tensor) -> tuple[nn.Module, Tensor]:
-        if isinstance(self.train_x, Examples):
-            return self.module_at(x), map_tensors(self._gather(torch.zeros(1, dtype=torch.int64))[0], torch.zeros_like)
-        return self.module_at(x), torch.zeros_like(self.train_x[:1])
+        return self.module_at(x), examples_of(self).zeros()
 
     @override
     def state_dict(self, x: Tensor) -> dict[str, Tensor]:
@@ -1013,8 +778,7 @@ class Supervised(SupervisedEvaluation):
 
     @override
     def loaded_module(self, x: Tensor) -> nn.Module:
-        self._load(x)
-        return self._flat.module
+        return load_model(self._module_gradients.flat, self.sharing, x)
 
     @override
     def client_table(self) -> dict[str, NDArray[Any]]:
@@ -1023,15 +787,58 @@ class Supervised(SupervisedEvaluation):
         return {"samples": self.samples} | part_sizes | super().client_table()
 
 
-@contextmanager
-def _aligned(x: Tensor) -> Iterator[Tensor]:
-    """A context with :func:`aligned_vector` of ``x [d]``, whose changes ``x`` gets."""
-    aligned = aligned_vector(x)
-    yield aligned
-    if aligned is not x and x.stride(0):
-        x.detach().copy_(aligned)
+# Other files of fedsim use these functions. They are no methods, so that a user's subclass can have any names.
 
 
-def _first_names(names: Sequence[str]) -> str:
-    """The first four names as a text, with the number of further names."""
-    return ", ".join(names[:4]) + (f" and {len(names) - 4} more" if len(names) > 4 else "")
+def examples_of(problem: Supervised) -> ExampleSet:
+    """Return the whole training set of a prepared problem, as clients train on it."""
+    return example_set(problem.train_x, problem.train_y, problem._relabelling)
+
+
+def _held_out(problem: Supervised) -> ExampleSet:
+    """The training set for evaluations: without an attack, and with targets that are not rounded."""
+    exact = None if isinstance(problem.train_x, Examples) else problem._exact_y  # lazy batches bring their targets
+    return example_set(problem.train_x, problem.train_y if exact is None else exact)
+
+
+def gradients_of(problem: Supervised) -> Gradients:
+    """Return the module of a prepared problem, with the ways to compute its gradients."""
+    return problem._module_gradients
+
+
+def evaluator_of(problem: Supervised) -> Evaluator:
+    """Return the evaluator of a prepared problem, for its present attributes and :meth:`~Supervised.measures`."""
+    return Evaluator(
+        problem._module_gradients,
+        problem.sharing,
+        example_set(problem.test_x, problem.test_y),
+        example_set(problem.val_x, problem.val_y),
+        problem.measures(),
+        problem._label_fit,
+        problem.to_predictions,
+        min(EVALUATED_AT_ONCE, problem._limit.examples),
+        problem._limit,
+        problem._cost,
+        problem._assistance,
+    )
+
+
+def with_other_model(problem: Supervised, gradients: Gradients) -> Supervised:
+    """Return a copy of a problem without private parameters that trains a module of other shapes on the same data."""
+    other = problem._with_gradients(gradients)
+    other._initial, other.layout = gradients.flat.values.clone(), gradients.flat.layout
+    other.sharing = problem.sharing and Sharing(other.layout, other._initial, ())
+    other._model_metrics, other._assistance = {}, Assistance()  # that of the problem may hold its module on a GPU
+    if other.chain() is None:
+        other._module_gradients = gradients.without_autograd()
+    return other
+
+
+def use_encoding_of_server(problem: Supervised, encoding: Encoding) -> None:
+    """Let the problem of a node with its own data take what the server has fitted on the labels."""
+    problem._server_encoding = encoding
+
+
+def choose_trained_weights(problem: Supervised, wanted: bool) -> None:
+    """Say whether the next preparation of a model of peft trains the weights below its adapters."""
+    problem._trains_below_adapters = wanted

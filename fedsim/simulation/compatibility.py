@@ -27,7 +27,7 @@ from fedsim.local_rules import FedRep, PersonalModel
 from fedsim.optimizers import Schedule
 from fedsim.problems import Problem, ScheduleOnly
 from fedsim.problems.sharing import Sharing
-from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised import Supervised, gradients_of
 from fedsim.simulation.program import ServerProgram
 from fedsim.simulation.selection import Selection
 from fedsim.simulation.state import RunState
@@ -138,7 +138,7 @@ class Combination:
         """Return whether the module has running statistics, or normalises by those of the batch."""
         if not isinstance(self.problem, Supervised):
             return False
-        flat = self.problem._flat
+        flat = gradients_of(self.problem).flat
         norms = [each for each in flat.module.modules() if isinstance(each, _BatchNorm)]
         return bool(flat.layout.statistics) or any(each.training or not each.track_running_stats for each in norms)
 

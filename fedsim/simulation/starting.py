@@ -21,7 +21,7 @@ from fedsim.core.checks import check_number
 from fedsim.core.errors import SimulationError
 from fedsim.core.randomness import Randomness
 from fedsim.devices import System
-from fedsim.problems.narrowing import Narrowing
+from fedsim.problems.narrowing import narrowing_of
 from fedsim.simulation.accounts import AccountedRun
 from fedsim.simulation.state import ClientStates
 from fedsim.simulation.submodels import Submodel
@@ -52,7 +52,9 @@ class Preparation:
         self.sim, self.client_states = sim, client_states
         layout, jobs = sim.layout, sim.strategy.jobs
         self.narrowings = {
-            job: Narrowing(sim.problem, *rule._narrowing) for job, rule in jobs.items() if rule._narrowing is not None
+            job: narrowing_of(sim.problem, *rule._narrowing)
+            for job, rule in jobs.items()
+            if rule._narrowing is not None
         }
         """The models of the jobs that do not train the whole one."""
         self.work = dict.fromkeys(jobs, 1.0) | {job: each.work for job, each in self.narrowings.items()}

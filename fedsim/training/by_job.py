@@ -10,7 +10,7 @@ from typing_extensions import override
 
 from fedsim.client import LocalSGD
 from fedsim.problems import Problem
-from fedsim.problems.narrowing import Narrowing
+from fedsim.problems.narrowing import narrow_problem
 from fedsim.training.interfaces import Trainer
 from fedsim.training.tasks import TaskInput, TaskResult
 
@@ -33,7 +33,7 @@ class TrainerByJob(Trainer):
         for job, given in jobs.items():
             own, rule = problem, copy.copy(given)
             if rule._narrowing is not None:
-                own, rule._narrowing = Narrowing(problem, *rule._narrowing).problem, None
+                own, rule._narrowing = narrow_problem(problem, *rule._narrowing), None
                 rule.prepare(own)
             self._trainers[job] = make(own, {job: rule})
         first: Any = next(iter(self._trainers.values()))

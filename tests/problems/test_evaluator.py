@@ -18,6 +18,12 @@ from fedsim.pool import InlinePool
 from fedsim.problems.evaluating.evaluator import CACHED_BYTES
 from fedsim.problems.models import Cnn, LeNet
 from fedsim.problems.pretrained.huggingface import HuggingFace
+from fedsim.problems.supervised import evaluator_of
+
+
+def batches_of(problem: fedsim.Classification) -> Any:
+    evaluator = evaluator_of(problem)
+    return evaluator.test.batches(evaluator.batching)
 
 
 def images(model: Any, side: int = 28) -> fedsim.Classification:
@@ -49,7 +55,7 @@ def test_manual_layers_evaluate_like_the_module(model: Any, kernel: str, monkeyp
 def test_batches_with_large_tensors_are_divided() -> None:
     module = nn.Sequential(nn.Conv2d(1, 32, 1), nn.BatchNorm2d(32), nn.AvgPool2d(28), nn.Flatten(), nn.Linear(32, 3))
     problem = images(module)
-    sizes = [len(targets) for _, targets in problem._batches(problem.test_x, problem.test_y)]
+    sizes = [len(targets) for _, targets in batches_of(problem)]
     assert max(sizes) * 32 * 28 * 28 * 4 <= CACHED_BYTES < sum(sizes) * 32 * 28 * 28 * 4
     with torch.no_grad():
         loss = functional.cross_entropy(module.eval()(problem.test_x), problem.test_y)
@@ -71,7 +77,7 @@ def test_texts_are_sorted_unless_a_metric_could_notice(tmp_path: Path) -> None:
         problem = fedsim.Classification(data, HuggingFace(str(folder / "bert")), Iid(), metrics=metrics, validation=0)
         problem.prepare(2, Randomness(0))
         results.append(problem.evaluate(problem.initial()))
-        tokens.append(sum(each["input_ids"].numel() for each, _ in problem._batches(problem.test_x, problem.test_y)))
+        tokens.append(sum(each["input_ids"].numel() for each, _ in batches_of(problem)))
     assert tokens[0] < tokens[1]
     assert results[0] == pytest.approx({name: results[1][name] for name in results[0]}, rel=1e-5, abs=1e-3)
     assert seen[-1] == [each["label"] for each in texts]

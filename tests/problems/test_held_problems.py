@@ -11,6 +11,7 @@ from fedsim.core.randomness import Randomness
 from fedsim.data.hashing import _parts
 from fedsim.data.partitions import Iid
 from fedsim.pool import InlinePool
+from fedsim.problems.gradients.gradients import Gradients
 
 X, Y = torch.randn(40, 4, generator=torch.Generator().manual_seed(0)), torch.arange(40) % 2
 
@@ -49,6 +50,6 @@ def frozen() -> nn.Module:
 def test_the_hash_follows_the_data_and_not_what_serves_speed(monkeypatch: pytest.MonkeyPatch) -> None:
     fast = hashed(Net), hashed(frozen)
     assert hashed(Net, X + X.flip(0)) != fast[0]
-    monkeypatch.setattr(fedsim.Classification, "_find_layers", lambda _: "")  # as in 0.2.0
+    monkeypatch.setattr(Gradients, "traced", lambda self, *_: (self, ""))  # as in 0.2.0
     monkeypatch.setattr(fedsim.Classification, "_find_backbone", lambda _: None)
     assert (hashed(Net), hashed(frozen)) == fast

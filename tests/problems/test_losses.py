@@ -23,7 +23,7 @@ from fedsim.problems.models import Logistic, Mlp
 from fedsim.problems.scoring.losses import is_rising
 from fedsim.problems.scoring.measures import Measure, measure_groups
 from fedsim.problems.scoring.metrics import METRICS, metrics_of
-from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised import Supervised, gradients_of
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.scaffold import Scaffold
 
@@ -169,7 +169,7 @@ def problem_of(case: str, model: Any, **more: Any) -> Supervised:
 def test_gradients_are_autograds(case: str, model: Any) -> None:
     problem, loss = problem_of(case, model), CASES[case][2]
     problem.prepare(2, Randomness(0))
-    x, module = problem.initial(), problem._flat.module
+    x, module = problem.initial(), gradients_of(problem).flat.module
     images, targets = problem.examples(1)
     values = {name: each.clone().requires_grad_() for name, each in problem.layout.split(x).items()}
     wanted = loss(torch.func.functional_call(module, values, (images,)), targets)

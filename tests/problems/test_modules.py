@@ -18,6 +18,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data import Dataset, Iid
 from fedsim.problems.models import Logistic
+from fedsim.problems.supervised import gradients_of
 from fedsim.strategies.fedavg import FedAvg
 
 
@@ -164,7 +165,7 @@ def test_a_model_in_half_precision_is_evaluated_on_the_clients_examples() -> Non
 def test_modes_are_as_they_were_after_an_evaluation() -> None:
     problem = fedsim.Classification(data(), body_and_head, Iid())
     problem.prepare(3, Randomness(0))
-    modes = [part.training for part in problem._flat.module.modules()]
+    modes = [part.training for part in gradients_of(problem).flat.module.modules()]
     problem.evaluate(problem.initial())
-    assert [part.training for part in problem._flat.module.modules()] == modes
+    assert [part.training for part in gradients_of(problem).flat.module.modules()] == modes
     assert len(list(itertools.groupby(modes))) > 1

@@ -21,6 +21,7 @@ from fedsim.problems import Problem, ScheduleOnly
 from fedsim.problems.classification import Classification
 from fedsim.problems.convex import Quadratic
 from fedsim.problems.models import Cnn, Logistic, Mlp
+from fedsim.problems.supervised import gradients_of
 
 CONF = ROOT / "conf"
 
@@ -141,7 +142,7 @@ def test_whose_turn_it_was_does_not_show(partition: Partition) -> None:
         expected = alone.gradient(x, client, batch, 0)
         assert torch.equal(problem.gradient(x, client, batch, 0), expected)
         images, labels = (each if batch is None else each[batch] for each in alone.examples(client))
-        assert torch.equal(alone._flat.gradient(x, images, labels, None), expected)
+        assert torch.equal(gradients_of(alone).flat.gradient(x, images, labels, None), expected)
 
 
 def test_preparing_anew_forgets_whose_turn_it_was() -> None:
@@ -283,7 +284,7 @@ def test_what_was_gathered_is_not_pickled() -> None:
 def test_a_pickled_module_carries_its_parameters_once() -> None:
     # Views of one flat vector would each be written with all of it.
     problem = prepared(model=Mlp([500, 100]))
-    assert len(pickle.dumps(problem._flat)) < 1.1 * problem.layout.nbytes
+    assert len(pickle.dumps(gradients_of(problem).flat)) < 1.1 * problem.layout.nbytes
 
 
 def with_dropout() -> nn.Module:

@@ -18,6 +18,7 @@ import fedsim
 from fedsim.core.randomness import Randomness, torch_seeded
 from fedsim.problems.classification import Classification
 from fedsim.problems.gradients import tracing
+from fedsim.problems.supervised import gradients_of
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.training.backend import trainer_for
 
@@ -148,7 +149,7 @@ def assert_agrees(problem: Classification, loss: Any = functional.cross_entropy)
 @pytest.mark.parametrize("seed", range(20))
 def test_random_classes_are_traced_and_agree_with_autograd(seed: int) -> None:
     problem = prepared(made(seed), SHAPE, 7)
-    assert problem._manual_layers() is not None, problem.computed_by
+    assert gradients_of(problem).layers() is not None, problem.computed_by
     assert_agrees(problem)
     module = problem.module_at(problem.initial())
     expected = functional.cross_entropy(module(problem.test_x), problem.test_y).item()
@@ -158,7 +159,7 @@ def test_random_classes_are_traced_and_agree_with_autograd(seed: int) -> None:
 @pytest.mark.parametrize("reason", STEPS_ASIDE)
 def test_other_classes_step_aside_with_the_reason(reason: str) -> None:
     problem = prepared(made(**STEPS_ASIDE[reason]), SHAPE, 7)
-    assert problem._manual_layers() is None
+    assert gradients_of(problem).layers() is None
     assert reason in problem.computed_by
     assert_agrees(problem)
 
@@ -170,7 +171,7 @@ def test_names_count_for_what_they_are_bound_to(monkeypatch: pytest.MonkeyPatch)
     assert "F in Net.forward" in prepared(made(variables={"F": Own}), SHAPE, 7).computed_by
     monkeypatch.setattr(functional, "relu", lambda x, inplace=False: x.tanh())
     problem = prepared(made(), SHAPE, 7)
-    assert problem._manual_layers() is not None
+    assert gradients_of(problem).layers() is not None
     assert_agrees(problem)
 
 

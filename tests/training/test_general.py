@@ -23,6 +23,7 @@ from fedsim.problems.classification import Classification
 from fedsim.problems.gradients.flat_module import FlatModule, aligned_vector
 from fedsim.problems.gradients.layers import ManualSequential, manual_layers
 from fedsim.problems.models import CharLstm, Cnn, LeNet, Mlp, Model, ResNet18Gn
+from fedsim.problems.supervised import gradients_of
 from fedsim.problems.torch_modules.modules import torch_seeded
 from fedsim.training.backend import trainer_for
 from fedsim.training.trainer import GroupTrainer
@@ -216,10 +217,10 @@ def test_a_step_takes_the_rate_that_the_rule_has_set() -> None:
 def test_the_kind_of_model_decides_how_it_is_trained() -> None:
     rules = {"train": RULES[0]}
     for model, shape in MODELS[:2]:
-        assert isinstance(prepared(model, shape, 3)._backend, ManualSequential)
+        assert isinstance(gradients_of(prepared(model, shape, 3)).manual, ManualSequential)
     for model, shape in MODELS[2:]:
         problem = prepared(model, shape, 3)
-        assert isinstance(problem._backend, FlatModule)
+        assert gradients_of(problem).manual is None
         trainer = trainer_for(problem, rules, Randomness(0))
         assert isinstance(trainer, GroupTrainer)
         assert trainer.engines == ()
@@ -246,7 +247,7 @@ def test_bfloat16_is_close_to_float32_learns_and_differs() -> None:
 def _loss(problem: Classification, x: Tensor) -> float:
     """On the first client's own examples."""
     images, labels = problem.examples(0)
-    module = copy.deepcopy(problem._flat)
+    module = copy.deepcopy(gradients_of(problem).flat)
     module.values.copy_(x)
     with torch.no_grad():
         return float(cross_entropy(module.module(images), labels))

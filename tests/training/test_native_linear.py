@@ -18,6 +18,7 @@ from fedsim.core.vectors import Layout
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.gradients.layers import GradientWriter, LinearLayer, ManualSequential, Views, manual_layers
 from fedsim.problems.models import Cnn, LeNet
+from fedsim.problems.supervised import gradients_of
 from fedsim.problems.torch_modules.modules import torch_seeded
 from fedsim.training import Trainer
 from fedsim.training.backend import trainer_for
@@ -144,7 +145,7 @@ def test_large_batches_of_large_layers_are_left_to_torch(monkeypatch: pytest.Mon
 
 def backend_of(trainer: Trainer) -> Any:
     assert isinstance(trainer, GroupTrainer)
-    return trainer.problem._backend  # type: ignore[attr-defined]
+    return gradients_of(trainer.problem).manual  # type: ignore[attr-defined]
 
 
 def test_the_kernel_decides_who_makes_the_products_and_the_problem_stays_as_it_is() -> None:
@@ -159,8 +160,8 @@ def test_the_kernel_decides_who_makes_the_products_and_the_problem_stays_as_it_i
     assert kinds["native"] == kinds["auto"]
     assert LinearLayer in kinds["torch"]
     assert NativeLinear not in kinds["torch"]
-    assert isinstance(problem._backend, ManualSequential)
-    assert not any(isinstance(each, NativeLinear) for each in problem._backend.layers)
+    assert isinstance(gradients_of(problem).manual, ManualSequential)
+    assert not any(isinstance(each, NativeLinear) for each in gradients_of(problem).manual.layers)
     native = trainer_for(problem, rules, Randomness(SEED), kernel="native").train(tasks(problem, 7, lr=0.1))[0]
     torchs = deltas(problem, rules["train"], 7)[0]
     torch.testing.assert_close(native.payload["delta"], torchs, rtol=0, atol=1e-5)

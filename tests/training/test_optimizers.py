@@ -45,6 +45,7 @@ from fedsim.optimizers import (
     UpdateNorms,
 )
 from fedsim.pool import InlinePool
+from fedsim.problems.supervised import gradients_of
 from fedsim.strategies.afa import AfaCd
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedavg_m import FedAvgMomentum
@@ -168,9 +169,9 @@ def test_mean_inputs_are_those_that_the_module_sees() -> None:
     problem, seen = classification(4, 11), []
     chain = problem.chain()
     assert chain is not None
-    module, rows = problem._flat.module, problem.rows(1)[:5]
+    module, rows = gradients_of(problem).flat.module, problem.rows(1)[:5]
     hooks = [each.register_forward_pre_hook(lambda _, given: seen.append(given[0])) for each in module[::2]]
-    problem._flat.bind(problem.initial())
+    gradients_of(problem).flat.bind(problem.initial())
     module(problem.train_x[rows])
     for hook in hooks:
         hook.remove()

@@ -19,6 +19,7 @@ from fedsim.data.dataset import Dataset
 from fedsim.data.partitions import DisjointSpread, Iid, LabelTable, Partition, Spread
 from fedsim.problems.gradients.layers import chain_layers, manual_layers
 from fedsim.problems.models import Logistic, Mlp
+from fedsim.problems.module_preparation import build_module
 from fedsim.training import EqualBits, TaskInput, TaskResult, Trainer, batches, engines
 from fedsim.training.backend import trainer_for
 from fedsim.training.batches import StackBatches, padded_size
@@ -56,7 +57,7 @@ def problem(sizes: Sequence[int], model: object = None, shape: tuple[int, ...] =
     data = Dataset(x, y, x[:2], y[:2], classes)
     made = fedsim.Classification(data, model or Mlp([6, 5]), Given(sizes), validation=0)
     if dtype != torch.float32:
-        made.model = made._build(data).to(dtype)
+        made.model = build_module(made, data).to(dtype)
     made.prepare(len(sizes), RANDOM)
     return made
 

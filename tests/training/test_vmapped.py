@@ -21,6 +21,7 @@ from fedsim.pool.ray import RayPool
 from fedsim.problems.classification import Classification
 from fedsim.problems.convex import Quadratic
 from fedsim.problems.models import CharLstm, LeNet, Mlp, Transformer
+from fedsim.problems.supervised import gradients_of
 from fedsim.runs.provenance.identity import differences, identify
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.training import TaskInput, Trainer
@@ -205,8 +206,8 @@ def test_a_copy_on_a_device_trains_the_same_and_is_apart() -> None:
     other = problem.to_device(torch.device("cpu"))
     other.descend(x.clone(), 0, None, 0, torch.tensor([0.5]))
     assert torch.equal(other.gradient(x, 0, torch.arange(3), 0), expected)
-    assert other._flat.module is not problem._flat.module
-    assert torch.equal(problem._flat.values, x)
+    assert gradients_of(other).flat.module is not gradients_of(problem).flat.module
+    assert torch.equal(gradients_of(problem).flat.values, x)
 
 
 def test_problems_in_main_memory_say_so() -> None:

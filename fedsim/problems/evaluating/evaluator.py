@@ -41,7 +41,7 @@ class Assistance:
     Attributes:
         kernel: replaces layers by those of the C kernel.
         threads: compute batches at the same time.
-        workers: given a model, returns ``Supervised._measure_share`` of each of some workers. Its second argument
+        workers: given a model, returns ``Evaluator.measure_share`` of each of some workers. Its second argument
             computes all batches as one share in this process.
         device: the GPU that computes the forward passes; None for the CPU.
         on_gpu: the problem's module on this GPU, from its first use.

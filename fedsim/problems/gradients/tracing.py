@@ -46,8 +46,8 @@ class Trace(NamedTuple):
     """The layers of a module in training. Without dropout, they are its layers in evaluation."""
 
     layers: list[ManualLayer]
-    output_shape: tuple[int, ...]
-    """Shape of the output for one example."""
+    output_shape: tuple[int, ...] = ()
+    """Shape of the output for one example; empty if it is not known."""
 
     def makes_cross_entropy(self, loss: Any) -> bool:
         """Return whether ``loss`` is a loss of torch that gives the plain cross-entropy of these layers' outputs."""

@@ -23,7 +23,7 @@ from fedsim.core.randomness import needs_seeding
 from fedsim.data.partitions import Sampled
 from fedsim.devices.availability import LabelCorrelated
 from fedsim.problems.scoring.measures import has_ignored
-from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised import Supervised, evaluator_of, examples_of, gradients_of
 from fedsim.problems.torch_modules.modules import evaluation_mode
 from fedsim.runs.guarantee import EXAMPLE, Guarantee
 from fedsim.runs.provenance.initial_privacy import INITIAL_MODEL, UNREADABLE, earlier_run, inherited_from, stored_with
@@ -122,30 +122,32 @@ def _check_separable(problem: Supervised) -> None:
 
     Each example is a batch of its own, so the guarantee would hold, but the run would train something else.
     """
-    if problem.class_weights is not None and not problem._loss.by_example:
+    flat = gradients_of(problem).flat
+    if problem.class_weights is not None and not flat.loss.by_example:
         raise ConfigError(
             f"problem.class_weights={list(problem.class_weights)}: would cancel with privacy=examples, which takes the "
             "loss of each example alone; set problem.loss=weighted_cross_entropy"
         )
     if not isinstance(problem.train_x, Tensor) or problem.layout.dtype.itemsize < 4:
         return
-    rows = torch.linspace(0, len(problem.train_y) - 1, min(len(problem.train_y), problem._at_once(), 16)).long()
-    inputs, targets = problem.train_x[rows], problem.train_y[rows]
-    module, batch = problem.loaded_module(problem.initial()), problem._flat.batch
+    examples = examples_of(problem)
+    rows = torch.linspace(0, len(examples) - 1, min(len(examples), evaluator_of(problem).at_once, 16)).long()
+    inputs, targets = examples.read(rows)
+    module, batch = problem.loaded_module(problem.initial()), flat.batch
     batches = [batch(inputs, targets), *(batch(inputs[[i]], targets[[i]]) for i in range(len(rows)))]
     with evaluation_mode(module), torch.random.fork_rng(devices=[]):
         try:
             together, again, *alone = (float(each.loss(module)) for each in (batches[0], *batches))
         except Exception as error:  # user code may raise anything
             raise ConfigError(
-                f"problem.loss={problem._loss.name}: fails for a batch of one example ({type(error).__name__}), which "
+                f"problem.loss={flat.loss.name}: fails for a batch of one example ({type(error).__name__}), which "
                 "privacy=examples needs; keep the first axis, for example by squeeze(1) in place of squeeze()"
             ) from error
     # Random losses cannot be compared, and a batch of sequences is a mean over labels.
     is_comparable = together == again and not has_ignored(targets)
     if is_comparable and not math.isclose(together, sum(alone) / len(alone), rel_tol=1e-3, abs_tol=1e-6):
         raise ConfigError(
-            f"problem.loss={problem._loss.name}: is no mean of losses of single examples, as privacy=examples needs; "
+            f"problem.loss={flat.loss.name}: is no mean of losses of single examples, as privacy=examples needs; "
             "return one number for each example that depends on no other"
         )
 
@@ -169,7 +171,7 @@ def _leaks(sim: Simulation) -> dict[str, object]:
         CLIENT_METRICS: problem.client_parts or not isinstance(problem, Supervised),
         SHARED_EXAMPLES: isinstance(getattr(problem, "partition", None), Sampled),
         LABELS_ONLINE: isinstance(sim.system.availability, LabelCorrelated),
-        DATA_IN_MODEL: getattr(problem, "_initialised_from_data", False),
+        DATA_IN_MODEL: isinstance(problem, Supervised) and gradients_of(problem).initialised_from_data,
     }
 
 

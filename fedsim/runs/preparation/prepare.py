@@ -25,6 +25,7 @@ from fedsim.core.randomness import Randomness, seeded
 from fedsim.devices import System
 from fedsim.pool import Pool
 from fedsim.problems import Problem
+from fedsim.problems.supervised import Supervised, choose_trained_weights
 from fedsim.runs.preparation.devices import name_clients, prepare_flops
 from fedsim.runs.preparation.privacy import inherit_privacy, prepare_privacy
 from fedsim.runs.preparation.target import check_patience, check_target
@@ -123,9 +124,9 @@ def complete(sim: Simulation) -> None:
 
 def _choose_trained(problem: Problem, strategy: Strategy) -> None:
     """Let the problem train the weights below peft's adapters, if a local rule brings adapters in place of these."""
-    vars(problem).pop("_trains_below_adapters", None)  # that of an earlier run
-    if any(getattr(rule, "replaces_adapters", False) for rule in strategy.jobs.values()):
-        vars(problem)["_trains_below_adapters"] = True
+    if isinstance(problem, Supervised):
+        rules = strategy.jobs.values()
+        choose_trained_weights(problem, any(getattr(rule, "replaces_adapters", False) for rule in rules))
 
 
 def _seeded_for_preparation(randomness: Randomness) -> AbstractContextManager[None]:

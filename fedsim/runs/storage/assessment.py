@@ -13,7 +13,7 @@ from fedsim.core.arrow import from_numpy, from_values
 from fedsim.data.summary import listed
 from fedsim.problems.row_groups import class_predictions, jackknife, measure_rows
 from fedsim.problems.scoring.metrics import METRICS, OF_POSITIVE_CLASS, brier_score
-from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised import Supervised, evaluator_of
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.personal_measure import clients_and_models, has_private_parameters, own_models
 from fedsim.strategy import Reference
@@ -74,16 +74,17 @@ def site_table(sim: Simulation) -> pa.Table | None:
     order = np.argsort(sites.of_test, kind="stable")
     _, *rows = np.split(order, np.searchsorted(sites.of_test[order], np.arange(count)))
     sizes = np.array(list(map(len, rows)))
-    metrics = {name: np.full(count, np.nan) for name in problem.measures()}
+    evaluator = evaluator_of(problem)
+    metrics = {name: np.full(count, np.nan) for name in evaluator.measures}
     partial: dict[str, list[list[float]]] = {name: [[] for _ in rows] for name in metrics}
     with sim.evaluation._seeded():
         for users, model in _site_models(sim, client):
             tested = users[sizes[users] > 0]
             if len(tested):
-                for name, values in measure_rows(problem, model, [rows[each] for each in tested]).items():
+                for name, values in measure_rows(evaluator, model, [rows[each] for each in tested]).items():
                     metrics[name][tested] = values
             for site in tested[(sizes[tested] > 1) & (client[tested] >= 0)] if sim.clients <= JACKKNIFE_SITES else ():
-                for name, without in jackknife(problem, model, rows[site], JACKKNIFE_PARTS).items():
+                for name, without in jackknife(evaluator, model, rows[site], JACKKNIFE_PARTS).items():
                     partial[name][site] = without
     numbers: dict[str, Any] = metrics | {"client": client, "samples": samples, "test_samples": sizes}
     columns = {"natural_client": from_values(sites.names, pa.string())}
@@ -115,7 +116,8 @@ def class_summary(sim: Simulation) -> dict[str, Any]:
     names = list(map(str, problem.label_names or ()))
     entries: dict[str, Any] = {"class_names": names} if names and problem.sites else {}
     names += map(str, range(len(names), problem.outputs))
-    positive, functions = problem._label_fit.positive, [each.function for each in problem.measures().values()]
+    evaluator = evaluator_of(problem)
+    positive, functions = evaluator.label_fit.positive, [each.function for each in problem.measures().values()]
     if positive is not None and any(each in OF_POSITIVE_CLASS for each in functions):
         entries["positive_class"] = names[positive]
     shares = np.bincount(problem.test_y.numpy(), minlength=len(names)) / len(problem.test_y)
@@ -126,7 +128,7 @@ def class_summary(sim: Simulation) -> dict[str, Any]:
     if model is None or not any(each in functions for each in _OF_CLASSES):  # other outputs may be no scores of classes
         return entries
     with sim.evaluation._seeded():
-        probability, predicted, true = class_predictions(problem, model, positive)
+        probability, predicted, true = class_predictions(evaluator, model, positive)
     if np.isnan(probability).any():
         return entries
     bins = np.searchsorted(np.linspace(0, 1, 11)[1:-1], probability)

@@ -1,0 +1,261 @@
+"""Evaluates models on sets of examples: in batches, shared among threads and workers, or on a GPU."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from itertools import chain, starmap
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from fedsim.core.errors import ConfigError, SimulationError
+from fedsim.core.gpu import reproducible
+from fedsim.core.randomness import has_drawn
+from fedsim.data.batches import moved
+from fedsim.problems.evaluating.evaluation_batches import BatchLimit
+from fedsim.problems.evaluating.evaluator import (
+    Assistance,
+    ForwardCost,
+    forwards_in_threads,
+    has_only_known_layers,
+    layers_forward,
+)
+from fedsim.problems.evaluating.example_sets import Batching, ExampleSet, Pair
+from fedsim.problems.gradients.backbone import frozen_weights
+from fedsim.problems.gradients.flat_module import FlatModule
+from fedsim.problems.gradients.gradients import Gradients, input_gradient
+from fedsim.problems.scoring.label_fit import LabelFit
+from fedsim.problems.scoring.measures import Measure, Measured, finished, measure_batches, measure_groups
+from fedsim.problems.scoring.metrics import METRICS
+from fedsim.problems.scoring.predictions import Predictions
+from fedsim.problems.sharing import Sharing
+from fedsim.problems.torch_modules.calls import Forward, ModuleCall
+from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode
+
+__all__: list[str] = []
+
+Forwards = Callable[[Iterable[Pair]], Iterable[Forward]]
+"""Computes the forward pass of each batch of an evaluation."""
+
+
+def load_model(flat: FlatModule, sharing: Sharing | None, x: Tensor) -> nn.Module:
+    """Return the module with the model ``x``. If this is only what clients send, the rest has initial values."""
+    if sharing is not None and len(x) != len(flat.values):
+        x = sharing.whole(x)
+    flat.values.copy_(x)
+    flat.bind(flat.values)
+    return flat.module
+
+
+@dataclass(frozen=True, eq=False)
+class Evaluator:
+    """Computes the loss and the metrics of the models of one problem.
+
+    Attributes:
+        gradients: has the module, which all evaluations share with training.
+        sharing: completes the part of a model that clients send; None if they send all.
+        test, validation: the examples of :meth:`evaluate`. The second set may be empty.
+        given_measures: the loss and the metrics, by the names of their columns.
+        label_fit: the positive class and the unit of the metrics.
+        predictions: what the module's outputs stand for.
+        at_once: the largest number of examples in a batch.
+        limit: how many examples fit into memory.
+        cost: the cost of one example.
+        assistance: what the pool of the latest run contributes.
+    """
+
+    gradients: Gradients
+    sharing: Sharing | None
+    test: ExampleSet
+    validation: ExampleSet
+    given_measures: Mapping[str, Measure]
+    label_fit: LabelFit
+    predictions: Predictions
+    at_once: int
+    limit: BatchLimit
+    cost: ForwardCost
+    assistance: Assistance
+
+    @cached_property
+    def measures(self) -> dict[str, Measure]:
+        """The measures for the module's outputs, which may be no logits if the loss is the user's."""
+        fitted = {name: self.label_fit.metric(each) for name, each in self.given_measures.items() if name != "loss"}
+        return {
+            name: fitted[name].of_logits(self.predictions)
+            if callable(self.gradients.loss) and each in METRICS.values()
+            else fitted.get(name, each)
+            for name, each in self.given_measures.items()
+        }
+
+    @cached_property
+    def batching(self) -> Batching:
+        """How examples are divided into batches."""
+        is_on_cpu = self.assistance.device is None and self.gradients.flat.values.device.type == "cpu"
+        # A user's metric of all outputs may rely on their order.
+        may_sort = all(each.by_example or each in METRICS.values() for each in self.given_measures.values())
+        return Batching(self.cost.batch_size(self.at_once) if is_on_cpu else self.at_once, self.limit, may_sort)
+
+    # ---- the module ------------------------------------------------------------------------------
+
+    def gradients_on(self, device: torch.device) -> Gradients:
+        """Return a copy for training on a device. On the GPU of the pool, it shares frozen weights with evaluations."""
+        has_frozen = frozen_weights(self.gradients.flat.module)
+        if device == self.assistance.device and (self.assistance.on_gpu or has_frozen):
+            return self.gradients.to_device(device, copy_module(self._evaluated().module, share_frozen=True))
+        return self.gradients.to_device(device)
+
+    def _evaluated(self) -> FlatModule:
+        """The module that computes evaluations: on the GPU if the pool has one."""
+        device, on_gpu = self.assistance.device, self.assistance.on_gpu
+        if device is None or self.gradients.flat.values.device.type != "cpu":
+            return self.gradients.flat
+        if not on_gpu:
+            on_gpu.append(self.gradients.to_device(device).flat)
+        flat: FlatModule = on_gpu[0]
+        return flat
+
+    @contextmanager
+    def _loaded(self, x: Tensor) -> Iterator[None]:
+        """A context in which the module is the model ``x``, in evaluation mode."""
+        load_model(self.gradients.flat, self.sharing, x)
+        flat = self._evaluated()
+        if flat is not self.gradients.flat:
+            flat.values.copy_(self.gradients.flat.values)
+            flat.bind(flat.values)
+        with evaluation_mode(flat.module), reproducible(flat.values.device):
+            yield
+
+    @contextmanager
+    def evaluating(self, x: Tensor) -> Iterator[Forwards]:
+        """A context with the function that computes forward passes of the model ``x``."""
+        forwards = self._forwards()
+        with self._loaded(x):
+            yield forwards
+
+    def _forwards(self) -> Forwards:
+        """The fastest way to compute forward passes. The module must still be in training mode."""
+        flat, frozen, values = self.gradients.flat, self.gradients.frozen, self._evaluated().values
+        if frozen is not None and frozen.in_evaluation is not None:
+            return partial(starmap, partial(frozen.evaluate, self._evaluated()))
+        module: Any = flat.module
+        call, layers = flat.call, self.gradients.layers() if values.dtype is torch.float32 else None
+        if values.device.type != "cpu" or (layers is None and not has_only_known_layers(module)):
+            return partial(starmap, self._forward)
+        if layers is not None and any(len(shape) == 4 for shape in flat.layout.shapes):  # convolutions
+            module, call = layers_forward(self.assistance.kernel(layers), flat.layout.split(values)), ModuleCall()
+        return lambda batches: forwards_in_threads(module, call, batches, self.assistance.threads, self.cost)
+
+    def _forward(self, inputs: Any, targets: Tensor) -> Forward:
+        """One forward pass by the module itself. Its results are on the device of the evaluation."""
+        flat = self._evaluated()
+        if flat is not self.gradients.flat:
+            inputs, targets = moved((inputs, targets), flat.values.device)
+        return flat.call(flat.module, inputs, targets)
+
+    # ---- results ---------------------------------------------------------------------------------
+
+    def evaluate(self, x: Tensor, model_metrics: Mapping[str, Callable[..., float]]) -> dict[str, float]:
+        """Return the result of :meth:`Supervised.evaluate`, with metrics that call the model on the test set."""
+        workers = self.assistance.workers
+        with self.evaluating(x) as forwards:
+            in_process = partial(self._measure_sets, forwards)
+            shares = [in_process()] if workers is None else workers(x, in_process)
+            metrics = {
+                prefix + name: float(value)
+                for prefix, examples in self._sets().items()
+                for name, (value,) in finished(
+                    self.measures, [each[prefix] for each in shares], [len(examples)]
+                ).items()
+            }
+            if model_metrics:  # these take all examples at once
+                whole = self.test.whole()
+                metrics |= {name: self.of_model(each, *whole) for name, each in model_metrics.items()}
+        return metrics
+
+    def _sets(self) -> dict[str, ExampleSet]:
+        """The examples of :meth:`evaluate`, by the prefix of their metrics."""
+        return {"": self.test} | ({"val_": self.validation} if len(self.validation) else {})
+
+    def _measure_sets(self, forwards: Forwards, share: int = 0, shares: int = 1) -> dict[str, Measured]:
+        """Measure the loaded model on one of some equal shares of the batches of each of the :meth:`_sets`."""
+        return {
+            prefix: measure_batches(self.measures, forwards(each.batches(self.batching, share, shares)), [len(each)])
+            for prefix, each in self._sets().items()
+        }
+
+    def measure_share(self, x: Tensor, share: int, shares: int) -> dict[str, Measured] | None:
+        """A worker's part of :meth:`evaluate`; None if a batch has drawn numbers or changed weights for the next."""
+        flat = self.gradients.flat
+        with self.evaluating(x) as forwards:
+            before = flat.values.clone()
+            measured = self._measure_sets(forwards, share, shares)
+            is_unchanged = flat._is_bound() and flat.values.equal(before)
+            return measured if is_unchanged and not has_drawn(0, x.device) else None
+
+    def separates(self, examples: ExampleSet) -> bool:
+        """Return whether groups of these examples need batches of their own.
+
+        Padding, random transformations and the loss that a module returns depend on the whole batch.
+        """
+        return examples.is_lazy or self.gradients.flat.call.own_loss
+
+    def measure(
+        self, forwards: Forwards, examples: ExampleSet, rows: Tensor, sizes: list[int]
+    ) -> dict[str, NDArray[np.float64]]:
+        """Return the measures ``[groups]`` in :meth:`evaluating`, for consecutive groups of rows with these sizes."""
+        parts: Sequence[Tensor] = torch.split(rows, sizes) if self.separates(examples) else [rows]
+        batches = chain.from_iterable(examples.batches_of(part, self.batching) for part in parts)
+        return finished(self.measures, [measure_batches(self.measures, forwards(batches), sizes)], sizes)
+
+    def of_model(self, metric: Callable[..., float], inputs: Any, targets: Tensor) -> float:
+        """Compute a :data:`~fedsim.problems.base.ModelMetric`, which calls the model, in :meth:`evaluating`."""
+        flat = self._evaluated()
+
+        def predict(examples: Tensor) -> Any:
+            batch = moved((examples, targets[[0] * len(examples)]), flat.values.device)  # their targets are not known
+            return moved(replace(flat.call, own_loss=False)(flat.module, *batch).outputs, examples.device)
+
+        return metric(predict, partial(input_gradient, flat), inputs, targets)
+
+    def example_losses(self, x: Tensor, examples: ExampleSet, rows: Tensor | None = None) -> Tensor:
+        """Return the loss of the model ``x`` for each example, or for those in some rows.
+
+        Raises:
+            ConfigError: if the loss has one number for a batch.
+        """
+        loss, call = self.gradients.flat.loss, self.gradients.flat.call
+        if not loss.by_example:
+            raise ConfigError(f"problem.loss={loss.name}: gives no loss of single examples, but one of a batch")
+        at_once = 1 if call.own_loss else self.at_once  # the module's loss is a mean over its batch
+        batching = Batching(at_once, self.limit._replace(examples=at_once), may_sort=False)
+        batches = examples.batches(batching) if rows is None else examples.batches_of(rows, batching)
+        with self._loaded(x):
+            losses: list[Tensor] = [
+                loss.precisely(each.outputs, each.targets) if each.loss is None else each.loss.reshape(1)
+                for each in starmap(self._forward, batches)
+            ]
+        return torch.cat(losses).to(x.device)
+
+    def try_metrics(self, metrics: Mapping[str, Measure]) -> None:
+        """Compute the user's among some metrics for test examples from all parts of the set.
+
+        Raises:
+            ConfigError: if one of them fails.
+        """
+        flat = self.gradients.flat
+        metrics = {name: each for name, each in metrics.items() if each not in METRICS.values()}
+        if not metrics:
+            return
+        rows = torch.linspace(0, len(self.test) - 1, min(len(self.test), self.at_once)).long()
+        try:
+            with evaluation_mode(flat.module):
+                batches = self.test.subset(rows).batches(self.batching)
+                measure_groups(flat.module, metrics, batches, [len(rows)], flat.call)
+        except SimulationError as error:
+            raise ConfigError(str(error)) from error

@@ -1,0 +1,254 @@
+"""Builds the module of a supervised problem, tries it on some examples, and finds its shared and private parts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, NamedTuple
+from weakref import WeakSet
+
+import torch
+from torch import Tensor, nn
+
+from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.randomness import Randomness, torch_seeded
+from fedsim.data.dataset import Dataset
+from fedsim.data.examples import Examples
+from fedsim.problems.evaluating.evaluation_batches import BatchLimit, try_evaluation
+from fedsim.problems.evaluating.evaluator import ForwardCost, forward_cost
+from fedsim.problems.gradients.batch import Batch
+from fedsim.problems.gradients.flat_module import FlatModule
+from fedsim.problems.models import Model
+from fedsim.problems.scoring.label_fit import BALANCED
+from fedsim.problems.scoring.losses import MODEL_LOSS, check_user_loss
+from fedsim.problems.scoring.measures import Measure, has_ignored
+from fedsim.problems.scoring.predictions import Predictions, predictions_for
+from fedsim.problems.sharing import Sharing, private_parameters
+from fedsim.problems.torch_modules.calls import ModuleCall
+from fedsim.problems.torch_modules.causality import check_targets_unseen, without_second_shift
+from fedsim.problems.torch_modules.frozen import train_below_adapters
+from fedsim.problems.torch_modules.module_checks import changed_tensors, check_module, restore_values, trained_values
+from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode, in_main_memory, warn_of_evaluation_mode
+from fedsim.problems.torch_modules.trial_batch import call_for, floating_dtype, inputs_for, trial_batch
+
+__all__: list[str] = []
+
+_RETURNED_MODULES: WeakSet[nn.Module] = WeakSet()
+"""The modules that users' functions have returned, to detect a function that returns a trained module again."""
+
+
+class PreparedModule(NamedTuple):
+    """A module that has passed all checks, and what they have shown."""
+
+    flat: FlatModule
+    train_x: Any
+    """The training examples in the dtype that the module takes."""
+    test_x: Any
+    trial: Batch
+    """The examples on which the module was tried."""
+    draws_random_numbers: bool
+    has_outputs: bool
+    """False if the module returns only a loss."""
+    returns_outputs: bool
+    """Whether ``module(inputs)`` itself is the tensor of outputs."""
+    initialised_from_data: bool
+    predictions: Predictions | None
+    """What the outputs stand for, if the loss is the user's."""
+    limit: BatchLimit
+    cost: ForwardCost
+
+
+def prepare_module(
+    problem: Any, data: Dataset, randomness: Randomness, loss: Measure, own_loss: bool | None, below_adapters: bool
+) -> PreparedModule:
+    """Build and check the module of a supervised problem, and convert the inputs to its dtype.
+
+    Args:
+        problem: has the settings; is not changed.
+        data: the examples, with the targets that the model learns.
+        randomness: source of the run's random numbers.
+        loss: the loss of the settings.
+        own_loss: whether the loss that the module returns replaces it; None if it does, provided that there is one.
+        below_adapters: whether the weights below the adapters of a model of peft are trained.
+
+    Raises:
+        ConfigError: if the module cannot be built, or does not fit the data or the settings.
+    """
+    with torch_seeded(randomness("model").torch_seed()):
+        module = build_module(problem, data)
+        if below_adapters:
+            train_below_adapters(module)
+        dtype, weights = floating_dtype(module), trained_values(module)
+        train_x, test_x = inputs_for(module, data)
+        examples, targets = trial_batch(train_x, test_x, data.train_y, dtype)
+        call = call_for(module, train_x, examples, targets, own_loss)
+        call = replace(call, aligns_masks=targets.ndim > 2 and not callable(problem.loss))
+        if call.shift and not own_loss:
+            call = without_second_shift(module, call, *_labelled_trial(train_x, data))
+        has_outputs = _has_outputs(module, call, examples, targets)
+        # A user's loss function may take outputs of any shape.
+        shape = None if callable(problem.loss) or not has_outputs else _output_shape(problem, data, targets)
+        are_rows, more_classes = has_outputs and not data.is_lazy, data.targets == "sequence"
+        check = partial(check_module, module, examples, shape, call, targets, are_rows, more_classes)
+        effects, predictions = check(), None
+        if data.targets == "sequence":
+            check_targets_unseen(module, call, *_labelled_trial(train_x, data), goes_on=problem.reads_as_0_2)
+        if callable(problem.loss):
+            with evaluation_mode(module):
+                outputs, aligned = call(module, examples, targets)[:2]
+                check_user_loss(loss, outputs, aligned)
+                predictions = predictions_for(loss, outputs, aligned, data.outputs)
+    limit, returns_outputs = try_evaluation(module, call, examples, targets)
+    cost = forward_cost(module, call, examples, targets)
+    is_initialised = _keeps_first_change(module, weights, check)
+    del weights
+    if problem.compile and data.is_lazy:
+        raise ConfigError(f"problem.compile=true: needs examples in one tensor, {data.name} is read in batches")
+    if problem.precision == "bfloat16" and dtype is not torch.float32:
+        name = str(dtype).removeprefix("torch.")
+        raise ConfigError(f"problem.precision=bfloat16: needs a model of float32 parameters, this one's are {name}")
+    loss = MODEL_LOSS if call.own_loss else loss
+    flat = FlatModule(module, problem.precision, problem.compile, loss, effects.changed_buffers, call)
+    return PreparedModule(
+        flat, train_x, test_x, flat.batch(examples, targets), effects.draws, has_outputs, returns_outputs,
+        is_initialised, predictions, limit, cost,
+    )  # fmt: skip
+
+
+def build_module(problem: Any, data: Dataset) -> nn.Module:
+    """Return a new module, according to the problem's setting ``model``."""
+    model = problem.model
+    if isinstance(model, nn.Module):
+        module = in_main_memory(model)
+        return copy_module(module, share_frozen=True) if module is model else module
+    if isinstance(model, Model):
+        check = getattr(model, "check", None)
+        if check is not None:
+            check(data)
+        try:
+            module = model.build(data.shape, output_count(problem, data))
+        except RuntimeError as error:  # torch: not enough memory
+            raise ConfigError(f"model: {type(model).__name__} cannot be built: {error_text(error)}") from error
+    else:
+        try:
+            module = model()
+        except Exception as error:  # user code may raise anything
+            text = error_text(error).partition("\n")[0]
+            raise ConfigError(f"model: the function that makes it raised {type(error).__name__}: {text}") from error
+        if isinstance(module, nn.Module) and module in _RETURNED_MODULES:
+            raise ConfigError("model: the function gave a module that was trained before; it must make a new one")
+    if not isinstance(module, nn.Module):
+        raise ConfigError(f"model: made a {type(module).__name__}, not a torch module")
+    _RETURNED_MODULES.add(module)
+    return in_main_memory(module)
+
+
+def output_count(problem: Any, data: Dataset) -> int:
+    """Return the number of a model's outputs for one example or position.
+
+    Raises:
+        ConfigError: if the loss or ``class_weights`` are for another number of classes.
+    """
+    weights = problem.class_weights
+    if weights and weights != BALANCED and len(weights) != data.outputs:
+        raise ConfigError(f"problem.class_weights: {len(weights)} numbers for {data.outputs} classes")
+    if data.targets == "classes" and problem.loss == "binary":
+        if data.outputs != 2:
+            raise ConfigError(
+                f"problem.loss=binary: is for two classes, {data.name} has {data.outputs}; use cross_entropy"
+            )
+        return 1
+    return data.outputs
+
+
+def _output_shape(problem: Any, data: Dataset, targets: Tensor) -> tuple[int, ...]:
+    """The shape of a model's output for one example of a batch with these ``targets``."""
+    outputs = output_count(problem, data)
+    if data.targets == "sequence":
+        return (*targets.shape[1:], outputs)
+    return tuple(targets.shape[1:]) or (outputs,)
+
+
+def _labelled_trial(train_x: Tensor | Examples, data: Dataset) -> tuple[Any, Tensor]:
+    """Some training examples with their own targets, in the form that the module takes."""
+    if isinstance(train_x, Examples):
+        return train_x.read(train_x.some_rows())
+    return train_x[:4].clone(), data.train_y[:4]
+
+
+def _has_outputs(module: nn.Module, call: ModuleCall, inputs: Any, targets: Tensor) -> bool:
+    """Whether the module returns more than its own loss."""
+    if not call.own_loss:
+        return True
+    with evaluation_mode(module):
+        return call(module, inputs, targets).outputs is not None
+
+
+def _keeps_first_change(module: nn.Module, weights: dict[str, Tensor], check: Callable[[], object]) -> bool:
+    """Undo what the trials have done to the ``weights``, unless they do it only once; return whether a change stays.
+
+    Such a change is a limit, or an initialisation from data.
+    """
+    if not changed_tensors(module, weights):
+        return False
+    tried = trained_values(module)
+    with torch_seeded(0):
+        check()
+    if not changed_tensors(module, tried):
+        return True
+    restore_values(module, weights)
+    return False
+
+
+def setting_against_layers(problem: Any) -> str:
+    """Return what excludes manual layers for any module of a problem that has its examples; empty if nothing does."""
+    if problem.precision != "float32" or problem.compile:
+        return f"of problem.{'compile' if problem.compile else 'precision'}"
+    if problem.class_weights or problem.label_smoothing:
+        return f"of problem.{'class_weights' if problem.class_weights else 'label_smoothing'}"
+    if problem.micro_batch:
+        return "of problem.micro_batch"
+    if isinstance(problem.train_x, Examples):
+        return "the examples are read in batches"
+    return "the targets are masks or have gaps" if problem.train_y.ndim > 2 or has_ignored(problem.train_y) else ""
+
+
+def divide_model(
+    problem: Any, prepared: PreparedModule, initial: Tensor
+) -> tuple[Sharing | None, tuple[str, ...], tuple[str, ...]]:
+    """Determine which part of the model clients send, and return the problem's ``sharing, counters, remarks``.
+
+    Raises:
+        ConfigError: if the settings do not fit the module's parameters or running statistics.
+    """
+    flat, remarks = prepared.flat, []
+    private_names, layout = private_parameters(flat.module, problem.private, prepared.trial), flat.layout
+    statistics = [name for name in flat.changed_buffers if name in layout.names]
+    counters = tuple(name for name in flat.changed_buffers if name not in layout.names)
+    if statistics and problem.buffers == "reject":
+        raise ConfigError(
+            f"problem.buffers=reject: the model has running statistics, {', '.join(statistics)}; use GroupNorm"
+        )
+    if statistics and problem.compile:
+        raise ConfigError(
+            f"problem.compile=true: needs a model without running statistics, this one has {statistics[0]}"
+        )
+    if problem.buffers == "local":
+        if not statistics:
+            raise ConfigError("problem.buffers=local: has no effect, the model has no running statistics")
+        private_names |= set(statistics)
+    elif statistics:
+        remarks.append(f"the server averages the model's running statistics: {_first_names(statistics)}")
+    if counters:
+        remarks.append(f"reset in each task: {_first_names(counters)}")
+    sharing = Sharing(layout, initial, private_names) if private_names or statistics else None
+    if sharing is not None and private_names:
+        items = f"{len(sharing.private_positions)} of {layout.size} numbers"
+        remarks.append(f"clients do not send {items} of their models: {_first_names(sharing.private_names)}")
+    return sharing, counters, (*remarks, *warn_of_evaluation_mode(flat.module))
+
+
+def _first_names(names: Sequence[str]) -> str:
+    """The first four names as a text, with the number of further names."""
+    return ", ".join(names[:4]) + (f" and {len(names) - 4} more" if len(names) > 4 else "")
