@@ -12,6 +12,11 @@ QUICK = tests/core tests/aggregation tests/configuration tests/simulation \
 	tests/contracts/test_laws.py tests/contracts/test_edges.py tests/contracts/test_reductions.py
 # One thread per process: more are slower on small models.
 export OMP_NUM_THREADS = 1
+# Exits with the reason if the tested versions of torch and Ray have no wheels for the Python that runs it.
+CHECK_PYTHON = -c 'import platform, sys; version = tuple(sys.version_info[:2]); \
+	sys.exit("this is Python %d.%d, and fedsim needs 3.11 to 3.14" % version if not (3, 11) <= version <= (3, 14) \
+	else "this Python is for Intel Macs, for which torch has no wheels" \
+	if (sys.platform, platform.machine()) == ("darwin", "x86_64") else 0)'
 
 .PHONY: help install setup run quick test slow slow-brief lint format docs board bench bench-short clean
 
@@ -23,7 +28,13 @@ install: $(VENV)/.installed  ## make the virtual environment (.venv, or VENV=...
 setup: $(VENV)/.ready  ## add the tools for tests, and the packages with data sets
 
 $(VENV)/.installed: pyproject.toml constraints.txt
-	@test -x $(BIN)/python || { echo "Creating the virtual environment $(VENV)"; $(PYTHON) -m venv $(VENV); }
+	@$(BIN)/python $(CHECK_PYTHON) 2>/dev/null || { \
+		$(PYTHON) $(CHECK_PYTHON) || { echo "PYTHON=$(PYTHON): choose another, as in: make run PYTHON=python3.12" >&2; exit 2; }; \
+		if test -f $(VENV)/pyvenv.cfg || test -d .venv -a $(VENV) = .venv; \
+		then echo "Replacing $(VENV), whose Python cannot run fedsim"; clear=--clear; \
+		elif test -x $(BIN)/python; then echo "VENV=$(VENV): its Python cannot run fedsim; choose a new folder" >&2; exit 2; \
+		else echo "Creating the virtual environment $(VENV)"; clear=; fi; \
+		$(PYTHON) -m venv $$clear $(VENV) || { rm -f $(BIN)/python; exit 2; }; }
 	@echo "Installing PyTorch. Its default build for Linux downloads several GB; TORCH_INDEX chooses another index"
 	@$(PIP) $(if $(TORCH_INDEX),--index-url '$(TORCH_INDEX)') torch==2.13.0
 	@echo "Installing fedsim and the packages that it needs"

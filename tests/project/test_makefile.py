@@ -1,0 +1,77 @@
+"""``make install`` checks its Python before it downloads anything. The Pythons here are stand-ins."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.skipif(not shutil.which("make"), reason="needs make")
+
+PYTHON = """#!/bin/sh
+case "$*" in
+    "-m venv --clear "*) rm -r "$4"; "$0" -m venv "$4";;
+    "-m venv "*) mkdir -p "$3/bin"; cp "$0" "$3/bin/python"; touch "$3/pyvenv.cfg";;
+    "-m pip "*) echo {minor} >> pip.log;;
+    "-c "*) exec "{real}" -S -c \\
+        "import sys, platform; sys.version_info = (3, {minor}, 0); {more}exec(sys.argv[1])" "$2";;
+esac
+"""
+
+
+@pytest.fixture(autouse=True)
+def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("Makefile", "pyproject.toml", "constraints.txt"):
+        shutil.copy(Path(__file__).parents[2] / name, tmp_path)
+    monkeypatch.chdir(tmp_path)
+    for name in ("VENV", "MAKEFLAGS"):  # those of the make that runs the tests
+        monkeypatch.delenv(name, raising=False)
+
+
+def python(minor: int, more: str = "") -> str:
+    path = Path(f"python3.{minor}").absolute()
+    path.write_text(PYTHON.format(minor=minor, real=sys.executable, more=more))
+    path.chmod(0o755)
+    return str(path)
+
+
+def install(*settings: str) -> tuple[str, set[str]]:
+    """The errors of make, and the minor versions of the Pythons that have called pip."""
+    (log := Path("pip.log")).write_text("")
+    done = subprocess.run(["make", "install", *settings], capture_output=True, text=True, check=False)
+    assert bool(done.returncode) == bool(done.stderr)
+    return done.stderr, set(log.read_text().split())
+
+
+@pytest.mark.parametrize(
+    ("minor", "more", "reason"),
+    [
+        (10, "", "this is Python 3.10"),
+        (15, "", "this is Python 3.15"),
+        (12, "sys.platform = 'darwin'; platform.machine = lambda: 'x86_64'; ", "for Intel Macs"),
+    ],
+)
+def test_a_python_without_wheels_makes_no_environment(minor: int, more: str, reason: str) -> None:
+    errors, used = install(f"PYTHON={python(minor, more)}")
+    assert reason in errors
+    assert "PYTHON=python3.12" in errors
+    assert not used
+    assert not Path(".venv").exists()
+
+
+def test_only_an_environment_of_an_old_python_is_replaced() -> None:
+    for minor, expected in ((9, "12"), (11, "11")):
+        subprocess.run([python(minor), "-m", "venv", f"env{minor}"], check=True)
+        assert install(f"PYTHON={python(12)}", f"VENV=env{minor}") == ("", {expected})
+
+
+def test_a_folder_that_is_no_virtual_environment_is_kept() -> None:
+    Path("conda/bin").mkdir(parents=True)
+    shutil.copy(python(9), "conda/bin/python")
+    errors, used = install(f"PYTHON={python(12)}", "VENV=conda")
+    assert "choose a new folder" in errors
+    assert not used
+    assert Path("conda/bin/python").read_text() == Path("python3.9").read_text()
