@@ -47,3 +47,6 @@ jobs:
           cache: pip
           cache-dependency-path: constraints.txt
       - run: make quick
+      - run: .venv/bin/fedsim doctor
+      # On macOS, the runs of a study start by "spawn".
+      - run: .venv/bin/fedsim compare tests/support/small_study.yaml out=runs/small

@@ -21,22 +21,14 @@ import os
 import re
 import signal
 import sys
-import tempfile
 import time
 import traceback
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from multiprocessing import (
-    connection,
-    forkserver,
-    get_all_start_methods,
-    get_context,
-    parent_process,
-    resource_tracker,
-)
+from functools import partial
+from multiprocessing import connection, parent_process
 from multiprocessing.connection import Connection
-from multiprocessing.context import ForkServerContext, SpawnContext
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from threading import Thread
@@ -55,7 +47,6 @@ from fedsim.core.checks import check_optional_int
 from fedsim.core.errors import ConfigError, FedsimError, Interrupted
 from fedsim.core.files import write
 from fedsim.core.process import cores, ending_signals, print_signal_help, release_terminal
-from fedsim.core.process.signals import SIGNALS, WARNING_SIGNALS
 from fedsim.core.process.threads import limit_threads
 from fedsim.core.shell import override as shell_word
 from fedsim.runs import is_complete, load, print_warning
@@ -73,19 +64,14 @@ from fedsim.sweeps.members import (
     Outcome,
 )
 from fedsim.sweeps.naming import existing_names, has_default_name, member_key, method_prefix, prefixed
+from fedsim.sweeps.processes import ALL_SIGNALS, process_context, start_process
 from fedsim.sweeps.shared_settings import fit, naming_the_method
 
 if TYPE_CHECKING:
     from fedsim.simulation.engine import Simulation
 
-PRELOADED = ["fedsim.sweeps", "pyarrow.parquet", "pandas"]
-"""Modules that every member needs. They are imported once for all, because this takes longer than many runs."""
-
 MESSAGE_SECONDS = 0.25
 """Shortest time between two messages of a member about its progress."""
-
-ALL_SIGNALS = {*SIGNALS, *WARNING_SIGNALS}
-"""The signals after which a sweep saves its members and exits."""
 
 IN_USE = 75
 """Exit status of a member's process if another sweep runs the same member; ``EX_TEMPFAIL`` in ``sysexits.h``."""
@@ -295,8 +281,7 @@ class ProcessLauncher(Launcher):
         runner = replace(self.runner, wait=member.wait, outcomes={})
         gpu = self._gpus.take(member.name, _device_of(member))
         arguments = (runner, member.name, member.config, self.hydra_context, sender, threads, gpu)
-        process = context.Process(target=_run_member, args=arguments)
-        process.start()
+        process = start_process(context, partial(_run_member, *arguments))
         sender.close()  # the process has its own copy
         self._running[member.name] = Running(member, process, receiver)
         self._set_status(member.name, "running")
@@ -392,58 +377,6 @@ class ProcessLauncher(Launcher):
                 process.kill()
         if is_first:
             print_signal_help("saving the running members")
-
-
-# ---- starting processes --------------------------------------------------------------------------
-
-SOCKET_FOLDERS = ("/tmp", "/var/tmp", "/dev/shm")
-"""Folders for sockets if the path of the temporary folder is too long."""
-
-LONGEST_FOLDER = 60
-"""The longest path of a folder for sockets (bytes). The system allows about 100 bytes for the path of a socket."""
-
-
-def process_context() -> ForkServerContext | SpawnContext:
-    """Return the context of ``multiprocessing`` that starts the processes of members.
-
-    On most systems, members are forked from a *fork server*, a process that has imported :data:`PRELOADED`. This
-    function starts the fork server if it does not run. Other systems start a new Python for each member.
-    """
-    if "forkserver" not in get_all_start_methods():
-        return get_context("spawn")
-    context = get_context("forkserver")
-    context.set_forkserver_preload(PRELOADED)
-    folder = tempfile.gettempdir()
-    if len(os.fsencode(folder)) > LONGEST_FOLDER:
-        folder = next((each for each in SOCKET_FOLDERS if os.access(each, os.W_OK)), folder)
-    # The fork server needs this helper process, whose start unblocks signals. So start it before they are blocked.
-    with _safe_path():
-        resource_tracker.ensure_running()
-    # Terminals and schedulers send signals to all processes. The fork server must not exit then, because it starts all
-    # members and reports their ends. So it runs with blocked signals, and members unblock them.
-    folder_before, blocked_before = tempfile.tempdir, signal.pthread_sigmask(signal.SIG_BLOCK, ALL_SIGNALS)
-    tempfile.tempdir = folder
-    try:
-        with _safe_path():
-            forkserver.ensure_running()
-    finally:
-        tempfile.tempdir = folder_before
-        signal.pthread_sigmask(signal.SIG_SETMASK, blocked_before)
-    return context
-
-
-@contextlib.contextmanager
-def _safe_path() -> Iterator[None]:
-    """Within the block, a new Python does not search the current folder, which may have a foreign torch.py."""
-    before = os.environ.get("PYTHONSAFEPATH")
-    os.environ["PYTHONSAFEPATH"] = "1"
-    try:
-        yield
-    finally:
-        if before is None:
-            del os.environ["PYTHONSAFEPATH"]
-        else:
-            os.environ["PYTHONSAFEPATH"] = before
 
 
 # ---- in the process of a member ------------------------------------------------------------------

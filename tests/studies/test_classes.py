@@ -83,3 +83,16 @@ def test_a_study_tunes_a_class_and_runs_it_again_when_it_changes(tmp_path):
     assert first.manifest["model_sha256"] == alone.manifest["model_sha256"]
     assert study(CELL).manifest == first.manifest
     assert study(CELL.replace("0.5", "0.6")).manifest["model_sha256"] != alone.manifest["model_sha256"]
+
+
+@pytest.mark.slow
+def test_spawned_processes_get_the_classes_and_give_the_hashes_of_a_single_run(tmp_path, monkeypatch):
+    monkeypatch.setattr("fedsim.sweeps.processes.can_fork", lambda: False)  # as on macOS
+    methods = {"Mine": {"strategy": defined(), "local": defined(name="Rule")}}
+    content = {"settings": {"clients": 4, "cohort": 2}, "budget": {"rounds": 2}, "seeds": [0, 1], "methods": methods}
+    runs = fedsim.compare(content, out=tmp_path, jobs=2).groups["Mine"]
+    assert len(runs) == 2
+    for run in runs:
+        alone = fedsim.simulate(defined()(), stop=fedsim.Stop(rounds=2), clients=4, cohort=2, seed=run.manifest["seed"])
+        for key in ("model_sha256", "events_sha256"):
+            assert run.manifest[key] == alone.manifest[key]

@@ -30,7 +30,8 @@ from fedsim.runs.monitoring.progress import SweepProgress
 from fedsim.runs.storage.directory import RunDirectory
 from fedsim.sweeps import members
 from fedsim.sweeps.index import Index
-from fedsim.sweeps.launcher import ProcessLauncher, Running, process_context
+from fedsim.sweeps.launcher import ProcessLauncher, Running
+from fedsim.sweeps.processes import process_context, start_process
 
 QUICK = ["problem=quadratic", "clients=8", "cohort=2", "rounds=2", "strategy=fedbuff"]
 
@@ -75,9 +76,19 @@ LONG = "scratch" * 10
 """A folder whose path is too long for a socket."""
 
 
-def command(*arguments: str) -> list[str]:
+AS_ON_MACOS = """
+import sys
+from fedsim.cli.main import main
+from fedsim.sweeps import processes
+
+processes.can_fork = lambda: False
+sys.exit(main())
+"""
+
+
+def command(*arguments: str, spawns: bool = False) -> list[str]:
     """A process of its own: where output of the members matters, or what a signal does."""
-    return [sys.executable, "-m", "fedsim.cli.main", *arguments]
+    return [sys.executable, *(("-c", AS_ON_MACOS) if spawns else ("-m", "fedsim.cli.main")), *arguments]
 
 
 def manifest(path: Path) -> dict[str, Any]:
@@ -161,11 +172,11 @@ HELD = [*QUICK[:3], "strategy=patient", "rounds=60"]
 
 
 @contextlib.contextmanager
-def held(folder: Path, *arguments: str) -> Iterator[subprocess.Popen[str]]:
+def held(folder: Path, *arguments: str, spawns: bool = False) -> Iterator[subprocess.Popen[str]]:
     """A command whose first two members are at work and cannot end yet."""
     (folder / "hold").touch()
-    pipe = subprocess.PIPE
-    running = subprocess.Popen(command(*arguments), stdout=pipe, stderr=pipe, text=True, start_new_session=True)
+    pipe, words = subprocess.PIPE, command(*arguments, spawns=spawns)
+    running = subprocess.Popen(words, stdout=pipe, stderr=pipe, text=True, start_new_session=True)
     try:
         wait_until(lambda: running.poll() is not None or len(list(folder.glob("working*"))) == 2)
         assert running.poll() is None, running.communicate()
@@ -178,9 +189,18 @@ def held(folder: Path, *arguments: str) -> Iterator[subprocess.Popen[str]]:
 
 @pytest.mark.slow
 def test_an_interrupted_sweep_goes_on_where_it_was(folder: Path) -> None:
+    interrupt_and_continue(folder, spawns=False)
+
+
+@pytest.mark.slow
+def test_an_interrupted_sweep_of_spawned_members_goes_on_where_it_was(folder: Path) -> None:
+    interrupt_and_continue(folder, spawns=True)
+
+
+def interrupt_and_continue(folder: Path, spawns: bool) -> None:
     sweep = ["run", "-m", "-j", "2", *HELD, "seed=0,1,2,3", "out=sweep"]
     member = folder / "sweep/seed0"
-    with held(folder, *sweep) as running:
+    with held(folder, *sweep, spawns=spawns) as running:
         os.killpg(running.pid, signal.SIGINT)  # as the terminal does
         _, said = running.communicate(timeout=300)
     assert running.returncode == 128 + signal.SIGINT
@@ -225,6 +245,24 @@ def test_a_sweep_survives_signals_to_all_its_processes_while_it_starts(folder: P
     process_context()
     for number in SIGNALS:
         os.kill(forkserver._forkserver._forkserver_pid, number)  # type: ignore[attr-defined]
+    assert main(["run", "-m", *QUICK, "seed=0", "out=sweep"]) == 0
+
+
+@pytest.mark.slow
+def test_a_spawned_member_survives_signals_while_it_imports(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def start_and_signal(*arguments: Any) -> Any:
+        process = start_process(*arguments)
+        for number in (signal.SIGINT, signal.SIGHUP):
+            os.kill(process.pid, number)
+        return process
+
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "platform", "darwin")
+        assert process_context().get_start_method() == "spawn"
+    monkeypatch.setattr("fedsim.sweeps.processes.can_fork", lambda: False)
+    monkeypatch.setattr("fedsim.sweeps.launcher.start_process", start_and_signal)
+    for name in ("torch", "pickle"):  # nor may it import the files of its folder
+        (folder / f"{name}.py").write_text("raise SystemExit(3)")
     assert main(["run", "-m", *QUICK, "seed=0", "out=sweep"]) == 0
 
 
@@ -328,11 +366,11 @@ def unlocked(member: Path) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.long
-def test_members_save_themselves_when_the_sweep_is_killed_and_the_next_one_goes_on(folder: Path) -> None:
+@pytest.mark.parametrize("spawns", [pytest.param(False, marks=pytest.mark.long), True])
+def test_members_save_themselves_when_the_sweep_is_killed_and_the_next_one_goes_on(folder: Path, spawns: bool) -> None:
     sweep = ["run", "-m", "-j", "2", *HELD, "seed=0,1", "out=sweep"]
     members = [folder / f"sweep/seed{seed}" for seed in (0, 1)]
-    with held(folder, *sweep) as running:
+    with held(folder, *sweep, spawns=spawns) as running:
         running.kill()
         wait_until(lambda: all(map(unlocked, members)))
     assert all(list((member / "checkpoint").glob("checkpoint-*")) for member in members)
