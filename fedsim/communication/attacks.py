@@ -36,6 +36,7 @@ from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import Draw, Randomness
 from fedsim.problems import Problem
 from fedsim.problems.base import InputGradient, Predict
+from fedsim.problems.scoring.predictors import Choices, LabelChoices, choices_of
 from fedsim.problems.supervised import Supervised
 
 
@@ -133,6 +134,11 @@ class Attack(Overridable):
 # ---- changed data --------------------------------------------------------------------------------------
 
 
+def _choices(problem: Problem, targets: Tensor) -> Choices:
+    """Return the kind of a problem's classes or labels. A user's ``to_predictions`` may be a plain function."""
+    return choices_of(getattr(problem.to_predictions, "kind", None), targets)
+
+
 @dataclass(frozen=True, kw_only=True)
 class LabelFlip(Attack):
     """Trains with the class ``C - 1 - y`` instead of ``y``, where ``C`` is the number of classes.
@@ -142,7 +148,7 @@ class LabelFlip(Attack):
 
     @override
     def poison(self, problem: Problem, attackers: NDArray[np.int64]) -> None:
-        problem.change_examples(attackers, lambda x, y, classes: (x, ~y if y.dtype is torch.bool else classes - 1 - y))
+        problem.change_examples(attackers, lambda x, y, classes: (x, _choices(problem, y).flipped(y, classes)))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -186,16 +192,13 @@ class Backdoor(Attack):
         clients = iter(attackers.tolist())
 
         def change(x: Tensor, y: Tensor, classes: int) -> tuple[Tensor, Tensor]:
-            self._check_targets(y, classes)
+            self._check_targets(problem, y, classes)
             # Not the first examples, because the data may be sorted by class.
             draw = problem.run_randomness("poisoned examples", next(clients))
             rows = torch.from_numpy(draw.choice(len(x), round(self.poisoned * len(x))))
             x, y = x.clone(), y.clone()
             x[rows] = self.mark(x[rows])
-            if y.dtype is torch.bool:
-                y[rows, self.target] = True
-            else:
-                y[rows] = self.target
+            y[rows] = _choices(problem, y).with_choice(y[rows], self.target)
             return x, y
 
         problem.change_examples(attackers, change)
@@ -206,27 +209,25 @@ class Backdoor(Attack):
         try:
             if isinstance(problem, Supervised):  # otherwise these checks would fail in the first evaluation
                 self.mark(problem.test_x[:1])
-                self._check_targets(problem.test_y, problem.outputs)
+                self._check_targets(problem, problem.test_y, problem.outputs)
             self._add_metric(problem)
         except ConfigError as error:  # without attackers, the other results are right
             warn_once(f"the column backdoor is left out: {error}")
 
-    def _check_targets(self, y: Tensor, classes: int) -> None:
-        if y.ndim > 1 and y.dtype is not torch.bool:
+    def _check_targets(self, problem: Problem, y: Tensor, classes: int) -> None:
+        if y.ndim > 1 and not isinstance(_choices(problem, y), LabelChoices):
             raise ConfigError("attack=backdoor: needs a class or labels for each example, not a sequence or numbers")
         if self.target >= classes:
             raise ConfigError(f"attack.target={self.target}: must be < {classes}, the number of classes")
 
     def _add_metric(self, problem: Problem) -> None:
-        def has_target(y: Tensor) -> Tensor:
-            return y == self.target if y.ndim == 1 else y[:, self.target]
-
         def backdoor(predict: Predict, input_gradient: InputGradient, x: Tensor, y: Tensor) -> float:
-            others = ~has_target(y)
+            choices = _choices(problem, y)
+            others = ~choices.has_choice(y, self.target)
             if not others.any():
                 return math.nan
             predicted = problem.to_predictions(predict(self.mark(x[others])), y[others])
-            return float(has_target(predicted).double().mean())
+            return float(choices.has_choice(predicted, self.target).double().mean())
 
         problem.add_metric("backdoor", backdoor)
 

@@ -24,7 +24,7 @@ from fedsim.problems.base import Problem
 from fedsim.problems.features import FeatureLayer, before_head, feature_layer, reading
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.flat_module import aligned_vector
-from fedsim.problems.scoring.losses import DEFAULTS, LOSSES
+from fedsim.problems.scoring.output_kinds import output_kind
 from fedsim.problems.supervised import Supervised, gradients_of
 from fedsim.problems.torch_modules.calls import Forward
 from fedsim.problems.torch_modules.modules import evaluation_mode
@@ -269,8 +269,9 @@ class _Client(LossContext):
         forward = call(lambda *_, **__: outputs, batch.inputs, batch.targets)
         if not problem.call.own_loss:
             return batch.loss_of(forward)
-        has_one_logit = problem.targets == "classes" and outputs.numel() == len(batch)
-        return LOSSES["binary" if has_one_logit else DEFAULTS[problem.targets][0]].mean(outputs, forward.targets)
+        losses = output_kind(problem.targets).losses
+        has_one_logit = "binary" in losses and outputs.numel() == len(batch)
+        return losses["binary" if has_one_logit else next(iter(losses))].mean(outputs, forward.targets)
 
     @property
     @override

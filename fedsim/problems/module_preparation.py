@@ -23,6 +23,7 @@ from fedsim.problems.models import Model
 from fedsim.problems.scoring.label_fit import BALANCED
 from fedsim.problems.scoring.losses import MODEL_LOSS, check_user_loss
 from fedsim.problems.scoring.measures import Measure, has_ignored
+from fedsim.problems.scoring.output_kinds import is_loss_of_kind, output_kind
 from fedsim.problems.scoring.predictions import Predictions, predictions_for
 from fedsim.problems.sharing import Sharing, private_parameters
 from fedsim.problems.torch_modules.calls import ModuleCall
@@ -75,6 +76,7 @@ def prepare_module(
     Raises:
         ConfigError: if the module cannot be built, or does not fit the data or the settings.
     """
+    kind = output_kind(data.targets)
     with torch_seeded(randomness("model").torch_seed()):
         module = build_module(problem, data)
         if below_adapters:
@@ -88,17 +90,18 @@ def prepare_module(
             call = without_second_shift(module, call, *_labelled_trial(train_x, data))
         has_outputs = _has_outputs(module, call, examples, targets)
         # A user's loss function may take outputs of any shape.
-        shape = None if callable(problem.loss) or not has_outputs else _output_shape(problem, data, targets)
-        are_rows, more_classes = has_outputs and not data.is_lazy, data.targets == "sequence"
-        check = partial(check_module, module, examples, shape, call, targets, are_rows, more_classes)
+        is_free = callable(problem.loss) or not has_outputs
+        shape = None if is_free else kind.output_shape(targets, output_count(problem, data))
+        are_rows, is_sequence = has_outputs and not data.is_lazy, data.targets == "sequence"
+        check = partial(check_module, module, examples, shape, call, targets, are_rows, more_classes=is_sequence)
         effects, predictions = check(), None
-        if data.targets == "sequence":
+        if is_sequence:
             check_targets_unseen(module, call, *_labelled_trial(train_x, data), goes_on=problem.reads_as_0_2)
         if callable(problem.loss):
             with evaluation_mode(module):
                 outputs, aligned = call(module, examples, targets)[:2]
                 check_user_loss(loss, outputs, aligned)
-                predictions = predictions_for(loss, outputs, aligned, data.outputs)
+                predictions = predictions_for(loss, outputs, aligned, data.outputs, kind)
     limit, returns_outputs = try_evaluation(module, call, examples, targets)
     cost = forward_cost(module, call, examples, targets)
     is_initialised = _keeps_first_change(module, weights, check)
@@ -153,21 +156,7 @@ def output_count(problem: Any, data: Dataset) -> int:
     weights = problem.class_weights
     if weights and weights != BALANCED and len(weights) != data.outputs:
         raise ConfigError(f"problem.class_weights: {len(weights)} numbers for {data.outputs} classes")
-    if data.targets == "classes" and problem.loss == "binary":
-        if data.outputs != 2:
-            raise ConfigError(
-                f"problem.loss=binary: is for two classes, {data.name} has {data.outputs}; use cross_entropy"
-            )
-        return 1
-    return data.outputs
-
-
-def _output_shape(problem: Any, data: Dataset, targets: Tensor) -> tuple[int, ...]:
-    """The shape of a model's output for one example of a batch with these ``targets``."""
-    outputs = output_count(problem, data)
-    if data.targets == "sequence":
-        return (*targets.shape[1:], outputs)
-    return tuple(targets.shape[1:]) or (outputs,)
+    return output_kind(data.targets).outputs(data, problem.loss)
 
 
 def _labelled_trial(train_x: Tensor | Examples, data: Dataset) -> tuple[Any, Tensor]:
@@ -207,6 +196,8 @@ def setting_against_layers(problem: Any) -> str:
         return f"of problem.{'compile' if problem.compile else 'precision'}"
     if problem.class_weights or problem.label_smoothing:
         return f"of problem.{'class_weights' if problem.class_weights else 'label_smoothing'}"
+    if is_loss_of_kind(problem):
+        return f"of problem.targets={problem.targets}"
     if problem.micro_batch:
         return "of problem.micro_batch"
     if isinstance(problem.train_x, Examples):

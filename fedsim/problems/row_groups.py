@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fedsim.problems.evaluating.measuring import Evaluator
 from fedsim.problems.scoring.measures import Measure, Measured, finished, measure_batches
-from fedsim.problems.scoring.metrics import class_probabilities
+from fedsim.problems.scoring.predictors import ClassChoices
 
 __all__: list[str] = []
 
@@ -49,7 +49,8 @@ def class_predictions(evaluator: Evaluator, x: Tensor, positive: int | None) -> 
     """Return for each test row the probability of ``positive`` or else the largest, the prediction, and the class."""
 
     def summary(outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-        probabilities, predicted, _ = class_probabilities(evaluator.predictions.logits(outputs, targets), targets)
+        logits = evaluator.predictions.logits(outputs, targets)
+        probabilities, predicted, _ = ClassChoices().probabilities(logits, targets)
         chosen = probabilities.amax(1) if positive is None else probabilities[:, positive]
         return chosen, torch.stack([predicted.byte().argmax(1), targets], 1)
 

@@ -59,7 +59,7 @@ from fedsim.problems.gradients.layers import (
     ManualLayer,
 )
 from fedsim.problems.gradients.stackable import StackableModule
-from fedsim.problems.interface import ModelInterface, interface_of
+from fedsim.problems.interface import interface_of
 from fedsim.problems.labelled import CLIENTS_AT_ONCE, LabelledProblem
 from fedsim.problems.models import Mlp, Model
 from fedsim.problems.module_preparation import (
@@ -70,15 +70,17 @@ from fedsim.problems.module_preparation import (
     setting_against_layers,
 )
 from fedsim.problems.relabelling import Relabelling, relabelling_of
-from fedsim.problems.scoring.label_fit import LabelFit, balanced_loss, checked_loss
-from fedsim.problems.scoring.losses import DEFAULTS, MODEL_LOSS
+from fedsim.problems.scoring.label_fit import LabelFit, balanced_loss
+from fedsim.problems.scoring.losses import MODEL_LOSS
 from fedsim.problems.scoring.measures import (
     HALF_PRECISION,
     Measure,
     MeasureFunction,
     has_ignored,
 )
-from fedsim.problems.scoring.metrics import metrics_of
+from fedsim.problems.scoring.model_interface import ModelInterface
+from fedsim.problems.scoring.output_kinds import PredictionsOfKind, checked_measures, output_kind
+from fedsim.problems.scoring.predictors import Choices
 from fedsim.problems.sharing import Sharing
 from fedsim.problems.torch_modules.calls import ModuleCall
 from fedsim.problems.torch_modules.frozen import saved_state
@@ -229,6 +231,7 @@ class Supervised(LabelledProblem):
     micro_batch: int | None = None
     monitor = "shared"  # for objects that an earlier release has pickled
     computed_by = "torch"
+    to_predictions = PredictionsOfKind()
     _can_augment = True
     allowed_targets: ClassVar[tuple[str, ...]]
     """The values that ``targets`` may have; the first is the default."""
@@ -264,17 +267,15 @@ class Supervised(LabelledProblem):
         self.targets = check_choice("targets", targets or self.allowed_targets[0], self.allowed_targets)
         super().__init__(data, partition, self.targets)
         self.model = Mlp() if model is None else model
-        default_loss, default_metric = DEFAULTS[self.targets]
-        self.loss: str | MeasureFunction = default_loss if loss is None else loss
-        self.metrics = default_metric if metrics is None else metrics
+        kind = output_kind(self.targets)
+        self.loss: str | MeasureFunction = next(iter(kind.losses)) if loss is None else loss
+        self.metrics = next(iter(kind.metrics)) if metrics is None else metrics
         self._has_default_loss = loss is None and class_weights is None and not label_smoothing
         self._has_default_metrics = metrics is None
         self.class_weights, self.label_smoothing = class_weights, label_smoothing
         self._model_metrics: dict[str, ModelMetric] = {}
         self.positive, self.scale_targets = positive, check_bool("scale_targets", scale_targets)
-        self._loss, self._metrics = checked_loss(self), metrics_of(self.metrics)
-        for key, each in (("loss", self._loss), *(("metrics", each) for each in self._metrics.values())):
-            each.check(key, self.targets)
+        self._loss, self._metrics = checked_measures(self)
         self.validation = check_number("validation", validation, minimum=0, maximum=0.5)
         self.client_validation = check_number("client_validation", client_validation, minimum=0, maximum=0.5)
         self.client_test = check_number("client_test", client_test, minimum=0, maximum=0.5)
@@ -359,7 +360,7 @@ class Supervised(LabelledProblem):
             self.labels, self.outputs = data.train_y.numpy(), data.outputs
             if data.moments != as_read.moments:  # those of a pretrained model, which are no statistics of the clients
                 self._encoding, self.pooled_statistics = data.encoding, data.pooled_statistics
-        fit = self._label_fit = LabelFit.of(self, data, self._server_encoding)
+        fit = self._label_fit = output_kind(self.targets).fit(self, data, self._server_encoding)
         data, self.pooled_statistics = fit.scaled(data), (*self.pooled_statistics, *fit.statistics)
         self._encoding = self._encoding and replace(
             self._encoding, class_weights=fit.weights, target_moments=fit.moments
@@ -368,7 +369,8 @@ class Supervised(LabelledProblem):
             standardise_outputs(fit.moments)
         if fit.weights:
             self._loss = balanced_loss(self.loss, self.label_smoothing, fit.weights)
-        own_loss = None if self._has_default_loss else self.loss == "model"
+        takes_any = self._has_default_loss and output_kind(self.targets).takes_model_loss
+        own_loss = None if takes_any else self.loss == "model"
         prepared = prepare_module(self, data, randomness, self._loss, own_loss, self._trains_below_adapters)
         self._take_module(prepared, data)
         self._prepare_examples(data, randomness)
@@ -378,7 +380,7 @@ class Supervised(LabelledProblem):
         self._interface = replace(interface, absent_clients=self._absent_clients)
         evaluator.try_metrics(self._metrics)
         self._find_backbone()
-        has_labels = not data.is_lazy or data.targets == "classes"
+        has_labels = data.classes is not None and data.has_targets
         if warning := has_labels and cancelling_weights(self, self._loss.function):
             warn_once(warning)
             self.remarks = (*self.remarks, warning)
@@ -433,7 +435,7 @@ class Supervised(LabelledProblem):
             self.distributed_rows, self.val_rows = self._tied_validation(data, self.validation, randomness)
         self.spread = self.distribute(data, self.distributed_rows, randomness)
         if data.ties is not None and self.client_parts:
-            classes = self.labels[self.distributed_rows] if data.targets == "classes" else None
+            classes = None if (strata := self._strata(data)) is None else strata[self.distributed_rows]
             ties = data.ties.of(self.distributed_rows)
             self._split = TiedClientSplit(self.spread, ties, classes, self._client_shares(), randomness)
         else:
@@ -616,7 +618,7 @@ class Supervised(LabelledProblem):
 
     @override
     def change_examples(self, clients: NDArray[np.int64], change: Poison) -> None:
-        if self.targets == "numbers":
+        if not isinstance(output_kind(self.targets), Choices):
             super().change_examples(clients, change)  # raises ConfigError
         rows = [self.training_rows(np.array([client])) for client in clients]
         all_rows = self.training_rows(np.arange(self.clients)).numpy()
@@ -737,7 +739,7 @@ class Supervised(LabelledProblem):
 
     @override
     def add_metric(self, name: str, metric: ModelMetric) -> None:
-        if self.targets == "numbers":
+        if not isinstance(output_kind(self.targets), Choices):
             super().add_metric(name, metric)  # raises ConfigError
         if isinstance(self.test_x, Examples) and not isinstance(self.test_x.read(self.test_x.some_rows())[0], Tensor):
             raise ConfigError(f"{self.test_x.name}: has several inputs, but the metric {name} needs one tensor")

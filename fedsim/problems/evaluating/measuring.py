@@ -30,9 +30,8 @@ from fedsim.problems.evaluating.example_sets import Batching, ExampleSet, Pair
 from fedsim.problems.gradients.backbone import frozen_weights
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.gradients.gradients import Gradients, input_gradient
-from fedsim.problems.scoring.label_fit import LabelFit
+from fedsim.problems.scoring.label_fit import LabelFit, evaluated_metric
 from fedsim.problems.scoring.measures import Measure, Measured, finished, measure_batches, measure_groups
-from fedsim.problems.scoring.metrics import METRICS
 from fedsim.problems.scoring.predictions import Predictions
 from fedsim.problems.sharing import Sharing
 from fedsim.problems.torch_modules.calls import Forward, ModuleCall
@@ -85,11 +84,9 @@ class Evaluator:
     @cached_property
     def measures(self) -> dict[str, Measure]:
         """The measures for the module's outputs, which may be no logits if the loss is the user's."""
-        fitted = {name: self.label_fit.metric(each) for name, each in self.given_measures.items() if name != "loss"}
+        has_user_loss = callable(self.gradients.loss)
         return {
-            name: fitted[name].of_logits(self.predictions)
-            if callable(self.gradients.loss) and each in METRICS.values()
-            else fitted.get(name, each)
+            name: each if name == "loss" else evaluated_metric(each, self.label_fit, self.predictions, has_user_loss)
             for name, each in self.given_measures.items()
         }
 
@@ -98,7 +95,7 @@ class Evaluator:
         """How examples are divided into batches."""
         is_on_cpu = self.assistance.device is None and self.gradients.flat.values.device.type == "cpu"
         # A user's metric of all outputs may rely on their order.
-        may_sort = all(each.by_example or each in METRICS.values() for each in self.given_measures.values())
+        may_sort = all(each.by_example or each.is_named for each in self.given_measures.values())
         return Batching(self.cost.batch_size(self.at_once) if is_on_cpu else self.at_once, self.limit, may_sort)
 
     # ---- the module ------------------------------------------------------------------------------
@@ -249,7 +246,7 @@ class Evaluator:
             ConfigError: if one of them fails.
         """
         flat = self.gradients.flat
-        metrics = {name: each for name, each in metrics.items() if each not in METRICS.values()}
+        metrics = {name: each for name, each in metrics.items() if not each.is_named}
         if not metrics:
             return
         rows = torch.linspace(0, len(self.test) - 1, min(len(self.test), self.at_once)).long()

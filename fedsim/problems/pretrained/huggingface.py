@@ -56,14 +56,8 @@ from fedsim.problems.pretrained.pretrained_start import (
     reorder_outputs,
     saved_length,
 )
+from fedsim.problems.scoring.output_kinds import output_kind
 from fedsim.problems.torch_modules.frozen import align_weights
-
-PROBLEM_TYPES = {
-    "classes": "single_label_classification",
-    "multilabel": "multi_label_classification",
-    "numbers": "regression",
-}
-"""transformers' name of the loss for each kind of targets."""
 
 LARGE_MODEL = 5_000_000
 """From this number of parameters, freeing the models of earlier runs is worth a full garbage collection."""
@@ -294,7 +288,7 @@ class HuggingFace(Model):
             names = self._label_names if len(self._label_names or ()) == outputs else None
             config.id2label = {at: str(name) for at, name in enumerate(names or range(outputs))}
             config.label2id = {name: at for at, name in config.id2label.items()}
-            config.problem_type = PROBLEM_TYPES.get(self._targets)
+            config.problem_type = output_kind(self._targets).problem_type
         options: dict[str, Any] = {"ignore_mismatched_sizes": True, "output_loading_info": True}
         options["dtype"] = self.dtype or "float32"
         model, report = load_merged(self.name, partial(self._load, self._task, config=config, **options))

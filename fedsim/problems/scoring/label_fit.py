@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.core.errors import ConfigError, warn_once
@@ -19,13 +20,14 @@ from fedsim.data.scaling import Moments
 from fedsim.data.summary import listed
 from fedsim.problems.scoring.losses import loss_of
 from fedsim.problems.scoring.measures import Measure, MeasureFunction, label_counts
-from fedsim.problems.scoring.metrics import OF_POSITIVE_CLASS
+from fedsim.problems.scoring.metrics import OF_POSITIVE_CLASS, with_kind
+from fedsim.problems.scoring.predictions import Predictions
 
 __all__: list[str] = []
 
 BALANCED = "balanced"
 
-_CANNOT_BALANCE = (
+CANNOT_BALANCE = (
     "class_weights=balanced: needs targets=classes or data.tags, and loss=cross_entropy or binary; leave it out"
 )
 
@@ -48,22 +50,23 @@ class LabelFit:
     moments: Moments | None = None
 
     @classmethod
-    def of(cls, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
-        """Fit the labels for a supervised problem. A node with its own data takes what the server has fitted."""
-        if data.targets == "numbers":
-            return cls(moments=_moments(problem.scale_targets, data, of_server or problem.given_encoding))
-        if data.targets != "classes" and not isinstance(problem.class_weights, str):
-            return cls()
-        counts = np.bincount(data.train_y.numpy() if data.targets == "classes" else _tags(data), minlength=data.outputs)
-        # As scikit-learn's compute_class_weight. A class without training examples only occurs in evaluations.
-        weights = np.where(counts > 0, counts.sum() / (np.count_nonzero(counts) * np.maximum(counts, 1)), 1.0)
-        balanced = (of_server and of_server.class_weights) or tuple(weights.tolist())
-        if data.targets != "classes":
-            return cls(weights=balanced)
+    def of_classes(cls, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
+        """Fit the classes for a supervised problem. A node with its own data takes what the server has fitted."""
+        counts = np.bincount(data.train_y.numpy(), minlength=data.outputs)
         is_used = any(each.function in OF_POSITIVE_CLASS for each in problem.measures().values())
         names = [str(each) for each in data.label_names or range(data.outputs)]
         positive = None if of_server else _positive(problem.positive, names, counts.tolist(), is_used)
-        return cls(positive, balanced if isinstance(problem.class_weights, str) else None)
+        return cls(positive, _balanced(counts, of_server) if isinstance(problem.class_weights, str) else None)
+
+    @classmethod
+    def of_tags(cls, data: Dataset, of_server: Encoding | None) -> LabelFit:
+        """Balance the tags of words."""
+        return cls(weights=_balanced(np.bincount(_tags(data), minlength=data.outputs), of_server))
+
+    @classmethod
+    def of_numbers(cls, are_scaled: bool, data: Dataset, given: Encoding | None) -> LabelFit:
+        """Fit the scale of numbers, or take that of the ``given`` encoding."""
+        return cls(moments=_moments(are_scaled, data, given))
 
     @property
     def statistics(self) -> tuple[str, ...]:
@@ -88,22 +91,16 @@ class LabelFit:
         return Measure(measure.name, function, measure.target_kinds, measure.by_example)
 
 
-def checked_loss(problem: Any) -> Measure:
-    """Check the settings of a supervised problem that concern its labels, and return its loss."""
-    if problem.positive is not None and problem.targets != "classes":
-        raise ConfigError(f"positive={problem.positive}: is for targets=classes, not {problem.targets}; leave it out")
-    if problem.scale_targets and problem.targets != "numbers":
-        raise ConfigError("scale_targets=true: is for problem=regression; leave it out")
-    if not isinstance(problem.class_weights, str):
-        return loss_of(problem.loss, problem.class_weights, problem.label_smoothing)
-    if problem.class_weights != BALANCED:
-        raise ConfigError(
-            f"class_weights={problem.class_weights}: must be a list with a number for each class, or balanced"
-        )
-    losses = ("cross_entropy", "weighted_cross_entropy", *["binary"] * (problem.targets == "classes"))
-    if problem.targets not in ("classes", "sequence") or problem.loss not in losses:
-        raise ConfigError(_CANNOT_BALANCE)
-    return balanced_loss(problem.loss, problem.label_smoothing, ())
+def evaluated_metric(metric: Measure, fit: LabelFit, predictions: Predictions, has_user_loss: bool) -> Measure:
+    """Return a metric of a problem as evaluations compute it. With a user's loss, the outputs may be no logits."""
+    fitted = with_kind(fit.metric(metric), getattr(predictions, "kind", None))  # a user may set a plain function
+    return fitted.of_logits(predictions) if has_user_loss and metric.is_named else fitted
+
+
+def _balanced(counts: NDArray[np.int64], of_server: Encoding | None) -> tuple[float, ...]:
+    # As scikit-learn's compute_class_weight. A class without training examples only occurs in evaluations.
+    weights = np.where(counts > 0, counts.sum() / (np.count_nonzero(counts) * np.maximum(counts, 1)), 1.0)
+    return (of_server and of_server.class_weights) or tuple(weights.tolist())
 
 
 def balanced_loss(loss: Any, smoothing: float, weights: tuple[float, ...]) -> Measure:
@@ -125,7 +122,7 @@ def _weighted(loss: MeasureFunction, weights: tuple[float, ...], outputs: Tensor
 def _tags(data: Dataset) -> list[int]:
     """Return the tag of each word in the training examples of a table."""
     if data.encoding.inputs.get("task") != "tags" or not isinstance(examples := data.train_x, Examples):
-        raise ConfigError(f"problem.{_CANNOT_BALANCE}")
+        raise ConfigError(f"problem.{CANNOT_BALANCE}")
     return [tag for each in examples.items(examples.rows) for tag in each["tags"] if tag != IGNORED]
 
 
@@ -165,7 +162,7 @@ def _number(label: Any) -> float:
 def _moments(wanted: bool, data: Dataset, given: Encoding | None) -> Moments | None:
     """Return the moments of the targets. A model that was trained before keeps its unit."""
     count = data.train_y[0].numel()
-    is_continued = given is not None and given.targets == "numbers"
+    is_continued = given is not None and given.targets == data.targets
     moments = given.target_moments if given is not None and is_continued else None
     if not wanted and moments is None:
         return None

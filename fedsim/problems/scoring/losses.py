@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -92,22 +92,20 @@ LOSSES = {
 }
 """The losses that can be chosen by name."""
 
-DEFAULTS = {
-    "classes": ("cross_entropy", "accuracy"),
-    "sequence": ("cross_entropy", "accuracy"),
-    "multilabel": ("binary", "macro_f1"),
-    "numbers": ("squared", "mean_absolute_error"),
-}
-"""The default loss and metric for each kind of targets."""
 
-
-def loss_of(loss: str | MeasureFunction, class_weights: Sequence[float] | None, label_smoothing: float) -> Measure:
+def loss_of(
+    loss: str | MeasureFunction,
+    class_weights: Sequence[float] | None,
+    label_smoothing: float,
+    known: Mapping[str, Measure] = LOSSES,
+) -> Measure:
     """Return the loss for the settings of a problem.
 
     Args:
-        loss: a key of ``LOSSES``, or a function that torch can differentiate.
+        loss: a key of ``known``, or a function that torch can differentiate.
         class_weights: weights of the classes in cross-entropy; None for equal weights.
         label_smoothing: label smoothing of cross-entropy; 0 for none.
+        known: the losses that can be chosen by name.
 
     Raises:
         ConfigError: for an unknown name, and for weights or smoothing with another loss than cross-entropy.
@@ -123,7 +121,7 @@ def loss_of(loss: str | MeasureFunction, class_weights: Sequence[float] | None, 
         raise ConfigError(
             f"loss={measure_name(loss)}: has parameters, which clients do not train; move them to the model"
         )
-    measure = Measure(measure_name(loss), loss) if callable(loss) else measure_by_name("loss", loss, LOSSES)
+    measure = Measure(measure_name(loss), loss) if callable(loss) else measure_by_name("loss", loss, known)
     if measure is LOSSES["weighted_cross_entropy"]:
         if class_weights is None:
             raise ConfigError(f"loss={loss}: needs class_weights, a list with a number for each class")

@@ -47,7 +47,7 @@ class Measure:
     Attributes:
         name: name in error messages.
         function: the function that computes the loss or metric.
-        target_kinds: the kinds of targets that the function can take; empty for all kinds.
+        target_kinds: the kinds of targets that the function can take; empty for a user's function.
         by_example: whether the function returns one number for each example. The examples may then be divided into any
             batches.
         summary: if not ``by_example``: reduces the outputs and targets of a batch to two small tensors, so that an
@@ -93,6 +93,11 @@ class Measure:
 
     def __getstate__(self) -> dict[str, Any]:
         return {name: each for name, each in vars(self).items() if name != "_moved"}
+
+    @property
+    def is_named(self) -> bool:
+        """Whether the loss or metric belongs to kinds of targets. A user's function does not."""
+        return bool(self.target_kinds)
 
     def mean(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """The mean over a batch; for sequences, over all positions that have a label."""

@@ -1,9 +1,13 @@
-"""Metrics. Users give keys of ``METRICS`` or functions; ``measures.py`` describes their arguments."""
+"""Metrics. Users give keys of ``METRICS`` or functions; ``measures.py`` describes their arguments.
+
+Evaluations give the metrics of classes and labels their ``kind``. Without it, truth values are labels.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -13,7 +17,6 @@ from torch import Tensor
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.log import METRIC_COLUMNS
-from fedsim.data.labels import IGNORED
 from fedsim.problems.scoring.losses import CrossEntropy, binary
 from fedsim.problems.scoring.measures import (
     Measure,
@@ -21,9 +24,9 @@ from fedsim.problems.scoring.measures import (
     label_counts,
     measure_by_name,
     measure_name,
-    predictions,
 )
 from fedsim.problems.scoring.predictions import Predictions
+from fedsim.problems.scoring.predictors import Choices, NumberPredictor, OutputForm, Predictor, choices_of
 
 
 def _has_single_outputs(outputs: Tensor, targets: Tensor) -> bool:
@@ -31,57 +34,35 @@ def _has_single_outputs(outputs: Tensor, targets: Tensor) -> bool:
     return outputs.shape == targets.shape
 
 
-def _by_position(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-    """Outputs or predictions, and targets, with one row for each position of a sequence or mask that has a label."""
-    if targets.dtype is torch.bool:
-        if targets.ndim == 1:
-            return values, targets
-        if targets.ndim == 3:  # masks without channels
-            return values.reshape(-1, 1), targets.reshape(-1, 1)
-        return values.movedim(1, -1).flatten(0, -2), targets.movedim(1, -1).flatten(0, -2)
-    has_label = targets != IGNORED
-    return values[has_label], targets[has_label]
-
-
-def accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
+def accuracy(outputs: Tensor, targets: Tensor, kind: Choices | None = None) -> Tensor:
     """For each example 1 if its class or all its labels are right, else 0; for a sequence the share of right ones."""
-    return Predictions().are_right(outputs, targets)
+    return Predictions(kind=kind).are_right(outputs, targets)
 
 
-def macro_f1(outputs: Tensor, targets: Tensor) -> float:
+def macro_f1(outputs: Tensor, targets: Tensor, kind: Choices | None = None) -> float:
     """Mean over classes or labels of ``2 TP / (2 TP + FP + FN)``, with true and false positives and false negatives.
 
     Classes that neither occur nor are predicted are left out, while such labels count as 0. Same as scikit-learn's
     ``f1_score(average="macro")``.
     """
-    return _f1_of(*_predicted(outputs, targets))
+    return _f1_of(*_predicted(outputs, targets, kind), kind)
 
 
-def _predicted(outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-    return _by_position(predictions(outputs, targets), targets)
+def _predicted(outputs: Tensor, targets: Tensor, kind: Choices | None = None) -> tuple[Tensor, Tensor]:
+    return choices_of(kind, targets).by_position(Predictions(kind=kind)(outputs, targets), targets)
 
 
-def _f1_of(predicted: Tensor, targets: Tensor) -> float:
-    if not len(targets):
-        return np.nan
-    # `hits` are TP, and `counts` are 2 TP + FP + FN: how often a class is predicted plus how often it occurs.
-    if targets.dtype is torch.bool:
-        hits, counts = (predicted & targets).sum(0), predicted.sum(0) + targets.sum(0)
-        return float((2 * hits / counts.clamp_min(1)).double().mean())
-    predicted, targets = predicted.long().flatten(), targets.flatten()
-    classes = int(max(predicted.max(), targets.max())) + 1
-    hits = torch.bincount(targets[predicted == targets], minlength=classes)
-    counts = torch.bincount(predicted, minlength=classes) + torch.bincount(targets, minlength=classes)
-    return float((2 * hits[counts > 0].double() / counts[counts > 0]).mean())
+def _f1_of(predicted: Tensor, targets: Tensor, kind: Choices | None = None) -> float:
+    return choices_of(kind, targets).f1(predicted, targets) if len(targets) else np.nan
 
 
-def auc(outputs: Tensor, targets: Tensor) -> float:
+def auc(outputs: Tensor, targets: Tensor, kind: Choices | None = None) -> float:
     """Area under the ROC curve: the mean over labels, or over classes, each compared with all other classes.
 
     Same as scikit-learn's ``roc_auc_score(multi_class="ovr")`` of the softmax. A class is left out if no example or
     every example belongs to it. The result is NaN if all classes are left out.
     """
-    outputs, targets = _by_position(outputs, targets)
+    outputs, targets = choices_of(kind, targets).by_position(outputs, targets)
     if _has_single_outputs(outputs, targets):
         scores, positive = outputs.double().reshape(len(targets), -1), targets.reshape(len(targets), -1) > 0
     else:
@@ -111,25 +92,18 @@ def _roc_area(scores: NDArray[Any], positive: NDArray[np.bool_]) -> float:
     return float((ranks[positive].sum() - smallest_sum) / pairs)
 
 
-def class_probabilities(outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """For each example and each class or label: its probability, whether it is predicted, and whether it is true."""
-    if targets.dtype is torch.bool:
-        outputs, targets = (each.reshape(len(each), -1) for each in _by_position(outputs, targets))
-        return outputs.double().sigmoid(), outputs > 0, targets
-    outputs, targets = _by_position(outputs, targets)
-    if _has_single_outputs(outputs, targets):
-        outputs = torch.stack([torch.zeros_like(outputs), outputs], 1)
-    classes = torch.arange(outputs.shape[1], device=targets.device)
-    return outputs.double().softmax(1), outputs.argmax(1)[:, None] == classes, targets[:, None] == classes
-
-
 def _over_classes(
-    rate: Callable[..., float], outputs: Tensor, targets: Tensor, positive: int | None, of_all: bool = False
+    rate: Callable[..., float],
+    outputs: Tensor,
+    targets: Tensor,
+    positive: int | None,
+    kind: Choices | None,
+    of_all: bool = False,
 ) -> float:
     """The ``rate`` of one class against the others, or its mean over the classes or labels for which it is defined."""
-    columns = [each.T.cpu().numpy() for each in class_probabilities(outputs, targets)]
-    if positive is None and len(columns[0]) == 2 and targets.dtype is not torch.bool and not of_all:
-        positive = 1
+    columns = [each.T.cpu().numpy() for each in choices_of(kind, targets).probabilities(outputs, targets)]
+    if positive is None and not of_all:
+        positive = choices_of(kind, targets).positive(len(columns[0]))
     classes = range(len(columns[0])) if positive is None else [positive]
     rates = [value for at in classes if not np.isnan(value := rate(*(each[at] for each in columns)))]
     return float(np.mean(rates)) if rates else np.nan
@@ -147,41 +121,42 @@ def _average_precision(scores: NDArray[Any], _: Any, true: NDArray[np.bool_]) ->
     return float((hits * hits.cumsum() / ties.cumsum()).sum() / hits.sum())
 
 
-def balanced_accuracy(outputs: Tensor, targets: Tensor) -> float:
+def balanced_accuracy(outputs: Tensor, targets: Tensor, kind: Choices | None = None) -> float:
     """The mean recall of the classes that occur. Same as scikit-learn's ``balanced_accuracy_score``."""
-    return _over_classes(_recall, outputs, targets, None, of_all=True)
+    return _over_classes(_recall, outputs, targets, None, kind, of_all=True)
 
 
-def sensitivity(outputs: Tensor, targets: Tensor, positive: int | None = None) -> float:
+def sensitivity(outputs: Tensor, targets: Tensor, positive: int | None = None, kind: Choices | None = None) -> float:
     """The share of positive examples that are predicted as such; NaN if there are none.
 
     ``positive`` is the positive class. By default it is class 1 of two; with more classes, or labels, the result is the
     mean over those for which it is defined. Same as scikit-learn's ``recall_score(zero_division=nan)``.
     """
-    return _over_classes(_recall, outputs, targets, positive)
+    return _over_classes(_recall, outputs, targets, positive, kind)
 
 
-def specificity(outputs: Tensor, targets: Tensor, positive: int | None = None) -> float:
+def specificity(outputs: Tensor, targets: Tensor, positive: int | None = None, kind: Choices | None = None) -> float:
     """The share of negative examples that are predicted as such; see :func:`sensitivity`."""
-    return _over_classes(lambda _, predicted, true: _recall(_, ~predicted, ~true), outputs, targets, positive)
+    return _over_classes(lambda _, predicted, true: _recall(_, ~predicted, ~true), outputs, targets, positive, kind)
 
 
-def average_precision(outputs: Tensor, targets: Tensor, positive: int | None = None) -> float:
+def average_precision(
+    outputs: Tensor, targets: Tensor, positive: int | None = None, kind: Choices | None = None
+) -> float:
     """The mean precision at the probabilities of the positive examples; see :func:`sensitivity`.
 
     Same as scikit-learn's ``average_precision_score``, but a class without examples is left out, and does not count 0.
     """
-    return _over_classes(_average_precision, outputs, targets, positive)
+    return _over_classes(_average_precision, outputs, targets, positive, kind)
 
 
-def brier_score(outputs: Tensor, targets: Tensor) -> float:
+def brier_score(outputs: Tensor, targets: Tensor, kind: Choices | None = None) -> float:
     """The mean squared error of the probability: of one class of two, summed over more, or the mean over labels.
 
     Same as scikit-learn's ``brier_score_loss``.
     """
-    probabilities, _, true = class_probabilities(outputs, targets)
-    errors = (probabilities - true.double()).square()
-    return float(errors.mean() if targets.dtype is torch.bool or errors.shape[1] == 2 else errors.sum(1).mean())
+    probabilities, _, true = choices_of(kind, targets).probabilities(outputs, targets)
+    return float(choices_of(kind, targets).brier((probabilities - true.double()).square()))
 
 
 OF_POSITIVE_CLASS = (sensitivity, specificity, average_precision)
@@ -190,7 +165,8 @@ OF_POSITIVE_CLASS = (sensitivity, specificity, average_precision)
 
 def mean_absolute_error(outputs: Tensor, targets: Tensor) -> Tensor:
     """The absolute error of each example ``[n]``, the mean over its numbers."""
-    return example_means((predictions(outputs, targets.double()).double() - targets.double()).abs())
+    predicted = NumberPredictor().as_logits(outputs, targets, OutputForm())
+    return example_means((predicted.double() - targets.double()).abs())
 
 
 def r2(outputs: Tensor, targets: Tensor) -> float:
@@ -236,12 +212,23 @@ METRICS = {
 """The metrics that can be chosen by name."""
 
 
-def metrics_of(metrics: Any) -> dict[str, Measure]:
+def with_kind(metric: Measure, kind: Predictor | None) -> Measure:
+    """Return a metric of classes or labels with its argument ``kind``; any other metric is returned as it is."""
+    takers = (accuracy, macro_f1, auc, balanced_accuracy, brier_score, *OF_POSITIVE_CLASS)
+    if getattr(metric.function, "func", metric.function) not in takers or not metric.is_named:
+        return metric
+    parts: list[Any] = [metric.function, metric.summary, metric.finish]
+    function, summary, finish = (each and partial(each, kind=kind) for each in parts)
+    return Measure(metric.name, function, metric.target_kinds, metric.by_example, summary, finish)
+
+
+def metrics_of(metrics: Any, known: Mapping[str, Measure] = METRICS) -> dict[str, Measure]:
     """Return the metrics for a problem's setting ``metrics``, by the names of their columns.
 
     Args:
-        metrics: a key of ``METRICS``, a function, a list of keys and functions, or a mapping from columns to keys and
+        metrics: a key of ``known``, a function, a list of keys and functions, or a mapping from columns to keys and
             functions. In a list, columns have the names of the metrics or functions.
+        known: the metrics that can be chosen by name.
 
     Raises:
         ConfigError: for unknown names, and for two columns of the same name.
@@ -249,14 +236,14 @@ def metrics_of(metrics: Any) -> dict[str, Measure]:
     if isinstance(metrics, str) or callable(metrics):
         metrics = [metrics]
     if not isinstance(metrics, (Mapping, Sequence)):
-        raise ConfigError(f"metrics={metrics}: must be a list, allowed: {', '.join(METRICS)}, and functions")
+        raise ConfigError(f"metrics={metrics}: must be a list, allowed: {', '.join(known)}, and functions")
     pairs = metrics.items() if isinstance(metrics, Mapping) else [(measure_name(each), each) for each in metrics]
     measures: dict[str, Measure] = {}
     for column, metric in pairs:
         # A user's function gets all outputs at once, because its result may not be a mean over examples.
         is_function = callable(metric)
         measure = (
-            Measure(column, metric, by_example=False) if is_function else measure_by_name("metrics", metric, METRICS)
+            Measure(column, metric, by_example=False) if is_function else measure_by_name("metrics", metric, known)
         )
         if not isinstance(column, str) or not re.fullmatch(r"[A-Za-z]\w*", column):
             raise ConfigError(f"metrics={column}: must be a name of letters, digits and _; give {{NAME: function}}")

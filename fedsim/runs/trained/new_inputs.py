@@ -30,8 +30,9 @@ from fedsim.data.files.table import encode_table, read_ids, read_table, read_tex
 from fedsim.data.scaling import rescaled
 from fedsim.data.summary import listed
 from fedsim.data.tables.folders import table_kind, tables_among
+from fedsim.data.target_kinds import target_kind
 from fedsim.problems.evaluating.evaluation_batches import READ_AT_ONCE
-from fedsim.problems.interface import ModelInterface
+from fedsim.problems.scoring.model_interface import ModelInterface
 
 TEXTS_AT_ONCE = 16
 """Fewer than in an evaluation, because new texts may be longer than those with which the module was tried."""
@@ -229,7 +230,9 @@ def _example_batches(given: Any, encoding: Encoding, interface: ModelInterface, 
     options: dict[str, Any] = {"features": interface.features, "moments": encoding.moments, "name": "inputs"}
     examples = Examples(given, np.arange(len(given)), collate=collate, targets=encoding.targets, **options)
     # Only a mask tells which positions are padding, so sequences without one are predicted alone.
-    is_alone = encoding.targets == "sequence" and "attention_mask" not in examples.first_batch()[0].kwargs
+    is_alone = (
+        target_kind(encoding.targets).padding is not None and "attention_mask" not in examples.first_batch()[0].kwargs
+    )
     return _read_batches(examples, 1 if is_alone else min(interface.batch, READ_AT_ONCE))
 
 

@@ -18,9 +18,10 @@ from fedsim.core.files import shown
 from fedsim.core.gpu import available_device, reproducible
 from fedsim.data.batches import map_tensors, moved, tensors_in
 from fedsim.data.encoding import Encoding
-from fedsim.problems.interface import ModelInterface
 from fedsim.problems.labelled import client_number
 from fedsim.problems.pretrained.huggingface import HuggingFace
+from fedsim.problems.scoring.model_interface import ModelInterface
+from fedsim.problems.scoring.output_kinds import output_kind
 from fedsim.problems.torch_modules.calls import ModuleCall, described, part_of
 from fedsim.problems.torch_modules.modules import copy_to_device, evaluation_mode
 from fedsim.problems.torch_modules.trial_batch import floating_dtype
@@ -214,7 +215,7 @@ def _outputs(
         except TypeError:
             if interface.labels is None:
                 raise
-            targets = _any_targets(inputs, encoding, interface).to(device)
+            targets = output_kind(encoding.targets).any_targets(next(tensors_in(inputs)), interface.outputs).to(device)
             returned = replace(call, labels=interface.labels).returned(module, inputs, targets)
     except Exception as error:  # user code may raise anything
         raise ConfigError(f"inputs: the model cannot take {described(inputs)} ({error_text(error)})") from error
@@ -222,11 +223,3 @@ def _outputs(
     if not isinstance(outputs, Tensor):
         raise ConfigError(f"model: {type(module).__name__} returns no tensor and no logits, so it predicts nothing")
     return outputs.cpu()
-
-
-def _any_targets(inputs: Any, encoding: Encoding, interface: ModelInterface) -> Tensor:
-    """Return targets for a module that cannot be called without them."""
-    first = next(tensors_in(inputs))
-    if encoding.classes is not None:
-        return torch.zeros(first.shape[: 2 if encoding.targets == "sequence" else 1], dtype=torch.int64)
-    return torch.zeros(len(first), interface.outputs).squeeze(1)

@@ -22,8 +22,8 @@ from fedsim.data.examples import Examples
 from fedsim.data.tables.settings import as_list
 from fedsim.problems.pretrained.chats import end_tokens
 from fedsim.problems.pretrained.hub import image_settings, load
-from fedsim.problems.pretrained.huggingface import PROBLEM_TYPES
 from fedsim.problems.pretrained.pretrained_start import change_unit
+from fedsim.problems.scoring.output_kinds import output_kind
 
 __all__: list[str] = []
 
@@ -43,13 +43,14 @@ def describe_outputs(model: Any, problem: Any, folder: Path) -> None:
         return
     encoding: Encoding = problem.encoding
     config, outputs, names = model.config, problem.interface.outputs, encoding.label_names or ()
-    is_one_logit = encoding.targets == "classes" and outputs == 1
+    is_one_logit = encoding.classes == 2 and outputs == 1
     if is_one_logit:  # its sigmoid is the probability of the second class
         names = (encoding.known_labels or ())[1:]
     if len(names) == config.num_labels:
         config.id2label = dict(enumerate(map(str, names)))
         config.label2id = {name: at for at, name in config.id2label.items()}
-    config.problem_type = PROBLEM_TYPES.get("multilabel" if is_one_logit else encoding.targets, config.problem_type)
+    kind = output_kind("multilabel" if is_one_logit else encoding.targets)
+    config.problem_type = kind.problem_type or config.problem_type
     if encoding.target_moments and not change_unit(model, encoding.target_moments, to_standardised=False):
         logger.warning(
             "%s predicts standardised numbers, because its head has no bias; target_moments in encoding.json has "

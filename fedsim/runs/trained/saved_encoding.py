@@ -18,8 +18,8 @@ from fedsim.data.encoding import EARLIER, Encoding
 from fedsim.data.tables.settings import READING
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.convex import LogisticRegression
-from fedsim.problems.interface import ModelInterface
 from fedsim.problems.pretrained.huggingface import HuggingFace, at_commit, at_image_size
+from fedsim.problems.scoring.model_interface import ModelInterface
 from fedsim.runs.trained.stored_parts import model_signature, section_of
 from fedsim.runs.trust import is_foreign
 

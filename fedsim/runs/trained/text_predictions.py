@@ -16,10 +16,10 @@ from fedsim.data.encoding import Encoding
 from fedsim.data.tables.parts import read_new_rows
 from fedsim.data.tables.settings import as_list
 from fedsim.data.text_tasks import as_messages, as_words, task_inputs
-from fedsim.problems.interface import ModelInterface
 from fedsim.problems.pretrained.chats import end_tokens
 from fedsim.problems.pretrained.hub import quietly
 from fedsim.problems.pretrained.huggingface_tasks import TokenizeWords, without_first
+from fedsim.problems.scoring.model_interface import ModelInterface
 from fedsim.runs.trained.new_inputs import TEXTS_AT_ONCE, _lines_or_given, _of_each_table, _table, _texts
 
 __all__: list[str] = []

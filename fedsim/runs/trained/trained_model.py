@@ -19,9 +19,9 @@ from fedsim.data.partitions import Iid
 from fedsim.problems import Problem
 from fedsim.problems.classification import Classification, Regression
 from fedsim.problems.convex import LogisticRegression
-from fedsim.problems.interface import ModelInterface
 from fedsim.problems.models import Model
 from fedsim.problems.pretrained.huggingface import HuggingFace, at_commit, at_image_size
+from fedsim.problems.scoring.model_interface import ModelInterface
 from fedsim.problems.torch_modules.frozen import (
     FROZEN_HASH,
     frozen_sha256,
@@ -139,7 +139,7 @@ def saved_from_data(
     if is_parity(config):
         problem: Classification | Regression | LogisticRegression = LogisticRegression(source, partition)
     else:
-        kind = Regression if targets == "numbers" else Classification
+        kind = Regression if targets in Regression.allowed_targets else Classification
         loss = "binary" if settings.get("loss") == "binary" else None
         problem = kind(source, model, partition, targets, loss, validation=0)
     problem.given_encoding = EARLIER
