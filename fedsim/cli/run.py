@@ -67,7 +67,11 @@ def main(options: argparse.Namespace, words: Sequence[str]) -> int:
     if options.cfg:
         print(yaml.safe_dump(config, sort_keys=False), end="")
         return 0
-    assembly = Assembly(config, choices)
+    # No variable here may hold the run: OmegaConf's exceptions leave a reference cycle that keeps this frame.
+    return _run(Assembly(config, choices))
+
+
+def _run(assembly: Assembly) -> int:
     with LiveProgress(assembly.choices.get("strategy", "run")) as progress:
         run = assembly.run(progress)
     print(run.describe())

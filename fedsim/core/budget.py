@@ -170,7 +170,8 @@ class MemoryBudget:
         self.used += change
 
     def close(self) -> None:
-        """Delete the folder if it is temporary."""
+        """Delete the folder if it is temporary, and drop :attr:`make_room`, which would keep the run in memory."""
+        self.make_room = lambda error: False
         if self._is_temporary:
             shutil.rmtree(self._folder, ignore_errors=True)
 

@@ -156,6 +156,12 @@ class Deployment(RemoteRun):
         super().run(observers)
 
     @override
+    def release(self) -> None:
+        super().release()
+        self.before_sending = self.after_publishing = lambda: None
+        self._observers = ()
+
+    @override
     def _start(self) -> None:
         self._wait_for_clients(set(range(self.clients)))
         self._start_time = self._read_clock()

@@ -35,6 +35,7 @@ import math
 import re
 import secrets
 import time
+import weakref
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -206,7 +207,8 @@ class NodePool(Pool):
         """The ids of those that are left to expire, so that their node starts the next round in time."""
         self.rounds_expire = False
         """Whether the strategy gives up the tasks of each round at a deadline."""
-        self._backlog = Backlog(lambda node_id: self._send(node_id, PING, {}))
+        pool = weakref.proxy(self)  # a cycle would keep the channel and its vectors after the run
+        self._backlog = Backlog(lambda node_id: pool._send(node_id, PING, {}))
         self._sent: dict[int, SentTask] = {}
         """Tasks without a reply, by task id."""
         self._node_of_update: dict[int, ClientNode] = {}

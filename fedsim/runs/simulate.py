@@ -312,7 +312,7 @@ def run_recorded(
     # After a signal, the run is saved at the end of the instant. But a server program, such as a Flower app, may wait
     # forever and never reach this end. A run without a directory cannot be saved, so a signal stops it at once.
     signals = SignalHandler(lambda: isinstance(sim.strategy, ServerProgram) and sim.strategy.interruptible)
-    with signals if recorder.directory is not None else contextlib.nullcontext() as handler:
+    with sim._attached(), signals if recorder.directory is not None else contextlib.nullcontext() as handler:
         summary = None
         try:
             sim.run(observers if handler is None else [*observers, handler.check, *pool_checks])
@@ -328,6 +328,7 @@ def run_recorded(
             raise
         finally:
             tracking.end(sim, summary)
+            sim.release()
 
 
 def identity_of(

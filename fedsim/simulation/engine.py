@@ -21,8 +21,8 @@ from __future__ import annotations
 import copy
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -452,7 +452,7 @@ class Simulation(AccountedRun):
 
         for observer in observers:
             getattr(observer, "begin", lambda sim: None)(self)
-        with rare_garbage_collection():
+        with self._attached(), rare_garbage_collection():
             if not self._started:
                 with self._seeded("start"):
                     self._start()
@@ -469,6 +469,22 @@ class Simulation(AccountedRun):
             logger.warning("the model has not changed: no server step in %d rounds (tasks: %s)", self.round, counts)
         self.evaluation.evaluate_end()
 
+    @contextmanager
+    def _attached(self) -> Iterator[None]:
+        """Context in which the parts of this run refer to it directly, and not :func:`~.state.weakly`.
+
+        This is faster, and the strategy gets the same ``fed`` in all calls.
+        """
+        parts: tuple[Any, ...] = self.tasks, self.tasks.preparation, self.links, self.evaluation
+        before = self.tasks.sim
+        try:
+            for part in parts:
+                part.sim = self
+            yield
+        finally:
+            for part in parts:
+                part.sim = before
+
     def finish(self, failed: int | None = None) -> None:
         """Record all tasks and messages that have not ended.
 
@@ -479,6 +495,10 @@ class Simulation(AccountedRun):
             call(self)
         self.tasks.finish(failed)
         self.links.finish()
+
+    def release(self) -> None:
+        """Undo all reference cycles, so that the run is freed with its last reference. It cannot go on afterwards."""
+        self.tasks.release()
 
     def _start(self) -> None:
         for remark in self.problem.remarks:

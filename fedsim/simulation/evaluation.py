@@ -40,7 +40,7 @@ from fedsim.simulation.personal_measure import (
     personal_measure,
     personal_summary,
 )
-from fedsim.simulation.state import RunState, logger
+from fedsim.simulation.state import RunState, logger, weakly
 from fedsim.strategy import Reference, Strategy
 
 _MAXIMUM_UNCHANGED = 1000
@@ -67,7 +67,7 @@ class Evaluation:
     """
 
     def __init__(self, sim: AccountedRun, every: int, client_every: int = 0, seconds: float | None = None) -> None:
-        self.sim = sim
+        self.sim = weakly(sim)
         self.every, self.client_every, self.seconds = every, client_every, seconds
         self.log = Log(METRIC_COLUMNS)
         """The table ``metrics``."""

@@ -44,6 +44,7 @@ the task may be rejected with it (:mod:`fedsim.simulation.waiting`).
 
 from __future__ import annotations
 
+import copy
 import heapq
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -67,7 +68,7 @@ from fedsim.simulation.accounts import AccountedRun
 from fedsim.simulation.large_models import large_bytes
 from fedsim.simulation.server_queue import ServerQueue
 from fedsim.simulation.starting import Preparation, plan_times, untrained_payload
-from fedsim.simulation.state import ClientStates
+from fedsim.simulation.state import ClientStates, weakly
 from fedsim.simulation.submodels import HELD, Submodel
 from fedsim.simulation.tasks import (
     ARRIVED,
@@ -114,7 +115,7 @@ class Lifecycle:
     def __init__(
         self, sim: AccountedRun, while_training: Callable[[], None], client_states: ClientStates | None = None
     ) -> None:
-        self.sim = sim
+        self.sim = weakly(sim)
         self.log = Log(EVENT_COLUMNS)
         """The table ``events``."""
         self.outcomes: Counter[str] = Counter()
@@ -131,6 +132,8 @@ class Lifecycle:
         """Running tasks that have not been given to the pool yet, by id."""
         self._untrained: dict[int, dict[str, Tensor]] = {}
         """Results of :meth:`fedsim.LocalSGD.untrained_payload` by id, if the channel changes the task's update."""
+        self._errors: dict[int, TaskError] = {}
+        """Errors of client code by task id, while they have their causes."""
         self._closed_bytes = 0, 0
         """Bytes that all closed tasks have sent down and up."""
         self._next_id = 0
@@ -340,6 +343,8 @@ class Lifecycle:
             self._untrained[task.id] = self._untrained_payload(task.input)
         if result.state and self.client_states.budget is not None:
             result.state = self.client_states.budget.keep(result.state)
+        if result.error is not None:
+            self._errors[task.id] = result.error
         task.result = result
         task.group_size = result.group_size
         task.input = None
@@ -459,8 +464,11 @@ class Lifecycle:
         """End the run because client code raised an error, or only lose the task, depending on ``faults.on_error``."""
         text = f"{type(self.sim.strategy).__name__}: {error}"
         if error.fatal or self.sim.system.faults.on_error == "fail":
-            raise TaskError(text, task.id) from error
+            shown = copy.copy(error)  # `release` takes the cause from the original
+            shown.__cause__ = error.__cause__
+            raise TaskError(text, task.id) from shown
         self.sim.warn(f"a task is lost, {text}", "client code that raised")
+        self._errors.pop(task.id, None)
         error.__cause__ = None  # its traceback would keep the tensors of all tasks that were trained together
         task.stops_at, task.why_lost = task.uploads_at, "failed"  # the client trains to the end, but uploads nothing
         self.lose(task)
@@ -704,6 +712,14 @@ class Lifecycle:
         """
         for task in list(self.open_tasks()):
             self._close(task, "failed" if task.id == failed else "pending")
+
+    def release(self) -> None:
+        """Undo the reference cycles of tasks, which would keep their tensors. The run cannot go on afterwards."""
+        for error in self._errors.values():
+            error.__cause__ = None  # its traceback has the frames that hold the error, and the whole run
+        for task in self.of_client.values():
+            task.awaited = ()
+        self.server_link.forget_owners()
 
     def open_tasks(self) -> Iterable[LiveTask]:
         """Return the tasks that are not closed. Their times include the delays on the server's link until now."""

@@ -31,6 +31,7 @@ from fedsim.simulation.accounts import AccountedRun
 from fedsim.simulation.messages import Transfer
 from fedsim.simulation.peer_links import PeerLinks
 from fedsim.simulation.shared_link import Flow, SharedLink
+from fedsim.simulation.state import weakly
 from fedsim.simulation.tasks import LiveTask
 from fedsim.simulation.transfers import Awaited, ServerLink
 from fedsim.topology import mix, mix_with_variance
@@ -52,7 +53,7 @@ class Links:
     """
 
     def __init__(self, sim: AccountedRun, server_link: ServerLink | None = None) -> None:
-        self.sim = sim
+        self.sim = weakly(sim)
         self._server_link = server_link or ServerLink(sim.system.network)
         self._peer_links: PeerLinks | None = PeerLinks(sim.clients)
         """None in a run that began before fedsim 0.3.0, where each message between clients had the whole bandwidth."""

@@ -112,6 +112,10 @@ class SharedLink:
         self._waiting_by_start.push(start, flow)
         return flow
 
+    def flows(self) -> list[Flow]:
+        """Return all flows that the link refers to. Some may have ended, and some occur twice."""
+        return [flow for heap in vars(self).values() if isinstance(heap, _Heap) for _, _, flow in heap._entries]
+
     def remove(self, flow: Flow, now: int) -> None:
         """Remove a flow that has not ended."""
         self._move_to(now)

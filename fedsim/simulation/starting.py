@@ -23,7 +23,7 @@ from fedsim.core.randomness import Randomness
 from fedsim.devices import System
 from fedsim.problems.narrowing import narrowing_of
 from fedsim.simulation.accounts import AccountedRun
-from fedsim.simulation.state import ClientStates
+from fedsim.simulation.state import ClientStates, weakly
 from fedsim.simulation.submodels import Submodel
 from fedsim.simulation.tasks import LiveTask, whole_numbers
 from fedsim.strategy import Strategy
@@ -49,7 +49,7 @@ class Preparation:
     """
 
     def __init__(self, sim: AccountedRun, client_states: ClientStates) -> None:
-        self.sim, self.client_states = sim, client_states
+        self.sim, self.client_states = weakly(sim), client_states
         layout, jobs = sim.layout, sim.strategy.jobs
         self.narrowings = {
             job: narrowing_of(sim.problem, *rule._narrowing)

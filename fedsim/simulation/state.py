@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import logging
 import sys
+import weakref
 from abc import abstractmethod
 from collections import Counter
 from collections.abc import Mapping
 from functools import cached_property
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -144,6 +145,18 @@ class RunState(Federation):
         is_shown = not handlers or any(getattr(each, "stream", None) in (sys.stderr, sys.stdout) for each in handlers)
         if not is_shown and logger.isEnabledFor(logging.WARNING):
             print(f"fedsim: {text}", file=sys.stderr)
+
+
+_Run = TypeVar("_Run", bound=RunState)
+
+
+def weakly(sim: _Run) -> _Run:
+    """Return a stand-in for a run that does not keep it alive, for objects that the run holds.
+
+    With a reference cycle, the run's data would stay in memory until Python's next full collection, which is rare.
+    """
+    proxy: _Run = sim if isinstance(sim, weakref.ProxyType) else weakref.proxy(sim)
+    return proxy
 
 
 State = dict[str, Tensor]

@@ -105,6 +105,13 @@ class ServerLink:
             )
         return [flow for link in (self.down, self.up) if link is not None for flow in link.advance(now)]
 
+    def forget_owners(self) -> None:
+        """Let no flow refer to its task or message any more, when the run is over."""
+        for link in (self.down, self.up):
+            for each in () if link is None else link.branches if isinstance(link, LinkTree) else (link,):
+                for flow in each.flows():
+                    flow.owner = None
+
     def shortfall(self, link: SharedLink | None, nbytes: int, duration: int) -> int:
         """Return by how much a planned duration is too short even with the whole link (ns)."""
         shortest = 0 if link is None else min(link.shortest(nbytes), LONGEST)

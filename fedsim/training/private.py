@@ -21,6 +21,7 @@ from abc import abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, NoReturn
 
 import numpy as np
@@ -345,7 +346,7 @@ class _Trial(GroupTrainer):
         context = _SingleTask(tasks, batches, self.randomness, self.device, self.problem)
         context.protect(self._rules[tasks[0].job].rule._private, 1)
         vars(context)["_draw"] = lambda row: np.zeros(1, dtype=np.int64)
-        context.message = defaultdict(lambda: torch.zeros_like(context.start[:, : self.message_size]))
+        context.message = defaultdict(partial(torch.zeros_like, context.start[:, : self.message_size]))
         return context
 
 

@@ -15,7 +15,7 @@ from torch import Tensor
 
 import fedsim
 from fedsim.client import Context
-from fedsim.core.process import keep_freed_memory, memory, rare_garbage_collection
+from fedsim.core.process import keep_freed_memory, rare_garbage_collection
 from fedsim.core.process.memory import HEAP_VARIABLES, RARE_COLLECTION
 from fedsim.devices import Faults
 from fedsim.strategies.fedavg import FedAvg
@@ -108,7 +108,7 @@ def test_what_the_last_of_several_runs_leaves_is_what_was_there_before_the_first
     within = gc.get_threshold()
     second.__enter__()
     first.__exit__(None, None, None)
-    assert (gc.get_threshold(), gc.get_freeze_count() > 0) == (within, True)  # one is still at work
+    assert gc.get_threshold() == within  # one is still at work
     second.__exit__(None, None, None)
     assert (gc.get_threshold(), gc.get_freeze_count()) == (before, frozen)
     assert within[:2] == tuple(map(max, before, RARE_COLLECTION))[:2] != before[:2]
@@ -118,28 +118,15 @@ def test_what_the_last_of_several_runs_leaves_is_what_was_there_before_the_first
 
 
 @pytest.mark.usefixtures("usual_collector")
-def test_what_the_user_has_frozen_stays_frozen() -> None:
-    gc.freeze()
-    count = gc.get_freeze_count()
+def test_young_garbage_from_before_a_run_is_collected_as_usual() -> None:
+    """``gc.freeze`` and ``gc.unfreeze`` would move it to the oldest generation, which is seldom collected."""
+    gc.collect(1)
+    cycle = FedAvg()
+    cycle.itself, reference = cycle, weakref.ref(cycle)
     with rare_garbage_collection():
-        pass
-    assert gc.get_freeze_count() >= count - 100  # objects die
-
-
-@pytest.mark.usefixtures("usual_collector")
-@pytest.mark.parametrize("has_grown", [False, True])
-def test_a_run_frees_those_before_it_if_the_process_has_grown(has_grown: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    def run() -> None:
-        stop, observer = fedsim.Stop(rounds=1), lambda sim: seen.append(weakref.ref(sim))
-        fedsim.simulate(FedAvg(), fedsim.ScheduleOnly(), stop=stop, clients=2, cohort=2, observer=observer)
-
-    seen = []
-    gc.freeze()  # hides the millions of objects that other tests have left
-    gc.set_threshold(10**9)
-    run()
-    monkeypatch.setattr(memory, "_size_after_collection", -(2**40) if has_grown else 2**40)
-    run()
-    assert (seen[0]() is None) == has_grown
+        del cycle
+    gc.collect(1)
+    assert reference() is None
 
 
 class Raises(fedsim.LocalSGD):

@@ -250,7 +250,7 @@ def test_a_language_model_trains_without_a_warning_of_transformers(monkeypatch):
 
 
 @pytest.mark.slow
-def test_loading_a_large_model_frees_that_of_a_finished_run(monkeypatch):
+def test_the_model_of_a_finished_run_is_freed_at_once_or_by_loading_a_large_one(monkeypatch):
     build, weights = HuggingFace.build, []
 
     def recorded(self, shape, outputs):
@@ -262,9 +262,15 @@ def test_loading_a_large_model_frees_that_of_a_finished_run(monkeypatch):
     gc.disable()
     try:
         assembled("bert", "model.lora=2 rounds=1", out="first").run()
+        assert weights[0]() is None
+        cycle = assembled("bert", "model.lora=2 rounds=1", out="second")
+        cycle.itself = cycle
+        cycle.run()
+        del cycle
+        assert weights[-1]() is not None
         monkeypatch.setattr("fedsim.problems.pretrained.huggingface.LARGE_MODEL", 0)
         assembled("bert", "model.lora=2 rounds=1").run()
-        assert weights[0]() is None
+        assert all(each() is None for each in weights)
     finally:
         gc.enable()
 

@@ -11,8 +11,6 @@ import threading
 from collections.abc import Iterator
 from typing import Any
 
-from fedsim.core.process.resources import resident_memory
-
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_MMAP_MAX, M_ARENA_MAX = -1, -3, -4, -8
 """Option numbers in <malloc.h> of the GNU C library."""
 
@@ -110,19 +108,13 @@ _collecting_rarely: set[object] = set()
 _restore_collector = contextlib.ExitStack()
 """Functions that restore the collector when the last block ends."""
 
-_MOST_GARBAGE = 2**30
-"""Growth of the process (bytes) after which a run first frees the runs before it."""
-
-_size_after_collection = 0
-"""Resident bytes of the process when it last did so."""
-
 _lock = threading.Lock()
 """Held while the objects above are changed."""
 
 
 @contextlib.contextmanager
 def rare_garbage_collection() -> Iterator[None]:
-    """Context in which the garbage collector runs less often, and only on objects that were created in the block.
+    """Context in which the garbage collector runs less often.
 
     Several threads may use the context at the same time; the collector is restored when the last block ends. Settings
     of the user are not changed.
@@ -131,10 +123,6 @@ def rare_garbage_collection() -> Iterator[None]:
     try:
         with _lock:
             if not _collecting_rarely:
-                _free_earlier_runs()
-                if gc.get_freeze_count() == 0:  # otherwise the user has frozen objects, and unfreeze() would undo this
-                    _restore_collector.callback(gc.unfreeze)
-                    gc.freeze()
                 before = gc.get_threshold()
                 if before[0]:  # otherwise the user has turned the collector off
                     young, middle, old = map(max, before, RARE_COLLECTION)
@@ -147,19 +135,6 @@ def rare_garbage_collection() -> Iterator[None]:
             _collecting_rarely.discard(block)
             if not _collecting_rarely:
                 _restore_collector.close()
-
-
-def _free_earlier_runs() -> None:
-    """Collect all garbage if the process has grown much.
-
-    Reference cycles hold a finished run with its data. Freezing resets the collector's counts, so in a loop over runs
-    it would never make a full collection by itself. One for each run would take longer than a small run.
-    """
-    global _size_after_collection
-    if gc.isenabled() and gc.get_threshold()[0] and resident_memory() > _size_after_collection + _MOST_GARBAGE:
-        gc.collect()
-        return_freed_memory()
-        _size_after_collection = resident_memory()
 
 
 def _reset_thresholds(during: tuple[int, int, int], before: tuple[int, int, int]) -> None:

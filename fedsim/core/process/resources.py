@@ -92,15 +92,6 @@ def free_memory() -> float:
     return max(0.0, float(min(limits if addresses == resource.RLIM_INFINITY else [*limits, addresses - used.vms])))
 
 
-def resident_memory() -> int:
-    """Return how much main memory this process uses now, in bytes; 0 if unknown."""
-    try:
-        import psutil
-    except ImportError:
-        return 0
-    return int(psutil.Process().memory_info().rss)
-
-
 def peak_memory() -> int:
     """Return the largest amount of main memory that this process has used so far, in bytes; 0 if unknown."""
     try:  # on Linux, where getrusage() would also count the parent process

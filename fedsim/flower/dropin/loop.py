@@ -86,6 +86,7 @@ class AppRun(AppFederation):
         try:
             super().run(observers)
         finally:
+            self._observers = ()  # they refer to this run
             self.history.write(everything=True)
 
     @override

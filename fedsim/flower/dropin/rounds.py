@@ -19,6 +19,7 @@ from fedsim.flower.dropin.settings import ROUND_KEY, _RoundConfigs
 from fedsim.flower.dropin.tasks import AppTasks
 from fedsim.flower.messages import MessageError
 from fedsim.flower.simulated.models import metric_columns
+from fedsim.simulation.state import weakly
 
 logger = logging.getLogger("flwr")  # the user of a Flower app reads this log
 
@@ -59,7 +60,7 @@ class Rounds:
         evaluate_config: Mapping[str, Any],
         evaluate_fn: EvaluateFunction | None,
     ) -> None:
-        self.sim, self._tasks, self._evaluate_fn = sim, tasks, evaluate_fn
+        self.sim, self._tasks, self._evaluate_fn = weakly(sim), tasks, evaluate_fn
         self._configs = _RoundConfigs(evaluate_config, sim.settings, "on_evaluate_config_fn")
         self.result = Result()
         self.unwritten: deque[EndedRound] = deque()

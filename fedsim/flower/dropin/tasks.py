@@ -62,8 +62,10 @@ class AppTasks(Lifecycle):
         self._last_failure = ""
         self._first_rates: dict[str, float] = {}
 
+        run = self.sim  # which is weak here; only the garbage collector frees the class below
+
         def unknown_steps(_: Task) -> int:
-            sim.settings.check(sim.strategy, needs="steps")
+            run.settings.check(run.strategy, needs="steps")
             return 1
 
         # A strategy that reads the steps of a task needs to know them. Without a key for them, this rejects it.

@@ -96,6 +96,10 @@ class AppClients(ProblemWithTrainer, Trainer):
         under another key or in ``run_config``, if any, and the steps that it was charged."""
         self._unread: set[str] = set()
 
+    def end(self) -> None:
+        """Drop the functions of the run and of its strategy, which both hold this object."""
+        del self.announce, self._count_work
+
     @override
     def train(self, group: Sequence[TaskInput]) -> list[TaskResult]:
         return [self._train_task(task) for task in group]

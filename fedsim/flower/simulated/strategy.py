@@ -62,6 +62,7 @@ class FlowerApp(ServerProgram):
     """The installed package whose version is stored with the run."""
     _grid: VirtualGrid
     _server: ServerApp
+    _final_rounds = 0
 
     def __init__(
         self,
@@ -186,9 +187,18 @@ class FlowerApp(ServerProgram):
             finally:
                 grid.rounds = models.rounds  # the last model completes the last round
                 models.close()
+                self._end(grid)
         if fed.stopped is not None:
             logger.warning("stopped by %s before the server app had ended", fed.stopped)
         fed.stop("app")
+
+    def _end(self, grid: VirtualGrid) -> None:
+        """Drop all references to the run, which holds this object. A cycle would keep both in memory."""
+        self._final_rounds = grid.rounds
+        del self._grid
+        self._clients.end()
+        if isinstance(grid.ended_by, RunOverError):
+            grid.ended_by.__traceback__ = None
 
     def _call_server_app(self, grid: VirtualGrid) -> None:
         """Call the server app, and wait until it has finished or the run has ended."""
@@ -207,7 +217,7 @@ class FlowerApp(ServerProgram):
 
     @override
     def rounds(self, fed: Federation) -> int:
-        return self._grid.rounds if hasattr(self, "_grid") else 0
+        return self._grid.rounds if hasattr(self, "_grid") else self._final_rounds
 
     @override
     def on_reply(self, fed: Federation, reply: Reply) -> None:

@@ -146,9 +146,12 @@ class _Tracer(Restricted, fx.proxy.TracerBase):  # type: ignore[misc]
     def trace(self, example: Tensor) -> Trace:
         """Return the layers, given a batch of one example."""
         self.latest = _Value(self, self.graph.placeholder("examples"), example)
-        with torch.no_grad():
-            output = self.call_module(self.module, self.latest)
-        self._check_latest(output)
+        try:
+            with torch.no_grad():
+                output = self.call_module(self.module, self.latest)
+            self._check_latest(output)
+        finally:
+            del self.latest  # it refers to this object, and the cycle would keep the module after its run
         if self.unused:
             refuse(f"the parameter {self.unused[0]} is not used")
         if output.ndim > 2:

@@ -293,7 +293,7 @@ class HuggingFace(Model):
         options["dtype"] = self.dtype or "float32"
         model, report = load_merged(self.name, partial(self._load, self._task, config=config, **options))
         if model.num_parameters() >= LARGE_MODEL:
-            gc.collect()  # reference cycles hold a finished run, so a loop over runs would keep all their models
+            gc.collect()  # a reference cycle in a user's classes may still hold the model of an earlier run
         if self._task == CAUSAL and getattr(model, "loss_type", "") is None:
             model.loss_type = "ForCausalLM"  # what transformers falls back to for GPT-2, with a warning
         new = {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}

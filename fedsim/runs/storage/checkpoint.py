@@ -139,6 +139,8 @@ class CheckpointFolder:
             raise
         except Exception as error:  # from attributes of user objects, or from torch
             raise CheckpointError(f"cannot be saved: {error_text(error)}") from None
+        finally:
+            packer.empty_containers()
         return file.pieces, packer.kept
 
     def write(self, state: Any) -> None:

@@ -34,7 +34,8 @@ class SavedModels:
         self.written: dict[str, weakref.ref[Tensor]] = {}
         """The models that are in files, by the prefix of the file's name."""
         if own_models:
-            sim.evaluation.best.copy_own_models = self._copy_own_models
+            run: Any = weakref.ref(sim)  # the run holds this function, and a cycle would keep it after its end
+            sim.evaluation.best.copy_own_models = lambda: _copy_own_models(run())
 
     def write_current(self) -> None:
         """Write the current and the best model, unless they are in their files already."""
@@ -75,12 +76,6 @@ class SavedModels:
                 tensors[name] = final_tensors(self.sim.problem, model, file)
         return tensors
 
-    def _copy_own_models(self) -> dict[int, Any]:
-        """Return copies of the personal models, which count towards ``checkpoint.client_gigabytes``."""
-        budget = self.sim.tasks.client_states.budget
-        copies = ((client, model.clone()) for client, model in personal_models(self.sim))
-        return {client: model if budget is None else budget.keep({"": model})[""] for client, model in copies}
-
     def _write(self, prefix: str, model: Tensor) -> None:
         assert self.folder is not None
         if prefix not in self.written or self.written[prefix]() is not model:
@@ -92,3 +87,10 @@ class SavedModels:
         for client, model in models:
             name = f"{int(client)}.safetensors"  # a checkpoint from another person may have a path as a client
             write_model(folder / name, self.sim.problem, tensor_of(model), self.frozen_sha256)
+
+
+def _copy_own_models(sim: Simulation) -> dict[int, Any]:
+    """Return copies of the personal models, which count towards ``checkpoint.client_gigabytes``."""
+    budget = sim.tasks.client_states.budget
+    copies = ((client, model.clone()) for client, model in personal_models(sim))
+    return {client: model if budget is None else budget.keep({"": model})[""] for client, model in copies}

@@ -95,6 +95,12 @@ class Packer:
         self._packed[id(value)] = value, packed
         return packed
 
+    def empty_containers(self) -> None:
+        """Empty the results of :meth:`pack`. They have the cycles of the state, and would keep its tensors."""
+        for _, packed in self._packed.values():
+            if isinstance(packed, (list, dict)):
+                packed.clear()
+
     def _tagged(self, value: Any, cls: type) -> dict[str, Any]:
         """Return the tagged dict of a container or an object of the class ``cls``."""
         if cls in MAPPINGS.values():
