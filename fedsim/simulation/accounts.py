@@ -18,6 +18,7 @@ from typing_extensions import override
 from fedsim.core.costs import JOULES, optional_costs
 from fedsim.simulation.messages import Transfer
 from fedsim.simulation.state import RunState
+from fedsim.simulation.stop import Stop
 from fedsim.simulation.tasks import LiveTask
 
 
@@ -153,18 +154,22 @@ class Accounts:
 
     For each event of :class:`Account`, an attribute of the same name has the methods to call. Most runs have none, and
     a loop over an empty tuple is as fast as a condition.
+
+    Args:
+        limits: the limits of the run.
+        accounts: its accounts, in the order of their columns.
     """
 
-    def __init__(self, *accounts: Account) -> None:
+    def __init__(self, limits: Stop, *accounts: Account) -> None:
         def overriding(name: str) -> tuple[Callable[..., Any], ...]:
             default = getattr(Account, name)
             return tuple(getattr(each, name) for each in accounts if getattr(type(each), name) is not default)
 
         self.all = accounts
         self.by_column = {each.column: each for each in accounts if each.column is not None}
-        costs = optional_costs()
-        self.by_limit = {name: each for column, each in self.by_column.items() if (name := costs[column].limit)}
-        """The accounts that :class:`fedsim.Stop` can limit, by the name of its field."""
+        names = {column: optional_costs()[column].limit for column in self.by_column}
+        self.by_limit = {name: self.by_column[column] for column, name in names.items() if name and vars(limits)[name]}
+        """The accounts that have a limit in this run, by its name."""
         self.on_tasks_start = overriding("on_tasks_start")
         self.on_task_resume = overriding("on_task_resume")
         self.on_task_close = overriding("on_task_close")

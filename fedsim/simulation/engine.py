@@ -135,7 +135,7 @@ class Simulation(AccountedRun):
         self.evaluation = Evaluation(self, eval_every, client_eval_every, eval_seconds)
         self.tasks = Lifecycle(self, self.evaluation.finish_deferred)
         self.links = Links(self, self.tasks.server_link)
-        self.accounts = Accounts()
+        self.accounts = Accounts(stop)
         for account in open_accounts(self):
             self.add_account(account)
         self._statistics = RunningStatistics(self.layout, strategy.aggregator)
@@ -158,7 +158,7 @@ class Simulation(AccountedRun):
 
     def add_account(self, account: Account) -> None:
         """Let the run count one more thing; called before the run is started or restored."""
-        self.accounts = Accounts(*self.accounts.all, account)
+        self.accounts = Accounts(self.limits, *self.accounts.all, account)
         if account.column is not None:
             is_whole = optional_costs()[account.column].is_whole
             self.evaluation.log.columns[account.column] = "int64" if is_whole else "float64"
