@@ -90,9 +90,12 @@ def _processor() -> str:
 
 
 def _native() -> str:
+    from fedsim.cli.kernel_checks import compared_with_torch
     from fedsim.training.native import instruction_sets, why_not
 
-    return ", ".join(instruction_sets()) or f"not available, torch trains instead ({why_not()})"
+    if not instruction_sets():
+        return f"not available, torch trains instead ({why_not()})"
+    return f"{', '.join(instruction_sets())}; {compared_with_torch()}"
 
 
 def _data() -> str:

@@ -162,7 +162,8 @@ def test_doctor_says_which_package_is_missing_or_too_old(
 
     monkeypatch.setattr(metadata, "version", without_ray)
     monkeypatch.setitem(sys.modules, "ray", None)
-    monkeypatch.setattr("fedsim.cli.doctor._same_bits", lambda: "yes")
+    for check in ("_native", "_same_bits"):
+        monkeypatch.setattr(f"fedsim.cli.doctor.{check}", lambda: "yes")
     assert main(["doctor"]) == 1
     text = capsys.readouterr().out
     assert re.search(

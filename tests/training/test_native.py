@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -17,8 +18,9 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 import fedsim
+from fedsim.cli.kernel_checks import compared_with_torch
 from fedsim.client import StepTerms
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import aligned_stack
 from fedsim.data.dataset import Dataset
@@ -416,3 +418,12 @@ def test_a_whole_run_has_the_same_bits_on_an_older_instruction_set() -> None:
         [sys.executable, "-c", WITH_AVX2], capture_output=True, text=True, env=older, check=True
     ).stdout.split()
     assert done == ["AVX2", known["model_sha256"], known["events_sha256"]]
+
+
+@pytest.mark.slow
+def test_the_doctor_finds_a_wrong_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fedsim.cli.kernel_checks.SECONDS", 1e-9)
+    assert re.search(r"^the updates agree.*\n    MLP( +[\d.]+){3} +\de-0[4-9]\n    LeNet ", compared_with_torch(), re.S)
+    monkeypatch.setattr("fedsim.training.native.engine.ACTIVATIONS", (None, "tanh", "relu"))
+    with pytest.raises(FedsimError, match=r"the updates differ; use pool\.kernel=torch"):
+        compared_with_torch()
