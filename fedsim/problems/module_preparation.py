@@ -30,7 +30,13 @@ from fedsim.problems.torch_modules.calls import ModuleCall
 from fedsim.problems.torch_modules.causality import check_targets_unseen, without_second_shift
 from fedsim.problems.torch_modules.frozen import train_below_adapters
 from fedsim.problems.torch_modules.module_checks import changed_tensors, check_module, restore_values, trained_values
-from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode, in_main_memory, warn_of_evaluation_mode
+from fedsim.problems.torch_modules.modules import (
+    copy_module,
+    evaluation_mode,
+    in_main_memory,
+    warn_of_evaluation_mode,
+    without_hub_kernels,
+)
 from fedsim.problems.torch_modules.trial_batch import call_for, floating_dtype, inputs_for, trial_batch
 
 __all__: list[str] = []
@@ -78,7 +84,7 @@ def prepare_module(
     """
     kind = output_kind(data.targets)
     with torch_seeded(randomness("model").torch_seed()):
-        module = build_module(problem, data)
+        module = without_hub_kernels(build_module(problem, data))
         if below_adapters:
             train_below_adapters(module)
         dtype, weights = floating_dtype(module), trained_values(module)

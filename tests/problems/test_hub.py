@@ -12,10 +12,12 @@ import pytest
 from support import needs
 from support.grids import deployed, grid_of, killed
 from support.pretrained import reviews, tiny_model, tokenizer
+from torch import nn
 
 import fedsim
 from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.randomness import Randomness
 from fedsim.flower.learner import _build_learner
 from fedsim.problems.pretrained.hub import commit_of, image_settings, load
 
@@ -130,3 +132,32 @@ def test_a_gated_model_gets_its_own_message(hub, status):
         commit_of("someone/gated", None)
     with pytest.raises(ConfigError, match="is gated; accept its conditions"):
         load("AutoConfig", "someone/gated")
+
+
+def test_a_run_asks_transformers_for_no_kernels_of_the_hub(monkeypatch):
+    from transformers import PreTrainedModel
+
+    asked, loading = [], PreTrainedModel.from_pretrained.__func__
+    spy = classmethod(
+        lambda cls, *given, **named: (asked.append(named["use_kernels"]), loading(cls, *given, **named))[1]
+    )
+    monkeypatch.setattr(PreTrainedModel, "from_pretrained", spy)
+    trained("run", "rounds=1")
+    assert set(asked) == {False}
+
+
+def test_kernels_that_a_users_model_got_by_default_are_switched_off():
+    class Kernelized(nn.Linear):
+        """Has the attributes of a model of transformers 5.27, which is newer than the pinned release."""
+
+        use_kernels, kernel_config = True, None
+
+        def reset_kernels(self):
+            self.use_kernels = False
+
+    model = nn.Sequential(nn.Flatten(), Kernelized(784, 4), Kernelized(4, 10))
+    model[2].kernel_config = "chosen"
+    problem = fedsim.Classification(model=model)
+    problem.prepare(2, Randomness(0))
+    assert [each.use_kernels for each in problem.loaded_module(problem.initial())[1:]] == [False, True]
+    assert model[1].use_kernels

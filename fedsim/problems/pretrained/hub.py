@@ -48,6 +48,8 @@ def load(auto_class: str, name: str, **options: Any) -> Any:
     """
     import transformers
 
+    if auto_class.startswith("AutoModel"):  # from 5.27 on, it would download kernels that no run pins or records
+        options["use_kernels"] = False
     try:
         with quietly():
             return getattr(transformers, auto_class).from_pretrained(name, **options)

@@ -119,6 +119,19 @@ def copy_module(module: nn.Module, share_frozen: bool = False) -> nn.Module:
     return other
 
 
+def without_hub_kernels(module: nn.Module) -> nn.Module:
+    """Let the models of transformers in a module compute with torch, unless they have a ``kernel_config``; in place.
+
+    From 5.27 on, ``from_pretrained`` by default makes each ``train()`` and ``eval()`` download kernels for the present
+    device, which no run pins or records.
+    """
+    parts: list[Any] = [part for part in module.modules() if hasattr(type(part), "reset_kernels")]
+    for part in parts:
+        if getattr(part, "use_kernels", False) and getattr(part, "kernel_config", None) is None:
+            part.reset_kernels()
+    return module
+
+
 def copy_to_device(module: nn.Module, device: torch.device) -> nn.Module:
     """A copy of a module on a device. Weights stay tied; tensors and devices in plain attributes are moved, too.
 

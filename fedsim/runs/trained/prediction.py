@@ -23,7 +23,7 @@ from fedsim.problems.pretrained.huggingface import HuggingFace
 from fedsim.problems.scoring.model_interface import ModelInterface
 from fedsim.problems.scoring.output_kinds import output_kind
 from fedsim.problems.torch_modules.calls import ModuleCall, described, part_of
-from fedsim.problems.torch_modules.modules import copy_to_device, evaluation_mode
+from fedsim.problems.torch_modules.modules import copy_to_device, evaluation_mode, without_hub_kernels
 from fedsim.problems.torch_modules.trial_batch import floating_dtype
 from fedsim.runs.trained.model_files import read_model_file
 from fedsim.runs.trained.new_inputs import ids_of, read_inputs
@@ -77,7 +77,7 @@ def predict(
     encoding, interface = saved.encoding, saved.interface
     assert interface is not None
     tensors = _tensors(run, interface, best, client)
-    built = build_module(model, encoding, interface, run.config)
+    built = without_hub_kernels(build_module(model, encoding, interface, run.config))
     is_trained = isinstance(model, HuggingFace) and run.path is not None and Path(model.name) == run.path / "pretrained"
     load_weights(built, tensors, run.manifest, _name(run), is_trained)
     if place.type != "cpu":
