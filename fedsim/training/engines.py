@@ -10,6 +10,7 @@ The package ``native`` has an engine in C. :func:`fedsim.training.backend.traine
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from torch.func import functional_call, grad_and_value, vmap
 from typing_extensions import override
 
 from fedsim.core import step_losses
+from fedsim.core.gpu import reproducible
 from fedsim.core.vectors import ALIGNED, aligned_stack
 from fedsim.optimizers import LayerInputs
 from fedsim.problems.gradients.layers import Chain
@@ -353,19 +355,35 @@ class Vmapped(Engine):
         self._gradients = vmap(grad_and_value(self._loss))
 
     def can_stack(self) -> bool:
-        """Return whether ``vmap`` can run the module.
+        """Return whether ``vmap`` can run the module, and the padding of a batch leaves its gradient as it is.
 
-        ``vmap`` fails, for example, if the module uses the value of a tensor in Python (``x.sum().item()``).
+        ``vmap`` fails, for example, if the module uses the value of a tensor in Python (``x.sum().item()``). Padding
+        changes the gradient if examples affect each other, as in a BatchNorm that uses the statistics of the batch.
         """
-        examples = torch.zeros(2, 2, dtype=torch.int64, device=self.inputs.device)
-        x = torch.zeros(2, self.layout.size, dtype=self.layout.dtype, device=self.inputs.device)
+        x = self._trial_parameters()[None]
+        rows = (torch.arange(4) * (len(self.inputs) - 1) // 3)[None].to(x.device)
+        scale = torch.tensor([1, 1, 0, 0]).view(1, 4, 1).to(x.device, x.dtype)
+        short = Batch(rows[:, :2], scale[:, :2])
+        exact = copy.copy(self)  # autocast would hide small effects in its rounding errors
+        exact.precision, exact._gradients = "float32", vmap(grad_and_value(exact._loss))
+        alone, padded = x.new_empty(x.shape), x.new_empty(x.shape)
         try:
-            self.gradient(x, Batch(examples, x.new_ones(2, 2, 1)), torch.empty_like(x))
+            with reproducible(x.device):
+                if self.precision != exact.precision:
+                    self.gradient(x, short, alone)
+                exact.gradient(x, short, alone)
+                exact.gradient(x, Batch(rows, scale), padded)
         except torch.OutOfMemoryError:
             raise
         except Exception:  # user code may raise anything
             return False
-        return True
+        return bool((padded - alone).norm() <= math.sqrt(torch.finfo(x.dtype).eps) * alone.norm())
+
+    def _trial_parameters(self) -> Tensor:
+        """Return the module's parameters ``[d]`` with noise in place of zeros, which hide the layers before them."""
+        x = self.layout.join(dict(self.module.named_parameters(remove_duplicate=False)))
+        noise = 0.1 * torch.randn(len(x), generator=torch.Generator().manual_seed(0))
+        return torch.where(x == 0, noise.to(x.device, x.dtype), x)
 
     @override
     def max_clients(self, batch_size: int) -> int:

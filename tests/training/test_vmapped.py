@@ -165,6 +165,51 @@ def test_models_that_cannot_be_stacked_are_known() -> None:
     assert prepared(LeNet(), (1, 16, 16), 3, precision="bfloat16").stackable_module() is not None
 
 
+class Mixed(nn.Module):
+    """In training, applies a function between two layers, of which the last may begin with zeros."""
+
+    def __init__(self, middle: Callable[[Tensor], Tensor], zeros: bool = False) -> None:
+        super().__init__()
+        self.first, self.middle, self.last = nn.Linear(4, 5), middle, nn.Linear(5, 3)
+        if zeros:
+            nn.init.zeros_(self.last.weight)
+
+    def forward(self, x: Tensor) -> Tensor:
+        x = self.first(x)
+        return self.last((self.middle(x) if self.training else x).tanh())
+
+
+def frozen_statistics() -> nn.Module:
+    layer = nn.BatchNorm1d(5)
+    layer.track_running_stats = False
+    return layer
+
+
+BETWEEN: dict[str, tuple[Callable[[], Any], bool]] = {
+    "frozen statistics": (frozen_statistics, False),
+    "a mean": (lambda: lambda x: x - 0.1 * x.mean(0), False),
+    "attention over the batch": (lambda: lambda x: (x @ x.T).softmax(1) @ x, False),
+    "the size of the batch": (lambda: lambda x: x / len(x), False),
+    "LayerNorm": (lambda: nn.LayerNorm(5), True),
+    "BatchNorm in evaluation mode": (lambda: nn.BatchNorm1d(5).eval(), True),
+}
+
+
+@pytest.mark.parametrize("name", BETWEEN)
+def test_examples_that_affect_each_other_are_not_stacked_with_padding(name: str) -> None:
+    make, expected = BETWEEN[name]
+    for zeros in (False, True):
+        network = prepared(Mixed(make(), zeros), (4,), 3).stackable_module()
+        assert network is not None
+        assert Vmapped(network, "cpu").can_stack() == expected
+
+
+def test_rounding_in_bfloat16_neither_hides_nor_mimics_an_effect_of_padding() -> None:
+    for model, expected in ((Mixed(nn.Identity()), True), (Mixed(lambda x: x - 0.02 * x.mean(0)), False)):
+        network = prepared(model, (4,), 3, precision="bfloat16").stackable_module()
+        assert Vmapped(network, "cpu").can_stack() == expected
+
+
 # ---- devices -----------------------------------------------------------------------------------------
 
 
