@@ -20,14 +20,13 @@ from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from fedsim.configuration.assemble import Assembly
-from fedsim.configuration.choices import default_settings
 from fedsim.configuration.compose import compose_command, warn_of_repeated_keys
 from fedsim.core.checks import check_int, check_path
 from fedsim.core.errors import ConfigError, Interrupted
 from fedsim.core.process import interruptible
 from fedsim.flower.certificates import check_host
 from fedsim.flower.commands import check_app, instructions, write_deployment
-from fedsim.flower.deployable import check_deployable
+from fedsim.flower.deployable import check_deployable, is_pool_of_nodes
 from fedsim.flower.guard import STATE_VARIABLE
 from fedsim.flower.internals import require_supported
 from fedsim.flower.local import HOST, LocalDeployment, free_ports
@@ -110,7 +109,7 @@ def main(options: argparse.Namespace) -> int:
         raise ConfigError(f"clients={config['clients']}: each supernode is a client; leave clients out with --local")
     assembly = Assembly(config, choices)
     assembly.check_out()
-    if {**config["pool"], "device": "cpu"} != {**default_settings("pool"), "device": "cpu"}:
+    if not is_pool_of_nodes(config["pool"]):
         raise ConfigError(f"pool={choices.get('pool')}: a deployment trains at its nodes; leave out pool")
     assembly.prepare()
     starting_model(assembly.initial, assembly.problem)  # raises an error if `initial` is wrong

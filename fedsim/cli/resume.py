@@ -16,10 +16,10 @@ import psutil
 from typing_extensions import override
 
 from fedsim.cli.deploy import run_locally
-from fedsim.configuration.choices import default_settings
 from fedsim.core.errors import ConfigError, Interrupted
 from fedsim.core.process import interruptible
 from fedsim.flower.commands import read_server_commands, write_run_config
+from fedsim.flower.deployable import is_pool_of_nodes
 from fedsim.flower.local import GRACE_SECONDS, LocalDeployment, is_listening
 from fedsim.flower.restarts import read_start
 from fedsim.runs import load
@@ -45,9 +45,7 @@ def resume_deployment(path: Path, execution: Mapping[str, Any], allow_changes: b
         ConfigError: if the deployment cannot be continued, or still runs.
         SimulationError: if the run fails.
     """
-    if {**execution.get("pool", default_settings("pool")), "device": "cpu"} != default_settings("pool") | {
-        "device": "cpu"
-    }:
+    if "pool" in execution and not is_pool_of_nodes(execution["pool"]):
         raise ConfigError("pool: a deployment trains at its nodes; leave out pool")
     started, folder = read_start(path, trust)
     if not started.launch:

@@ -16,6 +16,9 @@ from fedsim.core.errors import ConfigError
 
 DEVICES = ("cpu", "cuda")
 
+GPU_KEYS = ("gpu", "cuda", "cudnn")
+"""The keys of :func:`gpu_identity`."""
+
 
 def check_device(key: str, value: Any) -> str:
     """Return the name of a device: ``cpu``, ``cuda``, or ``cuda:N`` for the GPU with the number ``N``.
@@ -41,11 +44,29 @@ def available_device(key: str, value: Any) -> str:
     return name
 
 
+def gpu_identity(device: torch.device | str) -> dict[str, str]:
+    """Return the model of a GPU and the versions of CUDA and cuDNN, on which the last bits of its results depend.
+
+    The result is empty for a CPU, and if this process has no such GPU.
+    """
+    device = torch.device(device)
+    if device.type != "cuda" or not torch.cuda.is_available() or (device.index or 0) >= torch.cuda.device_count():
+        return {}
+    cudnn: Any = torch.backends.cudnn
+    try:
+        version = cudnn.version()
+    except RuntimeError:  # the installed cuDNN does not fit torch; models without convolutions do not need it
+        version = None
+    values = torch.cuda.get_device_name(device), torch.version.cuda, version
+    return dict(zip(GPU_KEYS, map(str, values), strict=True))
+
+
 @contextmanager
-def reproducible(device: torch.device) -> Iterator[None]:
+def reproducible(device: torch.device, fused_attention: bool = False) -> Iterator[None]:
     """Within the block, let operations of torch on a GPU compute the same bits each time.
 
     Torch logs a warning for operations that cannot do this. On a CPU, the block changes nothing.
+    ``fused_attention`` allows the fused kernels of attention in training, whose gradients do not repeat.
     """
     if device.type == "cpu":
         yield
@@ -66,6 +87,6 @@ def reproducible(device: torch.device) -> Iterator[None]:
         for owner, name, value in flags:
             restore.callback(setattr, owner, name, getattr(owner, name))
             setattr(owner, name, value)
-        if torch.is_grad_enabled():  # with warn_only, the fused kernels of attention add gradients in any order
+        if torch.is_grad_enabled() and not fused_attention:  # with warn_only, they add gradients in any order
             restore.enter_context(sdpa_kernel(SDPBackend.MATH))
         yield

@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 from fedsim.configuration.assemble import Assembly
+from fedsim.configuration.choices import default_settings
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.devices import Energy
 from fedsim.flower.messages import MessageError, check_dtype
 from fedsim.runs.preparation.unused import CHANNEL_PARTS
 from fedsim.simulation.compatibility import Combination, check
+
+
+def is_pool_of_nodes(settings: Mapping[str, Any]) -> bool:
+    """Return whether the settings of the group ``pool`` differ from the defaults only in those that nodes use."""
+    used = dict.fromkeys(("device", "fused_attention"))
+    return {**settings, **used} == default_settings("pool") | used
 
 
 def check_deployable(assembly: Assembly) -> None:

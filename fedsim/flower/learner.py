@@ -54,7 +54,7 @@ from fedsim.training import TaskInput, Trainer
 from fedsim.training.backend import trainer_for
 
 SERVER_GROUPS = (*owned_by("system"), "pool", "checkpoint", "tracker")
-"""The groups of a configuration that have no effect at a node, except ``pool.device``."""
+"""The groups of a configuration that have no effect at a node, except the pool's settings for a GPU."""
 
 
 @dataclass(frozen=True)
@@ -161,8 +161,9 @@ def _build_learner(
     if channel.clients_add_noise and channel.accountant is not None:
         channel.accountant.neighbours = channel.accountant.privacy.neighbours_if(absence_leaves_gap=False)
         choose_noise(channel.accountant, assembly.strategy, assembly.stop)
+    fused_attention = config.config["pool"].get("fused_attention") is True
     trainer, sends_losses = (
-        trainer_for(problem, jobs, randomness, device),
+        trainer_for(problem, jobs, randomness, device, fused_attention=fused_attention),
         not hides_losses(channel.privacy, assembly.strategy),
     )
     return Learner(problem, jobs, trainer, randomness, channel, device, sends_losses)

@@ -9,9 +9,9 @@ from typing import Any, ClassVar
 import torch
 
 from fedsim.client import LocalSGD
-from fedsim.core.checks import check_choice, check_int
+from fedsim.core.checks import check_bool, check_choice, check_int
 from fedsim.core.errors import ConfigError, SimulationError
-from fedsim.core.gpu import check_device
+from fedsim.core.gpu import check_device, gpu_identity
 from fedsim.core.randomness import Randomness
 from fedsim.problems import Problem
 from fedsim.problems.evaluating.evaluator import Assistance
@@ -33,6 +33,8 @@ class Pool(ABC):
         group: largest number of tasks to train together, or ``"auto"``.
         device: ``cpu``, ``cuda``, or one GPU such as ``cuda:1``. Tensors of tasks and results are in main memory.
         kernel: the code for linear layers on a CPU: ``native``, ``torch``, or ``auto`` for native where it is built.
+        fused_attention: whether a GPU may train attention by fused kernels. They need far less memory for long texts,
+            but the run cannot be repeated to the bit.
 
     Raises:
         ConfigError: if a setting is wrong, or the kernel is not built.
@@ -48,10 +50,13 @@ class Pool(ABC):
     """Largest number of tasks to train together, or ``"auto"``; None for a pool that trains each task alone."""
     device: str = "cpu"
     kernel: str = "auto"
+    fused_attention: bool = False
     why_no_workers: str = ""
     """Why all workers were lost, so that the process of the simulation trains the tasks; empty if it does not."""
 
-    def __init__(self, group: int | str = "auto", device: str = "cpu", kernel: str = "auto") -> None:
+    def __init__(
+        self, group: int | str = "auto", device: str = "cpu", kernel: str = "auto", fused_attention: bool = False
+    ) -> None:
         try:
             self.group = "auto" if group == "auto" else check_int("group", group, minimum=1)
         except ConfigError:
@@ -59,12 +64,16 @@ class Pool(ABC):
         self.device = check_device("device", device)
         self.kernel = check_choice("kernel", kernel, KERNELS)
         kernel_for(self.kernel)  # raises ConfigError if the kernel is not built
+        self.fused_attention = check_bool("fused_attention", fused_attention)
+        if self.fused_attention and self.device == "cpu":
+            raise ConfigError("fused_attention=true: has no effect with device=cpu; leave it out, or use device=cuda")
 
     def identity(self) -> dict[str, Any]:
         """Return the settings on which the last digits of a run's results depend, as plain values."""
         if self.device == "cpu":
             return {"kernel": kernel_for(self.kernel)}
-        return {"pool": self.name, "device": torch.device(self.device).type, "group": self.group}
+        settings = {"pool": self.name, "device": torch.device(self.device).type, "group": self.group}
+        return settings | gpu_identity(self.device) | ({"fused_attention": True} if self.fused_attention else {})
 
     def description(self) -> dict[str, Any]:
         """Return a description of this pool for the run's manifest, as plain values."""

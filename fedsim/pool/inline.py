@@ -43,6 +43,8 @@ class InlinePool(Pool):
         kernel: the code for linear layers on a CPU: ``native``, ``torch``, or ``auto`` for native where it is built.
         threads: largest number of threads that train and evaluate; None for the cores that this process may use, at
             most ``OMP_NUM_THREADS``. It never changes results. Your own code runs on one thread.
+        fused_attention: whether a GPU may train attention by fused kernels. They need far less memory for long texts,
+            but the run cannot be repeated to the bit.
 
     Raises:
         ConfigError: if a setting is wrong, the kernel is not built, or there is no GPU.
@@ -51,9 +53,10 @@ class InlinePool(Pool):
     name = "inline"
 
     def __init__(
-        self, group: int | str = "auto", device: str = "cpu", kernel: str = "auto", threads: int | None = None
-    ) -> None:
-        super().__init__(group, device, kernel)
+        self, group: int | str = "auto", device: str = "cpu", kernel: str = "auto", threads: int | None = None,
+        fused_attention: bool = False,
+    ) -> None:  # fmt: skip
+        super().__init__(group, device, kernel, fused_attention)
         self.threads = check_optional_int("threads", threads, minimum=1, maximum=4096)
         if self.device != "cpu" and (self.threads or 1) > 1:
             raise ConfigError(f"threads={threads}: has no effect with device={self.device}; leave it out")
@@ -79,7 +82,7 @@ class InlinePool(Pool):
             raise ConfigError(f"a local rule must be plain settings: {error}") from None
         self._threads.count = (self.threads or free_cores()) if self.device == "cpu" else 1
         self._trainer = threaded_trainer(
-            lambda each: trainer_for(each, copied_jobs, randomness, self.device, self.kernel),
+            lambda each: trainer_for(each, copied_jobs, randomness, self.device, self.kernel, self.fused_attention),
             problem, copied_jobs, self._threads,
         )  # fmt: skip
         self._opened, self._spared_seconds = time.monotonic(), 0.0

@@ -41,6 +41,7 @@ from typing_extensions import override
 from fedsim.client import LocalSGD
 from fedsim.core.checks import check_bool, check_optional_int, check_optional_number
 from fedsim.core.errors import ConfigError, PoolLostError, SimulationError, error_text
+from fedsim.core.gpu import GPU_KEYS
 from fedsim.core.randomness import Randomness
 from fedsim.pool.base import BYTES_AT_ONCE, Pool, no_result
 from fedsim.pool.connection import connect, endpoints, import_ray, is_reachable
@@ -158,8 +159,10 @@ class RayPool(Pool):
             which there is then one by default.
         kernel: the code for linear layers on a CPU: ``native``, ``torch``, or ``auto`` for native where it is built.
         mixed: whether to use workers whose results differ in the last bits from those of this process, because they
-            have another processor or other libraries. Results then depend on which worker trains which task. The
-            manifest lists all kinds of workers.
+            have another processor, GPU or other libraries. Results then depend on which worker trains which task.
+            The manifest lists all kinds of workers.
+        fused_attention: whether a GPU may train attention by fused kernels. They need far less memory for long texts,
+            but the run cannot be repeated to the bit.
 
     Raises:
         ConfigError: if a setting is wrong, or the kernel is not built.
@@ -177,8 +180,9 @@ class RayPool(Pool):
         device: str = "cpu",
         kernel: str = "auto",
         mixed: bool = False,
+        fused_attention: bool = False,
     ) -> None:
-        super().__init__(group, device, kernel)
+        super().__init__(group, device, kernel, fused_attention)
         self.mixed = check_bool("mixed", mixed)
         self.workers = check_optional_int("workers", workers, minimum=1, maximum=4096)
         self.address = address
@@ -252,7 +256,7 @@ class RayPool(Pool):
         found = (vars(problem).get(name) for name in EXAMPLES)
         data = [each for each in found if type(each) is Tensor and each.nbytes >= STORED_BYTES]
         arguments = problem, dict(jobs), randomness, self.device, kernel
-        trainer_arguments = pack_with_code((*arguments, global_hook_state()), data)
+        trainer_arguments = pack_with_code((*arguments, global_hook_state(), self.fused_attention), data)
         self._connection = connect(ray, self.address, self.workers)
         self._ray = ray
         self.why_no_workers = ""
@@ -262,13 +266,14 @@ class RayPool(Pool):
             # Ray would restart dead workers silently. This pool restarts them itself, and logs why they died.
             resources = {"num_cpus": 1, "num_gpus": self._gpus}
             self._actor_class = ray.remote(Worker).options(**resources, max_restarts=0, max_task_retries=0)
-            # Results of a GPU do not depend on the CPU, so no worker is excluded.
+            # This process need not have a GPU, so the first worker that starts determines the required one.
             self._required_arithmetic = None if self.mixed or self.device != "cpu" else arithmetic_with(self.kernel)
             stored = [ray.put(pack(each)) for each in data]
             self._arguments = ray.put(trainer_arguments), self.kernel, self._required_arithmetic, *stored
             self._probe = new_region()
             self._handles = [WorkerHandle(number, *self._start_actor()) for number in range(count)]
             if self.device == "cpu":
+                self._inline.kernel = self.kernel  # a resumed run may have changed it
                 self._inline.open(problem, jobs, randomness)
                 self.how_trained = self._inline.how_trained  # workers train in the same way
         except BaseException:
@@ -548,7 +553,9 @@ class RayPool(Pool):
                 raise SimulationError(f"Ray worker {worker.number} cannot be started: {error_text(error)}") from error
             self._restart(worker)
             return
-        if self._required_arithmetic is not None and info.arithmetic != self._required_arithmetic:
+        if self.device != "cpu" and not self.mixed and self._required_arithmetic is None:
+            self._required_arithmetic = {key: info.arithmetic[key] for key in GPU_KEYS if key in info.arithmetic}
+        if self._required_arithmetic and not self._required_arithmetic.items() <= info.arithmetic.items():
             self._exclude(worker, info, self._required_arithmetic)
             return
         self._used_workers.setdefault(tuple(info.arithmetic.items()), set()).add(worker.number)

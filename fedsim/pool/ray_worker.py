@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from fedsim.core.gpu import gpu_identity
 from fedsim.core.process import arithmetic
 from fedsim.pool.transport import (
     Parts,
@@ -38,7 +39,7 @@ class WorkerInfo(NamedTuple):
 
     host: str
     arithmetic: dict[str, str]
-    """The worker's result of :func:`arithmetic_with`."""
+    """The worker's results of :func:`arithmetic_with` and of :func:`~fedsim.core.gpu.gpu_identity`."""
     shares_memory: bool
     """Whether the worker can open the driver's regions. Only a worker on the same machine can."""
 
@@ -47,8 +48,8 @@ class Worker:
     """The object that Ray creates in each worker process. It trains groups of tasks.
 
     Args:
-        trainer_arguments: the packed arguments of :func:`trainer_for`, and optionally the driver's global hooks of
-            torch. They are the same for all workers.
+        trainer_arguments: the first five arguments of :func:`trainer_for`, and optionally the driver's global hooks of
+            torch and the further arguments, packed. They are the same for all workers.
         kernel: the setting ``kernel`` of the pool.
         required: the driver uses only workers with this arithmetic; None allows any.
         data: the tensors that were left out of ``trainer_arguments``, each packed by itself. They stay in Ray's object
@@ -64,7 +65,8 @@ class Worker:
             if len(arguments) > 5:
                 set_global_hook_state(arguments[5])
             self._problem: Any = arguments[0]
-            self._trainer = trainer_for(*arguments[:5])
+            self._trainer = trainer_for(*arguments[:5], *arguments[6:])
+            self._arithmetic |= gpu_identity(arguments[3])
         self._regions: dict[RegionAddress, Region] = {}
 
     def info(self, probe: RegionAddress | None) -> WorkerInfo:

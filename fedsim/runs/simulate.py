@@ -43,7 +43,7 @@ from fedsim.runs.storage.checkpoint import CheckpointSchedule
 from fedsim.runs.storage.directory import RunDirectory, check_free
 from fedsim.runs.storage.recompute import must_recompute, redirect
 from fedsim.runs.storage.recorder import Recorder
-from fedsim.runs.storage.resuming import check_resumable
+from fedsim.runs.storage.resuming import check_resumable, stored_kernel
 from fedsim.simulation import Stop
 from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.engine import Simulation
@@ -174,7 +174,7 @@ def simulate(
     tracker = tracker or Tracker()
     tracker.check(out if isinstance(out, Path) else None)
 
-    with one_thread():
+    with one_thread(), stored_kernel(pool, setup.resumed):
         sim = prepare(setup)
         check_memory(sim, _budget_bytes(checkpoint))
 

@@ -45,7 +45,7 @@ from fedsim.runs.provenance.identity import (
 )
 from fedsim.runs.storage.directory import InUseError, check_free, in_use
 from fedsim.runs.storage.recompute import announce, predecessor
-from fedsim.runs.storage.resuming import only_limits
+from fedsim.runs.storage.resuming import only_limits, stored_kernel
 from fedsim.sweeps.naming import MemberKey, has_default_name, method_prefix, prefixed
 from fedsim.sweeps.readings import Readings
 
@@ -155,8 +155,9 @@ def _action_for(
     if not complete and not (path / "config.yaml").exists():  # stopped before its first files were written
         check_free(path, overwrite=True)
         return Action.REPLACE
-    identity = identify(assembly.config, assembly.choices, objects_of(assembly), assembly.pool.identity())
     stored = load(path) if complete else load_unfinished(path)
+    with stored_kernel(assembly.pool, None if complete and not has_final_state(stored) else path):
+        identity = identify(assembly.config, assembly.choices, objects_of(assembly), assembly.pool.identity())
     old_manifest = stored.manifest
     settings = setting_changes(stored, assembly.config, identity)
     can_go_on = has_final_state(stored) if complete else assembly.checkpoint.keep_final

@@ -24,7 +24,7 @@ from fedsim.training.trainer import GroupTrainer
 
 def trainer_for(
     problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness, device: torch.device | str = "cpu",
-    kernel: str = "auto",
+    kernel: str = "auto", fused_attention: bool = False,
 ) -> Trainer:  # fmt: skip
     """Return the fastest trainer for a problem.
 
@@ -44,7 +44,8 @@ def trainer_for(
     any other                     CPU     task by task, because a stack of such models would be slower.
                                           C computes their linear layers (``NativeLinear``), and convolutions with
                                           ReLU and pooling (``NativeConvolution``)
-    module that vmap can run      GPU     in stacks (``Vmapped``), because one small model cannot keep a GPU busy
+    module that vmap can run      GPU     in stacks (``Vmapped``), because one small model cannot keep a GPU busy;
+                                          unless its examples affect each other, since stacks pad their batches
     any other                     GPU     task by task
     ============================  ======  =================================================================
 
@@ -54,6 +55,7 @@ def trainer_for(
         randomness: source of the run's random numbers.
         device: where tasks are trained.
         kernel: ``native`` for C where the table says so, ``torch`` for torch instead, ``auto`` for C if it is built.
+        fused_attention: whether a GPU may use the fused kernels of attention, whose gradients do not repeat.
 
     Raises:
         ConfigError: if the problem cannot be trained on the device; or if ``kernel`` is ``native``, the model has
@@ -64,9 +66,12 @@ def trainer_for(
     if isinstance(problem, ProblemWithTrainer):
         return problem.trainer(randomness, device)
     if any(rule._narrowing is not None for rule in jobs.values()):
-        return TrainerByJob(problem, jobs, partial(trainer_for, randomness=randomness, device=device, kernel=kernel))
+        for_job = partial(
+            trainer_for, randomness=randomness, device=device, kernel=kernel, fused_attention=fused_attention
+        )
+        return TrainerByJob(problem, jobs, for_job)
     if any(rule._private is not None for rule in jobs.values()):
-        return PrivateTrainer(problem, jobs, randomness, device)
+        return PrivateTrainer(problem, jobs, randomness, device, fused_attention)
     engines: list[Engine] = []  # if it stays empty, the problem itself computes the gradients, task by task
     computed_by = problem.computed_by
     chain = problem.chain() if problem.trains else None
@@ -94,7 +99,7 @@ def trainer_for(
         engines = _vmapped(problem, device)
         if not engines:
             problem = problem.to_device(device)
-    trainer = GroupTrainer(problem, jobs, randomness, device, engines)
+    trainer = GroupTrainer(problem, jobs, randomness, device, engines, fused_attention)
     trainer.how_trained = _how_trained(problem, jobs, engines, computed_by)
     return trainer
 
@@ -120,7 +125,7 @@ def _how_trained(problem: Problem, jobs: Mapping[str, LocalSGD], engines: Sequen
 
 
 def _vmapped(problem: Problem, device: torch.device) -> list[Engine]:
-    """Return the engine for a problem that ``vmap`` can run, else an empty list."""
+    """Return the engine for a problem that can be trained in stacks, else an empty list."""
     module = problem.stackable_module()
     if module is None:
         return []

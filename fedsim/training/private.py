@@ -291,8 +291,9 @@ class PrivateTrainer(GroupTrainer):
     """Trains tasks by DP-SGD. The arguments are those of the base class; all rules have :class:`PrivateSteps`."""
 
     def __init__(
-        self, problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness, device: torch.device
-    ) -> None:
+        self, problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness, device: torch.device,
+        fused_attention: bool = False,
+    ) -> None:  # fmt: skip
         self._private: PrivateSteps = next(iter(jobs.values()))._private
         # A rule with its own origin may train other numbers than the model's, whose gradients are clipped instead.
         is_plain = not any(rule.has_own_loss or rule.redefines(LocalSGD, "origin") for rule in jobs.values())
@@ -300,7 +301,7 @@ class PrivateTrainer(GroupTrainer):
         engines = [] if chain is None else [ClippedClosedForm(chain, device, self._private.privacy.clip)]
         if not engines and device.type != "cpu":
             problem = problem.to_device(device)
-        super().__init__(problem, jobs, randomness, device, engines)
+        super().__init__(problem, jobs, randomness, device, engines, fused_attention)
         self._penalty = engines[0].penalty if engines else 0.0
         module = None if engines else problem.stackable_module()
         self._vectorised = None if module is None else _Vectorised(module)

@@ -88,6 +88,7 @@ class GroupTrainer(Trainer):
         device: where tasks are trained. Their inputs and results are in main memory.
         engines: engines for this problem; for each batch size, the first one that suits it is used. If there are none,
             the problem itself computes the gradients.
+        fused_attention: as for :func:`~fedsim.core.gpu.reproducible`.
 
     Raises:
         ConfigError: if an optimizer needs the inputs of linear layers, and the model has other layers.
@@ -95,10 +96,10 @@ class GroupTrainer(Trainer):
 
     def __init__(
         self, problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness,
-        device: torch.device | str = "cpu", engines: Sequence[Engine] = (),
+        device: torch.device | str = "cpu", engines: Sequence[Engine] = (), fused_attention: bool = False,
     ) -> None:  # fmt: skip
         self.problem, self.randomness = problem, randomness
-        self.device = torch.device(device)
+        self.device, self._fused_attention = torch.device(device), fused_attention
         self._vector_bytes = problem.layout.size * problem.layout.dtype.itemsize
         self._reuses_vectors = any(map(_gains_from_reuse, jobs.values())) and keep_freed_vectors(self._vector_bytes)
         self._tasks_since_return = 0
@@ -138,7 +139,7 @@ class GroupTrainer(Trainer):
         for task in group:
             tasks_by_key.setdefault(self._stack_key(task), []).append(task)
         results: dict[int, TaskResult] = {}
-        with reproducible(self.device):
+        with reproducible(self.device, self._fused_attention):
             for tasks in tasks_by_key.values():
                 # Tasks with more steps come first, so that the tasks that still train are always the first rows.
                 tasks.sort(key=lambda task: -task.steps if self.problem.samples[task.client] else 0)

@@ -144,7 +144,7 @@ def test_the_doctor_compares_a_device_with_the_cpu(
     )
     name = "BatchNorm, examples read in batches"  # the stand-in is too slow for all
     monkeypatch.setattr(gpu_checks, "MODELS", {name: gpu_checks.MODELS[name]})
-    for check in ("_packages", "_flower", "_data", "_same_bits"):
+    for check in ("_packages", "_flower", "_native", "_data", "_same_bits"):
         monkeypatch.setattr(f"fedsim.cli.doctor.{check}", str)
     if is_wrong:
         monkeypatch.setattr(nn.Tanh, "forward", lambda _, x: x.tanh() if x.is_cpu else x.sigmoid())
@@ -156,6 +156,7 @@ def test_the_doctor_compares_a_device_with_the_cpu(
 def test_a_gpu_may_be_chosen_by_its_number(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
+    monkeypatch.setattr(torch.cuda, "get_device_name", lambda _: "H100")
     assert InlinePool(device="cuda:1").identity() == InlinePool(device="cuda").identity()
     assert RayPool(device="cuda:1").worker_resources({"CPU": 8, "GPU": 2}) == (1, 0)
     for name, reason in (("cuda:2", "finds only 2 GPUs"), ("cuda:-1", "such as cuda:1"), ("cuda:", "such as cuda:1")):

@@ -188,6 +188,8 @@ def told(folder: Path) -> list[str]:
     [
         ({"code_sha256": "b" * 64}, "differ in code (aaaaaaaa, bbbbbbbb)"),
         ({"machine": "aarch64"}, "differ in machine (aarch64, x86_64)"),
+        ({"execution": {"gpu": "V100"}}, "differ in gpu (H100, V100)"),
+        ({"pool": {"workers": [{"gpu": "V100"}]}}, "differ in gpu (H100, H100 and V100)"),
         ({"python": "3.12.1"}, "differ in python (3.11.7, 3.12.1)"),
         ({"versions": {"torch": "2.9.0", "fedsim": "0.2"}}, "differ in fedsim (0.1, 0.2)"),
     ],
@@ -195,7 +197,7 @@ def told(folder: Path) -> list[str]:
 def test_other_machines_versions_or_code_are_told_within_a_group_and_between_groups(
     tmp_path: Path, manifest: dict[str, Any], said: str
 ) -> None:
-    made = {"code_sha256": "a" * 64, "machine": "x86_64", "python": "3.11.7"}
+    made = {"code_sha256": "a" * 64, "machine": "x86_64", "python": "3.11.7", "execution": {"gpu": "H100"}}
     write_run(tmp_path / "within/a", seed=0, manifest=made)
     write_run(tmp_path / "within/b", seed=1, manifest=made | manifest)
     assert told(tmp_path / "within") == [f"group fedavg: runs {said}"]

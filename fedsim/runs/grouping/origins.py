@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from fedsim.core.gpu import GPU_KEYS
 from fedsim.runs.grouping.compared_settings import DATA_HASH, settings_of
 from fedsim.runs.results import Run
 
@@ -105,7 +106,20 @@ def _origin(run: Run) -> dict[str, Any]:
     origin["instruction set"] = manifest.get("instruction_set")
     origin["matrix products"] = manifest.get("matrix_products")
     origin["kernel"] = execution.get("kernel") if isinstance(execution, Mapping) else None
+    origin |= _gpus(manifest)
     return origin | ({"code": str(manifest["code_sha256"])[:8]} if "code_sha256" in manifest else {})
+
+
+def _gpus(manifest: Mapping[str, Any]) -> dict[str, str]:
+    """Return the models and libraries of the GPUs that a run and its workers have used; nothing without a GPU."""
+    pool = manifest.get("pool")
+    workers = pool.get("workers") if isinstance(pool, Mapping) else None
+    kinds = [manifest.get("execution"), *(workers if isinstance(workers, list) else ())]
+    values = {
+        key: sorted({str(each[key]) for each in kinds if isinstance(each, Mapping) and key in each})
+        for key in (*GPU_KEYS, "fused_attention")
+    }
+    return {key: " and ".join(each) for key, each in values.items() if each}
 
 
 def _has_only_fedsim_classes(run: Run) -> bool:

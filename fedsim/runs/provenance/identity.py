@@ -25,6 +25,7 @@ from torch import Tensor
 
 from fedsim import core
 from fedsim.core import __version__
+from fedsim.core.gpu import GPU_KEYS
 from fedsim.core.introspection import is_user_code, modules_of, signature
 from fedsim.core.process import arithmetic
 from fedsim.data.dataset import Dataset
@@ -43,9 +44,9 @@ from fedsim.simulation.engine import Simulation
 VERSIONS = ("torch", "numpy", "pandas", "pyarrow", "hydra-core", "omegaconf", "safetensors", "scipy", "matplotlib")
 """Distributions whose versions are part of the identity."""
 
-OF_MODULE = ("the frozen weights", "the hub's commit", "transformers", "peft", "tokenizers")
+OF_MODULE = ("the frozen weights", "the hub's commit", "transformers", "peft", "tokenizers", *GPU_KEYS)
 """Entries that are only compared if both identities have them. Runs of earlier releases lack them, and so do the
-members of a sweep before their modules are built."""
+members of a sweep before their modules are built, and a process whose Ray workers alone have GPUs."""
 
 PROCESSOR = ("instruction_set", "matrix_products", "machine")
 """Keys of :func:`arithmetic` that describe the processor."""
@@ -76,8 +77,8 @@ def identify(
         config: the resolved configuration.
         choices: the chosen name in each configuration group; empty for runs started in Python.
         parts: the objects whose code determines the results, see :func:`~fedsim.runs.parts.objects_of`.
-        execution: settings of the pool that can change the last bits of results: the kernel on a CPU, device and group
-            size on a GPU.
+        execution: settings of the pool that can change the last bits of results: the kernel on a CPU; on a GPU its
+            model, its libraries and the group size.
         problem: the prepared problem; None if the identity should not contain a hash of the data.
     """
     parts = list(parts)

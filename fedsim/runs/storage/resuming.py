@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import contextlib
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.errors import ConfigError, FedsimError, warn_once
+from fedsim.pool import Pool
 from fedsim.runs.limits import check_new_limits, is_limit, is_privacy_budget, load_continuable
 from fedsim.runs.parts import sections
 from fedsim.runs.provenance.identity import differences, same_data, setting_changes, stored_sha256
@@ -52,6 +54,26 @@ def check_resumable(
     else:  # config.yaml and its signature stay as they are, even if classes have gained settings
         kept["config_sha256"] = stored_sha256(stopped)
     return {**identity, **kept, "changed_on_resume": [*old_identity.get("changed_on_resume", []), *changed]}
+
+
+@contextlib.contextmanager
+def stored_kernel(pool: Pool, out: Any) -> Iterator[None]:
+    """Within the block, ``kernel=auto`` is torch if the run in ``out`` began with torch.
+
+    That run may be from a release without C code for its processor, or from before a compiler was installed.
+    """
+    execution = None
+    if isinstance(out, Path) and pool.kernel == "auto":
+        with contextlib.suppress(FedsimError):  # `check_resumable` says what is wrong
+            execution = load_continuable(out).manifest.get("execution")
+    if not isinstance(execution, Mapping) or execution.get("kernel") != "torch":
+        yield
+        return
+    pool.kernel = "torch"
+    try:
+        yield
+    finally:
+        pool.kernel = "auto"
 
 
 def only_limits(changes: Sequence[str]) -> bool:
