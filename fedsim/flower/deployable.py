@@ -17,7 +17,7 @@ from fedsim.simulation.compatibility import Combination, check
 def is_pool_of_nodes(settings: Mapping[str, Any]) -> bool:
     """Return whether the settings of the group ``pool`` differ from the defaults only in those that nodes use."""
     used = dict.fromkeys(("device", "fused_attention"))
-    return {**settings, **used} == default_settings("pool") | used
+    return {**settings, **used} == {**default_settings("pool"), **used}
 
 
 def check_deployable(assembly: Assembly) -> None:

@@ -331,6 +331,7 @@ _SECOND = (
 
 _THIRD = (
     ("pool.base", "core.gpu", "DEVICES"),
+    ("sweeps.launcher", "sweeps.processes", "LONGEST_FOLDER PRELOADED SOCKET_FOLDERS"),
     ("training.trainer", "core.gpu", "reproducible"),
     ("configuration.stored", "runs.trust", "ARITHMETIC RUNS_ANY_CODE"),
     ("data.files.image_folder", "data.files.image_paths", "IMAGE_SUFFIXES"),
