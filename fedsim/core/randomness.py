@@ -26,6 +26,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.core.thread_generator import GENERATOR, own_generator
+
 if TYPE_CHECKING:  # `fedsim --help` imports this module, and loading torch takes seconds
     import torch
 
@@ -215,6 +217,10 @@ def torch_seeded(seed: int, device: torch.device | None = None) -> Iterator[None
     """Context in which torch's generators for the CPU and, if ``device`` is a GPU, for this GPU are seeded."""
     import torch
 
+    if GENERATOR.get() is not None:
+        with own_generator(seed):
+            yield
+        return
     devices = [device] if device is not None and device.type == "cuda" else []
     with _SEEDING, torch.random.fork_rng(devices=devices):
         # torch.manual_seed would seed all GPUs, while fork_rng only restores the state of `devices`.
@@ -227,8 +233,14 @@ def torch_seeded(seed: int, device: torch.device | None = None) -> Iterator[None
 
 @contextmanager
 def seeded(seed: int, device: torch.device | None = None) -> Iterator[None]:
-    """Context in which the global generators of torch, NumPy and Python are seeded. They are restored at its end."""
+    """Context in which the global generators of torch, NumPy and Python are seeded. They are restored at its end.
+
+    A thread with its own generator seeds only that. The thread that gave it work must check that the others are unused.
+    """
     with torch_seeded(seed, device):
+        if GENERATOR.get() is not None:
+            yield
+            return
         before = np.random.get_state(), random.getstate()
         np.random.seed(seed % 2**32)
         random.seed(seed)
@@ -244,7 +256,16 @@ def has_drawn(seed: int, device: torch.device) -> bool:
 
     It draws numbers itself, and compares them with the first numbers after seeding.
     """
+    if (own := GENERATOR.get()) is not None:
+        return not own.get_state().equal(type(own)().manual_seed(seed).get_state())
     return _next_draws(device) != _first_draws(seed, device)
+
+
+def cpu_generator() -> torch.Generator:
+    """Return the generator from which torch draws for the CPU in this thread."""
+    import torch
+
+    return GENERATOR.get() or torch.default_generator
 
 
 @lru_cache(maxsize=2)

@@ -6,6 +6,7 @@ import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, NoReturn
 
 import numpy as np
@@ -14,6 +15,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.process.threads import in_calling_thread
 from fedsim.core.randomness import seeded
 from fedsim.data.batches import Inputs, inputs_and_target, map_tensors, moved, stacked, stacked_inputs
 from fedsim.data.hashing import content_sha256
@@ -84,11 +86,15 @@ class Examples:
         """Return the inputs and targets of the examples ``rows [k]``, of which there is at least one.
 
         Random transformations and ``collate`` draw from the global generators of torch, NumPy and Python, which are
-        seeded with ``seed``. So the batch is the same in every process.
+        seeded with ``seed``. So the batch is the same in every process. The run's own thread reads it, because a data
+        set or a tokenizer need not be safe for threads.
 
         Raises:
             ConfigError: if an example cannot be read, or has a wrong label.
         """
+        return in_calling_thread(partial(self._read, rows, seed))
+
+    def _read(self, rows: Tensor, seed: int) -> tuple[Any, Tensor]:
         positions = self.rows[rows.cpu().numpy()]
         with seeded(seed), self.naming_errors():
             inputs, raw = self.joined(self.items(positions))

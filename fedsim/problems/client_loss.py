@@ -20,6 +20,7 @@ from typing_extensions import override
 from fedsim.client import Context, LocalSGD, LossContext, ModelOnBatch
 from fedsim.client.context import ExampleChange
 from fedsim.core.errors import ConfigError
+from fedsim.core.randomness import cpu_generator, torch_seeded
 from fedsim.problems.base import Problem
 from fedsim.problems.features import FeatureLayer, before_head, feature_layer, reading
 from fedsim.problems.gradients.batch import Batch
@@ -159,12 +160,12 @@ class _Current(_Model):
         device = self._task.downloaded.device
         gpus = [device] if device.type == "cuda" else []
         if self._random_states is None:
-            self._random_states = [torch.get_rng_state(), *map(torch.cuda.get_rng_state, gpus)]
+            self._random_states = [cpu_generator().get_state(), *map(torch.cuda.get_rng_state, gpus)]
             yield
             return
         buffers = {name: self._task.module.get_buffer(name).clone() for name in self._task.buffers}
-        with torch.random.fork_rng(devices=gpus):
-            torch.set_rng_state(self._random_states[0])
+        with torch_seeded(0, device):  # which restores the generators
+            cpu_generator().set_state(self._random_states[0])
             for gpu in gpus:
                 torch.cuda.set_rng_state(self._random_states[1], gpu)
             yield

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
+from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
 from fedsim.core.process.memory import share_one_heap
@@ -26,6 +27,12 @@ _SHARE = [sys.maxsize]
 
 _CANCELLED: contextvars.ContextVar[threading.Event | None] = contextvars.ContextVar("cancelled", default=None)
 """In a helper thread: an event that is set if the results of its work are no longer needed."""
+
+_REQUESTS: contextvars.ContextVar[SimpleQueue[Any] | None] = contextvars.ContextVar("requests", default=None)
+"""In a helper thread: the queue for :func:`in_calling_thread`, if that thread serves it."""
+
+POLL_SECONDS = 0.1
+"""How often a waiting thread checks whether the other one has stopped."""
 
 
 def free_cores() -> int:
@@ -44,6 +51,36 @@ def stop_if_cancelled() -> None:
     cancelled = _CANCELLED.get()
     if cancelled is not None and cancelled.is_set():
         raise KeyboardInterrupt
+
+
+def in_calling_thread(function: Callable[[], Result]) -> Result:
+    """Return the result of a function. A helper of ``Threads.map(serves=True)`` has the calling thread compute it."""
+    if (requests := _REQUESTS.get()) is None:
+        return function()
+    answer: Future[Result] = Future()
+    requests.put((function, answer))
+    while not wait([answer], POLL_SECONDS).done:
+        stop_if_cancelled()
+    return answer.result()
+
+
+def _serve(requests: SimpleQueue[Any], helpers: Sequence[Future[None]]) -> None:
+    """Answer the requests of helpers until they have ended, or until it seems that they never begin."""
+    for helper in helpers:
+        helper.add_done_callback(lambda _: requests.put(None))
+    while not all(each.done() for each in helpers):
+        try:
+            request = requests.get(timeout=10 * POLL_SECONDS)
+        except Empty:
+            for helper in helpers:
+                helper.cancel()  # has no effect on one that has begun
+            continue
+        if request is not None:
+            function, answer = request
+            try:
+                answer.set_result(function())
+            except (Exception, SystemExit) as error:
+                answer.set_exception(error)
 
 
 class Threads:
@@ -66,7 +103,9 @@ class Threads:
             return int(min(count, 1 + free_memory() / 2 / bytes_each))
         return count
 
-    def map(self, functions: Sequence[Callable[[Item], Result]], items: Sequence[Item]) -> list[Result]:
+    def map(
+        self, functions: Sequence[Callable[[Item], Result]], items: Sequence[Item], serves: bool = False
+    ) -> list[Result]:
         """Return the result for each item, in their order. A thread takes the next item whenever it is free.
 
         If a call raises an exception, all threads stop, and it is raised here.
@@ -74,6 +113,8 @@ class Threads:
         Args:
             functions: a function for each thread, at most :meth:`usable` many; all give the same result for an item.
             items: the arguments.
+            serves: whether helpers call all functions, and the calling thread only computes for
+                :func:`in_calling_thread`.
         """
         import torch
 
@@ -82,6 +123,7 @@ class Threads:
         results: list[Any] = [None] * len(items)
         waiting, cancelled = deque(enumerate(items)), threading.Event()
         has_gradients, flushes = torch.is_grad_enabled(), _flushes_denormals()
+        requests: SimpleQueue[Any] | None = SimpleQueue() if serves else None
 
         def work(function: Callable[[Item], Result]) -> None:
             while not cancelled.is_set():
@@ -93,6 +135,7 @@ class Threads:
 
         def help(function: Callable[[Item], Result]) -> None:
             _CANCELLED.set(cancelled)
+            _REQUESTS.set(requests)
             if _flushes_denormals() != flushes:
                 torch.set_flush_denormal(flushes)
             try:
@@ -104,12 +147,14 @@ class Threads:
 
         if self._executor is None:
             share_one_heap()
-            self._executor = ThreadPoolExecutor(self.count - 1, "fedsim", torch.set_num_threads, (1,))
+            self._executor = ThreadPoolExecutor(self.count, "fedsim", torch.set_num_threads, (1,))
         helpers: list[Future[None]] = []
         try:
             with suppress(RuntimeError):  # the system allows no more threads
-                for function in functions[1 : len(items)]:
+                for function in functions[0 if serves else 1 : len(items)]:
                     helpers.append(self._executor.submit(contextvars.copy_context().run, help, function))
+            if requests is not None:
+                _serve(requests, helpers)
             work(functions[0])
             # A helper that has not begun is not waited for: in a forked process, it never begins.
             for helper in [each for each in helpers if not each.cancel()]:

@@ -26,6 +26,7 @@ from torch import nn
 from torch.nn import functional
 
 from fedsim.problems.gradients.layers import is_altered
+from fedsim.problems.torch_modules.instructions import CONSTRUCTS
 
 __all__: list[str] = []
 
@@ -37,14 +38,6 @@ INSTRUCTIONS = (
     "JUMP_", "POP_JUMP_", "GET_ITER", "FOR_ITER", "END_FOR", "POP_ITER", "LOAD_ASSERTION_ERROR", "RAISE_VARARGS",
 )  # fmt: skip
 """Beginnings of the names of allowed instructions, in Python 3.11 and later."""
-
-CONSTRUCTS = {
-    "STORE_ATTR": "assigns an attribute", "STORE_GLOBAL": "assigns a global variable",
-    "STORE_DEREF": "assigns an outer variable", "STORE_SUBSCR": "assigns an item", "IMPORT_NAME": "imports a module",
-    "BEFORE_WITH": "has a with statement", "PUSH_EXC_INFO": "has a try statement",
-    "MAKE_FUNCTION": "has a comprehension or an inner function",
-}  # fmt: skip
-"""Descriptions of common instructions that are not allowed."""
 
 PLAIN_LAYERS = (
     nn.Identity, nn.ReLU, nn.Tanh, nn.MaxPool2d, nn.Flatten, nn.Dropout, nn.Dropout2d, nn.LogSoftmax,
