@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing_extensions import override
 
 from fedsim.client import LocalSGD
-from fedsim.core.checks import check_optional_int
+from fedsim.core.checks import check_bool, check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.gpu import available_device
 from fedsim.core.process import return_freed_memory
@@ -42,9 +42,11 @@ class InlinePool(Pool):
         device: where models are trained and evaluated: ``cpu``, ``cuda``, or one GPU such as ``cuda:1``.
         kernel: the code for linear layers on a CPU: ``native``, ``torch``, or ``auto`` for native where it is built.
         threads: largest number of threads that train and evaluate; None for the cores that this process may use, at
-            most ``OMP_NUM_THREADS``. It never changes results. Your own code runs on one thread.
+            most ``OMP_NUM_THREADS``. It never changes results.
         fused_attention: whether a GPU may train attention by fused kernels. They need far less memory for long texts,
             but the run cannot be repeated to the bit.
+        thread_safe: states that several threads may run your module, loss and local rule at once, each with a copy of
+            the module and the rule. Without it, your code runs in threads only if a check finds no side effects.
 
     Raises:
         ConfigError: if a setting is wrong, the kernel is not built, or there is no GPU.
@@ -54,12 +56,15 @@ class InlinePool(Pool):
 
     def __init__(
         self, group: int | str = "auto", device: str = "cpu", kernel: str = "auto", threads: int | None = None,
-        fused_attention: bool = False,
+        fused_attention: bool = False, thread_safe: bool = False,
     ) -> None:  # fmt: skip
         super().__init__(group, device, kernel, fused_attention)
         self.threads = check_optional_int("threads", threads, minimum=1, maximum=4096)
         if self.device != "cpu" and (self.threads or 1) > 1:
             raise ConfigError(f"threads={threads}: has no effect with device={self.device}; leave it out")
+        self.thread_safe = check_bool("thread_safe", thread_safe)
+        if self.device != "cpu" and self.thread_safe:
+            raise ConfigError(f"thread_safe=true: has no effect with device={self.device}; leave it out")
         self._threads = Threads()
         self._opened = self._spared_seconds = 0.0
         """When the run began, or infinity after the hint at workers; and how much time these would have saved."""
@@ -70,7 +75,7 @@ class InlinePool(Pool):
 
     @override
     def _assistance(self) -> Assistance:
-        return replace(super()._assistance(), threads=self._threads)
+        return replace(super()._assistance(), threads=self._threads, is_thread_safe=self.thread_safe)
 
     @override
     def open(self, problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness) -> None:
@@ -82,8 +87,8 @@ class InlinePool(Pool):
             raise ConfigError(f"a local rule must be plain settings: {error}") from None
         self._threads.count = (self.threads or free_cores()) if self.device == "cpu" else 1
         self._trainer = threaded_trainer(
-            lambda each: trainer_for(each, copied_jobs, randomness, self.device, self.kernel, self.fused_attention),
-            problem, copied_jobs, self._threads,
+            lambda each, rules: trainer_for(each, rules, randomness, self.device, self.kernel, self.fused_attention),
+            problem, copied_jobs, self._threads, self.thread_safe,
         )  # fmt: skip
         self._opened, self._spared_seconds = time.monotonic(), 0.0
         self.how_trained = self._trainer.how_trained
@@ -101,11 +106,12 @@ class InlinePool(Pool):
     def submit(self, tasks: Sequence[TaskInput]) -> None:
         assert self._trainer is not None, "submit before open"
         size = self.group if isinstance(self.group, int) else max(len(tasks), 1)
-        is_threaded, started = isinstance(self._trainer, ThreadedTrainer), time.monotonic()
+        started = time.monotonic()
         for first in range(0, len(tasks), size):
             group = tasks[first : first + size]
             for task, result in zip(group, self._trainer.train(group), strict=True):
                 self._results[task.id] = result
+        is_threaded = isinstance(self._trainer, ThreadedTrainer) and not self._trainer.why_one_thread
         if self._threads.count > 1 and tasks and not is_threaded:
             self._hint_at_workers(time.monotonic() - started, len(tasks), tasks[0].start.nbytes)
 
@@ -118,9 +124,14 @@ class InlinePool(Pool):
         total = time.monotonic() - self._opened
         if total >= LONG_SECONDS and (gain := total / (total - self._spared_seconds)) >= WORTHWHILE_GAIN:
             self._opened = math.inf
+            reason = statement = ""
+            if isinstance(self._trainer, ThreadedTrainer):
+                reason = f", because {self._trainer.why_one_thread}"
+                if self._trainer.needs_statement:
+                    statement = ", as would pool.thread_safe=true if your module, loss and rule are safe for threads"
             logger.warning(
-                "this model or local rule is trained on one of %d cores; pool=ray would give the same results, by "
-                "estimate up to %.1f times as fast", cores, gain,
+                "this model or local rule is trained on one of %d cores%s; pool=ray would give the same results, by "
+                "estimate up to %.1f times as fast%s", cores, reason, gain, statement,
             )  # fmt: skip
 
     @override

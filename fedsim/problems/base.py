@@ -20,11 +20,12 @@ from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import Layout, read_tensors, same_values
 from fedsim.data.hashing import content_sha256
-from fedsim.problems.evaluating.evaluator import Assistance, ForwardCost
+from fedsim.problems.evaluating.evaluator import Assistance
 from fedsim.problems.gradients.layers import Chain, ManualLayer
 from fedsim.problems.gradients.stackable import StackableModule
 from fedsim.problems.scoring.predictions import Predictions
 from fedsim.problems.sharing import Sharing
+from fedsim.problems.thread_use import ThreadUse
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH, frozen_sha256, saved_state, tied_names
 
 WEIGHTINGS = ("samples", "uniform")
@@ -245,9 +246,13 @@ class Problem(Overridable, ABC):
         """
         return self
 
-    def _cost_in_threads(self) -> ForwardCost | None:
-        """The cost of an example, if copies by :meth:`_for_thread` can train at the same time; None otherwise."""
-        return None
+    def _thread_use(self) -> ThreadUse:
+        """Whether copies by :meth:`_for_thread` can train at the same time."""
+        return ThreadUse(obstacle=f"{type(self).__name__} has no torch module")
+
+    def _differs_from(self, other: Any) -> bool:
+        """Whether this problem has changed since :meth:`_for_thread` has made ``other``."""
+        return False
 
     def _for_thread(self) -> Problem:
         """A copy that shares the data, and nothing that training changes."""

@@ -44,7 +44,6 @@ from fedsim.problems.evaluating.evaluation_batches import BatchLimit
 from fedsim.problems.evaluating.evaluator import (
     Assistance,
     ForwardCost,
-    has_only_known_layers,
 )
 from fedsim.problems.evaluating.example_sets import ExampleSet, example_set
 from fedsim.problems.evaluating.measuring import Evaluator, load_model
@@ -59,6 +58,7 @@ from fedsim.problems.gradients.layers import (
     ManualLayer,
 )
 from fedsim.problems.gradients.stackable import StackableModule
+from fedsim.problems.gradients.thread_copies import is_outdated
 from fedsim.problems.interface import interface_of
 from fedsim.problems.labelled import CLIENTS_AT_ONCE, LabelledProblem
 from fedsim.problems.models import Mlp, Model
@@ -82,6 +82,7 @@ from fedsim.problems.scoring.model_interface import ModelInterface
 from fedsim.problems.scoring.output_kinds import PredictionsOfKind, checked_measures, output_kind
 from fedsim.problems.scoring.predictors import Choices
 from fedsim.problems.sharing import Sharing
+from fedsim.problems.thread_use import ThreadUse, with_autograd
 from fedsim.problems.torch_modules.calls import ModuleCall
 from fedsim.problems.torch_modules.frozen import saved_state
 from fedsim.problems.torch_modules.module_checks import (
@@ -535,7 +536,7 @@ class Supervised(LabelledProblem):
         frozen = self._module_gradients.frozen
         if frozen is None or frozen.in_training is None:
             return self
-        features = TrainingFeatures(frozen, self.samples, read_by_task())
+        features = self._module_gradients.features or TrainingFeatures(frozen, self.samples, read_by_task())
         return self._with_gradients(replace(self._module_gradients, features=features))
 
     def _from_features(self, client: int, batch: Tensor | None) -> Objective | None:
@@ -556,19 +557,19 @@ class Supervised(LabelledProblem):
         return self._with_gradients(self._module_gradients.with_layers(convert))
 
     @override
-    def _cost_in_threads(self) -> ForwardCost | None:
-        if needs_seeding(self, self.spread) or any(name in vars(self) for name in GRADIENT_METHODS):
-            return None
-        gradients = self._module_gradients
-        if gradients.frozen is not None and gradients.frozen.in_training is not None:
-            # Each thread would compute the features.
-            return None
-        if gradients.manual is not None or self.chain() is not None:
-            return self._cost
-        # Under autograd, dropout draws from torch's global generator, and so may the reading of lazy examples.
-        is_serial = self.draws_random_numbers or self.compile or isinstance(self.train_x, Examples)
-        is_known = has_only_known_layers(gradients.flat.module) and not needs_seeding(self._loss.function)
-        return self._cost if is_known and not is_serial else None
+    def _thread_use(self) -> ThreadUse:
+        if name := next((name for name in GRADIENT_METHODS if name in vars(self)), None):
+            return ThreadUse(obstacle=f"a function was assigned to {name} of the problem")
+        own = next((each for each in (self, self.spread) if needs_seeding(each)), None)
+        doubt = "" if own is None else f"{type(own).__name__} is a class of your own"
+        if self._module_gradients.manual is not None or self.chain() is not None:
+            return ThreadUse(doubt=doubt, cost=self._cost, draws=bool(doubt))
+        reads = isinstance(self.train_x, Examples)
+        return with_autograd(ThreadUse("", doubt, self._cost, self.draws_random_numbers, reads), self._module_gradients)
+
+    @override
+    def _differs_from(self, other: Supervised) -> bool:
+        return is_outdated(other._module_gradients.flat, self._module_gradients.flat)
 
     @override
     def _for_thread(self) -> Supervised:

@@ -1,4 +1,4 @@
-"""Trains the tasks of a group in several threads, where no user code could notice it.
+"""Trains the tasks of a group in several threads, where no code could notice it.
 
 A result depends neither on the other tasks of its group nor on the trainer, so each thread has a trainer of its own.
 Threads only run at the same time inside torch and the C kernel. Small steps would mostly wait for Python's lock, so the
@@ -7,8 +7,12 @@ number of threads grows with the multiplications between two calls from Python.
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
 from itertools import chain
 from pathlib import PurePath
 
@@ -19,15 +23,19 @@ from typing_extensions import override
 
 from fedsim.client import LocalSGD
 from fedsim.communication.example_privacy import PrivateSteps
+from fedsim.core.errors import error_text, warn_once
 from fedsim.core.process.threads import Threads
-from fedsim.core.vectors import Layout
+from fedsim.core.randomness import has_drawn, seeded
+from fedsim.core.thread_generator import can_have_own_generator, own_generator
+from fedsim.core.vectors import Layout, same_values
 from fedsim.problems import Problem
-from fedsim.problems.evaluating.evaluator import ForwardCost
 from fedsim.training.by_job import TrainerByJob
 from fedsim.training.interfaces import Trainer
 from fedsim.training.native import NativeEngine
 from fedsim.training.tasks import TaskInput, TaskResult
 from fedsim.training.trainer import GroupTrainer
+
+_Make = Callable[[Problem, Mapping[str, LocalSGD]], Trainer]
 
 STACK_MULTIPLICATIONS = 2**22
 """The multiplications of forward passes that take as long as Python needs to prepare a stack or one of its steps."""
@@ -40,16 +48,15 @@ VECTORS_PER_THREAD = 10
 
 
 def threaded_trainer(
-    make: Callable[[Problem], Trainer], problem: Problem, jobs: Mapping[str, LocalSGD], threads: Threads
+    make: _Make, problem: Problem, jobs: Mapping[str, LocalSGD], threads: Threads, is_thread_safe: bool = False
 ) -> Trainer:
-    """Return ``make(problem)``, or if possible a trainer with the same results that uses threads."""
-    trainer = make(problem)
+    """Return ``make(problem, jobs)``, or a :class:`ThreadedTrainer` around it if there are several threads."""
+    trainer = make(problem, jobs)
     if threads.count < 2 or not isinstance(trainer, (GroupTrainer, TrainerByJob)) or trainer.device.type != "cpu":
         return trainer
-    cost = problem._cost_in_threads()
-    if cost is None or not all(_is_plain(rule) and not rule.has_own_loss for rule in jobs.values()):
-        return trainer
-    return ThreadedTrainer(trainer, lambda: make(problem._for_thread()), jobs, threads, cost)
+    if isinstance(trainer, GroupTrainer) and trainer.thread_use is not None and trainer.thread_use.features:
+        problem = trainer.problem  # so that threads share the features
+    return ThreadedTrainer(trainer, make, problem, jobs, threads, is_thread_safe)
 
 
 def _is_plain(value: object, depth: int = 0) -> bool:
@@ -68,49 +75,113 @@ def _is_plain(value: object, depth: int = 0) -> bool:
 
 
 class ThreadedTrainer(Trainer):
-    """Divides each group among threads.
+    """Divides each group among threads, as long as this cannot change a result.
 
     Args:
-        trainer: the trainer of the calling thread.
-        make: returns the trainer for another thread.
+        trainer: the trainer of the first thread.
+        make: returns a trainer for a problem and local rules.
+        problem: the problem, of which each further thread gets a copy.
         jobs: the local rules, by the names of their jobs.
         threads: the threads.
-        cost: the cost of one example.
+        is_thread_safe: whether the user has stated that her code is safe for threads.
+
+    Attributes:
+        why_one_thread: why all tasks are trained by the calling thread; empty if they are not.
+        needs_statement: whether only the user's statement is missing for threads.
     """
 
     def __init__(
-        self, trainer: GroupTrainer | TrainerByJob, make: Callable[[], Trainer], jobs: Mapping[str, LocalSGD],
-        threads: Threads, cost: ForwardCost,
+        self, trainer: GroupTrainer | TrainerByJob, make: _Make, problem: Problem, jobs: Mapping[str, LocalSGD],
+        threads: Threads, is_thread_safe: bool,
     ) -> None:  # fmt: skip
         self.how_trained, self.engines = trainer.how_trained, trainer.engines
+        self.why_one_thread, self.needs_statement = "", False
         self._trainers: list[Trainer] = [trainer]
-        self._make, self._jobs, self._threads, self._cost = make, jobs, threads, cost
-        self._problem = trainer.problem
+        self._make, self._problem, self._jobs, self._threads = make, problem, jobs, threads
+        self._is_thread_safe = is_thread_safe
+        self._own_rule = next((rule for rule in jobs.values() if not _is_plain(rule)), None)
+        self._copy: Problem | None = None
+        """The problem of the second thread."""
         self._has_kernel = any(isinstance(each, NativeEngine) for each in self.engines)
-        self._limit = threads.count
-        self._vector_bytes = VECTORS_PER_THREAD * self._problem.layout.size * self._problem.layout.dtype.itemsize
+        self._layout = trainer.problem.layout
+        self._vector_bytes = VECTORS_PER_THREAD * self._layout.size * self._layout.dtype.itemsize
+        self._check()
+
+    def _check(self) -> None:
+        """Find out what the problem and the rules need now, and whether they must stay on one thread."""
+        use = self._use = self._problem._thread_use()
+        doubt = use.doubt
+        if self._own_rule is not None:
+            doubt = doubt or f"the local rule {type(self._own_rule).__name__} has code or a model of its own"
+        calls_module = any(rule.has_own_loss or rule.changes_examples for rule in self._jobs.values())
+        is_narrow = isinstance(self._trainers[0], TrainerByJob)  # such models have hooks, for which tasks are seeded
+        self._draws = use.draws or calls_module or is_narrow or self._own_rule is not None
+        if use.obstacle:
+            self._keep_to_one_thread(use.obstacle)
+        elif doubt and not self._is_thread_safe:
+            self.needs_statement = True
+            self._keep_to_one_thread(doubt)
+
+    def _keep_to_one_thread(self, reason: str) -> None:
+        self.why_one_thread, self._copy = reason, None
+        del self._trainers[1:]
+        if self._is_thread_safe:
+            warn_once(f"pool.thread_safe=true: clients are trained on one thread all the same, because {reason}")
 
     def threads_in_memory(self) -> int:
         """Return for how many threads the free memory has room, without their batches."""
-        return self._threads.usable(self._limit, self._vector_bytes)
+        wanted = 1 if self.why_one_thread else self._threads.count
+        return self._threads.usable(wanted, self._vector_bytes + self._use.constant_bytes)
 
     @override
     def train(self, group: Sequence[TaskInput]) -> list[TaskResult]:
-        count = self._thread_count(group) if len(group) > 1 else 1
-        try:
-            while len(self._trainers) < count:
-                self._trainers.append(self._make())
-        except Exception:  # a traced class may have an attribute that cannot be copied
-            count = self._limit = len(self._trainers)
-        if count == 1:
-            return self._trainers[0].train(group)
+        count = 1 if self.why_one_thread or len(group) < 2 else self._thread_count(group)
+        if count > 1:
+            self._add_trainers(count, group[0])
+        if count > 1 and not self.why_one_thread:
+            if (results := self._in_threads(group, count)) is not None:
+                return results
+            # The trial of a user's rule may have failed for the same reason.
+            self._trainers[0] = self._make(self._problem, self._jobs)
+        return self._trainers[0].train(group)
+
+    def _add_trainers(self, count: int, task: TaskInput) -> None:
+        """Make sure that there are ``count`` trainers with the module as it is now, or keep to one thread."""
+        is_first = self._copy is None
+        if self._copy is None or (not self.engines and self._problem._differs_from(self._copy)):
+            del self._trainers[1:]
+            self._check()
+        if self._draws and not self.why_one_thread and not can_have_own_generator():
+            self._keep_to_one_thread("this release of torch cannot give each thread a random generator")
+        while len(self._trainers) < count and not self.why_one_thread:
+            try:
+                problem = self._problem._for_thread()
+                jobs = self._jobs if self._own_rule is None else copy.deepcopy(self._jobs)
+                trainer = self._make(problem, jobs)
+            except Exception as error:  # user code may raise anything
+                self._keep_to_one_thread(f"the model cannot be copied ({error_text(error).partition(chr(10))[0]})")
+                return
+            self._copy = problem if len(self._trainers) == 1 else self._copy
+            self._trainers.append(trainer)
+            if not self.engines:  # the first trainer tries whether the rule keeps values between tasks
+                for job in jobs:
+                    trainer.prepare_alone(replace(task, job=job))
+        if is_first and self._copy is not None and self._use.doubt and not _draws_alike(self._copy):
+            self._keep_to_one_thread("the model needs the global random generators, as checkpoints with dropout do")
+
+    def _in_threads(self, group: Sequence[TaskInput], count: int) -> list[TaskResult] | None:
+        """Return the results of a group; None if it must be trained again, by one thread."""
         shares = self._shares(group, count if self.engines else len(group))
-        trained = self._threads.map([each.train for each in self._trainers[:count]], shares)
+        functions = [partial(_train_share, each, self._draws) for each in self._trainers[:count]]
+        with seeded(0) if self._draws else nullcontext():
+            trained = self._threads.map(functions, shares, serves=self._use.reads)
+            if self._draws and has_drawn(0, torch.device("cpu")):
+                self._keep_to_one_thread("the code draws from the global generator of NumPy or Python, or seeds torch")
+                return None
         results: dict[int, TaskResult] = dict(zip((task.id for task in chain(*shares)), chain(*trained), strict=True))
-        if any(each.error is not None and each.error.fatal for each in results.values()):  # out of memory
-            del trained, results, self._trainers[1:]
-            self._limit = 1
-            return self._trainers[0].train(group)
+        if any(each.error is not None and each.error.fatal for each in results.values()):
+            self._keep_to_one_thread("a task has failed in threads, as it does if memory runs out")
+            return None
         return [results[task.id] for task in group]
 
     def _batch_size(self, task: TaskInput) -> int:
@@ -119,16 +190,20 @@ class ThreadedTrainer(Trainer):
 
     def _thread_count(self, group: Sequence[TaskInput]) -> int:
         """Return how many threads train a group faster than fewer, and fit into memory."""
-        cost, layout, sizes = self._cost, self._problem.layout, [self._batch_size(task) for task in group]
+        cost, sizes = self._use.cost, [self._batch_size(task) for task in group]
+        assert cost is not None
         if self.engines:
             # The time is `work / threads` for the arithmetic, and `threads` times that of preparing a stack.
             in_one_call = {name: self._has_kernel and rule.uses_sgd for name, rule in self._jobs.items()}
             steps = [task.steps if in_one_call[task.job] else 1 for task in group]
-            wanted = math.isqrt(int(np.dot(steps, sizes)) * layout.size // STACK_MULTIPLICATIONS)
+            wanted = math.isqrt(int(np.dot(steps, sizes)) * self._layout.size // STACK_MULTIPLICATIONS)
         else:
-            wanted = sum(sizes) // len(group) * cost.multiplications // cost.layers // LAYER_MULTIPLICATIONS
-        needed = self._vector_bytes + 2 * max(sizes) * cost.bytes  # the backward pass has a gradient for each output
-        return self._threads.usable(min(wanted, len(group), self._limit), needed)
+            products = [self._use.multiplications(task.client) for task in group]
+            wanted = int(np.dot(sizes, products)) // len(group) // cost.layers // LAYER_MULTIPLICATIONS
+        at_once = min(max(sizes), getattr(self._problem, "micro_batch", None) or math.inf)
+        activations = 2 * int(at_once) * cost.bytes  # the backward pass has a gradient for each output
+        needed = self._vector_bytes + self._use.constant_bytes + activations
+        return self._threads.usable(min(wanted, len(group)), needed)
 
     def _shares(self, group: Sequence[TaskInput], count: int) -> list[list[TaskInput]]:
         """Divide tasks into ``count`` shares of about equal work, the one with the longest task first."""
@@ -140,3 +215,25 @@ class ThreadedTrainer(Trainer):
             shares[smallest].append(task)
             totals[smallest] += work[task.id]
         return shares
+
+
+def _train_share(trainer: Trainer, draws: bool, share: list[TaskInput]) -> list[TaskResult]:
+    with own_generator() if draws else nullcontext():
+        return trainer.train(share)
+
+
+def _draws_alike(problem: Problem) -> bool:
+    """Return whether a gradient has the same bits with a thread's generator as with the global ones.
+
+    It has not if code saves and restores torch's generator, which leaves no trace in it.
+    """
+    client, start = int(problem.samples.argmax()), problem.initial()
+    x = start if problem.sharing is None else problem.sharing.whole(start)
+    batch, gradients = torch.arange(min(2, int(problem.samples[client]))), []
+    try:
+        for context in (seeded(0), own_generator()):
+            with seeded(0), context:
+                gradients.append(problem.gradient(x.clone(), client, batch, 0))
+    except Exception:  # the error comes again in training, where it gets its message
+        return True
+    return same_values(*gradients)

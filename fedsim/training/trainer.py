@@ -71,7 +71,7 @@ class RuleInfo:
     runs_user_code: bool
     """Whether code from outside fedsim trains the tasks. Such code may draw from the global random generators."""
     is_tried: bool = False
-    """Whether :meth:`GroupTrainer._mixes_rows` has tried the rule."""
+    """Whether :meth:`GroupTrainer._mixes_rows` has tried the rule, or need not."""
     mixes_rows: bool = False
     """Whether a task gets a different result if other tasks are in the same stack."""
     draws_globally: bool = False
@@ -113,12 +113,15 @@ class GroupTrainer(Trainer):
         """The problem that computes the losses of examples, on the device if possible; None before the first use."""
         self._rules: dict[str, RuleInfo] = {}
         """The local rules by the names of their jobs."""
+        use = self.thread_use = None if engines else problem._thread_use()
+        """What the problem's steps need; None if engines make them."""
         for name, rule in jobs.items():
             code = [*rule.training_functions()]
-            if not engines and problem._cost_in_threads() is None:  # otherwise its steps run no user code
+            keeps_nothing = not needs_seeding(*code) and (use is None or not (use.obstacle or use.doubt))
+            if use is not None and use.draws:
                 code += problem.computing_objects()
             overrides_training = rule.redefines(LocalSGD, *TRAINING_METHODS)
-            self._rules[name] = RuleInfo(rule, overrides_training, runs_user_code=needs_seeding(*code))
+            self._rules[name] = RuleInfo(rule, overrides_training, needs_seeding(*code), is_tried=keeps_nothing)
         self._engines_by_size: dict[int, tuple[Engine, int]] = {}
         """For each batch size the engine, and the number of tasks in the largest stack."""
         self._minimum_group_size = 1

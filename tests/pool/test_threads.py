@@ -15,9 +15,9 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from support import hashes
 from support.every_strategy import SMALL_OTHERWISE, assembled
 from support.scripted import interrupted
+from support.threaded import all_threads_work, assert_same, run
 from torch import nn
 from torch.nn import functional
 from torch.utils.flop_counter import FlopCounterMode
@@ -26,10 +26,9 @@ import fedsim
 from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.core.errors import ConfigError
 from fedsim.core.process.threads import Threads, free_cores, limit_threads, stop_if_cancelled
-from fedsim.data.partitions import Dirichlet
 from fedsim.local_rules import SAM
 from fedsim.optimizers import AdamW
-from fedsim.pool import InlinePool, Pool
+from fedsim.pool import InlinePool
 from fedsim.runs.simulate import one_thread
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
@@ -40,31 +39,7 @@ from fedsim.training.trainer import GroupTrainer
 
 @pytest.fixture(autouse=True)
 def helped(monkeypatch: pytest.MonkeyPatch) -> set[str]:
-    """No work is too small for threads, and helpers always get some. The result names the functions that they ran."""
-    monkeypatch.setattr("fedsim.training.threads.STACK_MULTIPLICATIONS", 1)
-    monkeypatch.setattr("fedsim.training.threads.LAYER_MULTIPLICATIONS", 1)
-    monkeypatch.setattr("fedsim.problems.evaluating.evaluator.THREAD_MULTIPLICATIONS", 1)
-    monkeypatch.setattr("fedsim.problems.supervised.EVALUATED_AT_ONCE", 16)
-    names, plain = set(), Threads.map
-
-    def with_all_threads(threads: Threads, functions: list[Any], items: list[Any]) -> list[Any]:
-        barrier, arrived = threading.Barrier(min(len(functions), len(items))), set()
-
-        def waiting(function: Any) -> Any:
-            def call(item: Any) -> Any:
-                if threading.get_ident() not in arrived:
-                    arrived.add(threading.get_ident())
-                    barrier.wait(60)
-                if threading.current_thread() is not threading.main_thread():
-                    names.add(function.__name__)
-                return function(item)
-
-            return call
-
-        return plain(threads, list(map(waiting, functions)), items)
-
-    monkeypatch.setattr(Threads, "map", with_all_threads)
-    return names
+    return all_threads_work(monkeypatch)
 
 
 def convolution(*between: nn.Module) -> nn.Module:
@@ -73,21 +48,6 @@ def convolution(*between: nn.Module) -> nn.Module:
 
 def linear() -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 9), nn.Tanh(), nn.Linear(9, 3))
-
-
-def run(pool: Pool, model: Any, strategy: Any = None, problem: dict[str, Any] | None = None, **more: Any) -> fedsim.Run:
-    x = torch.randn(200, 1, 8, 8, generator=torch.Generator().manual_seed(0))
-    y = x.flatten(1)[:, :3].argmax(1)
-    data = fedsim.Dataset(x[:150], y[:150], x[150:], y[150:], 3)
-    return fedsim.simulate(
-        strategy or FedAvg(), fedsim.Classification(data, model, Dirichlet(1.0), **problem or {}), pool=pool,
-        stop=fedsim.Stop(rounds=3), clients=6, cohort=5, **more,
-    )  # fmt: skip
-
-
-def assert_same(one: fedsim.Run, other: fedsim.Run) -> None:
-    assert hashes(one) == hashes(other)
-    assert one.metrics.equals(other.metrics)
 
 
 def last_output(outputs: torch.Tensor, targets: torch.Tensor) -> float:
@@ -204,7 +164,6 @@ class OwnRule(fedsim.LocalSGD):
         (hooked, None, {}, set()),
         (linear, OwnRule(), {}, {"forward"}),
         (linear, None, {"loss": lambda outputs, y: functional.cross_entropy(Watching()(outputs), y)}, {"forward"}),
-        (lambda: convolution(nn.GroupNorm(2, 4), nn.Dropout()), None, {}, {"forward"}),  # the global generator
     ],
 )
 def test_user_code_stays_on_one_thread(model: Any, rule: Any, problem: Any, expected: set[str], helped: Any) -> None:
@@ -226,7 +185,7 @@ def test_a_long_run_on_one_thread_names_ray_once(monkeypatch: pytest.MonkeyPatch
         caplog.clear()
         with caplog.at_level(logging.WARNING, "fedsim"):
             run(InlinePool(threads=threads), model)
-        assert caplog.text.count("pool=ray") == lines
+        assert [caplog.text.count(each) for each in ("pool=ray", "pool.thread_safe=true", "has a hook")] == [lines] * 3
 
 
 # ---- cores, memory and signals -------------------------------------------------------------------

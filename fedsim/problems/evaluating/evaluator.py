@@ -45,6 +45,8 @@ class Assistance:
             computes all batches as one share in this process.
         device: the GPU that computes the forward passes; None for the CPU.
         on_gpu: the problem's module on this GPU, from its first use.
+        is_thread_safe: whether the user has stated that her module is safe for threads.
+        copies: for a module, its copies for other threads; None if it must stay on one thread.
     """
 
     kernel: Callable[[list[ManualLayer]], list[ManualLayer]] = list
@@ -52,6 +54,8 @@ class Assistance:
     workers: Callable[[Tensor, Callable[[], Any]], list[Any]] | None = None
     device: torch.device | None = None
     on_gpu: list[Any] = field(default_factory=list)
+    is_thread_safe: bool = False
+    copies: dict[Any, list[Any] | None] = field(default_factory=dict)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Assistance, (self.kernel,)  # threads, workers and devices belong to one process
@@ -70,6 +74,8 @@ class ForwardCost:
     """Size of the largest of them."""
     is_separate: bool
     """Whether batches may be divided. The loss that a module computes itself may relate the examples of a batch."""
+    trained_multiplications: int = 0
+    """Those of the ``multiplications`` whose weights are trained."""
 
     def batch_size(self, largest: int) -> int:
         """Return the number of examples in a batch of an evaluation, at most ``largest``."""
@@ -84,7 +90,7 @@ class ForwardCost:
 
 def forward_cost(module: nn.Module, call: ModuleCall, inputs: Any, targets: Tensor) -> ForwardCost:
     """Evaluate some examples, and return what one of them costs."""
-    sizes, products = [0], [0]
+    sizes, products = [0], [(0, False)]
 
     def record(layer: nn.Module, _: Any, returned: Any) -> None:
         if (output := next(tensors_in(returned), None)) is None or output.is_nested:
@@ -92,7 +98,7 @@ def forward_cost(module: nn.Module, call: ModuleCall, inputs: Any, targets: Tens
         sizes.append(output.numel() * output.element_size())
         if not isinstance(layer, nn.Embedding):  # each row of a weight makes one number of the output
             weights = (each for each in layer.parameters(recurse=False) if each.ndim > 1 and len(each))
-            products.extend(each.numel() // len(each) * output.numel() for each in weights)
+            products.extend((each.numel() // len(each) * output.numel(), each.requires_grad) for each in weights)
 
     layers = [each for each in module.modules() if not isinstance(each, torch.jit.ScriptModule)]  # these take no hooks
     hooks = [each.register_forward_hook(record) for each in layers]
@@ -103,7 +109,8 @@ def forward_cost(module: nn.Module, call: ModuleCall, inputs: Any, targets: Tens
         for hook in hooks:
             hook.remove()
     n = len(targets)
-    return ForwardCost(sum(products) // n, len(sizes), sum(sizes) // n, max(sizes) // n, not call.own_loss)
+    total, trained = sum(each for each, _ in products), sum(each for each, is_trained in products if is_trained)
+    return ForwardCost(total // n, len(sizes), sum(sizes) // n, max(sizes) // n, not call.own_loss, trained // n)
 
 
 def has_only_known_layers(module: nn.Module) -> bool:

@@ -27,6 +27,7 @@ from fedsim.problems.evaluating.evaluator import (
     layers_forward,
 )
 from fedsim.problems.evaluating.example_sets import Batching, ExampleSet, Pair
+from fedsim.problems.evaluating.in_copies import forwards_in_copies
 from fedsim.problems.gradients.backbone import frozen_weights
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.gradients.gradients import Gradients, input_gradient
@@ -138,12 +139,14 @@ class Evaluator:
     def _forwards(self) -> Forwards:
         """The fastest way to compute forward passes. The module must still be in training mode."""
         flat, frozen, values = self.gradients.flat, self.gradients.frozen, self._evaluated().values
-        if frozen is not None and frozen.in_evaluation is not None:
-            return partial(starmap, partial(frozen.evaluate, self._evaluated()))
+        with_features = frozen.evaluate if frozen is not None and frozen.in_evaluation is not None else None
+        if values.device.type != "cpu":
+            return partial(starmap, partial(with_features, self._evaluated()) if with_features else self._forward)
         module: Any = flat.module
         call, layers = flat.call, self.gradients.layers() if values.dtype is torch.float32 else None
-        if values.device.type != "cpu" or (layers is None and not has_only_known_layers(module)):
-            return partial(starmap, self._forward)
+        if with_features or (layers is None and not has_only_known_layers(module)):
+            forward = with_features or (lambda each, inputs, targets: call(each.module, inputs, targets))
+            return partial(forwards_in_copies, flat, forward, self.assistance, self.cost)
         if layers is not None and any(len(shape) == 4 for shape in flat.layout.shapes):  # convolutions
             module, call = layers_forward(self.assistance.kernel(layers), flat.layout.split(values)), ModuleCall()
         return lambda batches: forwards_in_threads(module, call, batches, self.assistance.threads, self.cost)

@@ -181,6 +181,8 @@ class TrainingFeatures:
         has_blocks = (2 * read_by_task >= samples) & (samples * frozen.example_bytes <= CLIENT_BYTES)
         blocks = np.maximum(-(-samples // BLOCK), 1)
         self._samples, self._sizes = samples, np.where(has_blocks, -(-samples // blocks), 1)
+        self.client_bytes = int((samples * has_blocks).max(initial=0)) * frozen.example_bytes
+        """The size of the blocks that are kept beyond the budget."""
         self._store = _Store()
         self._client, self._of_client = -1, dict[int, _Block]()
 
@@ -189,6 +191,10 @@ class TrainingFeatures:
         other = object.__new__(TrainingFeatures)
         vars(other).update(vars(self), _client=-1, _of_client={})
         return other
+
+    def has(self, client: int) -> bool:
+        """Return whether the first block of a client is kept."""
+        return (client, 0) in self._store._kept
 
     def loss(
         self, flat: FlatModule, client: int, positions: Tensor | None, read: _Read,

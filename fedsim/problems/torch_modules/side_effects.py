@@ -53,8 +53,8 @@ _COMPUTING = (
 """The same for functions and classes that only compute."""
 
 _BUILTINS = (
-    "abs all any bool dict divmod enumerate filter float hasattr int isinstance iter len list map max min next pow range "
-    "reversed round slice sorted str sum super tuple type zip"
+    "abs all any bool dict divmod enumerate filter float hasattr int isinstance iter len list map max min next pow "
+    "range reversed round slice sorted str sum super tuple type zip"
 )
 _HARMLESS = (
     *(getattr(builtins, name) for name in _BUILTINS.split()), Tensor, torch.Size, torch.device, torch.finfo,
@@ -179,9 +179,16 @@ class _Check:
             _refuse(f"a {name} adapts to the longest text so far")
         if any(kind is not nn.Module and _is_library_class(kind) for kind in type(part).__mro__[:-1]):
             for key, each in settings.items():  # the library's code may call them, as an activation
-                if callable(each) and not isinstance(each, type) and not _is_library_function(each):
+                if callable(each) and not isinstance(each, type) and not self.is_of_library(each):
                     self.value(each, key, is_copied=True)
         self.holder(part, name, is_copied=True)
+
+    def is_of_library(self, function: Any) -> bool:
+        """Return whether a function or method is a library's, and holds no layer that a copy would share."""
+        if isinstance(function, MethodType):
+            return id(function.__self__) in self.parts and _origin(function.__func__).startswith(LIBRARIES)
+        is_plain = isinstance(function, FunctionType) and not function.__closure__
+        return is_plain and _origin(function).startswith(LIBRARIES)
 
     # ---- values ----------------------------------------------------------------------------------
 
@@ -343,11 +350,6 @@ def _only_computes(value: Any) -> bool:
 
 def _is_library_class(kind: type) -> bool:
     return kind.__module__.startswith(LIBRARIES) or kind.__module__ in ("abc", "typing") or kind is object
-
-
-def _is_library_function(value: Any) -> bool:
-    """Return whether a value is a library's function that holds no layer, which a copy would share."""
-    return isinstance(value, FunctionType) and not value.__closure__ and _origin(value).startswith(LIBRARIES)
 
 
 def _wrapped(function: Any) -> Iterator[FunctionType]:
