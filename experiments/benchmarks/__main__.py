@@ -17,7 +17,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from experiments.benchmarks import image_folders, language_model, large_model, tables, targets, training, whole_runs
+from experiments.benchmarks import (
+    any_class,
+    image_folders,
+    language_model,
+    large_model,
+    tables,
+    targets,
+    training,
+    whole_runs,
+)
 from experiments.benchmarks.contest import AVX2, Measured, contest, measure_in_turns, speed
 from experiments.benchmarks.gpu import measure_gpu
 from experiments.benchmarks.own_models import ROWS, measure_own_models
@@ -36,12 +45,13 @@ PARTS = (
     "million",
     "start",
     "machine",
+    *any_class.ROWS,
     "resnet",
     "distilgpt2",
     "folders",
 )
 
-LONG_ONLY = ("link", "machine", "resnet", "distilgpt2", "folders")
+LONG_ONLY = ("link", "machine", *any_class.ROWS, "resnet", "distilgpt2", "folders")
 """Parts that the short form measures only if ``--only`` names them."""
 
 EXAMPLES = """examples:
@@ -310,6 +320,8 @@ def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mappin
         measure_start(report, effort, folder)
     if "machine" in parts:
         measure_whole_machine(report, effort.repeats, folder)
+    if names := [name for name in any_class.ROWS if name in parts]:
+        any_class.measure_any_class(report, names, effort.repeats, folder)
     if "resnet" in parts:
         large_model.measure_large_model(report)
     if "distilgpt2" in parts:
@@ -319,7 +331,7 @@ def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mappin
 
 
 if __name__ == "__main__":
-    os.environ["OMP_NUM_THREADS"] = "1"  # speeds are per core; only the part `machine` lifts this
+    os.environ["OMP_NUM_THREADS"] = "1"  # speeds are per core; only the parts in wall time lift this
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # raises SystemExit, so that the contestants are stopped
     try:
         sys.exit(main())

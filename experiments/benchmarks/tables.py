@@ -44,7 +44,7 @@ class Report:
         old, new = _sections(path.read_text()), _sections("\n\n".join(self.sections))
         old[""] = [each for each in old[""] if not each.startswith(note.partition(": ")[0])] + [note]
         for key, paragraphs in list(new.items())[1:]:
-            if key in old and key.startswith(("Speed per core", "People's own models", "Targets")):
+            if key in old and key.startswith(("Speed per core", "People's own models", "Classes", "Targets")):
                 paragraphs = [paragraphs[0], _merged(old[key][1], paragraphs[1]), *old[key][2:]]
             old[key] = paragraphs
         ordered = sorted(old, key=lambda key: key == "Targets")

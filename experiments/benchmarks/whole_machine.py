@@ -58,11 +58,11 @@ def both(model: str, rounds: int, folder: Path) -> tuple[float, float]:
     """Run fedsim in ``folder / "run"``, then the loop, and return the seconds of the loop and of fedsim."""
     run, plan = folder / "run", folder / f"{model}-{rounds}.pt"
     command = [str(Path(sys.executable).parent / "fedsim"), "run", *overrides(model, rounds)]
-    ours = _seconds([*command, f"out={run}", "overwrite=true"])
+    ours = seconds_of([*command, f"out={run}", "overwrite=true"])
     if not plan.exists():
         write_plan(model, run, plan)
     loop = Path(__file__).with_name("whole_loop.py")
-    return _seconds([sys.executable, "-P", str(loop), model, str(plan), str(folder / "loop.pt")]), ours
+    return seconds_of([sys.executable, "-P", str(loop), model, str(plan), str(folder / "loop.pt")]), ours
 
 
 def check_agreement(model: str, folder: Path) -> float:
@@ -101,7 +101,7 @@ def measure_whole_machine(report: Report, repeats: int, folder: Path) -> None:
     )
 
 
-def _seconds(command: list[str]) -> float:
+def seconds_of(command: list[str]) -> float:
     """Return how long a command takes without a limit of its threads."""
     environment = {name: value for name, value in os.environ.items() if not name.endswith("_NUM_THREADS")}
     began = time.perf_counter()
