@@ -47,9 +47,10 @@ def _libraries() -> tuple[Any, ...]:
     """Register the kernels, which stay as long as the result does. It is empty if torch does not take them."""
     import torch
 
+    library: Any = torch.library.Library
     try:
         keys = torch._C.DispatchKeySet(torch._C._parse_dispatch_key(_KEY))  # type: ignore[arg-type]
-        others, drawing = torch.library.Library("_", "IMPL"), torch.library.Library("aten", "IMPL")
+        others, drawing = library("_", "IMPL"), library("aten", "IMPL")
         others.fallback(torch.library.fallthrough_kernel, _KEY)
         for schema in torch._C._jit_get_all_schemas():
             package, _, name = schema.name.partition("::")

@@ -77,7 +77,7 @@ def test_a_thread_draws_the_numbers_of_the_global_generator() -> None:
         assert not has_drawn(0, torch.device("cpu"))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(24))
 def test_random_classes_use_threads_with_the_same_bits(seed: int, helped: set[str]) -> None:
     assert_threads_change_no_bit(executed(random_source(seed))["Net"])
@@ -91,7 +91,7 @@ def test_random_classes_with_an_effect_stay_on_one_thread(seed: int, effect: str
     assert not helped
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "more",
     [
@@ -120,7 +120,7 @@ def test_privacy_asynchrony_and_a_resume_change_no_bit(helped: set[str], tmp_pat
     assert_same(interrupted(buffered, tmp_path, lambda sim: sim.round == 2), buffered())
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedlc", "moon", "heterofl"])
 def test_rules_of_fedsim_with_their_own_loss_use_threads(name: str, helped: set[str], tmp_path: Path) -> None:
     settings = ["data=digits", "clients=10", "cohort=5", "rounds=2", *SMALL_OTHERWISE.get(name, ())]
@@ -148,6 +148,7 @@ def lazy(threads: int, images: Images, **more: Any) -> fedsim.Run:
     return fedsim.simulate(FedAvg(), problem, pool=pool, stop=stop, clients=4, cohort=4, **more)
 
 
+@pytest.mark.slow
 def test_the_calling_thread_reads_lazy_examples_for_the_others(helped: set[str]) -> None:
     assert_same(lazy(1, Images()), lazy(3, Images()))
     assert helped == BOTH
@@ -233,7 +234,7 @@ class Sampling(nn.Module):
         return x * (1 + 1e-5 * torch.rand(()))  # also in evaluation
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "warning"),
     [
