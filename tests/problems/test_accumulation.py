@@ -43,3 +43,16 @@ def test_parts_of_a_batch_give_its_step_and_its_loss(kind, monkeypatch):
     assert max(sizes) == 5
     torch.testing.assert_close(parts.model, whole.model, atol=1e-6, rtol=0)
     assert parts.metrics.train_loss.iloc[-1] == pytest.approx(whole.metrics.train_loss.iloc[-1], rel=1e-5)
+
+
+def test_each_part_of_a_batch_draws_its_own_dropout():
+    """With equal examples, a weight's step counts the examples that have kept its input."""
+    x, y = torch.ones(8, 200), torch.ones(8)
+    model = nn.Sequential(nn.Dropout(0.5), nn.Linear(200, 1, bias=False))
+    nn.init.zeros_(model[1].weight)
+    data = fedsim.Dataset(x, y, x, y, None, targets="numbers")
+    problem = fedsim.Regression(data, model, Iid(), validation=0, micro_batch=1, scale_targets=False)
+    strategy = FedAvg(fedsim.LocalSGD(lr=2, steps=1, batch_size=None))
+    kept = fedsim.simulate(strategy, problem, stop=fedsim.Stop(rounds=1), clients=1, cohort=1).model["1.weight"]
+    assert float(kept.mean()) == pytest.approx(4, abs=0.5)
+    assert float(kept.var()) == pytest.approx(2, abs=1)  # binomial; 16 if all parts had the same mask

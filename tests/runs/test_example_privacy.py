@@ -212,3 +212,16 @@ def test_the_run_of_the_initial_model_counts(tmp_path, seed):
             assert second.clients["epsilon"][client] == pytest.approx(both[client])
     of_clients = private(FedAvg(RULE, weighting="uniform"), fedsim.GaussianNoise(), 1, initial=initial)
     assert "the initial model" in of_clients.guarantee.not_covered
+
+
+@pytest.mark.parametrize("batches", [(8, 2), (2, 8)])
+def test_the_least_private_steps_of_a_client_count_for_all_of_them(batches):
+    class TwoJobs(FedAvg):
+        def dispatch(self, fed, clients):
+            return fed.dispatch(clients, job="later" if fed.round else "train")
+
+    first, later = (LocalSGD(batch_size=size, steps=2) for size in batches)
+    strategy = TwoJobs(first)
+    strategy.jobs["later"] = later
+    run = fedsim.simulate(strategy, small(2), clients=1, cohort=1, privacy=ExampleNoise(), stop=Stop(rounds=2))
+    assert run.guarantee.epsilon == pytest.approx(epsilon(4, 1.1, 1e-5, 8 / run.clients["samples"][0]))

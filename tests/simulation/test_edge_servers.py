@@ -189,3 +189,13 @@ def test_a_report_shows_the_backhaul_apart():
     assert report.frame.total_backhaul_bytes.tolist() == pytest.approx([24e6, 4e6, np.nan], nan_ok=True)
     assert [row[-1][:3] for row in report.tables[-1].rows][:2] == ["24.", "4.0"]
     assert any("set edges.count" in line for line in report.warnings)
+
+
+def test_the_expected_duration_of_a_task_has_the_backhaul_in_both_directions():
+    strategy = Hooks(
+        start=lambda self, fed: self.log.append(fed.expected_seconds(np.array([0]), 1).item()),
+        schedule=lambda self, fed: fed.dispatch(fed.idle()),
+    )
+    network = ConstantNetwork(8, 4, 0.25)
+    done = run(strategy, Edges(1, latency=0.5), network, clients=1, stop=fedsim.Stop(updates=1))
+    assert strategy.log == [pytest.approx(done.totals["time"])] == [1 + 1 + 2 + 2 * (0.25 + 0.5)]

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from support.scripted import Scripted
 
 import fedsim
 from fedsim.cli.main import main
@@ -244,3 +245,16 @@ def test_a_report_has_joules_to_the_target_and_the_share_wasted():
     assert frame.wasted_share["wifi"] == pytest.approx(np.mean([each[lost].sum() / each.sum() for each, lost in tasks]))
     assert math.isnan(frame.joules["none"])
     assert "energy to target [J]" in report.text("markdown")
+
+
+@pytest.mark.parametrize(("pause", "wakes"), [(0.5, 1), (20, 2)])
+def test_the_radio_of_a_paused_download_waits_or_wakes_again(pause, wakes):
+    def joules(wake):
+        away = Scripted((0.1, 0, False), (0.1 + pause, 0, True))
+        devices = {"availability": away, "faults": Faults(on_offline="pause")}
+        run = simulated(ten_steps(), Energy(1, 0, "lte", wake), fedsim.Stop(rounds=1), devices=devices)
+        assert run.summary["time"] == pytest.approx(1.9 + pause)
+        return run.summary["joules"]
+
+    awake = min(pause, 11.576) + 1  # in the pause, and in the second of training
+    assert joules(True) - joules(False) == pytest.approx(wakes * LTE_WAKE + 1.06 * awake)
