@@ -74,6 +74,7 @@ from .strategy import Reference as Reference
 from .strategy import Round as Round
 from .strategy import Strategy as Strategy
 from .strategy import Synchronous as Synchronous
+from .strategy import Workload as Workload
 from .studies import compare as compare
 from .studies import sweep as sweep
 from .topology import Ring as Ring

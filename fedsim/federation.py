@@ -152,6 +152,14 @@ class Federation(ABC):
             ConfigError: if the problem has no torch module.
         """
 
+    @property
+    def measured_model(self) -> Tensor:
+        """A copy of the model ``[d]`` whose BatchNorm statistics are measured on training examples, for evaluations.
+
+        Like an evaluation, this takes no virtual time and no bytes.
+        """
+        return self.model
+
     # ---- choosing clients --------------------------------------------------------------------------
 
     @property

@@ -37,6 +37,7 @@ from fedsim import (
     Reply,
     Strategy,
     Timer,
+    Workload,
     check_choice,
     check_int,
     check_number,
@@ -87,6 +88,15 @@ class AfaCd(Strategy):
         if steps is None:
             return {**found, "local.epochs": f"with strategy.max_steps={self.max_steps}"}
         return {**found, "strategy.max_steps": f"with local.steps={steps}"}
+
+    @override
+    def planned_workload(
+        self, rounds: int, cohort: int, clients: NDArray[np.int64], edge_of: NDArray[np.int64] | None
+    ) -> Workload:
+        workload = super().planned_workload(rounds, cohort, clients, edge_of)
+        if (rule := self.jobs["train"]).steps is not None:
+            return workload
+        return workload._replace(longest_task=rule.replace(steps=self.max_steps), steps_vary=self.max_steps > 1)
 
     def start(self, fed: Federation) -> None:
         """Set the number of tasks of each client to 0."""

@@ -24,7 +24,7 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim import Asynchronous, Federation, LocalSGD, PlainStep, Reply, check_number, only_uniform
+from fedsim import Asynchronous, Federation, LocalSGD, PlainStep, Reply, Workload, check_number, only_uniform
 
 
 class DyLU(Asynchronous):
@@ -49,6 +49,12 @@ class DyLU(Asynchronous):
         self.weighting = only_uniform(weighting, "DyLU makes a step for one update at a time and takes no mean")
         self.jobs["train"].require_known_duration("the numbers of local steps")
         self.server_lr = check_number("server_lr", server_lr, above=0)
+
+    @override
+    def planned_workload(
+        self, rounds: int, cohort: int, clients: NDArray[np.int64], edge_of: NDArray[np.int64] | None
+    ) -> Workload:
+        return super().planned_workload(rounds, cohort, clients, edge_of)._replace(steps_vary=True)
 
     def start(self, fed: Federation) -> None:
         """Set v_i / max_j v_j, with j a client that has examples."""

@@ -56,6 +56,7 @@ from fedsim import (
     Synchronous,
     Task,
     TensorSpec,
+    Workload,
     check_bool,
     check_choice,
     check_int,
@@ -218,6 +219,16 @@ class FedADMM(Synchronous):
         self.initial = self.theta = widened(fed.model)
         self.joined = np.zeros(fed.clients, dtype=np.bool_)
         self.quantise_theta(fed)  # for the first message
+
+    @override
+    def planned_workload(
+        self, rounds: int, cohort: int, clients: NDArray[np.int64], edge_of: NDArray[np.int64] | None
+    ) -> Workload:
+        workload = super().planned_workload(rounds, cohort, clients, edge_of)
+        if self.random_epochs is None:
+            return workload
+        longest = self.jobs["train"].replace(steps=None, epochs=self.random_epochs)
+        return workload._replace(longest_task=longest, steps_vary=workload.steps_vary or self.random_epochs > 1)
 
     def local_steps(self, fed: Federation, clients: NDArray[np.int64]) -> NDArray[np.int64] | None:
         """Return the steps of 1 to E passes over each client's examples, drawn at random."""

@@ -42,6 +42,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
 
@@ -55,6 +56,7 @@ from fedsim import (
     Strategy,
     Task,
     Timer,
+    Workload,
     check_bool,
     check_choice,
     check_int,
@@ -330,6 +332,15 @@ class FedCompass(Strategy):
             found["strategy.stale_updates"] = "with strategy.staleness=constant"
         found["selection"] = "because all available clients train all the time"
         return {**found, "local.epochs": f"with strategy.max_steps={self.compass.max_steps}"}
+
+    @override
+    def planned_workload(
+        self, rounds: int, cohort: int, clients: NDArray[np.int64], edge_of: NDArray[np.int64] | None
+    ) -> Workload:
+        workload = super().planned_workload(rounds, cohort, clients, edge_of)
+        most = _floor(self.compass.join_factor * self.compass.max_steps)
+        longest = self.jobs["train"].replace(steps=most)
+        return workload._replace(longest_task=longest, steps_vary=self.compass.min_steps < most)
 
     def start(self, fed: Federation) -> None:
         """Compute the weights p_i. The clients get their first tasks in :meth:`on_online`."""

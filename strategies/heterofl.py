@@ -18,15 +18,17 @@ Defaults    r = 1, 1/2, 1/4, 1/8, 1/16 for a fifth of the clients each, equal we
 Departures  The baseline masks the classes that a client lacks; here this is ``mask_classes``, which is off. It clips
             the gradients of all clients; here only those with r_i < 1, so that the others make FedAvg's steps. Its
             BatchNorm keeps no statistics in training; here each running statistic comes from the widest models that
-            hold it in the round. GroupNorm with G groups gets gcd(G, k). A norm would undo the scaler, so none
-            comes before it.
+            hold it in the round. If all r_i < 1 and the units move, evaluations and saved models get statistics that
+            are measured with the whole model. GroupNorm with G groups gets gcd(G, k). A norm would undo the scaler, so
+            none comes before it.
 
 With all rates 1, this is FedAvg.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import logging
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -45,6 +47,7 @@ from fedsim import (
     LocalSGD,
     LossContext,
     Reply,
+    Strategy,
     Task,
     TensorSpec,
     check_bool,
@@ -120,6 +123,18 @@ class HeteroFL(FedAvg):
             clients = np.flatnonzero(fed.samples)
             self.rate_of[clients] = np.sort(self.rate_of[clients])[fed.rng("rates").permutation(len(clients))]
         self._output_layer = output_layer(fed) if self.mask_classes else ""
+        if fed.layout.statistics and max(self.rates) < 1:
+            # Units that are never trained would get the scale of the others from measured statistics, which harms.
+            self.measures_statistics = self.redefines(Strategy, "kept_units")
+            if not self.measures_statistics:
+                logging.getLogger("fedsim").warning(
+                    "strategy.rates=%s: no client trains the whole width, so the global model has untrained units and "
+                    "the BatchNorm statistics of narrow models; add the rate 1, or take strategy=fedrolex", self.rates,
+                )  # fmt: skip
+
+    @override
+    def views(self, fed: Federation) -> Mapping[str, Tensor]:
+        return {"global": fed.measured_model} if self.measures_statistics else super().views(fed)
 
     def dispatch(self, fed: Federation, clients: Integers) -> list[int]:
         """Give each client a task with the model of its rate, which is also the task's tag."""

@@ -40,6 +40,7 @@ from fedsim import (
     StalenessWeight,
     Strategy,
     Task,
+    Workload,
     check_choice,
     check_int,
     check_number,
@@ -124,21 +125,30 @@ class HierFAVG(Strategy):
             )  # fmt: skip
 
     @override
+    def planned_workload(
+        self, rounds: int, cohort: int, clients: NDArray[np.int64], edge_of: NDArray[np.int64] | None
+    ) -> Workload:
+        assert edge_of is not None
+        groups, tasks = _divide_cohort(cohort, clients, edge_of), np.zeros(len(edge_of))
+        share = self._buffer_size(len(groups)) / len(groups) if self.cloud == "buffered" else 1
+        for own, asked in groups.values():
+            tasks[own] = rounds * share * self.edge_rounds * asked / len(own)
+        return Workload(tasks[clients])
+
+    def _buffer_size(self, edges: int) -> int:
+        return self.buffer_size or (edges + 1) // 2
+
+    @override
     def rounds(self, fed: Federation) -> int:
         return self._completed
 
     def start(self, fed: Federation) -> None:
         """Divide the cohort among the edges."""
         assert fed.edge_of is not None
-        clients, p = np.flatnonzero(fed.samples), objective_weights(fed.samples, self.weighting)
-        groups = {int(e): clients[fed.edge_of[clients] == e] for e in np.unique(fed.edge_of[clients])[::-1]}
-        others = np.cumsum([0, *(len(each) - 1 for each in groups.values())])  # each edge asks one client anyway
-        cohorts = 1 + np.diff(others * max(0, fed.cohort - len(groups)) // max(1, others[-1]))
-        self.edges = {
-            e: EdgeState(own, int(cohort), float(p[own].sum()))
-            for (e, own), cohort in zip(groups.items(), cohorts, strict=True)
-        }
-        self.K = self.buffer_size or (len(self.edges) + 1) // 2
+        groups = _divide_cohort(fed.cohort, np.flatnonzero(fed.samples), fed.edge_of)
+        p = objective_weights(fed.samples, self.weighting)
+        self.edges = {e: EdgeState(own, cohort, float(p[own].sum())) for e, (own, cohort) in groups.items()}
+        self.K = self._buffer_size(len(self.edges))
         self.buffer: list[tuple[Tensor, list[Reply], float, int]] = []
         """For each update of an edge: D_e, the clients' updates in it, the edge's share, and the version of its x."""
         self._is_round_open = False
@@ -216,3 +226,13 @@ class HierFAVG(Strategy):
             s, scale = StalenessWeight(), len(self.edges) / self.K
             weights = [scale * P * s(fed.version - version) for P, version in zip(shares, versions, strict=True)]
         fed.publish(fed.model + self.server(self.server_lr * weighted_sum(updates, weights)), used=used)
+
+
+def _divide_cohort(
+    cohort: int, clients: NDArray[np.int64], edge_of: NDArray[np.int64]
+) -> dict[int, tuple[NDArray[np.int64], int]]:
+    """Return the clients of each edge, and how many of them it asks in a round."""
+    groups = {int(e): clients[edge_of[clients] == e] for e in np.unique(edge_of[clients])[::-1]}
+    others = np.cumsum([0, *(len(each) - 1 for each in groups.values())])  # each edge asks one client anyway
+    cohorts = 1 + np.diff(others * max(0, cohort - len(groups)) // max(1, others[-1]))
+    return {e: (own, int(asked)) for (e, own), asked in zip(groups.items(), cohorts, strict=True)}

@@ -35,6 +35,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
 
@@ -48,6 +49,7 @@ from fedsim import (
     Reply,
     Strategy,
     Task,
+    Workload,
     check_choice,
     check_int,
     check_number,
@@ -242,6 +244,13 @@ class RERCE(Strategy):
             raise ConfigError("problem.buffers=average: RERCE-Fed extrapolates models, also variances; take local")
         if self.solver == "exact" and not 0 < fed.layout.size <= MAX_EXACT_SIZE:
             raise ConfigError(f"strategy.solver=exact: needs a matrix of {fed.layout.size}^2 numbers; take steps")
+
+    @override
+    def planned_workload(
+        self, rounds: int, cohort: int, clients: NDArray[np.int64], edge_of: NDArray[np.int64] | None
+    ) -> Workload:
+        later = super().planned_workload(max(0, rounds - 1), cohort, clients, edge_of)
+        return later._replace(tasks=1 + later.tasks)  # all clients join in the first step
 
     @override
     def rounds(self, fed: Federation) -> int:

@@ -48,8 +48,8 @@ class ExampleNoise(Privacy):
             retired; None for no limit. Like ``epsilon``, it limits this run alone, without the run of ``initial``.
         epsilon: choose the noise multiplier of each client so that it spends this epsilon in ``tasks`` tasks. None uses
             the given ``noise_multiplier``.
-        tasks: a client retires after this many tasks. None is no limit, or with ``epsilon`` a client's share of the
-            run's ``rounds`` or ``updates``.
+        tasks: a client retires after this many tasks. None is no limit, or with ``epsilon`` the tasks that the strategy
+            gives a client in the run's ``rounds`` or ``updates``.
     """
 
     clip: float = 1.0
@@ -116,11 +116,24 @@ class PrivateSteps:
         tasks: ``privacy.tasks``, or its default.
         rule: the local rule for whose tasks ``privacy.epsilon`` chooses the noise.
         is_secret: whether batches and noise are drawn from the system's entropy, and not from the run's seed.
+        is_of_0_3: whether fedsim 0.3 has begun the run. It keeps its noise, and drops constraints on weights.
+
+    Attributes:
+        fewer_tasks: the tasks of the clients that get fewer than ``tasks``, by client.
+        differs_from_0_3: whether a node with fedsim 0.3 would choose other noise.
     """
 
-    def __init__(self, privacy: ExampleNoise, tasks: int | None, rule: LocalSGD, is_secret: bool) -> None:
+    def __init__(
+        self, privacy: ExampleNoise, tasks: int | None, rule: LocalSGD, is_secret: bool, is_of_0_3: bool = False
+    ) -> None:
         self.privacy, self.tasks, self.rule, self.is_secret = privacy, tasks, rule, is_secret
+        self.is_of_0_3, self.differs_from_0_3 = is_of_0_3, False
+        self.fewer_tasks: dict[int, int] = {}
         self._chosen: dict[tuple[int, float], float] = {}
+
+    def tasks_of(self, client: int) -> int | None:
+        """Return the number of tasks after which a client retires; None for no limit."""
+        return self.fewer_tasks.get(client, self.tasks)
 
     def usual_steps(self, client: int, samples: int) -> int:
         """Return the number of steps in a task of a client, unless the strategy chooses it."""
@@ -133,9 +146,9 @@ class PrivateSteps:
             ConfigError: if no noise gives ``privacy.epsilon``.
         """
         privacy = self.privacy
-        if privacy.epsilon is None or self.tasks is None:
+        if privacy.epsilon is None or (tasks := self.tasks_of(client)) is None:
             return privacy.noise_multiplier
-        steps = max(1, self.tasks * self.usual_steps(client, samples))
+        steps = max(1, tasks * self.usual_steps(client, samples))
         rate = sampling_rate(self.rule.batch_size, samples)
         if (steps, rate) not in self._chosen:
             self._chosen[steps, rate] = smallest_noise(
@@ -203,7 +216,7 @@ class ExampleAccountant:
 
     def steps_left(self, client: int, batch_size: int | None) -> float:
         """Return how many steps a client may still make; inf for any number."""
-        if self.private.tasks is not None and self.tasks[client] >= self.private.tasks:
+        if (tasks := self.private.tasks_of(client)) is not None and self.tasks[client] >= tasks:
             return 0
         if self._budget is None:
             return math.inf

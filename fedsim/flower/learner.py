@@ -35,6 +35,7 @@ from fedsim.flower.messages import (
     HUB_COMMIT,
     IMAGE_SIZE,
     LOADER_KEY,
+    PRIVACY_OF_0_3,
     DataEncoding,
     DeploymentConfig,
     MessageError,
@@ -45,9 +46,9 @@ from fedsim.problems.labelled import LabelledProblem
 from fedsim.problems.pretrained.huggingface import at_commit, at_image_size
 from fedsim.problems.supervised import Supervised, use_encoding_of_server
 from fedsim.runs.parts import owned_by
-from fedsim.runs.preparation.example_privacy import private_jobs
 from fedsim.runs.preparation.noise_level import choose_noise
 from fedsim.runs.preparation.prepare import load_data
+from fedsim.runs.preparation.private_plan import private_jobs
 from fedsim.runs.trained.saved_encoding import is_of_0_2
 from fedsim.simulation.evaluation import hides_losses
 from fedsim.training import TaskInput, Trainer
@@ -152,8 +153,9 @@ def _build_learner(
         raise ConfigError(f"loader={config.loader}: all examples of its Problem must belong to client {client}")
     jobs = copy.deepcopy(dict(assembly.strategy.jobs))
     if isinstance(privacy := assembly.privacy, ExampleNoise):
-        arguments = assembly.stop, assembly.cohort, assembly.clients
-        jobs = copy.deepcopy(private_jobs(assembly.strategy, privacy, *arguments, is_secret=True))
+        arguments = assembly.stop, assembly.cohort, np.arange(assembly.clients)
+        is_of_0_3 = pinned.get(PRIVACY_OF_0_3) is True
+        jobs = copy.deepcopy(private_jobs(assembly.strategy, privacy, *arguments, is_secret=True, is_of_0_3=is_of_0_3))
     for rule in jobs.values():
         rule.prepare(problem)
     channel = assembly.channel(problem.layout, randomness)
@@ -183,7 +185,8 @@ def _assembly_for_node(config: DeploymentConfig, has_own_data: bool) -> Assembly
 
 
 def _parse_encoding(text: str) -> Encoding:
-    content = {key: value for key, value in _parse_json(text).items() if key not in (HUB_COMMIT, IMAGE_SIZE)}
+    pinned = HUB_COMMIT, IMAGE_SIZE, PRIVACY_OF_0_3
+    content = {key: value for key, value in _parse_json(text).items() if key not in pinned}
     return Encoding.from_json(content, "the server's encoding")
 
 

@@ -62,6 +62,9 @@ HUB_COMMIT = "hub_commit"
 IMAGE_SIZE = "image_size"
 """Key in :class:`DataEncoding`: the size to which the server's pretrained model resizes images."""
 
+PRIVACY_OF_0_3 = "privacy_of_0_3"
+"""Key in :class:`DataEncoding`: true if fedsim 0.3 has begun this run with ``privacy=examples``."""
+
 DTYPES = {
     np.dtype(name).str: getattr(torch, name)
     for name in ("float16", "float32", "float64", "int8", "int16", "int32", "int64", "uint8")

@@ -63,6 +63,7 @@ from fedsim.flower.messages import (
     LOSS,
     MIRRORED,
     PING,
+    PRIVACY_OF_0_3,
     TRAIN,
     ClientOffer,
     DataEncoding,
@@ -240,6 +241,9 @@ class NodePool(Pool):
         pinned = {HUB_COMMIT: interface.hub_commit} if getattr(interface, "hub_commit", "") else {}
         if getattr(interface, "pretrained_on", "") == "images":
             pinned[IMAGE_SIZE] = interface.image_size
+        self._private = next((rule._private for rule in jobs.values()), None)
+        if self._private is not None and self._private.is_of_0_3:
+            pinned[PRIVACY_OF_0_3] = True
         self._encoding = None if encoding is None else DataEncoding(json.dumps(encoding.to_json() | pinned))
 
     @override
@@ -579,6 +583,8 @@ class NodePool(Pool):
                 f"it reports {description.seconds_per_gradient} s per gradient, allowed: 0 to {LONGEST_SECONDS:g}"
             )
         self._check_common(description, description.samples if has_own_data else self._configured_samples[client])
+        if description.fedsim.startswith("0.3.") and self._private is not None and self._private.differs_from_0_3:
+            raise MessageError("its fedsim 0.3 chooses other noise for privacy.epsilon than the server; upgrade it")
         if description.fedsim != __version__:
             version = one_line(description.fedsim[:20])
             logger.warning("client %d runs fedsim %s, the server %s", client, version, __version__)

@@ -92,7 +92,7 @@ def deploy(
             )
         check_deployable(assembly)
         deployment = Deployment(grid, assembly, config, read_clock, sleep)
-        complete(deployment)
+        complete(deployment, assembly.out if config.resume else None)
         inherit_privacy(deployment, assembly.initial, resumed)
         identity = identity_of(deployment, assembly.config, assembly.choices, assembly.initial)
         identity["versions"]["flwr"] = metadata.version("flwr")

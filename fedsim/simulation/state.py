@@ -27,6 +27,8 @@ from fedsim.devices import System
 from fedsim.federation import Federation
 from fedsim.pool import Pool
 from fedsim.problems import Problem
+from fedsim.problems.supervised import Supervised
+from fedsim.simulation.measured_statistics import MeasuredStatistics
 from fedsim.simulation.stop import Stop
 from fedsim.simulation.waiting import WaitingStates, is_mirrored
 from fedsim.strategy import Strategy
@@ -99,6 +101,26 @@ class RunState(Federation):
     def meter(self) -> Any:
         """Readings of the energy that clients have used; None if the run counts none."""
         return None
+
+    @property
+    @override
+    def measured_model(self) -> Tensor:
+        return self._measured().clone()
+
+    @property
+    def saved_model(self) -> Tensor:
+        """The model ``[d]`` that the run saves and returns; like :attr:`current`, it is never changed."""
+        return self._measured() if self.strategy.measures_statistics else self.current
+
+    def _measured(self) -> Tensor:
+        if not (self.version and self.layout.statistics and isinstance(self.problem, Supervised)):
+            return self.current
+        return self._measurement.of(self.current)
+
+    @cached_property
+    def _measurement(self) -> MeasuredStatistics:
+        assert isinstance(self.problem, Supervised)
+        return MeasuredStatistics(self.problem, self.randomness("examples for statistics"))
 
     @override
     def network(self, x: Tensor) -> tuple[nn.Module, Tensor]:

@@ -27,9 +27,9 @@ may have a different order after it was saved and loaded.
 """
 
 from fedsim.strategy.asynchronous import Asynchronous
-from fedsim.strategy.base import Strategy
+from fedsim.strategy.base import Strategy, Workload
 from fedsim.strategy.peers import Peers
 from fedsim.strategy.reference import Reference
 from fedsim.strategy.synchronous import Round, Synchronous
 
-__all__ = ["Asynchronous", "Peers", "Reference", "Round", "Strategy", "Synchronous"]
+__all__ = ["Asynchronous", "Peers", "Reference", "Round", "Strategy", "Synchronous", "Workload"]

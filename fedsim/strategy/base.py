@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Mapping
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,6 +19,17 @@ from fedsim.federation import Federation, Reply, Task, Timer
 
 Integers = NDArray[np.int64]
 """Ids of ``k`` clients, or a whole number for each of them, ``[k]``."""
+
+
+class Workload(NamedTuple):
+    """The work that a strategy gives its clients if all are online and answer."""
+
+    tasks: float | NDArray[np.float64]
+    """The mean number of tasks of a client: one number for all, or one for each of the clients, ``[k]``."""
+    longest_task: LocalSGD | None = None
+    """A local rule with the most steps that a task may get; None for the strategy's own rule."""
+    steps_vary: bool = False
+    """Whether tasks may get fewer steps."""
 
 
 class Strategy(Overridable):
@@ -60,6 +71,9 @@ class Strategy(Overridable):
     rejected before its nodes connect, and otherwise when the strategy first does so."""
     adds_noise: ClassVar[bool] = False
     """True if the server itself adds noise for privacy. The noise follows from the run's seed."""
+    measures_statistics: bool = False
+    """True if the running statistics that clients send do not fit the global model, as when all train narrow models.
+    It is then saved as :attr:`fedsim.Federation.measured_model`, which :meth:`views` should return, too."""
     not_private: ClassVar[tuple[str, ...]] = ()
     """Data that reach the model without the noise of ``privacy``, for the message "epsilon does not cover ..."."""
     has_server: ClassVar[bool] = True
@@ -148,6 +162,19 @@ class Strategy(Overridable):
     def updates_at_once(self, fed: Federation) -> int:
         """Return how many updates the strategy usually combines into one model."""
         return fed.cohort
+
+    def planned_workload(self, rounds: int, cohort: int, clients: Integers, edge_of: Integers | None) -> Workload:
+        """Return the work of a run, for which ``privacy.epsilon`` chooses the noise of ``privacy=examples``.
+
+        By default a round has ``cohort`` tasks. The nodes of a deployment call this method, too, and have no ``fed``.
+
+        Args:
+            rounds: the length of the run.
+            cohort: as ``fed.cohort``.
+            clients: ids of the clients that train, ``[k]``.
+            edge_of: as ``fed.edge_of``.
+        """
+        return Workload(rounds if self.all_clients_participate else rounds * cohort / len(clients))
 
     @override
     def unused_settings(self) -> dict[str, str]:

@@ -18,7 +18,7 @@ from fedsim.client import LocalSGD
 from fedsim.core.checks import check_choice, check_number, check_optional_seconds
 from fedsim.core.errors import ConfigError
 from fedsim.federation import Federation, Reply, Task, Timer
-from fedsim.strategy.base import Integers, Strategy
+from fedsim.strategy.base import Integers, Strategy, Workload
 
 
 @dataclass
@@ -176,6 +176,16 @@ class Synchronous(Strategy, ABC):
     def updates_at_once(self, fed: Federation) -> int:
         return int(np.count_nonzero(fed.samples)) if self.sampling == "online" else fed.cohort
 
+    @override
+    def planned_workload(self, rounds: int, cohort: int, clients: Integers, edge_of: Integers | None) -> Workload:
+        asked = len(clients) if self.sampling == "online" else min(len(clients), self._over_selected(cohort))
+        workload = super().planned_workload(rounds, asked, clients, edge_of)
+        return workload._replace(steps_vary=self.round.partial_work > 0)
+
+    def _over_selected(self, cohort: int) -> int:
+        # 10 * 1.1 is 11.000000000000002: round the product before taking the ceiling.
+        return math.ceil(round(self.round.over_selection * cohort, 9))
+
     def dispatch(self, fed: Federation, clients: Integers) -> list[int]:
         """Give the clients of this round ``[k]`` their tasks, and return the ids of the tasks.
 
@@ -262,8 +272,7 @@ class Synchronous(Strategy, ABC):
     def _draw_clients(self, fed: Federation) -> Integers:
         """Return the ids of the clients that the next round asks to train, drawn according to ``sampling``."""
         if self.sampling == "fixed":
-            # 10 * 1.1 is 11.000000000000002: round the product before taking the ceiling.
-            return fed.pick(math.ceil(round(self.round.over_selection * fed.cohort, 9)))
+            return fed.pick(self._over_selected(fed.cohort))
         idle = fed.idle()
         if self.sampling == "online" or not len(idle):
             return idle

@@ -10,7 +10,8 @@ The gradients of single examples are computed by the first of these ways that is
 - By the problem, one example after another. An example then cannot affect the gradient of another, whatever the module,
   the loss or the augmentation does.
 
-An example whose gradient is not finite counts as zero. Otherwise the rejection of the update would reveal it.
+An example whose gradient is not finite counts as zero. Otherwise the rejection of the update would reveal it. For
+modules that change their own weights, see :mod:`fedsim.training.constraints`.
 """
 
 from __future__ import annotations
@@ -37,8 +38,10 @@ from fedsim.core.vectors import aligned_stack, is_aligned
 from fedsim.problems import Problem
 from fedsim.problems.gradients.layers import Chain
 from fedsim.problems.gradients.stackable import StackableModule
+from fedsim.problems.supervised import Supervised
 from fedsim.problems.torch_modules.modules import computing_in
 from fedsim.training.batches import Batch, Integers, StackBatches
+from fedsim.training.constraints import constrained, may_change_weights
 from fedsim.training.contexts import EngineContext, ProblemContext, StackContext
 from fedsim.training.engines import ClosedForm
 from fedsim.training.interfaces import Engine, EqualBits
@@ -252,6 +255,8 @@ class _SingleTask(_PrivateContext, ProblemContext):
     """The context of one task, which stores the gradients of single examples."""
 
     vectorised: _Vectorised | None = None
+    constraining: Supervised | None = None
+    """The problem, if its module may change its weights in a forward pass."""
     _rows: Tensor | None = None
 
     @override
@@ -269,6 +274,10 @@ class _SingleTask(_PrivateContext, ProblemContext):
             gradients = project(self._of_examples(x[0].detach(), drawn[0][first : first + at_once])).to(dtype)
             factors = _factors(torch.linalg.vector_norm(gradients, dim=1), self._clip)
             total += factors @ (gradients if factors.all() else gradients.nan_to_num(0.0, 0.0, 0.0))
+        # As without privacy, the change comes before the step, and an update still refers to `start`.
+        is_start = self._writable_start is not None and x.data_ptr() == self._writable_start.data_ptr()
+        if self.constraining is not None and x.stride(1) and not is_start:
+            x[0].detach().copy_(constrained(self.constraining, x[0], self._task.client, self._model_seed()))
         return total.div_(self._expected[0])
 
     def _of_examples(self, x: Tensor, positions: Integers) -> Tensor:
@@ -305,6 +314,7 @@ class PrivateTrainer(GroupTrainer):
         self._penalty = engines[0].penalty if engines else 0.0
         module = None if engines else problem.stackable_module()
         self._vectorised = None if module is None else _Vectorised(module)
+        self._may_constrain = may_change_weights(problem) and not self._private.is_of_0_3
         self.how_trained = f"{'in stacks' if engines else 'one by one'}, by torch with DP-SGD"
 
     @override
@@ -332,6 +342,8 @@ class PrivateTrainer(GroupTrainer):
         else:
             context = _SingleTask(tasks, batches, self.randomness, self.device, self.problem)
             context.vectorised = self._vectorised
+            if self._may_constrain and isinstance(self.problem, Supervised):
+                context.constraining = self.problem
         context.protect(self._private, self._rules[tasks[0].job].rule.batch_size)
         return context
 

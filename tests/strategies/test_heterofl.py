@@ -439,3 +439,39 @@ def test_what_cannot_work_is_rejected_before_the_run(words: str, line: str, tmp_
 def test_other_modules_get_one_line(layers: list[nn.Module], reason: str) -> None:
     with pytest.raises(fedsim.ConfigError, match=f"^model: cannot be made narrower, {reason}.*; take mlp"):
         narrowing(nn.Sequential(*layers, nn.Linear(4, 3)), 0.5)
+
+
+@pytest.mark.parametrize("method", [FedRolex, FederatedDropout])
+def test_without_a_whole_client_the_model_is_evaluated_and_saved_with_its_own_statistics(
+    method: type[HeteroFL], tmp_path: Path
+) -> None:
+    layers = nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.ReLU(), nn.Flatten(), nn.Dropout(0.5)
+    model = nn.Sequential(*layers, nn.Linear(64, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, 3))
+    problem = problem_of(model)
+    done = fedsim.load(simulate(method(STEPS, rates=[0.5, 0.25]), problem, eval_every=1, out=tmp_path / "run").path)
+    model.eval().load_state_dict(done.model)
+    with torch.no_grad():
+        first, second = model[:1](problem.train_x), model[:6](problem.train_x)
+        loss = functional.cross_entropy(model(problem.test_x), problem.test_y)
+    torch.testing.assert_close(done.model["1.running_mean"], first.mean((0, 2, 3)))
+    torch.testing.assert_close(done.model["1.running_var"], first.var((0, 2, 3)))
+    # While it is measured, the first norm divides by the biased variance of its 512 or more values.
+    torch.testing.assert_close(done.model["6.running_var"], second.var(0), atol=0, rtol=1 / 512)
+    assert done.metrics["loss"].iloc[-1] == pytest.approx(float(loss))
+
+
+def test_measured_statistics_depend_on_no_evaluation_or_resume(tmp_path: Path) -> None:
+    def narrow(**more: Any) -> fedsim.Run:
+        return simulate(FedRolex(STEPS, rates=0.5), problem_of(Mlp(4, batch_norm=True)), 3, **more)
+
+    resumed = interrupted(partial(narrow, eval_every=1), tmp_path / "run", lambda sim: sim.round == 1)
+    assert hashes(resumed) == hashes(narrow())
+
+
+@pytest.mark.parametrize(("method", "widest"), [(HeteroFL, 0.5), (HeteroFL, 1), (FedRolex, 1)])
+def test_other_runs_keep_the_statistics_of_their_clients(
+    method: type[HeteroFL], widest: float, caplog: pytest.LogCaptureFixture
+) -> None:
+    done = simulate(method(STEPS.replace(steps=1), rates=[widest, 0.25]), problem_of(Mlp(4, batch_norm=True)), 1)
+    assert done.model["2.running_var"].min() >= 0.9  # one step with the momentum 0.1
+    assert ("no client trains the whole width" in caplog.text) == (widest < 1)

@@ -15,8 +15,10 @@ from torch.nn.utils import parameters_to_vector
 
 import fedsim
 from fedsim import Classification, ConfigError, Dataset, ExampleNoise, LocalSGD, Regression, Stop
+from fedsim.communication.privacy import Privacy
 from fedsim.data.partitions import Iid
 from fedsim.local_rules import SAM, Ditto
+from fedsim.optimizers import AdamW
 from fedsim.pool import InlinePool
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
@@ -250,3 +252,61 @@ def test_a_rule_that_reads_examples_after_its_trial_fails():
 def test_modules_and_losses_that_couple_examples_are_rejected(layer, settings, reason):
     with pytest.raises(ConfigError, match=reason):
         trained(nn.Sequential(nn.Flatten(), layer, nn.Linear(16, 3)), *examples(), **settings)
+
+
+class Constrained(nn.Linear):
+    """A layer that calls ``change(self, inputs)`` in training."""
+
+    def __init__(self, change):
+        super().__init__(16, 3)
+        self.change = change
+
+    def forward(self, x):
+        if self.training:
+            with torch.no_grad():
+                self.change(self, x)
+        return super().forward(x)
+
+
+CONSTRAINTS = {
+    "assigned": lambda layer, x: setattr(layer.weight, "data", layer.weight.data.renorm(2, 0, 0.25)),
+    "only later": lambda layer, x: layer.weight.clamp_(-0.3, 0.3),  # the initial weights are within 0.25
+    "in every pass": lambda layer, x: layer.weight.data.mul_(0.9),
+}
+
+
+@pytest.mark.sample(3)
+@pytest.mark.parametrize("name", CONSTRAINTS)
+@pytest.mark.parametrize("settings", [{}, {"momentum": 0.5}, {"optimizer": AdamW()}], ids=["sgd", "momentum", "adam"])
+@pytest.mark.parametrize("more", [{}, {"micro_batch": 12}], ids=["vmap", "loop"])
+def test_a_constraint_on_the_weights_acts_as_without_privacy(name, settings, more):
+    (x, y), module = examples(), nn.Sequential(nn.Flatten(), Constrained(CONSTRAINTS[name]))
+    rule = LocalSGD(lr=0.5, steps=4, batch_size=None, **settings)
+    private, plain = (
+        trained(module, x, y, FedAvg(rule), privacy, **more) for privacy in (ExampleNoise(1e9, 0), Privacy())
+    )
+    torch.testing.assert_close(private, plain, atol=1e-4, rtol=0)
+
+
+def test_a_constraint_also_acts_in_empty_batches():
+    """Otherwise the weights would reveal how many batches were empty."""
+    (x, y), module = examples(40), nn.Sequential(nn.Flatten(), Constrained(CONSTRAINTS["in every pass"]))
+    change = trained(module, x, y, FedAvg(LocalSGD(lr=0, steps=20, batch_size=1)))
+    torch.testing.assert_close(change[:48], (0.9**20 - 1) * module[1].weight.detach().flatten())
+
+
+class Words(nn.Embedding):
+    def forward(self, x):
+        return super().forward((x[:, 0, 0, 0] > 0).long() + 1)
+
+
+@pytest.mark.parametrize(
+    "module",
+    [
+        lambda: nn.Sequential(nn.Flatten(), Constrained(lambda layer, x: layer.weight.lerp_(x.mean(0), 0.01))),
+        lambda: nn.Sequential(Words(3, 3, max_norm=50)),  # only limits the rows that it reads, and none at first
+    ],
+)
+def test_a_change_of_weights_that_reads_examples_is_rejected(module):
+    with pytest.raises(ConfigError, match=r"changes \d\.weight depending on the examples"):
+        trained(module(), *examples())

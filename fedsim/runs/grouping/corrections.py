@@ -67,6 +67,24 @@ def _chose_image_size(run: Run) -> bool:
     return bool(read_json(file)["model"]["pretrained_on"] == "images") if file.is_file() else not _values(run, "text")
 
 
+def _had_wrong_plan(run: Run) -> bool:
+    """Return whether the noise of single examples was chosen for other tasks than the strategy gave."""
+    if not (_uses(run, "ExampleNoise") and run.setting("privacy.epsilon")):
+        return False
+    draws_steps = (_uses(run, "AfaCd", "AfaCs") and not _values(run, "steps")) or _values(run, "random_epochs")
+    if draws_steps or _uses(run, "FedCompass"):
+        return True
+    asked = [round(each * run.config["cohort"], 9) for each in _values(run, "over_selection")]
+    return not run.setting("privacy.tasks") and (_uses(run, "HierFAVG", "RERCE") or any(each % 1 for each in asked))
+
+
+def _had_narrow_statistics(run: Run) -> bool:
+    """Return whether a model with BatchNorm had moving units, and no client with the whole width."""
+    if not _uses(run, "FedRolex", "FederatedDropout") or run.events["tag"].astype(float).max() == 1:
+        return False
+    return any(name.endswith("running_var") for name in run.model)
+
+
 CORRECTIONS = (
     CorrectedResult("0.2.0", _is_private, "epsilon was computed differently, and a round without updates had no noise"),
     CorrectedResult(
@@ -130,12 +148,19 @@ CORRECTIONS = (
         lambda run: not _uses(run, "NoNetwork") and bool((run.links[["src", "dst"]] >= 0).all(axis=1).any()),
         "the messages of a peer did not share its link, so times were too short",
     ),
+    CorrectedResult("0.4.0", _had_wrong_plan, "privacy.epsilon chose the noise for other tasks than the method gives"),
+    CorrectedResult(
+        "0.4.0",
+        lambda run: _uses(run, "ExampleNoise") and _has_foreign_module(run),
+        "privacy=examples dropped a module's constraint on its weights, if it has one, which a run does not record",
+    ),
+    CorrectedResult("0.4.0", _had_narrow_statistics, "the whole model had the BatchNorm statistics of narrow models"),
 )  # fmt: skip
 
 
 def correction_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
     """Return a line for each correction that some runs lack, if there are also runs of its release or a later one."""
-    began = [(label, run, number) for label, runs in groups.items() for run in runs if (number := _began_in(run))]
+    began = [(label, run, number) for label, runs in groups.items() for run in runs if (number := began_in(run))]
     lines = []
     for each in CORRECTIONS:
         release = _number(each.release)
@@ -156,7 +181,7 @@ def _touches(correction: CorrectedResult, run: Run) -> bool:
         return False
 
 
-def _began_in(run: Run) -> tuple[int, ...]:
+def began_in(run: Run) -> tuple[int, ...]:
     """Return the release that began a run; empty if unknown. The manifest names the release that ended it."""
     first = re.search(r"'fedsim (\S+) -> ", str(run.manifest.get("changed_on_resume")))
     return _number(first[1] if first else str(run.manifest.get("fedsim")))

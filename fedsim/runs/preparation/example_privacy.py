@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import copy
 import hashlib
 import math
 from collections.abc import Mapping
+from contextlib import suppress
 from inspect import isfunction
 from pathlib import Path
 from typing import Any
@@ -14,24 +14,25 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedsim.client import LocalSGD
 from fedsim.communication.example_privacy import ExampleAccountant, ExampleNoise, PrivateSteps, epsilon_of_steps
 from fedsim.communication.privacy import NOISE_RANGE, Inherited
 from fedsim.communication.renyi import ORDERS, divergences
-from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.errors import ConfigError, FedsimError, warn_once
 from fedsim.core.randomness import needs_seeding
 from fedsim.data.partitions import Sampled
 from fedsim.devices.availability import LabelCorrelated
 from fedsim.problems.scoring.measures import has_ignored
 from fedsim.problems.supervised import Supervised, evaluator_of, examples_of, gradients_of
 from fedsim.problems.torch_modules.modules import evaluation_mode
+from fedsim.runs.grouping.corrections import began_in
 from fedsim.runs.guarantee import EXAMPLE, Guarantee
+from fedsim.runs.loading import load
+from fedsim.runs.preparation.private_plan import private_jobs, training_clients
 from fedsim.runs.provenance.initial_privacy import INITIAL_MODEL, UNREADABLE, earlier_run, inherited_from, stored_with
-from fedsim.simulation import Stop
 from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.privacy_accounts import ExamplePrivacy
-from fedsim.strategy import Strategy, Synchronous
+from fedsim.training.constraints import changed_by_examples, may_change_weights
 from fedsim.training.private import other_reads
 
 GROUPS = "several rows of a group together (the unit is the row)"
@@ -52,47 +53,25 @@ REMEDIES = {
 """What only the epsilon of examples may not cover, with the reason and the remedy."""
 
 
-def private_jobs(
-    strategy: Strategy, privacy: ExampleNoise, stop: Stop, cohort: int, clients: int, is_secret: bool
-) -> dict[str, LocalSGD]:
-    """Return copies of the strategy's local rules that train by DP-SGD, for a simulation, a server or a node.
-
-    Raises:
-        ConfigError: if ``privacy.epsilon`` is set, and the number of tasks is not known.
-    """
-    tasks = privacy.tasks
-    if tasks is None and privacy.epsilon is not None:
-        per_round = float(min(cohort, clients))
-        if isinstance(strategy, Synchronous):
-            is_online = strategy.sampling == "online"
-            per_round = clients if is_online else min(clients, per_round * strategy.round.over_selection)
-        per_round = clients if strategy.all_clients_participate else per_round
-        totals = [each for each in (stop.updates, stop.rounds and stop.rounds * per_round) if each is not None]
-        if not totals:
-            raise ConfigError(
-                f"privacy.epsilon={privacy.epsilon:g}: needs the length of the run; set privacy.tasks or rounds"
-            )
-        tasks = max(1, math.ceil(round(min(totals) / clients, 9)))
-    jobs = {name: copy.copy(rule) for name, rule in strategy.jobs.items()}  # other runs may use the same rules
-    private = PrivateSteps(privacy, tasks, copy.copy(jobs.get("train") or next(iter(jobs.values()))), is_secret)
-    for rule in jobs.values():
-        rule._private = private
-    return jobs
-
-
-def prepare_examples(sim: Simulation, privacy: ExampleNoise) -> None:
-    """Let the clients of a run train by DP-SGD, and give the run its accountant.
+def prepare_examples(sim: Simulation, privacy: ExampleNoise, resumed: Any = None) -> None:
+    """Let the clients of a run train by DP-SGD, and give the run its accountant; ``resumed`` is its directory.
 
     Raises:
         ConfigError: if a part reads examples outside of the private steps, or the budget allows no task.
     """
     parts, strategy, is_deployed = Combination.of(sim), sim.strategy, sim.clock == "wall"
     check(parts, "privacy of examples")
+    # Nodes are told with the encoding. Without one they plan as today, and the server must count the same noise.
+    is_of_0_3 = _is_of_0_3(resumed) and (not is_deployed or getattr(sim.problem, "encoding", None) is not None)
     if isinstance(sim.problem, Supervised):
         _check_separable(sim.problem)
-    # A node must find the same number of tasks, and may not know which other clients have examples.
-    clients = sim.clients if is_deployed else max(1, int(np.count_nonzero(sim.samples)))
-    strategy.jobs = private_jobs(strategy, privacy, sim.limits, sim.cohort, clients, is_secret=is_deployed)
+        if may_change_weights(sim.problem) and not is_of_0_3 and (name := changed_by_examples(sim.problem)):
+            raise ConfigError(
+                f"model: a forward pass changes {name} depending on the examples, which the noise of privacy=examples "
+                "does not cover; constrain all of it by its own values, and give an Embedding no max_norm"
+            )
+    planned = sim.limits, sim.cohort, training_clients(sim), sim.edge_of
+    strategy.jobs = private_jobs(strategy, privacy, *planned, is_secret=is_deployed, is_of_0_3=is_of_0_3)
     for rule in strategy.jobs.values():
         if reason := other_reads(sim.problem, rule):
             raise ConfigError(
@@ -115,6 +94,12 @@ def prepare_examples(sim: Simulation, privacy: ExampleNoise) -> None:
             f"privacy.budget={privacy.budget}: {count} of {sim.clients} clients never take part, because one task "
             "would exceed it; privacy.epsilon gives each client the noise that it needs"
         )
+
+
+def _is_of_0_3(resumed: Any) -> bool:
+    with suppress(FedsimError):  # a directory without a run is rejected later
+        return isinstance(resumed, Path) and () < began_in(load(resumed)) < (0, 4)
+    return False
 
 
 def _check_separable(problem: Supervised) -> None:
@@ -189,7 +174,7 @@ def noise_text(accountant: ExampleAccountant) -> str:
         return f"{private.privacy.noise_multiplier:g}"
     noises = [private.noise_multiplier(client, samples.item(client)) for client in np.flatnonzero(samples).tolist()]
     chosen = f"{min(noises):g} to {max(noises):g}, " if noises else ""  # nodes with own data have not connected yet
-    return f"{chosen}chosen for {private.tasks} tasks of each client"
+    return f"{chosen}chosen for {'up to ' * bool(private.fewer_tasks)}{private.tasks} tasks of each client"
 
 
 def example_guarantee(sim: Simulation, accountant: ExampleAccountant, leaks: Mapping[str, object]) -> Guarantee:

@@ -74,7 +74,7 @@ def prepare(setup: Setup) -> Simulation:
     sim = Simulation(**connect(setup))
     sim.current = starting_model(setup.initial, setup.problem)
     prepare_flops(sim, setup.resumed)
-    complete(sim)
+    complete(sim, setup.resumed)
     inherit_privacy(sim, setup.initial, setup.resumed)
     return sim
 
@@ -113,13 +113,13 @@ def connect(setup: Setup) -> dict[str, Any]:
     }
 
 
-def complete(sim: Simulation) -> None:
-    """Check and prepare the parts that depend on the whole simulation."""
+def complete(sim: Simulation, resumed: Any = None) -> None:
+    """Check and prepare the parts that depend on the whole simulation; ``resumed`` as in :class:`Setup`."""
     sim.strategy.check_federation(sim)
     sim.selection.prepare(sim)
     if type(sim) is Simulation:  # subclasses measure their devices, and have rules of their own for real nodes
         check_devices(sim)
-    prepare_privacy(sim)
+    prepare_privacy(sim, resumed)
 
 
 def _choose_trained(problem: Problem, strategy: Strategy) -> None:

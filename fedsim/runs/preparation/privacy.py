@@ -17,6 +17,7 @@ from fedsim.problems import LabelledProblem
 from fedsim.runs.guarantee import NEIGHBOURS, Guarantee
 from fedsim.runs.preparation import example_privacy as examples
 from fedsim.runs.preparation.noise_level import choose_noise, warn_of_spare_noise
+from fedsim.runs.preparation.private_plan import warn_of_uncertain_plan
 from fedsim.runs.provenance.initial_privacy import CHOICE, INITIAL_MODEL, OTHER_NEIGHBOURS, RELEASES, inherited_by
 from fedsim.simulation.compatibility import Combination, check
 from fedsim.simulation.engine import Simulation
@@ -47,8 +48,10 @@ REMEDIES = examples.REMEDIES | {
 """What an epsilon may not cover, with the reason and the remedy."""
 
 
-def prepare_privacy(sim: Simulation) -> None:
+def prepare_privacy(sim: Simulation, resumed: Any = None) -> None:
     """Set up the accountant, choose the noise, and with ``privacy.noise_by=server`` add it to the strategy's mean.
+
+    ``resumed`` is the directory of a run that goes on.
 
     Raises:
         ConfigError: if the strategy does not use a plain mean of updates with equal weights, if the privacy budget is
@@ -61,7 +64,7 @@ def prepare_privacy(sim: Simulation) -> None:
         inputs = {key: each for key, each in problem.encoding.inputs.items() if key != RANGES}
         problem.encoding = replace(problem.encoding, inputs=inputs)
     if isinstance(privacy, ExampleNoise):
-        examples.prepare_examples(sim, privacy)
+        examples.prepare_examples(sim, privacy, resumed)
     elif any(rule._private is not None for rule in sim.strategy.jobs.values()):
         raise ConfigError("local: this object has trained with privacy=examples in another run; create a new one")
     if not isinstance(privacy, GaussianNoise) or accountant is None:
@@ -182,6 +185,8 @@ def announce_privacy(sim: Simulation) -> None:
     if not guarantee.noise_multiplier:  # epsilon is infinite, and promises nothing
         return
     warn_of_spare_noise(sim)
+    if of_examples is not None:
+        warn_of_uncertain_plan(sim, of_examples.private)
     if accountant is not None and sim.channel.inherited.releases:
         before = composed_epsilon(sim.channel.inherited.releases, guarantee.delta)
         _announce_chain(sim, accountant.privacy, before)

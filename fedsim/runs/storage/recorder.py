@@ -470,7 +470,7 @@ class Recorder:
             **{key: value for key, value in self.identity.items() if key not in ("code", STARTED_IN)},
             "strategy": choices.get("strategy", type(sim.strategy).__name__.lower()),
             "problem": choices.get("problem", type(sim.problem).__name__.lower()),
-            "model_sha256": vector_sha256(sim.current),
+            "model_sha256": vector_sha256(sim.saved_model),
             "events_sha256": sim.tasks.log.sha256(),
             "clock": sim.clock,
             "wall_seconds": round(seconds, 3),

@@ -39,7 +39,7 @@ class SavedModels:
 
     def write_current(self) -> None:
         """Write the current and the best model, unless they are in their files already."""
-        self._write("", self.sim.current)
+        self._write("", self.sim.saved_model)
         self.write_best()
 
     def write_best(self) -> None:
@@ -52,7 +52,7 @@ class SavedModels:
         assert self.folder is not None
         sim, best = self.sim, self.sim.evaluation.best
         self.write_current()
-        write_pretrained(self.folder / "pretrained", sim.problem, sim.current)
+        write_pretrained(self.folder / "pretrained", sim.problem, sim.saved_model)
         if best.model is not None:
             write_pretrained(self.folder / f"{BEST}pretrained", sim.problem, best.model, self.folder / "pretrained")
         elif best.row:
@@ -66,10 +66,10 @@ class SavedModels:
 
     def in_memory(self) -> dict[str, dict[str, Tensor]]:
         """Return the state dicts ``model`` and ``best_model``, unless the latter is large and in a file."""
-        models = {"model": self.sim.current, f"{BEST}model": self.sim.evaluation.best.model}
+        models = {"model": self.sim.saved_model, f"{BEST}model": self.sim.evaluation.best.model}
         tensors: dict[str, dict[str, Tensor]] = {}
         for name, model in models.items():
-            if tensors and model is self.sim.current:
+            if tensors and model is self.sim.saved_model:
                 tensors[name] = tensors["model"]
             elif model is not None and not (tensors and self.folder and model.nbytes > COPIED_BYTES):
                 file = self.folder and self.folder / f"{name}.safetensors"
