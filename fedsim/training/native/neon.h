@@ -18,7 +18,11 @@
 typedef float32x4_t four_t;
 
 /* vmaxq_f32 and vminq_f32 treat NaN and signed zeros in another way than x86. */
-INLINE four_t four_maximum(four_t x, four_t y) { return vbslq_f32(vcgtq_f32(x, y), x, y); }
+INLINE four_t four_maximum(four_t x, four_t y) {
+    uint32x4_t is_larger = vcgtq_f32(x, y);
+    __asm__("" : "+w"(is_larger)); /* or clang makes a vmaxq_f32 of it if x is 0, and a ReLU loses the sign of -0 */
+    return vbslq_f32(is_larger, x, y);
+}
 INLINE four_t four_minimum(four_t x, four_t y) { return vbslq_f32(vcltq_f32(x, y), x, y); }
 INLINE four_t four_at_most(four_t x, four_t y) { return vreinterpretq_f32_u32(vcleq_f32(x, y)); }
 INLINE four_t four_exceeds(four_t x, four_t y) {
