@@ -20,6 +20,7 @@ from docs.site.markup import block, join, prose, table
 from docs.site.settings import choices, target
 from fedsim.configuration.choices import GROUPS
 from fedsim.legacy.names import todays_module
+from fedsim.report.base import BaseReport
 
 IN_THE_MANUAL = (
     "fedsim.inversion.Inversion",
@@ -112,7 +113,9 @@ def _summary(docstring: str) -> str:
 
 def _entry(name: str, value: Any, docstring: str) -> str:
     if inspect.isclass(value):
-        return f".. autoclass:: {name}\n   :members:\n   :special-members: __call__, __getitem__\n   :show-inheritance:"
+        # The base of the reports has no entry of its own.
+        bases = ":inherited-members:" if issubclass(value, BaseReport) else ":show-inheritance:"
+        return f".. autoclass:: {name}\n   :members:\n   :special-members: __call__, __getitem__\n   {bases}"
     if callable(value) and getattr(value, "__module__", "").startswith("fedsim."):
         return f".. autofunction:: {name}"
     module, _, short = name.rpartition(".")

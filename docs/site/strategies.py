@@ -78,10 +78,11 @@ def _page(name: str, files: dict[str, Path], documented: set[str]) -> str:
 
 
 def _local_rules(module: ModuleType) -> Iterator[str]:
-    """Yield the full names of the local rules that a module defines: the client halves of its strategies."""
+    """Yield the full names of the local rules in a module or its file ``_steps``: the halves of clients."""
     for name, each in inspect.getmembers(module, inspect.isclass):
-        if issubclass(each, LocalSGD) and f"{each.__module__}.{each.__name__}" == f"{module.__name__}.{name}":
-            yield f"{module.__name__}.{name}"
+        is_own = each.__module__ in (module.__name__, f"{module.__name__}_steps")
+        if issubclass(each, LocalSGD) and is_own and each.__name__ == name:
+            yield f"{each.__module__}.{name}"
 
 
 def _with_papers(text: str) -> str:

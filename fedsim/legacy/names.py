@@ -392,6 +392,8 @@ _THIRD = (
 )
 
 _FOURTH = (
+    ("report.result", "report.base", "FORMATS file_names"),
+    ("strategies.lora", "strategies.lora_steps", "Factors HEADS LowRankSteps"),
     ("problems.classification", "problems.module_preparation", "*"),
     ("problems.supervised", "problems.module_preparation", "*"),
     ("problems.supervised", "problems.gradients.gradients", "*"),

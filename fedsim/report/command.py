@@ -12,9 +12,9 @@ from fedsim.core.checks import check_choice, check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.outputs import check_outputs
 from fedsim.plots.options import CurveOptions, check_options
+from fedsim.report.base import FORMATS, file_names
 from fedsim.report.figures import FIGURE_FILES
 from fedsim.report.making import make_report
-from fedsim.report.result import FORMATS, file_names
 from fedsim.report.scenarios import study_figure
 from fedsim.report.terminal import printable
 from fedsim.runs import print_warning

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import csv
 import io
-import os
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -16,22 +14,21 @@ from matplotlib.figure import Figure
 
 from fedsim import plots
 from fedsim.core.checks import check_choice
-from fedsim.core.errors import one_line
-from fedsim.core.outputs import check_outputs, output
 from fedsim.plots import CurveOptions
 from fedsim.plots.names import shown_label
+from fedsim.report.base import FORMATS, BaseReport
 from fedsim.report.comparison import Comparison
-from fedsim.report.figures import RATIOS, Panel, curves_with_ratios, has_ratios, save_both
+from fedsim.report.figures import RATIOS, Panel, curves_with_ratios, has_ratios
 from fedsim.report.formats import TEXT_COLUMNS, as_csv, as_markdown, ranking_csv
-from fedsim.report.latex import as_latex, as_paper_latex
+from fedsim.report.latex import as_latex
 from fedsim.report.measures import OWN, deciding_measure, rankings
 from fedsim.report.overview import overview_table
 from fedsim.report.page import as_cell, as_page
-from fedsim.report.paper import Outcome, paper_tables
+from fedsim.report.paper import Outcome
 from fedsim.report.site_results import site_results
-from fedsim.report.sites import SITE_FILES, SiteReport, alone_notes, with_own_rows, write_sites
+from fedsim.report.sites import SiteReport, alone_notes, with_own_rows, write_sites
 from fedsim.report.tables import TextTable, text_tables
-from fedsim.report.terminal import as_text, print_rich, print_verdict, printable
+from fedsim.report.terminal import as_text, print_verdict
 from fedsim.report.verdict import verdict
 from fedsim.runs.grouping.cases import Case
 from fedsim.runs.grouping.groups import prefer_evaluated
@@ -42,13 +39,9 @@ if TYPE_CHECKING:
 
     from fedsim.plots.curves import XAxis
 
-FORMATS = ("rich", "markdown", "csv", "latex")
-
-RANKING_FILE, TABLE_FILE = "report_ranking.csv", "report_table.tex"
-
 
 @dataclass(frozen=True, repr=False)
-class Report:
+class Report(BaseReport):
     """The verdict, tables and figure of a comparison, as :func:`make_report` returns them. A notebook shows them."""
 
     comparison: Comparison
@@ -108,15 +101,6 @@ class Report:
         return [first, *(self.sites.tables if self.sites else ()), *others, *self.extra_tables]
 
     @property
-    def tables_with_warnings(self) -> list[TextTable]:
-        """The tables, with the warnings below the first one."""
-        first, *others = self.tables
-        return [self._with_warnings(first), *others]
-
-    def _with_warnings(self, table: TextTable) -> TextTable:
-        return replace(table, notes=[*table.notes, *(f"Warning: {line}" for line in self.warnings)])
-
-    @property
     def _short_tables(self) -> list[TextTable]:
         """The overview for a page that also has all other tables."""
         return [] if self.measure is None else [replace(self.overview, notes=())]
@@ -140,6 +124,10 @@ class Report:
             only_there = ranked[OWN].samples.keys() - ranked["late"].samples.keys()
             measure = OWN if only_there.intersection(self.comparison.baselines.values()) else measure
         return Outcome(Case(groups=self.comparison.groups), self.comparison, ranked, measure)
+
+    @property
+    def _outcomes(self) -> list[Outcome]:
+        return [self._outcome]
 
     def figure(self, x: Sequence[Panel] = ("time", "bytes"), **options: Unpack[CurveOptions]) -> Figure:
         """Return the metric against each of ``x``, with lines at the targets; see :func:`fedsim.plots.overview`.
@@ -171,66 +159,25 @@ class Report:
             return as_latex([_renamed(table, names) for table in self.tables], self.warnings)
         return as_text(self.tables_with_warnings) if format == "rich" else as_markdown(self.tables_with_warnings)
 
-    def print(self, format: str | None = None) -> None:
-        """Print the verdict and its table; or all tables, in one of the formats of :meth:`text`."""
-        if format is None:
-            table = self.overview if sys.stdout.isatty() else self._with_warnings(self.overview)
-            self._print_short(table, sys.stdout)
-        elif format == "rich":
-            print_rich(self.tables if sys.stdout.isatty() else self.tables_with_warnings)  # a terminal has shown them
-        else:
-            sys.stdout.write(printable(self.text(format)))
-
     def _print_short(self, table: TextTable, file: TextIO) -> None:
         print_verdict(self.verdict, table, file)
         if self.sites:
             self.sites.print(file)
 
-    def write(
-        self,
-        folder: str | os.PathLike[str],
-        *,
-        html: bool = False,
-        latex: bool = False,
-        overwrite: bool = False,
-        x: Sequence[Panel] = ("time", "bytes"),
-        **options: Unpack[CurveOptions],
-    ) -> None:
-        """Write ``report.png``, ``.pdf``, ``.csv``, ``.md``, ``_ranking.csv``, and on request ``.html`` and ``.tex``.
+    def _write_figures(self, folder: Path, latex: bool) -> dict[str, Figure]:
+        if self.sites is None:
+            return write_sites(folder, {}, "", ())
+        return write_sites(folder, {"": self.sites}, self.sites.csv(), self.sites.tables if latex else ())
 
-        ``latex`` also writes ``report_table.tex``, one table for a paper. ``x`` and ``options`` are for :meth:`figure`.
-        The report by site adds ``report_sites.png``, ``.pdf``, ``.csv`` and ``.tex``.
+    def _markdown(self) -> str:
+        return as_markdown([*self._short_tables, *self.tables_with_warnings], self._whole_verdict)
 
-        Raises:
-            ConfigError: if a file exists that the user has written or changed, unless ``overwrite`` is set.
-            FedsimError: if a file cannot be written.
-        """
-        folder = Path(folder)
-        check_outputs(folder, [*file_names(html, latex), *(SITE_FILES if self.sites else ())], overwrite)
-        figure = self.figure(x, **options)
-        save_both(figure, folder, "report", " | ".join(f"Warning: {one_line(line)}" for line in self.warnings))
-        sites = {"": self.sites} if self.sites else {}
-        site_tables = self.sites.tables if self.sites and latex else ()
-        figures = write_sites(folder, sites, self.sites.csv() if self.sites else "", site_tables)
-        texts = {
-            "report.csv": self.text("csv"),
-            "report.md": as_markdown([*self._short_tables, *self.tables_with_warnings], self._whole_verdict),
-            RANKING_FILE: ranking_csv(self.comparison, self.rankings),
-        }
-        if latex:
-            texts["report.tex"] = self.text("latex")
-            texts[TABLE_FILE] = as_paper_latex(paper_tables([self._outcome]), self.warnings)
-        if html:
-            rest = (self.warnings, figure, self.notes, options, self._whole_verdict, self._short_tables, figures)
-            texts["report.html"] = as_page(self.comparison, self.tables, *rest)
-        for name, text in texts.items():
-            with output(folder, name) as draft:
-                draft.write_text(text, encoding="utf-8", newline="\n")
+    def _ranking_csv(self) -> str:
+        return ranking_csv(self.comparison, self.rankings)
 
-    def __repr__(self) -> str:
-        stream = io.StringIO()
-        self._print_short(self._with_warnings(self.overview), stream)
-        return "\n".join([stream.getvalue().rstrip(), *self.notes])
+    def _page(self, curves: Figure, others: Mapping[str, Figure], options: CurveOptions) -> str:
+        rest = (self.warnings, curves, self.notes, options, self._whole_verdict, self._short_tables, others)
+        return as_page(self.comparison, self.tables, *rest)
 
     def _repr_html_(self, figure: Figure | None = None) -> str:
         short = [self._with_warnings(self.overview), *(self.sites.short_tables if self.sites else ())]
@@ -242,9 +189,3 @@ def _renamed(table: TextTable, names: Mapping[str, str]) -> TextTable:
     has_labels = [name in ("group", "baseline") for name in table.columns]
     rows = [[names.get(text, text) if has_labels[i] else text for i, text in enumerate(row)] for row in table.rows]
     return replace(table, rows=rows)
-
-
-def file_names(html: bool, latex: bool) -> list[str]:
-    """Return the names of the files that :meth:`Report.write` writes."""
-    kinds = ("png", "pdf", "csv", "md", *["html"] * html, *["tex"] * latex)
-    return [*(f"report.{kind}" for kind in kinds), RANKING_FILE, *[TABLE_FILE] * latex]

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import csv
 import io
-import os
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -16,8 +14,8 @@ from matplotlib.figure import Figure
 
 from fedsim.core.checks import check_choice, parse_scalar
 from fedsim.core.errors import one_line
-from fedsim.core.outputs import check_outputs, output
 from fedsim.plots.options import CurveOptions
+from fedsim.report.base import FORMATS, BaseReport
 from fedsim.report.figures import (
     FIGURE_FILES,
     RATIOS,
@@ -25,18 +23,17 @@ from fedsim.report.figures import (
     curve_panels,
     has_ratios,
     main_axis,
-    save_both,
     write_figures,
 )
-from fedsim.report.formats import _inert, as_csv, as_markdown, ranking_csv
+from fedsim.report.formats import _inert, as_csv, as_markdown
 from fedsim.report.latex import as_paper_latex
 from fedsim.report.measures import COSTS, OWN
 from fedsim.report.page import as_cell, cases_page
 from fedsim.report.paper import Outcome, as_text_table, paper_tables
-from fedsim.report.result import FORMATS, RANKING_FILE, TABLE_FILE, Report, file_names
-from fedsim.report.sites import SITE_FILES, SiteReport, write_sites
+from fedsim.report.result import Report
+from fedsim.report.sites import SiteReport, write_sites
 from fedsim.report.tables import TextTable
-from fedsim.report.terminal import as_text, print_rich, print_verdict, printable
+from fedsim.report.terminal import as_text, print_verdict, printable
 from fedsim.runs.grouping.cases import Case, label_in
 
 if TYPE_CHECKING:
@@ -49,7 +46,7 @@ WHOLE_VERDICTS = 4
 
 
 @dataclass(frozen=True, repr=False)
-class ScenarioReport:
+class ScenarioReport(BaseReport):
     """The report of a study with ``scenarios`` or ``vary``. It is used like a :class:`~fedsim.report.Report`."""
 
     cases: Sequence[Case]
@@ -57,6 +54,7 @@ class ScenarioReport:
     """The report of each case by its label, such as ``Skewed, privacy.epsilon=2``."""
     warnings: Sequence[str] = ()
     notes: Sequence[str] = ()
+    _figure_files = FIGURE_FILES
 
     @property
     def _outcomes(self) -> list[Outcome]:
@@ -104,15 +102,6 @@ class ScenarioReport:
         return [*self._summaries, *self._details]
 
     @property
-    def tables_with_warnings(self) -> list[TextTable]:
-        """The tables, with the warnings below the first one."""
-        first, *others = self.tables
-        return [self._with_warnings(first), *others]
-
-    def _with_warnings(self, table: TextTable) -> TextTable:
-        return replace(table, notes=[*table.notes, *(f"Warning: {line}" for line in self.warnings)])
-
-    @property
     def frame(self) -> pd.DataFrame:
         """The numbers with the columns of ``report.csv``: the scenario, the varied setting, and those of a report."""
         import pandas as pd
@@ -150,16 +139,6 @@ class ScenarioReport:
             return as_paper_latex(paper_tables(self._outcomes), self.warnings)
         return as_text(self.tables_with_warnings) if format == "rich" else as_markdown(self.tables_with_warnings)
 
-    def print(self, format: str | None = None) -> None:
-        """Print the verdicts and one table; or all tables, in one of the formats of :meth:`text`."""
-        if format is None:
-            table = self.overview if sys.stdout.isatty() else self._with_warnings(self.overview)
-            self._print_short(table, sys.stdout)
-        elif format == "rich":
-            print_rich(self.tables if sys.stdout.isatty() else self.tables_with_warnings)  # a terminal has shown them
-        else:
-            sys.stdout.write(printable(self.text(format)))
-
     def _print_short(self, table: TextTable, file: TextIO) -> None:
         print_verdict(self._short_verdict, table, file, all_columns=True)
         for number, (label, each) in enumerate(self.sites.items(), 1):
@@ -173,49 +152,26 @@ class ScenarioReport:
         firsts = [f"{label}: {each.verdict[0]}" for label, each in self.reports.items()]
         return self.verdict if len(self.cases) <= WHOLE_VERDICTS else firsts
 
-    def write(
-        self,
-        folder: str | os.PathLike[str],
-        *,
-        html: bool = False,
-        latex: bool = False,
-        overwrite: bool = False,
-        x: Sequence[Panel] | None = None,
-        **options: Unpack[CurveOptions],
-    ) -> None:
-        """Write the files of :meth:`Report.write`, and the figures of ratios, costs and the varied setting."""
-        folder = Path(folder)
-        check_outputs(folder, [*file_names(html, latex), *FIGURE_FILES, *(SITE_FILES if self.sites else ())], overwrite)
-        figure = self.figure(x, **options)
-        save_both(figure, folder, "report", " | ".join(f"Warning: {one_line(line)}" for line in self.warnings))
-        figures = {"curves": figure, **write_figures(self._outcomes, folder)}
+    def _write_figures(self, folder: Path, latex: bool) -> dict[str, Figure]:
+        figures = write_figures(self._outcomes, folder)
         site_csv = self._joined([self.sites[each].csv() if each in self.sites else "" for each in self.reports])
         site_tables = [
             replace(table, heading=f"{label}: {table.heading}")
             for label, each in self.sites.items()
             for table in each.tables
         ]
-        figures |= write_sites(folder, self.sites, site_csv, site_tables if latex else ())
-        verdicts = [as_markdown([], [each]) for each in self._whole_verdict]
-        texts = {
-            "report.csv": self.text("csv"),
-            "report.md": "\n".join([*verdicts, self.text("markdown")]),
-            RANKING_FILE: self._joined([ranking_csv(each.comparison, each.rankings) for each in self.reports.values()]),
-        }
-        if latex:
-            texts |= dict.fromkeys(("report.tex", TABLE_FILE), self.text("latex"))
-        if html:
-            groups = {label_in(name, case.label): runs for case in self.cases for name, runs in case.groups.items()}
-            parts = self._summaries, figures, self.warnings, self._details, self.notes
-            texts["report.html"] = cases_page(groups, self._whole_verdict, *parts)
-        for name, text in texts.items():
-            with output(folder, name) as draft:
-                draft.write_text(text, encoding="utf-8", newline="\n")
+        return figures | write_sites(folder, self.sites, site_csv, site_tables if latex else ())
 
-    def __repr__(self) -> str:
-        stream = io.StringIO()
-        self._print_short(self._with_warnings(self.overview), stream)
-        return "\n".join([stream.getvalue().rstrip(), *self.notes])
+    def _markdown(self) -> str:
+        return "\n".join([*(as_markdown([], [each]) for each in self._whole_verdict), self.text("markdown")])
+
+    def _ranking_csv(self) -> str:
+        return self._joined([each._ranking_csv() for each in self.reports.values()])
+
+    def _page(self, curves: Figure, others: Mapping[str, Figure], options: CurveOptions) -> str:
+        groups = {label_in(name, case.label): runs for case in self.cases for name, runs in case.groups.items()}
+        parts = self._summaries, {"curves": curves, **others}, self.warnings, self._details, self.notes
+        return cases_page(groups, self._whole_verdict, *parts)
 
     def _repr_html_(self, figure: Figure | None = None) -> str:
         overview = self._with_warnings(self.overview)

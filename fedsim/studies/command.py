@@ -20,8 +20,8 @@ from fedsim.core.checks import check_bool, check_choice, check_optional_int, che
 from fedsim.core.errors import ConfigError, Interrupted, PoolLostError
 from fedsim.core.shell import override
 from fedsim.report import printable
+from fedsim.report.base import FORMATS, TABLE_FILE
 from fedsim.report.figures import FIGURE_FILES
-from fedsim.report.result import FORMATS, TABLE_FILE
 from fedsim.studies.classes import with_classes
 from fedsim.studies.cluster import ClusterLaunch
 from fedsim.studies.file import read_study

@@ -15,9 +15,9 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.files import yaml_text
 from fedsim.core.outputs import check_outputs, is_output, output
 from fedsim.report import Report, as_markdown
+from fedsim.report.base import file_names
 from fedsim.report.choice import Choice, choice_table
 from fedsim.report.figures import FIGURE_FILES, RATIOS, write_figures
-from fedsim.report.result import file_names
 from fedsim.report.scenarios import ScenarioReport, study_figure
 from fedsim.runs import Run
 from fedsim.runs.grouping.cases import CASE_LIST, Case, case_list, label_in

@@ -1,0 +1,151 @@
+"""Prints and writes a report, whether it has one comparison or the cases of a study."""
+
+from __future__ import annotations
+
+import io
+import os
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, ClassVar, TextIO, Unpack
+
+from matplotlib.figure import Figure
+
+from fedsim.core.errors import one_line
+from fedsim.core.outputs import check_outputs, output
+from fedsim.plots.options import CurveOptions
+from fedsim.report.figures import Panel, save_both
+from fedsim.report.latex import as_paper_latex
+from fedsim.report.paper import Outcome, paper_tables
+from fedsim.report.sites import SITE_FILES
+from fedsim.report.tables import TextTable
+from fedsim.report.terminal import print_rich, printable
+
+FORMATS = ("rich", "markdown", "csv", "latex")
+
+RANKING_FILE, TABLE_FILE = "report_ranking.csv", "report_table.tex"
+
+
+class BaseReport(ABC):
+    """What :class:`~fedsim.report.Report` and :class:`~fedsim.report.ScenarioReport` have in common."""
+
+    warnings: Sequence[str]
+    notes: Sequence[str]
+    _figure_files: ClassVar[Sequence[str]] = ()
+    """The files of :meth:`_write_figures`, without those of the report by site."""
+
+    @property
+    @abstractmethod
+    def overview(self) -> TextTable:
+        """The short table below the verdict."""
+
+    @property
+    @abstractmethod
+    def tables(self) -> list[TextTable]:
+        """All tables."""
+
+    @property
+    @abstractmethod
+    def sites(self) -> Any:
+        """The reports by site; false if there is none."""
+
+    @property
+    @abstractmethod
+    def _outcomes(self) -> list[Outcome]:
+        """One for each comparison."""
+
+    @abstractmethod
+    def figure(self, x: Sequence[Panel] = ..., **options: Unpack[CurveOptions]) -> Figure:
+        """Return the curves against each of ``x``."""
+
+    @abstractmethod
+    def text(self, format: str = "rich") -> str:
+        """Return the tables in one of ``FORMATS``."""
+
+    @abstractmethod
+    def _print_short(self, table: TextTable, file: TextIO) -> None:
+        """Print the verdict with this table."""
+
+    @abstractmethod
+    def _write_figures(self, folder: Path, latex: bool) -> dict[str, Figure]:
+        """Write the figures besides the curves, and the report by site. Return the figures by name."""
+
+    @abstractmethod
+    def _markdown(self) -> str:
+        """Return the content of ``report.md``."""
+
+    @abstractmethod
+    def _ranking_csv(self) -> str:
+        """Return the content of ``RANKING_FILE``."""
+
+    @abstractmethod
+    def _page(self, curves: Figure, others: Mapping[str, Figure], options: CurveOptions) -> str:
+        """Return the content of ``report.html``."""
+
+    @property
+    def tables_with_warnings(self) -> list[TextTable]:
+        """The tables, with the warnings below the first one."""
+        first, *others = self.tables
+        return [self._with_warnings(first), *others]
+
+    def _with_warnings(self, table: TextTable) -> TextTable:
+        return replace(table, notes=[*table.notes, *(f"Warning: {line}" for line in self.warnings)])
+
+    def print(self, format: str | None = None) -> None:
+        """Print the verdict and one table; or all tables, in one of the formats of :meth:`text`."""
+        if format is None:
+            table = self.overview if sys.stdout.isatty() else self._with_warnings(self.overview)
+            self._print_short(table, sys.stdout)
+        elif format == "rich":
+            print_rich(self.tables if sys.stdout.isatty() else self.tables_with_warnings)  # a terminal has shown them
+        else:
+            sys.stdout.write(printable(self.text(format)))
+
+    def write(
+        self,
+        folder: str | os.PathLike[str],
+        *,
+        html: bool = False,
+        latex: bool = False,
+        overwrite: bool = False,
+        x: Sequence[Panel] | None = None,
+        **options: Unpack[CurveOptions],
+    ) -> None:
+        """Write ``report.png``, ``.pdf``, ``.csv``, ``.md``, ``_ranking.csv``, and on request ``.html`` and ``.tex``.
+
+        ``latex`` also writes ``report_table.tex``, one table for a paper. ``x`` and ``options`` are for :meth:`figure`.
+        The report by site adds ``report_sites.png``, ``.pdf``, ``.csv`` and ``.tex``. A study with several cases
+        adds the figures of ratios, costs and the varied setting.
+
+        Raises:
+            ConfigError: if a file exists that the user has written or changed, unless ``overwrite`` is set.
+            FedsimError: if a file cannot be written.
+        """
+        folder = Path(folder)
+        names = [*file_names(html, latex), *self._figure_files, *(SITE_FILES if self.sites else ())]
+        check_outputs(folder, names, overwrite)
+        curves = self.figure(**options) if x is None else self.figure(x, **options)
+        save_both(curves, folder, "report", " | ".join(f"Warning: {one_line(line)}" for line in self.warnings))
+        others = self._write_figures(folder, latex)
+        texts = {"report.csv": self.text("csv"), "report.md": self._markdown(), RANKING_FILE: self._ranking_csv()}
+        if latex:
+            texts["report.tex"] = self.text("latex")
+            texts[TABLE_FILE] = as_paper_latex(paper_tables(self._outcomes), self.warnings)
+        if html:
+            texts["report.html"] = self._page(curves, others, options)
+        for name, text in texts.items():
+            with output(folder, name) as draft:
+                draft.write_text(text, encoding="utf-8", newline="\n")
+
+    def __repr__(self) -> str:
+        stream = io.StringIO()
+        self._print_short(self._with_warnings(self.overview), stream)
+        return "\n".join([stream.getvalue().rstrip(), *self.notes])
+
+
+def file_names(html: bool, latex: bool) -> list[str]:
+    """Return the names of the files that :meth:`BaseReport.write` writes."""
+    kinds = ("png", "pdf", "csv", "md", *["html"] * html, *["tex"] * latex)
+    return [*(f"report.{kind}" for kind in kinds), RANKING_FILE, *[TABLE_FILE] * latex]
