@@ -29,6 +29,7 @@ def simulated(monkeypatch, kind, system=None):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_new_total_with_a_limit_reaches_metrics_summary_resume_and_report(tmp_path):
     program = [sys.executable, "-P", TESTS / "support/added_total.py"]
     done = subprocess.run(program, cwd=tmp_path, capture_output=True, text=True, check=False)
