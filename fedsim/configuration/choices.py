@@ -11,6 +11,9 @@ The file of a *preset* names no class. It changes settings and choices of anothe
       - /strategy/fedavg@strategy
       - override /server: adam
 
+A user's file takes the place of one of fedsim's ``LATER_CHOICES``, because it ran with an earlier release. It does so
+only where the user names it: fedsim's presets keep fedsim's choices.
+
 Descriptions are read from the files with regular expressions, because a yaml parser drops the comments.
 """
 
@@ -39,6 +42,7 @@ from fedsim.configuration.constructors import defaults, locate, meanings
 from fedsim.configuration.experiments import for_hydra
 from fedsim.configuration.yaml_files import SUFFIXES, decode, read_settings, yaml_source
 from fedsim.core.errors import ConfigError, warn_once
+from fedsim.legacy.choices import LAST_WITHOUT, LATER_CHOICES
 from fedsim.legacy.table import CHOICES as OLD_CHOICES
 from fedsim.legacy.table import warn
 from fedsim.runs import parts, print_warning
@@ -68,13 +72,8 @@ These parameters are not settings: the command line has ``local.lr=0.1``, not ``
 # ---- files ---------------------------------------------------------------------------------------
 
 
-LATER_CHOICES = {
-    ("experiment", "finetune"), ("model", "huggingface"), ("strategy", "centralized"), ("strategy", "fedlc"),
-    ("strategy", "local"), ("strategy", "moon"), ("tracker", "mlflow"), ("tracker", "wandb"),
-    ("experiment", "instructions"),
-}  # fmt: skip
-"""Choices that earlier releases lacked. A user's file of such a name takes precedence, as it ran before."""
-
+_OURS = "-of-fedsim"
+"""Ending of a name that means fedsim's choice, although a file of the user has taken its name."""
 
 _EXTRA_FOLDERS: list[Path] = []
 """The folders of :func:`extra_choices`."""
@@ -96,7 +95,7 @@ def extra_choices(targets: Mapping[tuple[str, str], str]) -> Iterator[None]:
 
 
 def choices(group: str, folder: Path) -> dict[str, Path]:
-    """Return the yaml file of each choice in a group, by its name. If fedsim and the user have one, it is fedsim's.
+    """Return the yaml file of each choice in a group, by its name, as :func:`choice_file` chooses it.
 
     Args:
         group: the group.
@@ -110,17 +109,47 @@ def choices(group: str, folder: Path) -> dict[str, Path]:
     return {
         **theirs,
         **{path.stem: path for path in sorted((CONFIG_FOLDER / group).glob("*.yaml"))},
-        **{name: path for name, path in theirs.items() if (group, name) in LATER_CHOICES},
+        **{name: path for name in theirs if (path := _replacement(group, name, folder))},
     }
 
 
 def choice_file(group: str, name: str, folder: Path) -> Path | None:
-    """Return the yaml file of a choice: fedsim's, or else the user's; None if neither exists."""
-    ours = CONFIG_FOLDER / group / f"{name}.yaml"
-    if (group, name) in LATER_CHOICES and (theirs := _user_choice_file(group, name, folder)):
+    """Return the yaml file of a choice: the user's replacement, fedsim's, or the user's; None if none exists."""
+    ours = CONFIG_FOLDER / group / f"{name.removesuffix(_OURS)}.yaml"
+    if theirs := _replacement(group, name, folder):
         check_replacement(theirs, f"{group}={name}")
         return theirs
     return ours if ours.is_file() else _user_choice_file(group, name, folder)
+
+
+def is_ours(group: str, name: str, folder: Path) -> bool:
+    """Return whether a name means one of fedsim's choices."""
+    return (CONFIG_FOLDER / group / f"{name}.yaml").is_file() and not _replacement(group, name, folder)
+
+
+def _replacement(group: str, name: str, folder: Path) -> Path | None:
+    """Return the user's file that takes the place of one of fedsim's choices; None if there is none, or a copy."""
+    theirs = _user_choice_file(group, name, folder) if (group, name) in LATER_CHOICES else None
+    if theirs is None:
+        return None
+    if LAST_WITHOUT[group, name] == "1f05eae" and not _was_always_found(group, name, theirs, folder):
+        return None  # no release has taken this file
+    return None if filecmp.cmp(theirs, CONFIG_FOLDER / group / f"{name}.yaml", shallow=False) else theirs
+
+
+def _was_always_found(group: str, name: str, path: Path, folder: Path) -> bool:
+    """Return whether a user's file has the place and the suffix that all releases have looked for."""
+    return path.name == f"{name}.yaml" and path.parent in _user_folders(group, folder)
+
+
+def our_name(group: str, name: str, folder: Path) -> str:
+    """Return the name under which Hydra finds fedsim's choice, also if a file of the user has taken its place."""
+    return name + _OURS if _replacement(group, name, folder) else name
+
+
+def plain_name(name: str) -> str:
+    """Return the name of a choice, given a result of :func:`our_name`."""
+    return name.removesuffix(_OURS)
 
 
 def _user_choice_file(group: str, name: str, folder: Path) -> Path | None:
@@ -172,7 +201,7 @@ def check_unambiguous(mentioned: set[str], choice_by_group: Mapping[str, str], f
         ConfigError: naming the user's file.
     """
     for group, name in choice_by_group.items():
-        if (group not in mentioned and name == default_name(group)) or (group, name) in LATER_CHOICES:
+        if (group not in mentioned and name == default_name(group)) or _replacement(group, name, folder):
             continue
         theirs, ours = (
             _user_choice_file(group, name, folder),
@@ -180,7 +209,7 @@ def check_unambiguous(mentioned: set[str], choice_by_group: Mapping[str, str], f
         )
         if theirs is None or not ours.exists() or filecmp.cmp(theirs, ours, shallow=False):
             continue
-        if theirs.name == f"{name}.yaml" and theirs.parent in _user_folders(group, folder):
+        if _was_always_found(group, name, theirs, folder):
             raise ConfigError(f"{theirs}: fedsim already has a {group}={name}, give yours another name")
         # Earlier releases did not look for this file, and ran the command.
         print_warning(f"{theirs}: is not used, because fedsim has a {group}={name}; to use it, give it another name")
@@ -302,6 +331,8 @@ class ChoiceSource(ConfigSource):
             raise ConfigLoadError(f"{config_path}: not found")
         group = config_path.partition("/")[0]
         config = load_choice(group, path)
+        if path.parent == CONFIG_FOLDER / "strategy" and "defaults" in config:
+            config.defaults = [_with_our_name(each, Path(self.path)) for each in config.defaults]
         # Hydra's own reader misses the header after "---", and fails on other comments that begin with "@".
         comments = re.match(r"(\s*(#.*|---|%YAML.*))*", yaml_source(path))
         package = re.search(r"^\s*#\s*@package:?[ \t]+(\S+)", comments[0] if comments else "", re.M)
@@ -326,6 +357,13 @@ class ChoiceSource(ConfigSource):
         if config_path == "":  # the top level has groups and no files, a group has files and no groups
             return [] if wants_files else sorted(GROUPS)
         return sorted(choices(config_path, Path(self.path))) if wants_files else []
+
+
+def _with_our_name(default: Any, folder: Path) -> Any:
+    """Return an entry in the ``defaults`` of one of fedsim's presets, in a form that names fedsim's choice."""
+    if isinstance(default, str):
+        return re.sub(r"(?<=^/strategy/)\w+", lambda name: our_name("strategy", name[0], folder), default)
+    return {key: our_name(key.rpartition("/")[2], name, folder) for key, name in default.items()}
 
 
 def _old_choice(config_path: str) -> str:

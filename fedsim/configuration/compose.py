@@ -43,6 +43,9 @@ from fedsim.configuration.choices import (
     check_unambiguous,
     choice_file,
     choices,
+    is_ours,
+    our_name,
+    plain_name,
     preset,
     settings,
 )
@@ -269,13 +272,13 @@ class Composer:
         moved = parse(adapter_overrides(command, Path.cwd()))
         command |= {each.key_or_group: each.value() for each in moved}
         own = parse(own_default_overrides(command, Path.cwd()))
-        parsed = [*own, *given, *moved]
+        parsed = [*parse([_with_our_name(each) for each in own]), *given, *moved]
         # Hydra composes all choices before it sets values. So the values can be set here, in a copy.
         last = {each.key_or_group: each for each in parsed}  # a later `++key=value` is set by Hydra, and must stay
         value_overrides = [each for each in parsed if _sets_value(each) and not last[each.key_or_group].is_force_add()]
         value_overrides += [each for each in last.values() if _sets_value(each) and each.is_force_add()]
         other_overrides = tuple(str(each.input_line) for each in parsed if not _sets_value(each))
-        if _needs_iid({each.key_or_group: each.value() for each in own} | command):
+        if _needs_iid({each.key_or_group: each.value() for each in own}, command):
             other_overrides += ("partition=iid",)
         if other_overrides not in self._composed:
             composed = compose(other_overrides)
@@ -287,6 +290,12 @@ class Composer:
         _store_overrides(config, given)  # Hydra has only stored `other_overrides`
         _translate_old_names(config, {each.key_or_group for each in parsed})
         return config
+
+
+def _with_our_name(default: Override) -> str:
+    """Return an override that a strategy has added, in a form that names fedsim's choice."""
+    key = default.key_or_group
+    return f"{key}={our_name(key, str(default.value()), Path.cwd())}" if key in GROUPS else str(default.input_line)
 
 
 def _translate_old_names(config: DictConfig, given: Collection[str]) -> None:
@@ -303,12 +312,16 @@ def _translate_old_names(config: DictConfig, given: Collection[str]) -> None:
                 config[group] = section
 
 
-def _needs_iid(given: Mapping[str, Any]) -> bool:
+def _needs_iid(own: Mapping[str, Any], command: Mapping[str, Any]) -> bool:
     """Return whether the partition must be ``iid``: the default one divides by class, and the examples have no classes.
 
-    Overrides of the partition take precedence. So do experiments, which may choose a partition.
+    Overrides of the partition take precedence. So do experiments, which may choose a partition. The arguments are the
+    values by key that the strategy adds, and those of the command.
     """
-    learns_numbers = given.get("problem") in ("regression", "gaussian_process")
+    given = {**own, **command}
+    learns_numbers = given.get("problem") in ("regression", "gaussian_process") and (
+        "problem" not in command or is_ours("problem", command["problem"], Path.cwd())
+    )
     has_tokens = any(given.get(f"data.{key}") is not None for key in ("answer", "messages", "tags"))
     has_classes = not (learns_numbers or has_tokens) and given.get("problem.targets") in (None, "classes")
     return not has_classes and not {"partition", "experiment"} & given.keys()
@@ -371,7 +384,9 @@ def choice_names(hydra: Any) -> dict[str, str]:
         ConfigError: for a choice that contradicts a preset, such as ``strategy=fedadam server=momentum``.
     """
     chosen = hydra.runtime.choices.items()
-    names = {str(group): str(name) for group, name in chosen if group in GROUPS and name not in (None, "null")}
+    names = {
+        str(group): plain_name(str(name)) for group, name in chosen if group in GROUPS and name not in (None, "null")
+    }
     path = choice_file("strategy", names.get("strategy", ""), Path.cwd())
     changes = path and preset(path)
     if not path or not changes:

@@ -7,7 +7,16 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from fedsim.configuration.choices import CONFIG_FOLDER, EXECUTION, GROUPS, PARTS, choice_file, default_name, load_choice
+from fedsim.configuration.choices import (
+    CONFIG_FOLDER,
+    EXECUTION,
+    GROUPS,
+    PARTS,
+    choice_file,
+    default_name,
+    is_ours,
+    load_choice,
+)
 from fedsim.configuration.constructors import locate
 from fedsim.configuration.experiments import as_command, for_hydra
 from fedsim.configuration.yaml_files import read_settings
@@ -109,10 +118,14 @@ def _pretrained_overrides(given: Mapping[str, Any], path: Path | None) -> list[s
     preset = preset_values({"strategy": str(given.get("strategy"))})
     own |= choice_class("model", "huggingface").own_defaults({**preset, **given}, has_adapters=bool(own))
     has_rate = kind is None or "local" in inspect.signature(kind).parameters
-    if not has_rate or not (CONFIG_FOLDER / "local" / f"{given.get('local', 'sgd')}.yaml").is_file():
+    if not has_rate or _has_own_rule(given):
         # The strategy has no local rule, or the file of a user's rule may state a rate.
         own = {key: value for key, value in own.items() if key not in ("local.lr", "optimizer")}
     return [f"{key}={value}" for key, value in own.items() if key not in given and key not in preset]
+
+
+def _has_own_rule(given: Mapping[str, Any]) -> bool:
+    return not is_ours("local", str(given.get("local", "sgd")), Path.cwd())
 
 
 def _given_settings(given: Mapping[str, Any], path: Path) -> dict[str, Any]:
@@ -121,6 +134,6 @@ def _given_settings(given: Mapping[str, Any], path: Path) -> dict[str, Any]:
     settings = {f"strategy.{name}": value for name, value in in_file.items() if name != "_target_"}
     settings |= {key: value for key, value in given.items() if key not in GROUPS or value != default_name(key)}
     # Another optimizer needs another rate, and the file of a user's rule may state one.
-    if "optimizer" in settings or not (CONFIG_FOLDER / "local" / f"{given.get('local', 'sgd')}.yaml").is_file():
+    if "optimizer" in settings or _has_own_rule(given):
         settings.setdefault("local.lr", None)
     return settings

@@ -7,6 +7,7 @@
 - :mod:`~fedsim.legacy.results`: the old arguments of ``Run``, ``load`` and ``metric_against``.
 - :mod:`~fedsim.legacy.defaults`: the warning about defaults that have changed.
 - :mod:`~fedsim.legacy.settings`: configuration keys and choices.
+- :mod:`~fedsim.legacy.choices`: the names of choices that a user's file may take.
 - :mod:`~fedsim.legacy.stored`: run directories.
 
 Classes and functions that have no successor are in :mod:`fedsim.retired`, strategies in

@@ -10,8 +10,9 @@ from pathlib import Path
 from types import FunctionType
 from typing import Any
 
-from fedsim.configuration.choices import GROUPS, choices, extra_choices
+from fedsim.configuration.choices import GROUPS, choices, extra_choices, is_ours
 from fedsim.core.errors import ConfigError
+from fedsim.legacy.choices import LATER_CHOICES
 from fedsim.legacy.names import stored_name
 from fedsim.runs.provenance.given_code import giving, has_file
 
@@ -55,7 +56,8 @@ def with_classes(settings: Any) -> Iterator[Any]:
         target, name = dotted(value, key), value.__name__
         if key not in GROUPS:
             return target if key.endswith("_target_") else {"_target_": target}
-        if name in choices(key, Path.cwd()) or targets.setdefault((key, name), target) != target:
+        is_free = (key, name) in LATER_CHOICES and is_ours(key, name, Path.cwd())
+        if (name in choices(key, Path.cwd()) and not is_free) or targets.setdefault((key, name), target) != target:
             raise ConfigError(f"{key}={name}: there is another {key} of this name; rename yours")
         return name
 

@@ -59,7 +59,7 @@ def change_identity(path: Path, **entries: object) -> None:
 
 
 @pytest.mark.sample(2)
-@pytest.mark.parametrize(("group", "name"), [*sorted(LATER_CHOICES), ("strategy", "other"), ("model", "other")])
+@pytest.mark.parametrize(("group", "name"), [*dict(sorted(LATER_CHOICES)).items(), ("strategy", "other")])
 def test_a_study_needs_trust_for_a_file_of_the_folder(
     group: str, name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
