@@ -35,6 +35,7 @@ from fedsim.flower.messages import (
     HUB_COMMIT,
     IMAGE_SIZE,
     LOADER_KEY,
+    MODEL_TASK,
     PRIVACY_OF_0_3,
     DataEncoding,
     DeploymentConfig,
@@ -43,7 +44,7 @@ from fedsim.flower.messages import (
 from fedsim.flower.node_data import read_node_data
 from fedsim.problems import Problem
 from fedsim.problems.labelled import LabelledProblem
-from fedsim.problems.pretrained.huggingface import at_commit, at_image_size
+from fedsim.problems.pretrained.huggingface import at_commit, at_image_size, at_task
 from fedsim.problems.supervised import Supervised, use_encoding_of_server
 from fedsim.runs.parts import owned_by
 from fedsim.runs.preparation.noise_level import choose_noise
@@ -147,7 +148,11 @@ def _build_learner(
     torch.set_num_threads(1)  # several threads would add numbers in another order, and are slower for small models
     model, pinned = getattr(problem, "model", None), _parse_json(encoding or "{}")
     name = str(config.config["model"].get("name"))
-    with at_commit(model, name, pinned.get(HUB_COMMIT, "")), at_image_size(model, pinned.get(IMAGE_SIZE)):
+    with (
+        at_commit(model, name, pinned.get(HUB_COMMIT, "")),
+        at_image_size(model, pinned.get(IMAGE_SIZE)),
+        at_task(model, pinned.get(MODEL_TASK)),
+    ):
         load_data(problem, assembly.clients, assembly.seed, strategy=assembly.strategy)
     if data_owner is not None and problem.samples[client] != problem.samples.sum():
         raise ConfigError(f"loader={config.loader}: all examples of its Problem must belong to client {client}")
@@ -185,7 +190,7 @@ def _assembly_for_node(config: DeploymentConfig, has_own_data: bool) -> Assembly
 
 
 def _parse_encoding(text: str) -> Encoding:
-    pinned = HUB_COMMIT, IMAGE_SIZE, PRIVACY_OF_0_3
+    pinned = HUB_COMMIT, IMAGE_SIZE, MODEL_TASK, PRIVACY_OF_0_3
     content = {key: value for key, value in _parse_json(text).items() if key not in pinned}
     return Encoding.from_json(content, "the server's encoding")
 

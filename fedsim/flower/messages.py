@@ -3,16 +3,13 @@
 The server sends three kinds of Flower messages, and a node replies to each one. A message consists of named records.
 A record holds either named tensors, or plain values that are the fields of a dataclass in this module.
 
-=========== ================================================= =======================================================
 message     records from the server                           records in the node's reply
-=========== ================================================= =======================================================
 describe    ``offer``: :class:`ClientOffer`                   ``description``: :class:`NodeDescription`
 train       ``task``: :class:`TaskRequest`                    ``report``: :class:`TaskReport`
             ``start``: the model                              ``payload``: the update
             ``extra_tensors``: further tensors of the
             strategy (:meth:`fedsim.Strategy.message`)
 ping        none                                              none
-=========== ================================================= =======================================================
 
 Both ``describe`` and ``train`` also have the record ``encoding`` (:class:`DataEncoding`) if the problem has data.
 
@@ -64,6 +61,9 @@ IMAGE_SIZE = "image_size"
 
 PRIVACY_OF_0_3 = "privacy_of_0_3"
 """Key in :class:`DataEncoding`: true if fedsim 0.3 has begun this run with ``privacy=examples``."""
+
+MODEL_TASK = "model_task"
+"""Key in :class:`DataEncoding`: the task of a resumed pretrained model, if the data would give it another head."""
 
 DTYPES = {
     np.dtype(name).str: getattr(torch, name)

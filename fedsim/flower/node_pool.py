@@ -62,6 +62,7 @@ from fedsim.flower.messages import (
     IMAGE_SIZE,
     LOSS,
     MIRRORED,
+    MODEL_TASK,
     PING,
     PRIVACY_OF_0_3,
     TRAIN,
@@ -244,6 +245,8 @@ class NodePool(Pool):
         self._private = next((rule._private for rule in jobs.values()), None)
         if self._private is not None and self._private.is_of_0_3:
             pinned[PRIVACY_OF_0_3] = True
+        if (task := getattr(getattr(problem, "model", None), "_kept_task", None)) is not None:
+            pinned[MODEL_TASK] = task
         self._encoding = None if encoding is None else DataEncoding(json.dumps(encoding.to_json() | pinned))
 
     @override

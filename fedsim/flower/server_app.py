@@ -31,7 +31,7 @@ from fedsim.runs.simulate import (
     run_recorded,
 )
 from fedsim.runs.storage.resuming import check_resumable
-from fedsim.runs.trained.saved_encoding import is_of_0_2, read_saved, recorded_commit
+from fedsim.runs.trained.saved_encoding import is_of_0_2, read_saved, recorded_model
 
 logger = logging.getLogger("fedsim")
 
@@ -86,7 +86,7 @@ def deploy(
         if config.resume and assembly.out and isinstance(assembly.problem, LabelledProblem):
             saved = read_saved(assembly.out)
             assembly.problem.reads_as_0_2 = saved is not None and is_of_0_2(saved.encoding)
-        with recorded_commit(assembly.problem, resumed=assembly.out if config.resume else None):
+        with recorded_model(assembly.problem, resumed=assembly.out if config.resume else None):
             load_data(
                 assembly.problem, assembly.clients, assembly.seed, assembly.initial, resumed, strategy=assembly.strategy
             )

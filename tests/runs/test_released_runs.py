@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import torch
+from support import token_runs
 from support.stored_runs import COMMANDS, PRETRAINED, PROGRAMS, SWEEP, default_settings, simulate
 
 import fedsim
@@ -119,6 +120,18 @@ def test_a_stopped_run_ends_as_a_new_one_and_groups_with_a_new_seed(release: Pat
     for old in (f"complete/{name}", f"stopped/{name}"):
         (group,) = as_groups([old, new_seed], lambda _: None).values()
         assert sorted(run.seed for run in group) == [0, 1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", token_runs.LABELS)
+def test_a_stopped_run_on_tokens_keeps_its_head_and_its_loss(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.chdir(shutil.copytree(RELEASES[1] / "tokens", tmp_path / "tokens"))
+    resumed, complete = resume(name), fedsim.load(f"complete/{name}")
+    assert_ends_as_in_its_release(resumed, complete)
+    assert resumed.metrics["loss"].tolist() == pytest.approx(complete.metrics["loss"].tolist(), rel=1e-4)
+    assert re.search("start (it|the run) again", caplog.text)
 
 
 @pytest.mark.slow

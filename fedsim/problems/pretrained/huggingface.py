@@ -107,6 +107,9 @@ class HuggingFace(Model):
     _commit: str | None = None
     _pinned: str | None = None
     _recorded_size: tuple[int, ...] | None = None
+    _recorded_task: str | None = None
+    _kept_task: str | None = None
+    """The task of a resumed run, if a new run on its data would get another."""
     _image_size: tuple[int, ...] = ()
     _target_moments: Moments | None = None
 
@@ -199,7 +202,9 @@ class HuggingFace(Model):
                 f"model.name={self.name}: has only adapters; give the name of their model, and continue a run by "
                 "initial=RUN/model.safetensors"
             )
-        self.configure(kind, data.targets, data.label_names, find_task(data, kind))
+        task = find_task(data, kind)
+        self._kept_task = None if self._recorded_task == task else self._recorded_task
+        self.configure(kind, data.targets, data.label_names, task if self._kept_task is None else self._kept_task)
         if self._tokenizer is None:
             return self._scaled(data) if kind == "images" else data
         classes = len(self._tokenizer) if self._task in LANGUAGE else data.classes
@@ -402,6 +407,22 @@ def at_image_size(model: Any, size: Sequence[int] | None) -> Iterator[None]:
         yield
     finally:
         model._recorded_size = None  # the object may be used for another run
+
+
+@contextmanager
+def at_task(model: Any, task: str | None) -> Iterator[None]:
+    """A context in which ``model`` takes the task that a run has recorded, and so its head. None changes nothing.
+
+    Runs of release 0.2.0 have an empty task, and trained a language model on any labels of tokens.
+    """
+    if not isinstance(model, HuggingFace) or task is None:
+        yield
+        return
+    model._recorded_task = task
+    try:
+        yield
+    finally:
+        model._recorded_task = None  # the object may be used for another run
 
 
 def _train_in_float32(module: nn.Module) -> None:

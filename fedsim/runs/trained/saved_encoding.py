@@ -6,7 +6,7 @@ import inspect
 import json
 import os
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -18,8 +18,9 @@ from fedsim.data.encoding import EARLIER, Encoding
 from fedsim.data.tables.settings import READING
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.convex import LogisticRegression
-from fedsim.problems.pretrained.huggingface import HuggingFace, at_commit, at_image_size
+from fedsim.problems.pretrained.huggingface import HuggingFace, at_commit, at_image_size, at_task
 from fedsim.problems.scoring.model_interface import ModelInterface
+from fedsim.problems.torch_modules.causality import going_on
 from fedsim.runs.trained.stored_parts import model_signature, section_of
 from fedsim.runs.trust import is_foreign
 
@@ -100,7 +101,7 @@ def prepare_encoded(
             that run is used. Data that do not fit it get their own encoding, with a warning.
         resumed: the directory of the run if it is resumed, otherwise None.
     """
-    with recorded_commit(problem, initial, resumed), _recorded_size(problem, initial, resumed):
+    with recorded_model(problem, initial, resumed):
         _prepare_encoded(problem, clients, randomness, initial, resumed)
 
 
@@ -113,7 +114,8 @@ def _prepare_encoded(problem: Problem, clients: int, randomness: Randomness, ini
         given = EARLIER if saved is None else None if initial is None else saved.encoding
         before, problem.reads_as_0_2 = problem.reads_as_0_2, saved is not None and is_of_0_2(saved.encoding)
         try:
-            _prepare_with(problem, clients, randomness, given)
+            with going_on(saved.interface.labels is not None) if saved and saved.interface else nullcontext():
+                _prepare_with(problem, clients, randomness, given)
         finally:
             problem.reads_as_0_2 = before  # the object may be used for another run
     elif (directory := _run_of(initial)) is None or (saved := read_saved(directory)) is None:
@@ -139,7 +141,18 @@ def is_of_0_2(encoding: Encoding) -> bool:
     return encoding.inputs["kind"] in ("table", "texts") and READING not in encoding.inputs
 
 
-def recorded_commit(problem: Problem, initial: Any = None, resumed: Any = None) -> AbstractContextManager[None]:
+@contextmanager
+def recorded_model(problem: Problem, initial: Any = None, resumed: Any = None) -> Iterator[None]:
+    """Context in which a pretrained model is built as a run has recorded it; arguments of :func:`prepare_encoded`."""
+    model, task = getattr(problem, "model", None), None
+    if isinstance(model, HuggingFace) and isinstance(resumed, Path) and (saved := read_saved(resumed)):
+        interface = saved.interface or ModelInterface()
+        task = interface.task if interface.pretrained_on == "tokens" else None  # for texts, the settings name it
+    with _recorded_commit(problem, initial, resumed), _recorded_size(problem, initial, resumed), at_task(model, task):
+        yield
+
+
+def _recorded_commit(problem: Problem, initial: Any, resumed: Any) -> AbstractContextManager[None]:
     """Context in which a model of the hub has the commit of the resumed run, or else of the run of ``initial``.
 
     A new run with ``model.revision`` takes this revision. Arguments are those of :func:`prepare_encoded`.
