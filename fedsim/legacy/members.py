@@ -156,13 +156,16 @@ def _deprecated(function: Function, old: str, new: str) -> Function:
 
 
 def _watch_subclasses(base: Any, path: str) -> None:
-    """Call :func:`_adapt` for each subclass of ``base`` that a user defines."""
+    """Call :func:`_adapt` for each subclass of ``base`` that a user defines, after the hook that ``base`` has."""
+    own = vars(base).get("__init_subclass__")
 
     def init_subclass(cls: type, /, **options: Any) -> None:
-        super(base, cls).__init_subclass__(**options)
+        (super(base, cls).__init_subclass__ if own is None else own.__get__(None, cls))(**options)
         if cls.__module__.partition(".")[0] != "fedsim":
             _adapt(cls, base, path)
 
+    if own is not None:
+        functools.update_wrapper(init_subclass, own.__func__)
     base.__init_subclass__ = classmethod(init_subclass)
 
 
@@ -228,7 +231,8 @@ def _extend_rules(base: Any) -> None:
                 fields = each.__dataclass_fields__.keys() - base.__dataclass_fields__.keys()
                 own = tuple(name for name in inspect.signature(constructor).parameters if name in fields)
                 each.__init__ = _with_old_arguments(constructor, "client.LocalSGD", own)
-        return object.__new__(cls)
+        create = super(base, cls).__new__  # a class that the user mixes in may have one
+        return create(cls) if create is object.__new__ else create(cls, *args, **kwargs)
 
     def refuse_own(self: Any, *settings: str) -> None:
         warn("LocalSGD.refuse_own", "require_zero")

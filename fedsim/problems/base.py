@@ -15,11 +15,12 @@ from torch import Tensor, nn
 from fedsim.client.context import ConvexBound, ExampleChange
 from fedsim.core.checks import check_choice
 from fedsim.core.directions import check_better, direction_of_target
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import Layout, read_tensors, same_values
 from fedsim.data.hashing import content_sha256
+from fedsim.legacy.names import is_fedsim
 from fedsim.problems.evaluating.evaluator import Assistance
 from fedsim.problems.gradients.layers import Chain, ManualLayer
 from fedsim.problems.gradients.stackable import StackableModule
@@ -94,12 +95,21 @@ class Problem(Overridable, ABC):
     loaded; reports then do not combine runs on different data."""
 
     def __init_subclass__(cls, **more: Any) -> None:
-        """Reset what a base class states about its data, if the subclass prepares other data."""
+        """Reset what a base class states about its data, if a user's subclass, or a mixin, prepares other data."""
         super().__init_subclass__(**more)
-        if "prepare" in vars(cls):
-            for name in ("data_depends_on_seed", "data_sha256"):
-                if name not in vars(cls):
-                    setattr(cls, name, vars(Problem)[name])
+        if is_fedsim(cls.__module__):
+            return
+        since_prepare: set[str] = set()
+        for each in cls.__mro__:
+            since_prepare |= vars(each).keys()
+            if "prepare" in since_prepare:
+                break
+        if is_fedsim(each.__module__):
+            return
+        if "data_sha256" not in since_prepare and cls.data_sha256 is not Problem.data_sha256:
+            cls._base_data = cls.data_sha256, cls.data_depends_on_seed  # type: ignore[attr-defined]
+        for name in {"data_depends_on_seed", "data_sha256"} - since_prepare:
+            setattr(cls, name, vars(Problem)[name])
 
     @abstractmethod
     def prepare(self, clients: int, randomness: Randomness) -> None:
@@ -274,7 +284,24 @@ class Problem(Overridable, ABC):
         By default, the hash covers all arrays of the problem. Override this method if some arrays are not data, or are
         computed from the data: ``return fedsim.content_sha256(self.x, self.y)``.
         """
-        return content_sha256(self)
+        try:
+            return content_sha256(self)
+        except Exception as error:  # such as for a sparse tensor
+            if (base := self._data_of_base()) is None:
+                raise
+            warn_once(
+                f"problem: the attributes of {type(self).__name__} cannot be hashed ({error_text(error)}), so changes "
+                "of the data in its prepare are not noticed; give it a method data_sha256"
+            )
+            return base[0]
+
+    def _data_of_base(self) -> tuple[str, bool] | None:
+        """The hash of the data as a base class has prepared them, and whether they depend on the seed.
+
+        None unless a subclass with its own ``prepare`` has lost the :meth:`data_sha256` of this base class.
+        """
+        base = getattr(type(self), "_base_data", None)
+        return (base[0](self), base[1]) if base and type(self).data_sha256 is Problem.data_sha256 else None
 
     def evaluate_clients(self, x: Tensor, clients: NDArray[np.int64], part: str) -> dict[str, NDArray[np.float64]]:
         """Metrics of one parameter vector on the held-out examples of each client, such as ``loss, accuracy``.

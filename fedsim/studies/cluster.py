@@ -29,7 +29,7 @@ from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.runs.parts import named_code, objects_of
 from fedsim.runs.preparation.prepare import starting_model
 from fedsim.runs.provenance.given_code import GivenCode, given_code, receive
-from fedsim.runs.provenance.identity import PROCESSOR, data_identity, identify, initial_identity
+from fedsim.runs.provenance.identity import PROCESSOR, data_identity, identify, initial_identity, loads_other_data
 from fedsim.studies.launch import folders_of
 from fedsim.studies.outdated import changed_files
 from fedsim.studies.plan import PlannedRun
@@ -154,6 +154,8 @@ class _Inputs:
             here["data_sha256"] = (self.of(assembly, for_its_seed=True) if is_alike else manifest)["data_sha256"]
         names = {"data_sha256": "the data", "traces": "the traces", "initial_sha256": "the initial model"}
         others = [name for key, name in names.items() if here.get(key) != manifest.get(key)]
+        if "the data" not in others and loads_other_data(manifest, here):
+            others.append("the data")
         return [*changed_files(run, manifest), *others]
 
 

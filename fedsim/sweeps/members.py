@@ -39,7 +39,7 @@ from fedsim.runs.provenance.identity import (
     differences,
     identify,
     initial_identity,
-    same_data,
+    loads_other_data,
     setting_changes,
     with_files_of,
 )
@@ -167,7 +167,7 @@ def _action_for(
             "the stored value to keep the run, or both values to add runs"
         )
     # Members with different seeds share an entry. If the data depend on the seed, there is nothing to compare.
-    if data is not None and not data["data_depends_on_seed"] and not same_data(old_manifest, data):
+    if data is not None and loads_other_data(old_manifest, data):
         raise ConfigError(f"out={path}: has a run on other data; give another directory or overwrite=true")
     changed = "; ".join(differences(old_manifest, with_files_of(old_manifest, identity) | _initial(assembly)))
     if complete and not settings:

@@ -20,6 +20,7 @@ from fedsim.legacy.migrations import UNHASHED_SETTINGS
 from fedsim.problems import LabelledProblem
 from fedsim.runs import load
 from fedsim.runs.loading import MARKER
+from fedsim.runs.provenance.identity import base_sha256, data_identity
 from fedsim.runs.trained.saved_encoding import ENCODING_FILE, is_of_0_2, read_saved
 
 
@@ -110,4 +111,4 @@ def _data_sha256(assembly: Assembly, earlier: bool = False, as_0_2: bool = False
         other.prepare()
     except ConfigError:
         return None
-    return other.problem.data_sha256()
+    return str(base_sha256(data_identity(other.problem)))

@@ -108,6 +108,72 @@ def test_a_run_is_resumed_on_the_same_data_only(tmp_path: Path, kind: str) -> No
     assert resumed.manifest["data_sha256"] == whole.manifest["data_sha256"]
 
 
+class ReadsLabels:
+    """A mixin that takes the labels from ``labels.npy``."""
+
+    def prepare(self, clients: int, randomness: Randomness) -> None:
+        super().prepare(clients, randomness)  # type: ignore[misc]
+        self.train_y = torch.from_numpy(np.load("labels.npy"))
+
+
+class Mixed(ReadsLabels, fedsim.Classification):
+    pass
+
+
+class Relabelled(fedsim.Classification):
+    def prepare(self, clients: int, randomness: Randomness) -> None:
+        super().prepare(clients, randomness)
+        self.train_y = torch.from_numpy(np.load("labels.npy"))
+
+
+class Grandchild(Relabelled):
+    pass
+
+
+class Loaded(Relabelled):
+    data_depends_on_seed = False
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("kind", [Mixed, Relabelled, Grandchild, Loaded])
+def test_data_that_a_subclass_prepares_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: Any) -> None:
+    monkeypatch.chdir(tmp_path)
+    data, out = NpzFile(saved(Path("a.npz"))), Path("run")
+    np.save("labels.npy", Y[:40])
+    stopped(kind(data, Logistic()), out)
+    np.save("labels.npy", 2 - Y[:40])
+    with pytest.raises(fedsim.ConfigError, match="other data" if kind is Loaded else r"\(the data\)"):
+        simulate(kind(data, Logistic()), out=out, resume=True)
+    np.save("labels.npy", Y[:40])
+    saved(Path("a.npz"), X + 1)
+    with pytest.raises(fedsim.ConfigError, match="was started with other data"):
+        simulate(kind(data, Logistic()), out=out, resume=True, allow_changes=True)
+    saved(Path("a.npz"))
+    assert simulate(kind(data, Logistic()), out=out, resume=True).manifest["changed_on_resume"] == []
+
+
+def test_a_subclass_that_cannot_be_hashed_runs_with_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    problem = PROBLEMS["subclass"](saved(tmp_path / "a.npz"))
+    problem._graph = torch.eye(3).to_sparse()
+    assert simulate(problem).manifest["data_sha256"] == fedsim.Classification.data_sha256(problem)
+    assert "give it a method data_sha256" in caplog.text
+
+
+def test_a_run_with_the_hash_of_its_base_class_goes_on(tmp_path: Path) -> None:
+    """Releases 0.2.0 and 0.3.0 have stored this hash."""
+    make, path = PROBLEMS["subclass"], saved(tmp_path / "a.npz")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Flipped, "data_sha256", fedsim.Classification.data_sha256)
+        patch.setattr(Flipped, "data_depends_on_seed", False)
+        stopped(make(path), tmp_path / "runs/0")
+        simulate(make(path), out=tmp_path / "runs/1", seed=1)
+    with pytest.raises(fedsim.ConfigError, match="was started with other data"):
+        simulate(make(saved(tmp_path / "a.npz", X + 1)), out=tmp_path / "runs/0", resume=True, allow_changes=True)
+    resumed = simulate(make(saved(tmp_path / "a.npz")), out=tmp_path / "runs/0", resume=True)
+    assert resumed.manifest["model_sha256"] == simulate(make(path)).manifest["model_sha256"]
+    assert list(groups(tmp_path / "runs").values()) == [[0, 1]]
+
+
 def test_data_that_have_moved_are_the_same(tmp_path: Path) -> None:
     first = simulate(PROBLEMS["file"](saved(tmp_path / "a.npz")))
     stopped(PROBLEMS["file"](saved(tmp_path / "a.npz")), tmp_path / "run")
@@ -184,11 +250,11 @@ def test_seeds_with_data_of_their_own_are_one_group(tmp_path: Path, kind: str) -
 
 
 def test_an_own_problem_may_say_that_its_data_are_loaded(tmp_path: Path) -> None:
-    class Loaded(Mean):
+    class LoadedMean(Mean):
         data_depends_on_seed = False
 
     for seed in (0, 1):
-        simulate(Loaded(saved(tmp_path / "a.npz", X + seed)), out=tmp_path / str(seed), seed=seed)
+        simulate(LoadedMean(saved(tmp_path / "a.npz", X + seed)), out=tmp_path / str(seed), seed=seed)
     assert len(groups(tmp_path)) == 2
 
 

@@ -17,6 +17,7 @@ from fedsim.legacy.stored import with_file_hashes
 from fedsim.runs.grouping.twins import adopt_twins
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, sections
 from fedsim.runs.provenance.added_settings import Completer
+from fedsim.runs.provenance.identity import loaded_sha256
 from fedsim.runs.provenance.python_models import WEIGHTS, model_settings
 from fedsim.runs.results import Run, preset_values
 from fedsim.runs.settings import (
@@ -185,9 +186,9 @@ def settings_of(run: Run, config: Mapping[str, Any] | None = None) -> ComparedSe
         values.pop(key.removesuffix("_target_") + "seed", None)
     texts = {}
     # If the data depend on the seed, their hashes would separate the runs of a group.
-    if DATA_HASH in manifest and not manifest.get("data_depends_on_seed"):
+    if (loaded := loaded_sha256(manifest)) is not None:
         path = values.pop("data.path", None)
-        values[DATA_HASH] = str(manifest[DATA_HASH])
+        values[DATA_HASH] = loaded
         texts[DATA_HASH] = values[DATA_HASH][:8] + ("" if path is None else f" ({path})")
     trace_hashes = dict(manifest.get("traces") or {})  # by the class name of the device model
     for part in (*DEVICE_MODELS, "topology"):

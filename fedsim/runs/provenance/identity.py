@@ -60,6 +60,10 @@ PLAIN_TYPES = (bool, int, float, str, type(None))
 NEXT_CONFIG = "next_config_sha256"
 """Key of an identity while a run gets other limits. A process that is killed then leaves either ``config.yaml``."""
 
+BASE_DATA = "base_data"
+"""Key of an identity whose problem extends the ``prepare`` of its base class: ``data_sha256`` and
+``data_depends_on_seed`` of that class. Releases 0.2.0 and 0.3.0 have stored these in place of the problem's own."""
+
 MAXIMUM_FILES = 3
 """Maximum number of changed files that a message names."""
 
@@ -127,16 +131,42 @@ def initial_identity(problem: Problem, model: Tensor) -> dict[str, str]:
 def data_identity(problem: Problem) -> dict[str, Any]:
     """Return the hash of a prepared problem's data, whether the data depend on the seed, and the names of classes."""
     class_names = problem.label_names if isinstance(problem, LabelledProblem) else None
+    base = problem._data_of_base()
     return {
         "data_sha256": problem.data_sha256(),
         "data_depends_on_seed": problem.data_depends_on_seed,
+        **({} if base is None else {BASE_DATA: {"data_sha256": base[0], "data_depends_on_seed": base[1]}}),
         **({} if class_names is None else {"label_names": list(class_names)}),
     }
 
 
 def same_data(before: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
     """Return whether two identities have the same data; also True if ``before`` has no hash of its data."""
-    return before.get("data_sha256") in (None, now["data_sha256"])
+    if BASE_DATA in before and BASE_DATA in now:  # the attributes of a problem lack the content of lazy examples
+        return all(before.get(key) == now[key] for key in ("data_sha256", BASE_DATA))
+    return before.get("data_sha256") in (None, now["data_sha256"], base_sha256(now))
+
+
+def loaded_sha256(identity: Mapping[str, Any]) -> str | None:
+    """Return the hash of the data that are the same for all seeds; None if the identity has no such hash."""
+    for each in (identity, identity.get(BASE_DATA)):
+        if isinstance(each, Mapping) and "data_sha256" in each and not each.get("data_depends_on_seed"):
+            return str(each["data_sha256"])
+    return None
+
+
+def base_sha256(identity: Mapping[str, Any]) -> Any:
+    """Return the hash of the data before a subclass has changed them in its ``prepare``; None if there is no hash."""
+    base = identity.get(BASE_DATA)
+    return (base if isinstance(base, Mapping) else identity).get("data_sha256")
+
+
+def loads_other_data(before: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
+    """Return whether two identities differ in data that are not drawn from the seed."""
+    if not now["data_depends_on_seed"]:
+        return not same_data(before, now)
+    old, new = loaded_sha256(before), loaded_sha256(now)
+    return None not in (old, new) and old != new
 
 
 def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:

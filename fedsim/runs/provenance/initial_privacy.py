@@ -13,7 +13,7 @@ from fedsim.communication.privacy import Inherited, Releases, composed_epsilon, 
 from fedsim.core.errors import FedsimError
 from fedsim.runs.guarantee import EXAMPLE, Guarantee
 from fedsim.runs.loading import load
-from fedsim.runs.provenance.identity import vector_sha256
+from fedsim.runs.provenance.identity import base_sha256, data_identity, vector_sha256
 from fedsim.runs.results import Run
 from fedsim.runs.trained.stored_parts import section_of
 from fedsim.simulation.engine import Simulation
@@ -99,7 +99,7 @@ def _has_same_clients(run: Run, sim: Simulation) -> bool:
     partition = getattr(sim.problem, "partition", None)
     kind = type(partition).__name__
     stored = str(section_of(run.config, "partition").get("_target_", kind)).rpartition(".")[2]
-    same_data = run.manifest.get("data_sha256") == sim.problem.data_sha256()
+    same_data = base_sha256(run.manifest) == base_sha256(data_identity(sim.problem))
     return same_data and run.config.get("clients") == sim.clients and (partition is None or stored == kind)
 
 

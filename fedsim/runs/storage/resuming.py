@@ -11,7 +11,14 @@ from fedsim.core.errors import ConfigError, FedsimError, warn_once
 from fedsim.pool import Pool
 from fedsim.runs.limits import check_new_limits, is_limit, is_privacy_budget, load_continuable
 from fedsim.runs.parts import sections
-from fedsim.runs.provenance.identity import differences, same_data, setting_changes, stored_sha256
+from fedsim.runs.provenance.identity import (
+    differences,
+    loaded_sha256,
+    loads_other_data,
+    same_data,
+    setting_changes,
+    stored_sha256,
+)
 from fedsim.runs.results import Run
 from fedsim.runs.settings import settings_view
 from fedsim.runs.storage.recorder import CONTINUED, STARTED_IN
@@ -85,12 +92,13 @@ def _changes(stopped: Run, identity: Mapping[str, Any], allow_changes: bool) -> 
     """Return how code, versions and data have changed; arguments and errors as in :func:`check_resumable`."""
     out, old_identity = stopped.path, stopped.manifest
     changed = differences(old_identity, identity)
+    if loads_other_data(old_identity, identity):
+        before, now = (loaded_sha256(each) or each["data_sha256"] for each in (old_identity, identity))
+        raise ConfigError(
+            f"{out}: was started with other data (data_sha256 {before[:8]}, now {now[:8]}); use the same data, or "
+            "start again with overwrite=true"
+        )
     if not same_data(old_identity, identity):
-        if not identity["data_depends_on_seed"]:
-            raise ConfigError(
-                f"{out}: was started with other data (data_sha256 {old_identity['data_sha256'][:8]}, now "
-                f"{identity['data_sha256'][:8]}); use the same data, or start again with overwrite=true"
-            )
         changed.append("the data")
     if changed and not allow_changes:
         old_kernel, kernel = (each.get("execution", {}).get("kernel") for each in (old_identity, identity))
