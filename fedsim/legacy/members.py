@@ -29,7 +29,7 @@ def extend(module: ModuleType) -> None:
         value = getattr(owner, name)
         if path in ARGUMENTS.keys() - {"local_rules.SAM"} or path in POSITIONS:  # SAM: see _extend_rules
             if isinstance(value, type):
-                value.__init__ = _with_old_arguments(value.__init__, path)  # type: ignore[misc]
+                value.__init__ = _with_old_arguments(_constructor_of(value), path)  # type: ignore[misc]
             else:
                 setattr(owner, name, _with_old_arguments(value, path))
         for old, new in MEMBERS.get(path, {}).items():
@@ -41,6 +41,16 @@ def extend(module: ModuleType) -> None:
 
 
 # ---- arguments -----------------------------------------------------------------------------------
+
+
+def _constructor_of(cls: Any) -> Function:
+    """Return the ``__init__`` of a class. An inherited one is found at each call, since a mixin may come before it."""
+
+    @functools.wraps(cls.__init__)
+    def inherited(self: Any, *args: Any, **kwargs: Any) -> None:
+        super(cls, self).__init__(*args, **kwargs)
+
+    return vars(cls).get("__init__", inherited)  # type: ignore[no-any-return]
 
 
 def _with_old_arguments(function: Function, path: str, own_fields: tuple[str, ...] = ()) -> Function:

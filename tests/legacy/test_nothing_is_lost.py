@@ -12,6 +12,7 @@ from typing import Any
 import fedsim
 from fedsim.legacy import members
 from fedsim.legacy.table import ARGUMENTS, MEMBERS, POSITIONS
+from fedsim.strategies.afa import AfaCd, AfaCs
 
 
 def resolve(path: str) -> Any:
@@ -48,6 +49,18 @@ def test_no_argument_of_today_is_taken_for_an_old_one() -> None:
         for each in list(inspect.signature(resolve(path)).parameters.values())[position:][:1]:
             is_number = isinstance(each.default, Real) or {"int", "float"} & set(str(each.annotation).split())
             assert each.kind is each.KEYWORD_ONLY or not is_number, path
+
+
+def test_an_inherited_constructor_is_that_of_a_mixin() -> None:
+    class Counting(AfaCd):
+        def __init__(self, count: int = 0, **more: Any) -> None:
+            super().__init__(**more)
+            self.count = count
+
+    class Both(AfaCs, Counting):
+        pass
+
+    assert Both(count=3).count == 3
 
 
 def test_a_rule_keeps_the_new_of_a_mixin() -> None:
