@@ -34,6 +34,13 @@ def content_sha256(*values: Any) -> str:
     return total.hexdigest()
 
 
+def _sha256_without(value: Any, parts: Iterable[Any]) -> str:
+    """Return a hash like :func:`content_sha256`, which does not cover the content of some objects within ``value``."""
+    total = hashlib.sha256()
+    _update(total, value, dict.fromkeys(map(id, parts), -1), [])
+    return total.hexdigest()
+
+
 def _update(total: Any, value: Any, seen: dict[int, int], kept: list[Any]) -> None:
     """Add one value, and all values that it contains, to the hash ``total``.
 

@@ -19,7 +19,7 @@ from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import Layout, read_tensors, same_values
-from fedsim.data.hashing import content_sha256
+from fedsim.data.hashing import _sha256_without, content_sha256
 from fedsim.legacy.names import is_fedsim
 from fedsim.problems.evaluating.evaluator import Assistance
 from fedsim.problems.gradients.layers import Chain, ManualLayer
@@ -284,11 +284,14 @@ class Problem(Overridable, ABC):
         By default, the hash covers all arrays of the problem. Override this method if some arrays are not data, or are
         computed from the data: ``return fedsim.content_sha256(self.x, self.y)``.
         """
-        try:
+        if (base := self._data_of_base()) is None:
             return content_sha256(self)
+        # A model is no data, and differs in a resumed run: in the numbers of its hooks, and in what the run recorded.
+        module = self.loaded_module(self.initial())
+        model = [getattr(self, "model", None), *(() if module is None else module.modules())]
+        try:
+            return _sha256_without(self, model)
         except Exception as error:  # such as for a sparse tensor
-            if (base := self._data_of_base()) is None:
-                raise
             warn_once(
                 f"problem: the attributes of {type(self).__name__} cannot be hashed ({error_text(error)}), so changes "
                 "of the data in its prepare are not noticed; give it a method data_sha256"

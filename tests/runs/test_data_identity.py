@@ -152,6 +152,16 @@ def test_data_that_a_subclass_prepares_count(tmp_path: Path, monkeypatch: pytest
     assert simulate(kind(data, Logistic()), out=out, resume=True).manifest["changed_on_resume"] == []
 
 
+def test_the_hooks_of_a_module_are_no_data(tmp_path: Path) -> None:
+    def hooked() -> torch.nn.Module:
+        module = torch.nn.Linear(4, 3)
+        module.register_forward_pre_hook(lambda *_: None)  # torch numbers the hooks of a process
+        return module
+
+    data = NpzFile(saved(tmp_path / "a.npz"))
+    assert len({simulate(Flipped(data, hooked)).manifest["data_sha256"] for _ in range(2)}) == 1
+
+
 def test_a_subclass_that_cannot_be_hashed_runs_with_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     problem = PROBLEMS["subclass"](saved(tmp_path / "a.npz"))
     problem._graph = torch.eye(3).to_sparse()
