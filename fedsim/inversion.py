@@ -212,7 +212,7 @@ class Inversion:
         schedule = torch.optim.lr_scheduler.MultiStepLR(optimizer, decays, gamma=0.1)
         for _ in range(self.steps):
             optimizer.zero_grad()
-            loss = nn.functional.cross_entropy(module(x), label_logits.softmax(dim=1))
+            loss = nn.functional.cross_entropy(module(x.clone()), label_logits.softmax(dim=1))
             gradient = torch.cat([each.flatten() for each in torch.autograd.grad(loss, shared, create_graph=True)])
             if self.method == "cosine":
                 difference = 1 - nn.functional.cosine_similarity(gradient, target, dim=0)

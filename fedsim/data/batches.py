@@ -6,6 +6,7 @@ A *batch* is a pair ``(inputs, targets)``. The inputs are one tensor, or :class:
 from __future__ import annotations
 
 import copy
+from collections import UserDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -15,6 +16,7 @@ import torch
 from torch import Tensor
 
 from fedsim.core.errors import ConfigError
+from fedsim.core.vectors import ALIGNED
 from fedsim.data.arrays import CHANNELS, _as_numbers
 
 LABEL_COLUMNS = ("label", "labels", "target", "y")
@@ -72,6 +74,31 @@ def map_tensors(value: Any, change: Callable[[Tensor], Tensor]) -> Any:
     if type(value) in (list, tuple):
         return type(value)(map_tensors(each, change) for each in value)
     return value
+
+
+def copied(value: Any) -> Any:
+    """Return a copy of inputs or targets, for user code that may change them in place."""
+    if isinstance(value, Tensor):
+        return _copy(value)
+    if isinstance(value, Inputs):
+        return Inputs(copied(value.args), copied(dict(value.kwargs)))
+    if isinstance(value, (dict, UserDict)):  # such as BatchEncoding
+        other = copy.copy(value)
+        other.update({name: copied(each) for name, each in value.items()})
+        return other
+    if type(value) in (list, tuple):
+        return type(value)(map(copied, value))
+    if isinstance(value, tuple) and hasattr(value, "_make"):
+        return value._make(map(copied, value))
+    return value.clone() if callable(getattr(value, "clone", None)) else value  # graphs have this method
+
+
+def _copy(tensor: Tensor) -> Tensor:
+    # A slice of stored examples keeps its alignment in memory, on which the last bits of torch's products depend.
+    is_plain = tensor.is_cpu and tensor.layout is torch.strided and tensor.is_contiguous()
+    if is_plain and (skipped := tensor.data_ptr() % ALIGNED // tensor.itemsize):
+        return tensor.new_empty(skipped + tensor.numel())[skipped:].view(tensor.shape).copy_(tensor)
+    return tensor.clone()
 
 
 def tensors_in(value: Any) -> Iterator[Tensor]:

@@ -21,6 +21,7 @@ from fedsim.client import Context, LocalSGD, LossContext, ModelOnBatch
 from fedsim.client.context import ExampleChange
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import cpu_generator, torch_seeded
+from fedsim.data.batches import copied
 from fedsim.problems.base import Problem
 from fedsim.problems.features import FeatureLayer, before_head, feature_layer, reading
 from fedsim.problems.gradients.batch import Batch
@@ -179,7 +180,7 @@ class _Current(_Model):
 
     @override
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        return self._task.module(*args, **kwargs)
+        return self._task.module(*copied(args), **copied(kwargs))
 
 
 class _Constant(_Model):
@@ -201,7 +202,7 @@ class _Constant(_Model):
     @override
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         with self._loaded():
-            return self._task.module(*args, **kwargs)
+            return self._task.module(*copied(args), **copied(kwargs))
 
 
 class _Row(MutableMapping[str, Tensor]):

@@ -29,7 +29,7 @@ from fedsim.core.directions import assume_direction, check_better, direction_of_
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Randomness, needs_seeding
 from fedsim.data.augmentation import augmented
-from fedsim.data.batches import moved
+from fedsim.data.batches import copied, moved
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
 from fedsim.data.examples import Examples
@@ -671,13 +671,15 @@ class Supervised(LabelledProblem):
         may_draw = self.draws_random_numbers or objective is not None
 
         def of_part(x: Tensor, _: int, __: Tensor | None, seed: int, inputs: Any, targets: Tensor) -> Tensor:
+            if batch is None:  # the examples that `examples` has kept, which a rule may change in place
+                inputs, targets = copied((inputs, targets))
             return self._module_gradients.by_autograd(x, inputs, targets, seed if may_draw else None, objective, change)
 
         return self._in_parts(x, client, batch, seed, of_part)
 
     def batch_of(self, client: int, batch: Tensor | None, seed: int) -> Batch:
         """The batch that :meth:`gradient` uses for these arguments."""
-        return self._module_gradients.flat.batch(*self._batch(client, batch, seed))
+        return self._module_gradients.flat.batch(*copied(self._batch(client, batch, seed)))
 
     @override
     def descend(self, x: Tensor, client: int, batch: Tensor | None, seed: int, lr: Tensor) -> None:

@@ -353,11 +353,6 @@ class Squeezed(nn.Sequential):
         return super().forward(input).squeeze()
 
 
-class Shifting(nn.Flatten):
-    def forward(self, input: Tensor) -> Tensor:
-        return super().forward(input.sub_(0.5))
-
-
 class Deciding(nn.Sequential):
     def forward(self, input: Tensor) -> Tensor:
         return super().forward(input) > 0
@@ -373,7 +368,6 @@ class Deciding(nn.Sequential):
         (nn.Sequential(nn.Flatten(), nn.AdaptiveAvgPool1d(3)), "no trainable parameters"),
         (nn.Sequential(nn.Flatten(), nn.Linear(16, 3), nn.Linear(3, 3)).requires_grad_(False), "no trainable"),
         (lambda: 3, "not a torch module"),
-        (nn.Sequential(Shifting(), nn.Linear(16, 3)), "changes the examples"),
     ],
 )
 def test_modules_that_do_not_fit_are_refused(model: nn.Module, words: str) -> None:

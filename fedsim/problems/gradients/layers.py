@@ -496,6 +496,11 @@ class Chain:
         return sum(each.out_features * (each.in_features + (each.bias_start is not None)) for each in self.layers)
 
 
+def begins_with_weights(layers: Sequence[ManualLayer]) -> bool:
+    """Return whether only a linear layer or a convolution reads the inputs, so that their module cannot change them."""
+    return isinstance(next((each for each in layers if not isinstance(each, _Flatten)), None), (LinearLayer, _Conv2d))
+
+
 def chain_layers(layers: Sequence[ManualLayer], layout: Layout) -> tuple[ChainLayer, ...] | None:
     """Convert linear layers, each followed by at most one activation; return None if there are other layers."""
     starts = accumulate((prod(shape) for shape in layout.shapes), initial=0)

@@ -11,6 +11,7 @@ from torch.nn import functional
 
 from fedsim.core.checks import check_number
 from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.vectors import same_values
 from fedsim.problems.scoring.measures import (
     Measure,
     MeasureFunction,
@@ -136,15 +137,19 @@ def loss_of(
 
 
 def check_user_loss(loss: Measure, outputs: Tensor, targets: Tensor) -> None:
-    """Try a loss function of the user on outputs of the model, and set ``loss.by_example`` to match its result.
+    """Try a loss function of the user on outputs of the model, and set ``by_example`` and which copies it gets.
 
     Raises:
         ConfigError: if the loss raises an exception, returns anything but numbers, or has no gradient.
     """
     outputs = outputs.detach().clone().requires_grad_()
+    loss.copies_targets, loss.copies_outputs = True, False  # targets may be the stored ones
     try:
         with torch.enable_grad():
-            value = loss(outputs, targets)
+            given = outputs.clone()  # a leaf could not be changed in place
+            value = loss(given, targets)
+            # Metrics need the same outputs. Only such a loss gets a copy, because logits may be large.
+            loss.copies_outputs = given._version > 0 or not same_values(given.detach(), outputs.detach())
             if not isinstance(value, Tensor) or value.shape not in ((), (len(targets),)):
                 result = list(value.shape) if isinstance(value, Tensor) else type(value).__name__
                 raise ConfigError(

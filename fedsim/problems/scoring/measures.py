@@ -53,10 +53,12 @@ class Measure:
         summary: if not ``by_example``: reduces the outputs and targets of a batch to two small tensors, so that an
             evaluation need not keep all outputs; None keeps them.
         finish: computes the result from the concatenated summaries.
+        copies_targets, copies_outputs: whether the function gets a copy, which it may change in place.
     """
 
     summary: MeasureFunction | None = None
     finish: MeasureFunction | None = None
+    copies_targets = copies_outputs = False
     _moved: tuple[torch.device, nn.Module] | None = None
 
     def __init__(
@@ -71,16 +73,21 @@ class Measure:
         # Many models return [n, 1] where the function needs [n].
         has_one_output = targets.ndim == 1 and outputs.ndim == 2 and outputs.shape[1] == 1
         outputs = outputs.squeeze(1) if has_one_output else outputs
-        function = self._function_on(outputs.device)
         if outputs.device.type == "cpu":
-            return function(outputs, targets)
+            return self._value(outputs, targets)
         try:
-            return function(outputs, targets)
+            return self._value(outputs, targets)
         except torch.OutOfMemoryError:
             raise
         except (RuntimeError, TypeError):  # a user's function may have tensors in main memory, or use NumPy
-            value = self._function_on(torch.device("cpu"))(outputs.cpu(), targets.cpu())
+            value = self._value(outputs.cpu(), targets.cpu())
             return value.to(outputs.device) if isinstance(value, Tensor) else value
+
+    def _value(self, outputs: Tensor, targets: Tensor) -> Any:
+        function = self._function_on(outputs.device)
+        return function(
+            outputs.clone() if self.copies_outputs else outputs, targets.clone() if self.copies_targets else targets
+        )
 
     def _function_on(self, device: torch.device) -> MeasureFunction:
         """The function; a copy on the device if it is a module with tensors elsewhere, such as weights of classes."""

@@ -19,7 +19,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from fedsim.core.errors import ConfigError, error_text, warn_once
-from fedsim.data.batches import Inputs
+from fedsim.data.batches import Inputs, copied
 from fedsim.data.labels import IGNORED
 
 LABEL_ARGUMENTS = ("labels", "label", "targets", "target", "y")
@@ -52,6 +52,8 @@ class ModuleCall:
         aligns_masks: whether outputs ``[n, channels, height, width]`` for targets ``[n, height, width]`` are given the
             form that fedsim's losses take.
         packs: whether the module is on a GPU and may pack sequences, whose lengths torch needs in main memory.
+        copies: whether the module gets copies of the inputs and labels, which it may change in place. No trial could
+            exclude such a change, because it may depend on the examples.
     """
 
     keyword: str | None = None
@@ -61,6 +63,7 @@ class ModuleCall:
     shift: bool = False
     aligns_masks: bool = False
     packs: bool = False
+    copies: bool = True
 
     def on_gpu(self, module: nn.Module) -> ModuleCall:
         """Return the call for a copy of the module on a GPU."""
@@ -78,9 +81,9 @@ class ModuleCall:
 
     def returned(self, module: Any, inputs: Any, targets: Tensor) -> Any:
         """Call the module, and return what it returns."""
-        named = {}
+        named, inputs = {}, copied(inputs) if self.copies else inputs
         if self.labels is not None:
-            named[self.labels] = targets.float() if targets.dtype is torch.bool else targets
+            named[self.labels] = targets.float() if targets.dtype is torch.bool else targets.clone()
         if isinstance(inputs, Inputs):
             named |= {name: each for name, each in inputs.kwargs.items() if name not in self.unused}
             with _LengthsInMainMemory() if self.packs else nullcontext():

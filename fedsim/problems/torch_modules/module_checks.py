@@ -55,7 +55,7 @@ def check_module(
             anything but buffers from one batch to the next; or if, in evaluation, its output for an example depends on
             the other examples of the batch.
     """
-    name, original_x = type(module).__name__, x.clone() if are_rows else None
+    name = type(module).__name__
     trial = _Trial(x, torch.zeros(len(x)) if targets is None else targets, call)
     train_mode(module)
     with torch.no_grad():
@@ -76,8 +76,6 @@ def check_module(
         shapes_after = {key: each.shape for key, each in buffers_after.items()}
         changed_buffers = tuple(key for key, each in buffers_after.items() if not same_values(buffers[key], each))
         restore_values(module, {key: buffers[key] for key in changed_buffers})  # so that the check leaves no trace
-    if original_x is not None and not torch.equal(original_x.nan_to_num(), x.nan_to_num()):
-        raise ConfigError(f"model: {name} changes the examples, which other clients need, too; change a copy instead")
     changes_shape = any(buffers[key].shape != shapes_after[key] for key in changed_buffers)
     if changes_shape or not torch.equal(first.nan_to_num(), second.nan_to_num()):
         raise ConfigError(
