@@ -800,6 +800,11 @@ def examples_of(problem: Supervised) -> ExampleSet:
     return example_set(problem.train_x, problem.train_y, problem._relabelling)
 
 
+def client_batch(problem: Supervised, client: int, batch: Tensor) -> tuple[Any, Tensor]:
+    """Return the inputs and targets at some positions among a client's training examples, without augmentation."""
+    return problem._batch(client, batch)
+
+
 def _held_out(problem: Supervised) -> ExampleSet:
     """The training set for evaluations: without an attack, and with targets that are not rounded."""
     exact = None if isinstance(problem.train_x, Examples) else problem._exact_y  # lazy batches bring their targets

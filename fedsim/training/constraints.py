@@ -17,7 +17,7 @@ from fedsim.core.vectors import same_values
 from fedsim.data.batches import map_tensors
 from fedsim.problems import Problem
 from fedsim.problems.evaluating.evaluator import has_only_known_layers
-from fedsim.problems.supervised import Supervised, gradients_of
+from fedsim.problems.supervised import Supervised, client_batch, gradients_of
 from fedsim.problems.torch_modules.modules import global_hooks, has_gradient_hooks
 
 __all__: list[str] = []
@@ -35,7 +35,7 @@ def may_change_weights(problem: Problem) -> bool:
 
 def constrained(problem: Supervised, x: Tensor, client: int, seed: int) -> Tensor:
     """Return the weights ``[d]`` after a pass from ``x`` over zeros in the shape of one of a client's examples."""
-    inputs, targets = problem._batch(client, _FIRST)
+    inputs, targets = client_batch(problem, client, _FIRST)
     return _after_pass(problem, x, map_tensors(inputs, torch.zeros_like), torch.zeros_like(targets), seed)
 
 
@@ -50,10 +50,11 @@ def changed_by_examples(problem: Supervised) -> str | None:
     """Try a few examples, and return the name of a weight whose change in a pass depends on them; None if none does."""
     client, layout = int(problem.samples.argmax()), gradients_of(problem).flat.layout
     positions = np.unique(np.linspace(0, problem.samples[client] - 1, 8).astype(np.int64))
-    batches = [problem._batch(client, each) for each in torch.from_numpy(positions).unsqueeze(1)]
+    batches = [client_batch(problem, client, each) for each in torch.from_numpy(positions).unsqueeze(1)]
     signs = torch.from_numpy(Randomness(0)("trial weights").uniform(layout.size) - 0.5).sign().to(layout.dtype)
+    initial = problem.initial() if problem.sharing is None else problem.sharing.whole(problem.initial())
     for distance in (0, 0.1, 100):  # a limit may only take effect when the weights have grown
-        x = problem._initial + distance * signs
+        x = initial + distance * signs
         public = layout.split(constrained(problem, x, client, 0))
         for batch in batches:
             for name, values in layout.split(_after_pass(problem, x, *batch, 0)).items():

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pickle
+
 import pytest
 import torch
 from torch import Tensor, nn
@@ -12,6 +14,7 @@ from fedsim.data.hashing import _parts
 from fedsim.data.partitions import Iid
 from fedsim.pool import InlinePool
 from fedsim.problems.gradients.gradients import Gradients
+from fedsim.problems.supervised import gradients_of
 
 X, Y = torch.randn(40, 4, generator=torch.Generator().manual_seed(0)), torch.arange(40) % 2
 
@@ -53,3 +56,39 @@ def test_the_hash_follows_the_data_and_not_what_serves_speed(monkeypatch: pytest
     monkeypatch.setattr(Gradients, "traced", lambda self, *_: (self, ""))  # as in 0.2.0
     monkeypatch.setattr(fedsim.Classification, "_find_backbone", lambda _: None)
     assert (hashed(Net), hashed(frozen)) == fast
+
+
+def dropping() -> nn.Module:
+    return nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.5), nn.Linear(8, 2))
+
+
+@pytest.mark.parametrize("model", [Net, frozen, dropping])
+def test_a_problem_that_release_0_3_has_pickled_goes_on(model: object) -> None:
+    problem = fedsim.Classification((X, Y), model, Iid())
+    problem.prepare(2, Randomness(0))
+    state, held = problem.__getstate__(), gradients_of(problem)
+    del state["_module_gradients"]
+    state |= {"_flat": held.flat, "_backend": held.manual or held.flat, "_trace": held.trace, "_frozen": held.frozen}
+    old, x = object.__new__(fedsim.Classification), problem.initial()
+    old.__setstate__(pickle.loads(pickle.dumps(state)))
+    assert fedsim.content_sha256(old) == fedsim.content_sha256(pickle.loads(pickle.dumps(problem)))
+    assert torch.equal(old.gradient(x, 1, None, 3), problem.gradient(x, 1, None, 3))
+    assert old.evaluate(x) == problem.evaluate(x)
+
+
+def test_a_subclass_may_replace_the_examples_after_preparation() -> None:
+    class Doubled(fedsim.Classification):
+        def prepare(self, clients: int, randomness: Randomness) -> None:
+            super().prepare(clients, randomness)
+            self.train_x, self.val_x, self.test_x = 2 * self.train_x, 2 * self.val_x, 2 * self.test_x
+            self.gradients = self._gradients = self.evaluator = self._evaluator = "the user's"
+
+    one, other = (
+        kind(fedsim.Dataset.from_arrays(x, Y, x, Y, scaling="none"), Net, Iid())
+        for kind, x in ((Doubled, X), (fedsim.Classification, 2 * X))
+    )
+    for each in one, other:
+        each.prepare(2, Randomness(0))
+    x = one.initial()
+    assert torch.equal(one.gradient(x, 1, None, 3), other.gradient(x, 1, None, 3))
+    assert one.evaluate(x) == other.evaluate(x)
