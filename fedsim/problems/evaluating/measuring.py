@@ -227,14 +227,8 @@ class Evaluator:
         return metric(predict, partial(input_gradient, flat), inputs, targets)
 
     def example_losses(self, x: Tensor, examples: ExampleSet, rows: Tensor | None = None) -> Tensor:
-        """Return the loss of the model ``x`` for each example, or for those in some rows.
-
-        Raises:
-            ConfigError: if the loss has one number for a batch.
-        """
+        """Return the loss of the model ``x`` for each example, or for some rows. It must be ``by_example``."""
         loss, call = self.gradients.flat.loss, self.gradients.flat.call
-        if not loss.by_example:
-            raise ConfigError(f"problem.loss={loss.name}: gives no loss of single examples, but one of a batch")
         at_once = 1 if call.own_loss else self.at_once  # the module's loss is a mean over its batch
         batching = Batching(at_once, self.limit._replace(examples=at_once), may_sort=False)
         batches = examples.batches(batching) if rows is None else examples.batches_of(rows, batching)
