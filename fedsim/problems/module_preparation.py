@@ -17,7 +17,6 @@ from fedsim.data.dataset import Dataset
 from fedsim.data.examples import Examples
 from fedsim.problems.evaluating.evaluation_batches import BatchLimit, try_evaluation
 from fedsim.problems.evaluating.evaluator import ForwardCost, forward_cost
-from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.models import Model
 from fedsim.problems.scoring.label_fit import BALANCED
@@ -52,8 +51,8 @@ class PreparedModule(NamedTuple):
     train_x: Any
     """The training examples in the dtype that the module takes."""
     test_x: Any
-    trial: Batch
-    """The examples on which the module was tried."""
+    trial: Any
+    """The batch on which the module was tried."""
     draws_random_numbers: bool
     has_outputs: bool
     """False if the module returns only a loss."""

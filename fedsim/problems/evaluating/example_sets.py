@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, ClassVar, NamedTuple
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -19,8 +19,12 @@ __all__: list[str] = []
 Pair = tuple[Any, Tensor]
 """Inputs and targets."""
 
-Relabel = Callable[[Tensor, Tensor], Tensor]
-"""Returns other targets, given the rows of a batch and their targets."""
+
+class Relabel(Protocol):
+    """An attack on the targets of lazy examples."""
+
+    def __call__(self, rows: Tensor, targets: Tensor) -> Tensor:
+        """Return other targets, given the rows of a batch and their targets."""
 
 
 class Batching(NamedTuple):
@@ -99,7 +103,8 @@ class _InTensors(ExampleSet):
 
     @override
     def placed(self, rows: Tensor) -> Tensor:
-        return moved(rows, self.x.device)
+        there: Tensor = moved(rows, self.x.device)
+        return there
 
     @override
     def batches(self, batching: Batching, share: int = 0, shares: int = 1) -> Iterable[Pair]:
