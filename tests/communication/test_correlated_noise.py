@@ -60,3 +60,19 @@ def test_a_run_keeps_its_limit_without_amplification(strategy, limit, rounds):
 def test_settings_without_this_guarantee_are_rejected(other):
     with pytest.raises(ConfigError, match="correlation"):
         GaussianNoise(**{"correlation": 0.5} | other)
+
+
+def test_a_branch_costs_what_the_earlier_updates_add_to_all_later_models():
+    updates, accountant = np.array([[1, 0], [2, 1], [0, 1]]), Accountant(GaussianNoise(correlation=0.7), 2)
+    for counts in updates:
+        accountant.count_release(np.repeat(np.arange(2), counts))
+    so_far = np.square(np.array([[1, 0, 0], [0.7, 1, 0], [0.49, 0.7, 1]]) @ updates).sum(axis=0)
+    assert accountant.cost_of_branch() == pytest.approx(matrix_cost(updates, 0.7) - so_far)
+
+
+def test_noise_from_before_a_restart_is_cancelled_once():
+    restarted, plain = (PrivateMean(GaussianNoise(correlation=0.5), 1, Randomness(0)) for _ in range(2))
+    restarted._carried = 0, torch.ones(3, dtype=torch.float64)
+    for cancelled in (0.5, 0.0):
+        ours, theirs = (mean([torch.zeros(3)], [1.0]) for mean in (restarted, plain))
+        torch.testing.assert_close(theirs - ours, torch.full((3,), cancelled))

@@ -19,6 +19,7 @@ from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError
 from fedsim.report import make_report
 from fedsim.report.formats import ranking_csv
+from fedsim.report.verdict import _rounded
 from fedsim.runs import load
 
 SECONDS = np.arange(0.0, 101.0)
@@ -174,3 +175,14 @@ def test_files_begin_with_the_verdict_and_labels_stay_text(groups, tmp_path: Pat
     assert written.startswith(r"=[b]&lt;i>\*x\*\| is the only method")
     assert written.endswith(printed)
     assert "only method" not in printed
+
+
+def test_the_verdict_counts_draws_and_further_names(groups, runs):
+    assert "A wins 2 of 5 seeds, with 1 draw)" in verdict(only(groups, "AB"))
+    assert "; E, F, G and H have failed" in verdict(only(groups, "AC"), failed=list("EFGH"))
+    assert "; E, F, G and 3 others have failed" in verdict(only(groups, "AC"), failed=list("EFGHIJ"))
+    assert "Too many runs miss" in verdict({"A": runs([10, 999]), "B": runs([20, 999])})
+
+
+def test_needed_seeds_are_rounded_up_to_coarser_steps():
+    assert [_rounded(each) for each in (7, 19, 21, 41, 51, 91, 101, 251)] == [7, 19, 25, 45, 60, 100, 150, 300]

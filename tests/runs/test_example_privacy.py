@@ -13,8 +13,9 @@ from support.small_runs import flat, small
 import fedsim
 from fedsim import ConfigError, ExampleNoise, LocalSGD, Round, Stop
 from fedsim.cli.main import main
-from fedsim.communication.example_privacy import epsilon_of_steps
+from fedsim.communication.example_privacy import ExampleAccountant, PrivateSteps, epsilon_of_steps
 from fedsim.communication.privacy import Releases, composed_epsilon, epsilon
+from fedsim.communication.renyi import divergences
 from fedsim.data.partitions import Natural
 from fedsim.devices.availability import Markov
 from fedsim.devices.faults import Faults
@@ -225,3 +226,23 @@ def test_the_least_private_steps_of_a_client_count_for_all_of_them(batches):
     strategy.jobs["later"] = later
     run = fedsim.simulate(strategy, small(2), clients=1, cohort=1, privacy=ExampleNoise(), stop=Stop(rounds=2))
     assert run.guarantee.epsilon == pytest.approx(epsilon(4, 1.1, 1e-5, 8 / run.clients["samples"][0]))
+
+
+def accountant_for(privacy, **more):
+    return ExampleAccountant(PrivateSteps(privacy, privacy.tasks, RULE, False), np.array([40, 8]), **more)
+
+
+def test_reserved_steps_count_later_and_earlier_runs_at_once():
+    accountant = accountant_for(ExampleNoise(tasks=2), needs_all=True)
+    accountant.earlier = 3 * divergences(0.1, 1.1)[None]
+    accountant.reserve(0, 2, 4)
+    accountant.count_reserved()
+    accountant.reserve(0, 5, 4)
+    assert accountant.counted_steps().tolist() == [2, 0]
+    assert accountant.epsilon_of(0) == pytest.approx(epsilon(3 + 2, 1.1, 1e-5, 0.1))
+    accountant.review([0])
+    assert accountant.retired.tolist() == [True, True]
+
+
+def test_a_budget_allows_thousands_of_steps():
+    assert accountant_for(ExampleNoise(budget=epsilon(5000.5, 1.1, 1e-5, 0.1))).steps_left(0, 4) == 5000

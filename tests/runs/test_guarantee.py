@@ -325,3 +325,22 @@ def test_a_stored_checkpoint_ends_with_the_true_epsilon(tmp_path: Any) -> None:
     run = fedsim.load(tmp_path / "run")
     assert run.guarantee.epsilon == epsilon(run.clients.applied.max(), 0.5, 1e-5)
     assert "the earlier rows of the metrics" in (tmp_path / "run/run.log").read_text()
+
+
+def test_a_budget_with_sampling_allows_exactly_the_rounds_within_it() -> None:
+    privacy = GaussianNoise(budget=epsilon(4, 1.0, 1e-5, 5 / 20))
+    assert simulate(fedavg(sampling="binomial"), privacy).summary["round"] == 4
+
+
+@pytest.mark.parametrize("stragglers", ["late", "cancel"])
+def test_only_late_stragglers_make_the_draws_unknown(stragglers: str) -> None:
+    run = simulate(fedavg(over_selection=1.2, stragglers=stragglers), GaussianNoise(epsilon=8))
+    in_every_round = epsilon(6, run.guarantee.noise_multiplier / 2, 1e-5)
+    assert (in_every_round <= 8) == (stragglers == "late")
+
+
+@pytest.mark.parametrize(("budget", "kept"), [(3, 9), (8, 8)])
+def test_a_restored_accountant_takes_a_new_budget_unless_epsilon_limits_it(budget: int, kept: int) -> None:
+    accountant = fedsim.Accountant(GaussianNoise(epsilon=8, budget=budget), 2)
+    accountant.set_budget(9)
+    assert accountant.privacy.budget == kept

@@ -96,3 +96,41 @@ def test_the_needed_seeds_decide_four_studies_of_five(effect, comparisons):
 
     assert abs(seeds_needed(effect, comparisons) - next(n for n in range(2, 200) if power(n) >= 0.8)) <= 1
     assert seeds_needed(0.01, comparisons) is None
+
+
+@pytest.mark.parametrize("seeds", [2, 5, 1000])
+def test_the_needed_seeds_change_where_both_quantiles_are_reached(seeds):
+    effect = stats.t.ppf([0.975, 0.8], seeds - 1).sum() / math.sqrt(seeds)
+    assert seeds_needed(effect * (1 + 1e-7)) == seeds
+    assert seeds_needed(effect * (1 - 1e-7)) == (seeds + 1 if seeds < 1000 else None)
+
+
+def test_equal_values_are_a_draw_unless_one_is_a_miss():
+    for larger in (False, True):
+        assert compare_pair(sample([1, 2]), sample([1, 2]), relative=False, larger_is_better=larger)[1:3] == (0, 0)
+    assert compare_pair(sample([100], 100), sample([101], 100), relative=True).wins == 1
+
+
+@pytest.mark.parametrize(("first_seed", "values"), [(0, [5, 5, 6]), (9, [5, 5, 5])])
+def test_a_constant_gap_has_the_error_of_two_roundings(first_seed, values):
+    pair = compare_pair(
+        sample(values, step=1), sample(np.add(values, 1), first_seed=first_seed, step=1), relative=False
+    )
+    deviation = math.sqrt(2) * stats.uniform.std()
+    assert [pair.effect, pair.p] == pytest.approx([1 / deviation, 2 * stats.t.sf(math.sqrt(3) / deviation, 2)])
+
+
+def test_two_seeds_of_which_one_is_common_are_not_paired():
+    pair = compare_pair(sample([1, 2]), sample([5, 9], first_seed=1), relative=False)
+    assert (pair.seeds, pair.p) == (0, pytest.approx(stats.ttest_ind([1, 2], [5, 9], equal_var=False).pvalue))
+
+
+def test_only_undecided_pairs_share_the_level_of_a_new_study():
+    a, b = np.array([1.0, 2, 3, 4]), np.array([1.5, 1.9, 3.4, 4.1])
+    ranking = Ranking({"a": sample(a), "b": sample(b), "far": sample([101, 103, 102, 104])})
+    assert ranking.seeds_to_decide("a", "b") == seeds_needed((b - a).mean() / (b - a).std(ddof=1), comparisons=1)
+    assert Ranking({"a": sample(a), "b": sample(a + 9 + b / 100)}).seeds_to_decide("a", "b") == 5  # more than now
+
+
+def test_with_one_seed_only_the_best_is_marked():
+    assert Ranking({"b": sample([2]), "a": sample([1])}).marked == ["a"]

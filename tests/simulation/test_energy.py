@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from support.scripted import Scripted
+from support.scripted import Hooks, Scripted, apply
 
 import fedsim
 from fedsim.cli.main import main
@@ -18,6 +18,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.devices import Energy, Faults
 from fedsim.devices.availability import Markov
 from fedsim.devices.compute import ConstantCompute
+from fedsim.devices.costs import Radio
 from fedsim.devices.network import ConstantNetwork, NoNetwork
 from fedsim.report import make_report
 from fedsim.runs.provenance.identity import config_sha256
@@ -258,3 +259,45 @@ def test_the_radio_of_a_paused_download_waits_or_wakes_again(pause, wakes):
 
     awake = min(pause, 11.576) + 1  # in the pause, and in the second of training
     assert joules(True) - joules(False) == pytest.approx(wakes * LTE_WAKE + 1.06 * awake)
+
+
+def with_radio(radio, train_watts=1e-9):
+    class Own(Energy):
+        def radio_model(self):
+            return radio
+
+    return Own(train_watts)
+
+
+@pytest.mark.parametrize(
+    ("radio", "watts"),
+    [(Radio(0, 0, 0, 0), 1), (Radio(1, 0, 0, 0), 1e-9), (Radio(0, 1, 1, 0), 1e-9), (Radio(0, 0, 0, 0, 1, 9), 1e-9)],
+)
+def test_no_kind_of_energy_passes_a_budget_unnoticed(radio, watts):
+    def run(stop, observer=None):
+        ticking = Hooks(
+            start=lambda self, fed: [fed.timer(0.3 * tick) for tick in range(1, 15)] + fed.dispatch(0),
+            on_reply=apply,
+        )
+        devices = {"network": NoNetwork(), "compute": ConstantCompute(1.0)} if watts == 1 else None
+        return simulated(ticking, with_radio(radio, watts), stop, devices=devices, eval_every=0, observer=observer)
+
+    readings = []
+    run(fedsim.Stop(time_limit=3), lambda sim: readings.append((sim.now, sim.meter.joules())))
+    for _, joules in (each for each in readings if each[1] > 1e-6):
+        assert run(fedsim.Stop(joules=joules)).summary["time"] == next(at for at, each in readings if each >= joules)
+
+
+def test_an_upload_that_has_not_begun_does_not_wake_the_radio():
+    devices = {"compute": ConstantCompute(2.0)}
+    run = simulated(ten_steps(), with_radio(Radio(0, 0, 0, 1, 0, 5)), fedsim.Stop(time_limit=15), devices=devices)
+    assert run.summary["joules"] == pytest.approx(1)
+
+
+def test_a_radio_is_on_while_its_message_waits():
+    strategy = Hooks(
+        start=lambda self, fed: [fed.send(0, dst, x=torch.zeros(250_000)) for dst in (1, 2)] + [fed.timer(9)]
+    )
+    devices = {"network": ConstantNetwork(down=8, up=8, latency=0)}
+    run = simulated(strategy, with_radio(Radio(1, 0, 0, 0)), fedsim.Stop(time_limit=5), 3, devices=devices)
+    assert run.clients.joules.tolist() == pytest.approx([2, 1, 2])

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 import torch
-from support.scripted import ONE_STEP, Hooks, hashes, interrupted, simulate
+from support.scripted import ONE_STEP, Hooks, Scripted, hashes, interrupted, simulate
 
 import fedsim
 from fedsim.devices.network import ConstantNetwork, LognormalNetwork
@@ -81,3 +81,23 @@ class Chatter(fedsim.Strategy):
     def on_timer(self, fed, timer):
         fed.send(0, 1, x=torch.zeros(100))
         fed.timer(fed.now + 1)
+
+
+def test_a_message_moves_no_bytes_while_it_waits():
+    strategy, network = sending([(0, 0, 1, 250_000), (0, 0, 2, 250_000)]), ConstantNetwork(down=8, up=8, latency=0)
+    run = simulate(strategy, fedsim.Stop(time_limit=1.25), network=network, clients=3)
+    assert run.links.bytes.tolist() == [1_000_000, 250_000]
+
+
+def test_the_first_client_misses_messages_while_it_is_offline():
+    run = simulate(sending([(0, 1, 0, 1)]), fedsim.Stop(time_limit=9), availability=Scripted(absent=(0,)), clients=2)
+    assert run.links.arrived.isna().tolist() == [True]
+
+
+def test_a_sparse_gossip_step_leaves_out_offline_peers():
+    weights = torch.full((3, 3), 1 / 3).to_sparse()
+    strategy = Hooks(start=lambda self, fed: [fed.exchange(fed.model.repeat(3, 1), weights), fed.timer(99)])
+    run = simulate(
+        strategy, fedsim.Stop(time_limit=9), fedsim.Quadratic(), availability=Scripted(absent=(1,)), clients=3
+    )
+    assert sorted(zip(run.links.src, run.links.dst, strict=True)) == [(0, 2), (2, 0)]

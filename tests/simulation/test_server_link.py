@@ -264,3 +264,26 @@ def test_impossible_limits_get_one_line():
         ConstantNetwork(server_in=0)
     with pytest.raises(SimulationError, match="36 years"):
         simulate(FedAvg(ONE_STEP), ONE_ROUND, network=NoNetwork(server_out=1e-30))
+
+
+def test_the_bytes_that_follow_a_polled_model_use_the_link():
+    def started(server_out):
+        run = simulate(
+            Scaffold(ONE_STEP), ONE_ROUND, fedsim.Quadratic(125), compute=ConstantCompute(1e-3), clients=2, cohort=1,
+            network=ConstantNetwork(0.008, 8, 0.125, server_out=server_out), selection=PowerOfChoice(2),
+        )  # fmt: skip
+        return applied(run).started.item()
+
+    # A model and a control variate have 1000 bytes each, which take 1 s on a client's link.
+    assert started(None) == started(1e3) == 0.125 + 2
+    assert started(0.004) == pytest.approx(0.125 + 3 * 2, abs=1e-8)  # two models, and one control variate
+
+
+def test_unfinished_messages_have_their_shares_of_the_link():
+    def start(self, fed):
+        fed.timer(9)
+        for client in range(2):
+            fed.send(SERVER, client, x=torch.zeros(250_000))
+
+    run = simulate(Hooks(start=start), fedsim.Stop(time_limit=1), network=NoNetwork(server_out=8), clients=2)
+    assert run.links.bytes.tolist() == pytest.approx([500_000] * 2, abs=1)

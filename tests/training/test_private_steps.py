@@ -135,7 +135,7 @@ def test_an_outlier_of_a_regression_moves_the_sum_by_the_clip(loss):
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("more", [[], [nn.Dropout(0.1)]], ids=["stack", "loop"])
-@pytest.mark.parametrize("batch", [1, 8])
+@pytest.mark.parametrize("batch", [2, 8])
 def test_the_noise_has_the_stated_deviation_also_in_empty_batches(more, batch):
     x, y = examples(40)
     layers = [nn.Flatten(), nn.Linear(16, 500), nn.ReLU(), *more, nn.Linear(500, 3)]
