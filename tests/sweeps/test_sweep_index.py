@@ -9,6 +9,7 @@ import pty
 import re
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pandas as pd
 import pytest
@@ -113,6 +114,19 @@ def test_time_left_goes_on_as_before() -> None:
     assert time_left(60.0, 2.5, 10.0) == 180.0
     assert time_left(5.0, 0.0, 10.0) is None
     assert time_left(5.0, 10.0, 10.0) == 0.0
+
+
+def test_the_estimate_leaves_out_the_start_and_waits_for_a_tenth(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = [0.0]
+    monkeypatch.setattr("fedsim.runs.monitoring.progress.time", SimpleNamespace(monotonic=lambda: now[0]))
+    screen, lines = SweepProgress("mine", 80, Console(file=io.StringIO())), []
+    now[0] = 30.0  # the processes have started; from now on a run takes half a second
+    for run in range(10):
+        now[0] += 0.5
+        screen.start(str(run))
+        screen.end(str(run), succeeded=True)
+        lines.append(screen.status().partition(" · about ")[2])
+    assert lines == [*[""] * 8, "35.5 s left", "35.0 s left"]
 
 
 def test_screen_counts_what_is_done_running_failed_and_waiting() -> None:

@@ -220,7 +220,8 @@ class SweepProgress:
         self.done = self.failed = 0
         self._shares: dict[str, float] = {}
         """The completed share of each running run, from 0 to 1."""
-        self._started = time.monotonic()
+        self._first: tuple[float, float] | None = None
+        """The time of the first progress, and :meth:`_completed` then. Before it, processes start and data load."""
         self._display: _SweepDisplay | None = None
         """The display on a terminal; None for other outputs."""
         self._line_ids: dict[str, TaskID] = {}
@@ -275,13 +276,27 @@ class SweepProgress:
         if self.failed:
             parts.append(f"[red]{self.failed} failed[/red]")
         parts.append(f"{max(0, self.total - ended - running)} waiting")
-        seconds = time_left(time.monotonic() - self._started, ended + sum(self._shares.values()), self.total)
-        if seconds:
+        if seconds := self._seconds_left():
             parts.append(f"about {format_seconds(seconds)} left")
         return " · ".join(parts)
 
+    def _completed(self) -> float:
+        """Return the number of runs that have ended, plus the completed shares of the running ones."""
+        return self.done + self.failed + sum(self._shares.values())
+
+    def _seconds_left(self) -> float | None:
+        """Estimate the time left from the pace since the first progress; None before a tenth of the runs, or ten."""
+        if self._first is None:
+            return None
+        began, before = self._first
+        if (since := self._completed() - before) < min(self.total / 10, 10):
+            return None
+        return time_left(time.monotonic() - began, since, self.total - before)
+
     def _show(self) -> None:
-        share = (self.done + self.failed + sum(self._shares.values())) / (self.total or 1)
+        if self._first is None and self._completed():
+            self._first = time.monotonic(), self._completed()
+        share = self._completed() / (self.total or 1)
         if self._display is None:
             self._plain_output.show(share, self.status())
         else:
