@@ -17,7 +17,7 @@ from fedsim.training.batches import padded_size
 from fedsim.training.by_job import TrainerByJob
 from fedsim.training.engines import ClosedForm, Vmapped, ZeroGradient
 from fedsim.training.interfaces import Engine, ProblemWithTrainer, Trainer
-from fedsim.training.native import NativeConvolution, NativeEngine, NativeLinear, kernel_for
+from fedsim.training.native import NativeConvolution, NativeEngine, NativeLinear, instruction_sets, kernel_for
 from fedsim.training.private import PrivateTrainer
 from fedsim.training.trainer import GroupTrainer
 
@@ -100,6 +100,7 @@ def trainer_for(
         if not engines:
             problem = problem.to_device(device)
     trainer = GroupTrainer(problem, jobs, randomness, device, engines, fused_attention)
+    trainer.steps_in_c = kernel != "torch" and bool(instruction_sets())
     trainer.how_trained = _how_trained(problem, jobs, engines, computed_by)
     return trainer
 

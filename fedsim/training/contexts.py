@@ -26,12 +26,13 @@ from fedsim.problems.client_loss import TaskLoss
 from fedsim.training.batches import Batch, Block, Integers, StackBatches
 from fedsim.training.engines import ClosedForm
 from fedsim.training.interfaces import Engine
+from fedsim.training.large_steps import StepsInC, StepsInPieces, is_dense
 from fedsim.training.native import NativeEngine
 from fedsim.training.stacks import on_device, stacked, start_vectors
 from fedsim.training.tasks import TaskInput
 
-_PIECE = 2**16
-"""Number of parameters of which a step computes all terms at once, so that they stay in the processor's cache."""
+LARGE = 2**18
+"""From this number of parameters, a step with extra terms is made in place, see :mod:`fedsim.training.large_steps`."""
 
 
 class StackContext(Context):
@@ -160,6 +161,9 @@ class StackContext(Context):
 class ProblemContext(StackContext):
     """The context of a single task whose gradients the problem itself computes."""
 
+    steps_in_c = False
+    """Whether C makes the steps of a large model, given their gradients."""
+
     def __init__(
         self, tasks: Sequence[TaskInput], batches: StackBatches, randomness: Randomness, device: torch.device,
         problem: Problem,
@@ -272,39 +276,38 @@ class ProblemContext(StackContext):
 
     @override
     def descend_all(self, x: Tensor, terms: StepTerms) -> Tensor | None:
-        # The steps of a large model, with the bits of LocalSGD.apply_gradient, but without its nine passes over new
-        # vectors. They take a tenth of the time of a ResNet-18, see experiments/benchmarks.
-        size, is_plain = x.shape[1], self._own_loss is None and terms.clip is None
-        if not (is_plain and size > 4 * _PIECE and x.is_cpu and x.dtype is self.lr.dtype is torch.float32):
+        if not self._is_large(x, terms) or (self.statistics is None and not terms):
             return super().descend_all(x, terms)
-        if self.statistics is None and not terms:
-            return super().descend_all(x, terms)
+        return self._descend_in_place(x, terms, Correction() if terms else None)
+
+    @override
+    def descend_corrected(self, x: Tensor, terms: StepTerms, declare: Callable[[], Correction | None]) -> Tensor | None:
+        correction = _declared(x, terms, declare) if self.steps_in_c and self._is_large(x, terms) else None
+        if correction is None or correction.uphill or not is_dense(correction):
+            return None
+        return self._descend_in_place(x, terms, correction)
+
+    def _is_large(self, x: Tensor, terms: StepTerms) -> bool:
+        """Return whether :meth:`_descend_in_place` can make the steps, and is worth it."""
+        is_plain = self._own_loss is None and terms.clip is None
+        return is_plain and x.shape[1] > LARGE and x.is_cpu and x.dtype is self.lr.dtype is torch.float32
+
+    def _descend_in_place(self, x: Tensor, terms: StepTerms, correction: Correction | None) -> Tensor:
+        """Make all steps in one new vector, and return it. ``correction`` is None for plain steps."""
+        size = x.shape[1]
         whole = self._with_statistics(x, x[:, :0] if self.statistics is None else self.statistics)
         self._buffer, x = None, whole[:size].unsqueeze(0)  # the vector belongs to the rule from now on
-        velocity = torch.empty_like(x) if terms.momentum else None
+        steps = (StepsInC if self.steps_in_c else StepsInPieces)(x, self._current_start(), self.lr, terms)
         for batch in self.batches():
-            if terms:
-                gradient = self._problem.gradient(whole, self._task.client, batch, self._model_seed())
-                self._step_in_pieces(x, gradient[:size].unsqueeze(0), velocity, terms)
-            else:
+            if correction is None:
                 self._problem.descend(whole, self._task.client, batch, self._model_seed(), self.lr[0])
+            else:
+                gradient = self._problem.gradient(whole, self._task.client, batch, self._model_seed())
+                steps.make(gradient[:size], correction)
         if self.statistics is not None:
             self.statistics = whole[size:].clone().unsqueeze(0)
-            self._statistics_step = self.step if terms else self._statistics_step
+            self._statistics_step = self._statistics_step if correction is None else self.step
         return x
-
-    def _step_in_pieces(self, x: Tensor, gradient: Tensor, velocity: Tensor | None, terms: StepTerms) -> None:
-        """Make one step in place; all tensors are ``[1, p]``."""
-        for begin in range(0, x.shape[1], _PIECE):
-            piece = slice(begin, begin + _PIECE)
-            own, g = x[:, piece], gradient[:, piece]
-            if terms.weight_decay:
-                g = (terms.weight_decay * own).add_(g)
-            if terms.prox:
-                g = (own - self._current_start()[..., piece]).mul_(terms.prox).add_(g)
-            if velocity is not None:
-                g = velocity[:, piece].mul_(terms.momentum).add_(g) if self.step else velocity[:, piece].copy_(g)
-            own.addcmul_(self.lr, g, value=-1.0)
 
     def _with_statistics(self, x: Tensor, statistics: Tensor) -> Tensor:
         """Return a client's parameters ``x [1, p]`` and statistics as one vector, which the next call overwrites."""
@@ -407,10 +410,7 @@ class NativeContext(EngineContext):
 
     @override
     def descend_corrected(self, x: Tensor, terms: StepTerms, declare: Callable[[], Correction | None]) -> Tensor | None:
-        correction = declare()
-        if not isinstance(correction, Correction | None):
-            raise TypeError(f"as_correction must return a fedsim.Correction or None, not a {type(correction).__name__}")
-        if correction is None or not self._engine.can_correct(x, terms, correction):
+        if (correction := _declared(x, terms, declare)) is None:
             return None
         x = aligned_stack(len(x), x).copy_(x)  # steps that are made one by one do not change `x` either
         blocks = self._blocks(x)
@@ -435,3 +435,11 @@ class NativeContext(EngineContext):
         """Return ``start`` as C needs it: ``[n, d]``, or ``[d]`` for all rows; contiguous, with the dtype of ``x``."""
         start = self._current_start().to(x.dtype)
         return (start if start.shape == x.shape[1:] else start.expand_as(x)).contiguous()
+
+
+def _declared(x: Tensor, terms: StepTerms, declare: Callable[[], Correction | None]) -> Correction | None:
+    """Return the correction that a rule declares; None if it has none that C can apply to the steps of ``x``."""
+    correction = declare()
+    if not isinstance(correction, Correction | None):
+        raise TypeError(f"as_correction must return a fedsim.Correction or None, not a {type(correction).__name__}")
+    return correction if correction is not None and NativeEngine.can_correct(x, terms, correction) else None

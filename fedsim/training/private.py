@@ -31,7 +31,7 @@ from torch import Tensor
 from torch.func import functional_call, grad, vmap
 from typing_extensions import override
 
-from fedsim.client import Context, LocalSGD
+from fedsim.client import Context, LocalSGD, StepTerms
 from fedsim.communication.example_privacy import PrivateSteps, ReadsExamplesError, sampling_rate
 from fedsim.core.randomness import Randomness, seeded
 from fedsim.core.vectors import aligned_stack, is_aligned
@@ -162,6 +162,10 @@ class _PrivateContext(StackContext):
     @override
     def descend(self, x: Tensor, batch: Any) -> None:
         Context.descend(self, x, batch)
+
+    @override
+    def descend_all(self, x: Tensor, terms: StepTerms) -> Tensor | None:
+        return Context.descend_all(self, x, terms)  # the steps of a large model would not call `grad`
 
     @override
     def grad_of_part(self, *arguments: Any, **named: Any) -> NoReturn:

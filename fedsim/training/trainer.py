@@ -94,6 +94,9 @@ class GroupTrainer(Trainer):
         ConfigError: if an optimizer needs the inputs of linear layers, and the model has other layers.
     """
 
+    steps_in_c = False
+    """As in :class:`~fedsim.training.contexts.ProblemContext`."""
+
     def __init__(
         self, problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness,
         device: torch.device | str = "cpu", engines: Sequence[Engine] = (), fused_attention: bool = False,
@@ -314,7 +317,9 @@ class GroupTrainer(Trainer):
     def _context_for_engine(self, tasks: Sequence[TaskInput], batches: StackBatches) -> StackContext:
         """Return the context whose gradients the engine for these batches computes, or the problem if there is none."""
         if not self.engines:
-            return ProblemContext(tasks, batches, self.randomness, self.device, self.problem)
+            alone = ProblemContext(tasks, batches, self.randomness, self.device, self.problem)
+            alone.steps_in_c = self.steps_in_c
+            return alone
         engine, _ = self._engine_for(batches.padded_size)
         context_class = NativeContext if isinstance(engine, NativeEngine) else EngineContext
         context = context_class(tasks, batches, self.randomness, self.device, engine)

@@ -9,10 +9,19 @@ import torch
 from support.odd_modules import deltas, prepared
 from torch import Tensor, nn
 
+import fedsim
 from fedsim.client import Context, LocalSGD
+from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.core.vectors import Layout
 from fedsim.problems.sharing import Sharing
-from fedsim.training import contexts
+from fedsim.strategies.fedadmm import FedADMM
+from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.fedavg_m import FedAvgMomentum
+from fedsim.strategies.feddyn import FedDyn
+from fedsim.strategies.scaffold import Scaffold
+from fedsim.strategies.scaffold_m import ScaffoldMomentum
+from fedsim.training import contexts, large_steps
+from fedsim.training.native import instruction_sets
 
 
 class StepByStep(LocalSGD):
@@ -31,13 +40,57 @@ class StepByStep(LocalSGD):
 def test_steps_in_pieces_have_the_bits_of_whole_steps(
     norm: Any, terms: dict[str, float], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(contexts, "_PIECE", 64)
+    monkeypatch.setattr(contexts, "LARGE", 256)
+    monkeypatch.setattr(large_steps, "PIECE", 64)
     problem = prepared(nn.Sequential(nn.Linear(21, 17), norm(17), nn.Linear(17, 3)), (21,), 9, 5, 0)
     found, expected = (
         deltas(problem, kind(lr=0.05, batch_size=4, **terms), 5, 2, 0) for kind in (LocalSGD, StepByStep)
     )
     assert expected[0].abs().max() > 1e-3
     assert all(map(torch.equal, found, expected))
+
+
+LOCAL = LocalSGD(batch_size=4, epochs=2)
+EXTRAS = LOCAL.replace(momentum=0.5, weight_decay=0.01, prox=0.1, lr=0.03)
+METHODS = {
+    "fedprox": lambda: FedAvg(EXTRAS),
+    "fedadmm": lambda: FedADMM(LOCAL, warm_start=True),
+    "scaffold_m": lambda: ScaffoldMomentum(LOCAL),
+    "scaffold": lambda: Scaffold(EXTRAS, option="I"),
+    "fedavg_m": lambda: FedAvgMomentum(LOCAL),
+    "feddyn": lambda: FedDyn(EXTRAS),
+}
+
+
+def trained(strategy, norm, private="none", **more):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(21, 17), norm(17), nn.Dropout(0.2), nn.Linear(17, 3))
+    data = torch.randn(120, 21), torch.arange(120) % 3
+    problem = fedsim.Classification(data, model, private=private, client_test=0.2)
+    return fedsim.simulate(strategy, problem, stop=fedsim.Stop(rounds=3), clients=3, cohort=2, **more).model
+
+
+@pytest.mark.skipif(not instruction_sets(), reason="the C kernel is not available")
+@pytest.mark.sample(3)
+@pytest.mark.parametrize("norm", [nn.BatchNorm1d, nn.LayerNorm])
+@pytest.mark.parametrize("name", METHODS)
+def test_so_do_steps_in_c(name, norm, monkeypatch):
+    expected, made, make = trained(METHODS[name](), norm), [], large_steps.StepsInC.make
+    monkeypatch.setattr(contexts, "LARGE", 256)
+    monkeypatch.setattr(large_steps.StepsInC, "make", lambda *given: made.append(make(*given)))
+    torch.testing.assert_close(trained(METHODS[name](), norm), expected, rtol=0, atol=0)
+    assert made
+
+
+@pytest.mark.parametrize("name", ["fedprox", "feddyn"])
+def test_private_layers_and_private_examples_get_the_steps_of_a_small_model(name, monkeypatch):
+    def both():
+        privacy = ExampleNoise(noise_multiplier=1.0)
+        return trained(METHODS[name](), nn.LayerNorm, "head"), trained(METHODS[name](), nn.LayerNorm, privacy=privacy)
+
+    expected = both()
+    monkeypatch.setattr(contexts, "LARGE", 256)
+    torch.testing.assert_close(both(), expected, rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("private", ["", "a", "bd", "ce", "abc", "de"])

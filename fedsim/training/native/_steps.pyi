@@ -18,6 +18,14 @@ def train(
     correction: tuple[float, ...],
     losses: int,
 ) -> None: ...
+def step(
+    variant: str,
+    length: int,
+    vectors: tuple[int, int, int, int],
+    rate: float,
+    terms: tuple[float, float, float],
+    correction: tuple[float, int, int, int],
+) -> None: ...
 
 LayerCall = tuple[str, tuple[int, int, int, int], int, int, tuple[int, int]]
 

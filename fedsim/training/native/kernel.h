@@ -79,6 +79,8 @@ typedef struct {
                            scratch_t *);
     void (*parameter_gradient)(const layer_t *, float *, int, const float *, int64_t, const float *const *, int64_t,
                                scratch_t *);
+    void (*corrected_step)(float *, const float *, const float *, float *, float, extras_t, correction_t, int64_t,
+                           int64_t);
 } variant_t;
 
 /* ---- memory ----------------------------------------------------------------------------------------- */
@@ -139,7 +141,8 @@ static int make_scratch(scratch_t *scratch, const chain_t *chain, int64_t size, 
 
 /* ---- instruction sets -------------------------------------------------------------------------------- */
 
-#define FUNCTIONS(set) {#set, train_##set, forward_##set, input_gradient_##set, parameter_gradient_##set}
+#define FUNCTIONS(set)                                                                                                 \
+    {#set, train_##set, forward_##set, input_gradient_##set, parameter_gradient_##set, corrected_step_##set}
 
 /* Returns the instruction sets that this machine has, the fastest first. The last entry has no name. */
 static const variant_t *supported_variants(void) {

@@ -9,7 +9,7 @@ from typing import Any
 
 from fedsim.core.errors import ConfigError, error_text
 
-REVISION = 8
+REVISION = 9
 """Version of the C code. Increase it here and in ``chain.h`` when the interface of the C code changes, or the bits of
 its results. A compiled module of another version is not used."""
 

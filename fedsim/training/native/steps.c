@@ -162,6 +162,27 @@ static PyObject *train(PyObject *module, PyObject *args) {
     Py_RETURN_NONE;
 }
 
+static PyObject *step(PyObject *module, PyObject *args) {
+    const char *name;
+    unsigned long long x, gradient, start, velocity, minus, plus, total;
+    long long length;
+    float rate, factor;
+    extras_t extras = {.clip = INFINITY};
+    if (!PyArg_ParseTuple(args, "sL(KKKK)f(fff)(fKKK)", &name, &length, &x, &gradient, &start, &velocity, &rate,
+                          &extras.weight_decay, &extras.prox, &extras.momentum, &factor, &minus, &plus, &total))
+        return NULL;
+    const variant_t *found = variant(name);
+    if (!found)
+        return NULL;
+    const correction_t correction = {factor, (const float *)(uintptr_t)minus, (const float *)(uintptr_t)plus,
+                                     (float *)(uintptr_t)total, 0};
+    Py_BEGIN_ALLOW_THREADS;
+    found->corrected_step((float *)(uintptr_t)x, (const float *)(uintptr_t)gradient, (const float *)(uintptr_t)start,
+                          (float *)(uintptr_t)velocity, rate, extras, correction, 0, length);
+    Py_END_ALLOW_THREADS;
+    Py_RETURN_NONE;
+}
+
 /* ---- single layers ----------------------------------------------------------------------------------- */
 
 /* The arguments that forward() and backward() have in common. */
@@ -300,6 +321,9 @@ static PyMethodDef methods[] = {
      "copies_start, subtracts_start, finite), "
      "(has_extras, clip, weight_decay, prox, momentum, velocity), "
      "(is_corrected, scale, minus, plus, total, uphill), losses): see training_t."},
+    {"step", step, METH_VARARGS,
+     "step(variant, length, (x, gradient, start, velocity), rate, (weight_decay, prox, momentum), "
+     "(scale, minus, plus, total)): one step along a given gradient; see corrected_step()."},
     {"forward", forward, METH_VARARGS,
      "forward((variant, (inputs, outputs, weight, bias), size, x, (a, stride)), out): out [size, padded outputs] = "
      "a W^T + b."},
