@@ -37,6 +37,16 @@ def test_settings_that_name_code_are_rejected(tmp_path, file, content, key):
         reject_named_code(str(tmp_path), None)
 
 
+def test_flash_attention_is_rejected_where_it_would_be_downloaded(tmp_path, monkeypatch):
+    (tmp_path / "config.json").write_text('{"attn_implementation": "flash_attention_2"}')
+    installed = {"kernels": object(), "flash_attn": object()}
+    monkeypatch.setattr("fedsim.problems.pretrained.named_code.find_spec", installed.get)
+    reject_named_code(str(tmp_path), None)
+    del installed["flash_attn"]
+    with pytest.raises(fedsim.ConfigError, match="attn_implementation"):
+        reject_named_code(str(tmp_path), None)
+
+
 def test_so_are_those_of_a_file_to_which_the_configuration_refers(tmp_path):
     (tmp_path / "config.json").write_text('{"configuration_files": ["config.4.0.0.json"]}')
     (tmp_path / "config.4.0.0.json").write_text('{"attn_implementation": "their/kernel"}')

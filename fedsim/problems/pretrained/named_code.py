@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -61,9 +62,15 @@ def reject_named_code(name: str, revision: str | None) -> None:
 def _code_of_model(config: Any) -> Iterator[str]:
     """Yield the settings, at any depth, that name a kernel on the hub, or that allow the code of another model."""
     for key, value in config.items() if isinstance(config, Mapping) else ():
-        if (key == "trust_remote_code" and value) or ("_implementation" in key and "/" in str(value)):
+        if (key == "trust_remote_code" and value) or ("_implementation" in key and _is_on_the_hub(str(value))):
             yield key
         yield from _code_of_model(value)
+
+
+def _is_on_the_hub(implementation: str) -> bool:
+    """Return whether transformers would download a kernel. It does so for flash attention that is not installed."""
+    falls_back = "flash" in implementation and find_spec("kernels") is not None and find_spec("flash_attn") is None
+    return falls_back or "/" in implementation
 
 
 def _code_of_adapters(config: Mapping[str, Any]) -> Iterator[str]:
