@@ -288,6 +288,24 @@ def test_no_kind_of_energy_passes_a_budget_unnoticed(radio, watts):
         assert run(fedsim.Stop(joules=joules)).summary["time"] == next(at for at, each in readings if each >= joules)
 
 
+def test_a_budget_ends_the_run_while_clients_compute_their_losses():
+    class Ticking(FedAvg):
+        def start(self, fed):
+            super().start(fed)
+            for tick in range(1, 9):
+                fed.timer(0.1 * tick)
+
+        def on_timer(self, fed, timer):
+            pass
+
+    settings = {"problem": fedsim.Quadratic(), "selection": PowerOfChoice(4), "cohort": 1, "eval_every": 0}
+    devices = {"network": NoNetwork(), "compute": ConstantCompute(100.0)}
+    run = simulated(
+        Ticking(), with_radio(Radio(0, 0, 0, 0), 1), fedsim.Stop(joules=1.5), 4, devices=devices, **settings
+    )
+    assert run.summary["time"] == pytest.approx(0.4)  # four clients at one watt
+
+
 def test_an_upload_that_has_not_begun_does_not_wake_the_radio():
     devices = {"compute": ConstantCompute(2.0)}
     run = simulated(ten_steps(), with_radio(Radio(0, 0, 0, 1, 0, 5)), fedsim.Stop(time_limit=15), devices=devices)
