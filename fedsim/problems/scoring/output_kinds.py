@@ -254,7 +254,7 @@ def checked_measures(problem: Any) -> tuple[Measure, dict[str, Measure]]:
     if problem.positive is not None and "positive" not in kind.settings:
         raise ConfigError(f"positive={problem.positive}: is for targets=classes, not {problem.targets}; leave it out")
     if problem.scale_targets and "scale_targets" not in kind.settings:
-        raise ConfigError("scale_targets=true: is for problem=regression; leave it out")
+        raise ConfigError(f"scale_targets=true: is for problem=regression, not targets={problem.targets}; leave it out")
     # The names of other kinds are found, too, so that the error says for which targets they are.
     if not isinstance(problem.class_weights, str):
         loss = loss_of(problem.loss, problem.class_weights, problem.label_smoothing, {**LOSSES, **kind.losses})
