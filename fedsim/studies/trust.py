@@ -60,8 +60,8 @@ def _danger(key: str, value: Any) -> str | None:
         files = choices(key, Path.cwd())
         if key == "experiment" and str(value).endswith((".yaml", ".yml")):
             return "is a file, which may name code"
-        if not files[check_choice(key, value, files)].is_relative_to(CONFIG_FOLDER):
-            return "is not a choice of fedsim, and its file may name code"
+        if not (file := files[check_choice(key, value, files)]).is_relative_to(CONFIG_FOLDER):
+            return f"is the file {file}, which may name code"
     return None
 
 
