@@ -43,7 +43,7 @@ def write_plan(row: str, folder: Path) -> None:
         for client in cohort:
             order = torch.from_numpy(randomness("batches", client, earlier[client], 0).permutation(STEPS * batch))
             seeds = [randomness("gradient noise", client, earlier[client], 1 + at).torch_seed() for at in range(STEPS)]
-            rounds[-1].append(list(zip((client * STEPS * batch + order).split(batch), seeds, strict=True)))
+            rounds[-1].append(list(zip(run["rows"][client][order].split(batch), seeds, strict=True)))
             earlier[client] += 1
     torch.save({"initial": run["initial"], "rounds": rounds}, folder / "plan.pt")
 

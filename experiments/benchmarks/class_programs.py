@@ -111,7 +111,7 @@ def save_minilm(folder: Path) -> None:
 
 
 def with_fedsim(row: str, rounds: int, folder: Path) -> None:
-    """Train with fedsim's defaults, and save the first and the last model, and the clients of each round."""
+    """Train with fedsim's defaults, and save the first and the last model, the cohorts and each client's rows."""
     import fedsim
     from fedsim.data.partitions import Natural
     from fedsim.strategies.fedavg import FedAvg
@@ -131,7 +131,8 @@ def with_fedsim(row: str, rounds: int, folder: Path) -> None:
     run = fedsim.simulate(strategy, problem, stop=fedsim.Stop(rounds=rounds), clients=CLIENTS, cohort=COHORT)
     cohorts = [each.tolist() for _, each in run.events.query("outcome == 'applied'").groupby("version").client]
     result = {"initial": problem.state_dict(problem.initial()), "model": dict(run.model), "cohorts": cohorts}
-    torch.save(result | {"loss": float(run.metrics.loss.iloc[-1])}, folder / "fedsim.pt")
+    result |= {"rows": [problem.rows(each) for each in range(CLIENTS)], "loss": float(run.metrics.loss.iloc[-1])}
+    torch.save(result, folder / "fedsim.pt")
 
 
 def with_loop(row: str, rounds: int, folder: Path) -> None:
