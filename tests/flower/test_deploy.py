@@ -131,6 +131,7 @@ def test_run_command_finds_app_configuration_and_superlink(
 
 def test_every_terminal_gets_the_whole_environment(capsys: pytest.CaptureFixture[str]) -> None:
     exports = [command[1:] for command in printed(capsys, "clients=2") if command[0] == "export"]
+    assert exports.pop(2)[0].startswith("no_proxy=")  # for Flower's own commands in the second terminal
     homes = ["home", "home", "nodes/node-0", "nodes/node-1"]
     variables = [dict(each.split("=") for each in given) for given in exports]
     assert [each.pop("FLWR_HOME") for each in variables] == [f"$PWD/deployment/{home}" for home in homes]

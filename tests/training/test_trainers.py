@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import torch
+from support.second_device import DEVICE, second_device
 from torch import Tensor, nn
 
 import fedsim
@@ -48,7 +49,8 @@ def test_a_module_is_put_on_a_device_once_to_see_whether_it_can_be_stacked(
     made: list[Vmapped] = []
     begin = Vmapped.__init__
     monkeypatch.setattr(Vmapped, "__init__", lambda self, *given: (made.append(self), begin(self, *given))[1])
-    trainer = trainer_for(problem, JOBS, Randomness(0), "meta")
+    with second_device():
+        trainer = trainer_for(problem, JOBS, Randomness(0), DEVICE)
     assert isinstance(trainer, GroupTrainer)
     assert len(made) == 1
     assert trainer.engines == (tuple(made) if stacks else ())
