@@ -14,7 +14,7 @@ def test_nodes_train_on_the_device_of_the_run_or_their_own(tmp_path, monkeypatch
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     asked, trainer_for = set(), learner.trainer_for
-    monkeypatch.setattr(learner, "trainer_for", lambda *given: asked.add(given[3]) or trainer_for(*given[:3]))
+    monkeypatch.setattr(learner, "trainer_for", lambda *given, **_: asked.add(given[3]) or trainer_for(*given[:3]))
     settings = (
         "problem=classification",
         "data=digits",
