@@ -13,11 +13,9 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
+from fedsim.core.gpu_keys import GPU_KEYS
 
 DEVICES = ("cpu", "cuda")
-
-GPU_KEYS = ("gpu", "cuda", "cudnn")
-"""The keys of :func:`gpu_identity`."""
 
 
 def check_device(key: str, value: Any) -> str:

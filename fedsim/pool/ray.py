@@ -41,7 +41,7 @@ from typing_extensions import override
 from fedsim.client import LocalSGD
 from fedsim.core.checks import check_bool, check_optional_int, check_optional_number
 from fedsim.core.errors import ConfigError, PoolLostError, SimulationError, error_text
-from fedsim.core.gpu import GPU_KEYS
+from fedsim.core.gpu_keys import GPU_KEYS
 from fedsim.core.randomness import Randomness
 from fedsim.pool.base import BYTES_AT_ONCE, Pool, no_result
 from fedsim.pool.connection import connect, endpoints, import_ray, is_reachable

@@ -17,7 +17,7 @@ from fedsim.legacy.stored import with_file_hashes
 from fedsim.runs.grouping.twins import adopt_twins
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, sections
 from fedsim.runs.provenance.added_settings import Completer
-from fedsim.runs.provenance.identity import loaded_sha256
+from fedsim.runs.provenance.loaded_data import loaded_sha256
 from fedsim.runs.provenance.python_models import WEIGHTS, model_settings
 from fedsim.runs.results import Run, preset_values
 from fedsim.runs.settings import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from fedsim.core.gpu import GPU_KEYS
+from fedsim.core.gpu_keys import GPU_KEYS
 from fedsim.runs.grouping.compared_settings import DATA_HASH, settings_of
 from fedsim.runs.results import Run
 

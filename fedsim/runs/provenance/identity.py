@@ -25,7 +25,7 @@ from torch import Tensor
 
 from fedsim import core
 from fedsim.core import __version__
-from fedsim.core.gpu import GPU_KEYS
+from fedsim.core.gpu_keys import GPU_KEYS
 from fedsim.core.introspection import is_user_code, modules_of, signature
 from fedsim.core.process import arithmetic
 from fedsim.data.dataset import Dataset
@@ -37,6 +37,7 @@ from fedsim.runs.parts import EXECUTION_KEYS, PARTS, find, named_code, objects_o
 from fedsim.runs.provenance.added_settings import changed_settings, implied_settings
 from fedsim.runs.provenance.given_code import given_hashes
 from fedsim.runs.provenance.imported_files import imported_files
+from fedsim.runs.provenance.loaded_data import BASE_DATA, loaded_sha256
 from fedsim.runs.results import Run
 from fedsim.runs.settings import find_setting, settings_view
 from fedsim.simulation.engine import Simulation
@@ -59,10 +60,6 @@ PLAIN_TYPES = (bool, int, float, str, type(None))
 
 NEXT_CONFIG = "next_config_sha256"
 """Key of an identity while a run gets other limits. A process that is killed then leaves either ``config.yaml``."""
-
-BASE_DATA = "base_data"
-"""Key of an identity whose problem extends the ``prepare`` of its base class: ``data_sha256`` and
-``data_depends_on_seed`` of that class. Releases 0.2.0 and 0.3.0 have stored these in place of the problem's own."""
 
 MAXIMUM_FILES = 3
 """Maximum number of changed files that a message names."""
@@ -145,14 +142,6 @@ def same_data(before: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
     if BASE_DATA in before and BASE_DATA in now:  # the attributes of a problem lack the content of lazy examples
         return all(before.get(key) == now[key] for key in ("data_sha256", BASE_DATA))
     return before.get("data_sha256") in (None, now["data_sha256"], base_sha256(now))
-
-
-def loaded_sha256(identity: Mapping[str, Any]) -> str | None:
-    """Return the hash of the data that are the same for all seeds; None if the identity has no such hash."""
-    for each in (identity, identity.get(BASE_DATA)):
-        if isinstance(each, Mapping) and "data_sha256" in each and not each.get("data_depends_on_seed"):
-            return str(each["data_sha256"])
-    return None
 
 
 def base_sha256(identity: Mapping[str, Any]) -> Any:

@@ -13,12 +13,12 @@ from fedsim.runs.limits import check_new_limits, is_limit, is_privacy_budget, lo
 from fedsim.runs.parts import sections
 from fedsim.runs.provenance.identity import (
     differences,
-    loaded_sha256,
     loads_other_data,
     same_data,
     setting_changes,
     stored_sha256,
 )
+from fedsim.runs.provenance.loaded_data import loaded_sha256
 from fedsim.runs.results import Run
 from fedsim.runs.settings import settings_view
 from fedsim.runs.storage.recorder import CONTINUED, STARTED_IN

@@ -1,0 +1,20 @@
+"""Reads the hash of a run's data from its manifest. Reports need it, and must not import torch."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+__all__: list[str] = []
+
+BASE_DATA = "base_data"
+"""Key of an identity whose problem extends the ``prepare`` of its base class: ``data_sha256`` and
+``data_depends_on_seed`` of that class. Releases 0.2.0 and 0.3.0 have stored these in place of the problem's own."""
+
+
+def loaded_sha256(identity: Mapping[str, Any]) -> str | None:
+    """Return the hash of the data that are the same for all seeds; None if the identity has no such hash."""
+    for each in (identity, identity.get(BASE_DATA)):
+        if isinstance(each, Mapping) and "data_sha256" in each and not each.get("data_depends_on_seed"):
+            return str(each["data_sha256"])
+    return None
