@@ -31,7 +31,7 @@ REPEATS = 3
 """The largest number of repeats, each of which takes up to a minute."""
 
 AGREEMENT = 0.02
-"""By which share of their change the models may differ after one round. The loop's threads add in another order."""
+"""By which share of their change the models may differ after one round. A ReLU at its kink magnifies rounding."""
 
 
 def write_plan(row: str, folder: Path) -> None:
@@ -48,9 +48,9 @@ def write_plan(row: str, folder: Path) -> None:
     torch.save({"initial": run["initial"], "rounds": rounds}, folder / "plan.pt")
 
 
-def both(row: str, rounds: int, folder: Path) -> tuple[float, float]:
+def both(row: str, rounds: int, folder: Path, *options: str) -> tuple[float, float]:
     """Run fedsim, then the loop, and return the seconds of the loop and of fedsim."""
-    program, arguments = [sys.executable, "-P", class_programs.__file__], [row, str(rounds), str(folder)]
+    program, arguments = [sys.executable, "-P", class_programs.__file__], [row, str(rounds), str(folder), *options]
     ours = seconds_of([*program, "fedsim", *arguments])
     write_plan(row, folder)
     return seconds_of([*program, "loop", *arguments]), ours
@@ -62,7 +62,7 @@ def check_agreement(row: str, folder: Path) -> float:
     Raises:
         RuntimeError: if this is above ``AGREEMENT``, or the test losses differ.
     """
-    both(row, 1, folder)
+    both(row, 1, folder, "--one-thread")  # torch's threads would add in another order
     ours, loop = (torch.load(folder / f"{each}.pt") for each in ("fedsim", "loop"))
     names, shares = [name for name, each in ours["initial"].items() if each.is_floating_point()], []
     # Apart, because the statistics change far more.

@@ -178,4 +178,6 @@ def with_loop(row: str, rounds: int, folder: Path) -> None:
 
 
 if __name__ == "__main__":
+    if "--one-thread" in sys.argv:
+        torch.set_num_threads(1)
     {"fedsim": with_fedsim, "loop": with_loop}[sys.argv[1]](sys.argv[2], int(sys.argv[3]), Path(sys.argv[4]))
