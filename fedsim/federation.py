@@ -120,6 +120,11 @@ class Federation(ABC):
         """The current time."""
 
     @property
+    def ready_at(self) -> float:
+        """The time at which tasks begin that are dispatched now: ``now``, or the end of the server's step."""
+        return self.now
+
+    @property
     @abstractmethod
     def model(self) -> Tensor:
         """A copy ``[d]`` of the current model."""

@@ -399,7 +399,7 @@ class FedCompass(Strategy):
         """Give each online client a task; the others get theirs when they are online."""
         for client in clients:
             if fed.online[client]:
-                steps, group, deadline = self.compass.assign(client, fed.now)
+                steps, group, deadline = self.compass.assign(client, fed.ready_at)
                 if deadline is not None:
                     fed.timer(deadline, ("group deadline", group))
                 fed.dispatch(client, steps=steps, tag=f"group={group} steps={steps}")

@@ -246,7 +246,7 @@ class GradientCoding(Strategy):
         """Start job r."""
         self.results[self.job] = [{} for _ in range(self.rule.large + self.rule.small)]
         self.plan = self.plan_round(fed.clients)
-        self.replies, self.waiting, self.began = {}, True, fed.now
+        self.replies, self.waiting, self.began = {}, True, fed.ready_at
 
     def plan_round(self, n: int) -> list[list[tuple[int, int]]]:
         """Return ``plan`` for this round."""

@@ -182,6 +182,11 @@ class Simulation(AccountedRun):
 
     @property
     @override
+    def ready_at(self) -> float:
+        return self.now if self.tasks.has_clock_of_0_3 else self.tasks.ready_at() / NS
+
+    @property
+    @override
     def model(self) -> Tensor:
         return self.current.clone()
 

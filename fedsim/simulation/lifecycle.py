@@ -112,6 +112,9 @@ class Lifecycle:
         client_states: the tensors that clients keep between their tasks; default: the initial state of each client.
     """
 
+    has_clock_of_0_3 = False
+    """True in a run that began in release 0.3. Its deadlines and pauses ignore the wait for the server's step."""
+
     def __init__(
         self, sim: AccountedRun, while_training: Callable[[], None], client_states: ClientStates | None = None
     ) -> None:
@@ -229,9 +232,10 @@ class Lifecycle:
         if self.server_link.carries_tasks:
             for task in tasks:
                 self.server_link.begin(task)
-        if self.server_queue.step_ends_at > now and not self.sim.strategy.works_at_edges:
+        if self.server_queue.step_ends_at > now and (ready_at := self.ready_at()) > now:
             for task in tasks:
-                task.postpone(now - 1, self.server_queue.step_ends_at - now)
+                task.postpone(now - 1, ready_at - now)
+                task.ready_at = 0 if self.has_clock_of_0_3 else ready_at
         if self.sim.trains_from:
             self._wait_for_reports(tasks)
         for task in tasks:
@@ -240,6 +244,11 @@ class Lifecycle:
                 task.input = task.result = None  # there will be no update, so there is no need to train
             elif task.result is None:
                 self._to_train[task.id] = task
+
+    def ready_at(self) -> int:
+        """Return when the download of a task begins that starts now (ns). Edges do not wait for the server's step."""
+        now = self.sim.queue.now
+        return now if self.sim.strategy.works_at_edges else max(now, self.server_queue.step_ends_at)
 
     def _wait_for_reports(self, tasks: Sequence[LiveTask]) -> None:
         """Postpone the training of clients that were chosen by their losses until the last loss has arrived."""
@@ -599,7 +608,7 @@ class Lifecycle:
                 for call in self.sim.accounts.on_task_resume:
                     call(self.sim, task)
                 paused_at, task.paused_at = task.paused_at, None
-                task.postpone(paused_at, self.sim.queue.now - paused_at)
+                task.postpone(paused_at, max(0, self.sim.queue.now - max(paused_at, task.ready_at)))
                 self._schedule_end(task)
 
     # ---- outcomes --------------------------------------------------------------------------------------

@@ -146,6 +146,8 @@ class LiveTask:
     """The units of each hidden layer that a narrow task trains; None if the task trains the whole model."""
     work: float = 1.0
     """The FLOPs of the task's steps as a share of those of the run's model."""
+    ready_at: int = 0
+    """The end of the server's step, if the task waits for it. A pause before this time delays nothing."""
 
     def view(self) -> Task:
         """Return the task in the form that strategies get."""

@@ -31,7 +31,8 @@ class Round:
     Args:
         over_selection: ask ``ceil(over_selection * cohort)`` clients, and end the round after the first ``cohort``
             updates.
-        deadline: seconds after which a round ends with the updates it has; None waits for every client.
+        deadline: seconds after which a round ends with the updates it has, from the time at which its model is ready;
+            None waits for every client.
         sampling: ``"fixed"`` asks ``cohort`` random clients; ``"binomial"`` asks each available client with probability
             ``cohort / clients``; ``"online"`` asks all available clients; None uses the strategy's default,
             which is ``"fixed"`` for most.
@@ -256,7 +257,7 @@ class Synchronous(Strategy, ABC):
             self._awaited = set(self.dispatch(fed, clients))
         self._running = bool(self._awaited)
         if self._running and self.round.deadline is not None:
-            fed.timer(fed.now + self.round.deadline, ("round deadline", self.draws))
+            fed.timer(fed.ready_at + self.round.deadline, ("round deadline", self.draws))
 
     def steps_of_round(self, fed: Federation, clients: Integers) -> Integers | None:
         """Return :meth:`local_steps`, reduced for clients that make only some of them (``round.partial_work``)."""

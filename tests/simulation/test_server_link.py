@@ -23,6 +23,7 @@ from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.fedcompass import FedCompass
+from fedsim.strategies.gradient_coding import GradientCoding
 from fedsim.strategies.scaffold import Scaffold
 
 MEGABYTE = fedsim.ScheduleOnly(250_000)
@@ -240,6 +241,39 @@ def test_a_deadline_refers_to_the_arrival():
     run = simulate(strategy, ONE_ROUND, compute=with_server(1, 1, 1.25, 1.75, update=1), clients=4, cohort=4)
     assert run.events.outcome.tolist()[:4] == ["applied"] * 3 + ["cancelled"]
     assert run.metrics.time.iloc[-1] == 4
+
+
+@pytest.mark.parametrize(("deadline", "times"), [(2, [0, 2, 5.5, 9]), (1, [0, 1, 3.5, 6])])
+def test_a_deadline_begins_when_the_model_is_ready(deadline, times):
+    strategy = FedAvg(ONE_STEP, round=fedsim.Round(deadline=deadline))
+    run = simulate(strategy, fedsim.Stop(rounds=3), compute=with_server(1, 9, step=1.5), clients=2, cohort=2)
+    assert run.metrics.time.tolist() == times
+    assert applied(run).client.tolist() == [0, 0, 0]
+
+
+def test_the_patience_of_gradient_coding_does_not_grow_with_the_step():
+    strategy, compute = GradientCoding(late=1, patience=0.5), with_server(1, 1.2, 1.7, step=3)
+    run = simulate(strategy, fedsim.Stop(rounds=3), fedsim.Quadratic(), compute=compute, clients=3, cohort=3)
+    assert sorted(applied(run).client) == [0, 0, 0, 1, 1, 1]
+
+
+def test_fedcompass_does_not_take_the_step_for_a_slow_client():
+    strategy = FedCompass()
+    simulate(strategy, fedsim.Stop(updates=3), compute=with_server(1, step=50), clients=1, cohort=1)
+    assert strategy.compass.seconds_per_step == {0: pytest.approx(1)}
+
+
+@pytest.mark.parametrize("server_out", [None, 1e6])
+@pytest.mark.parametrize(("offline", "online", "ready"), [(4, 5, 7), (4, 9, 9), (7.5, 8.5, 8)])
+def test_a_pause_during_the_step_does_not_repeat_the_wait(offline, online, ready, server_out):
+    run = simulate(
+        FedAvg(ONE_STEP), fedsim.Stop(rounds=2), compute=with_server(1, step=4), clients=1, cohort=1,
+        network=ConstantNetwork(1e6, 1e6, 1.0, server_out=server_out), faults=Faults(on_offline="pause"),
+        availability=Scripted((offline, 0, False), (online, 0, True)),
+    )  # fmt: skip
+    # The first round ends at 3 s, and its step at 7 s. Each transfer and the training take 1 s.
+    last = applied(run).iloc[-1]
+    assert [last.arrived, last.down_seconds, last.train_seconds] == pytest.approx([ready + 3, 1, 1], abs=1e-3)
 
 
 def test_a_client_that_goes_offline_does_not_lose_an_update_that_has_arrived():

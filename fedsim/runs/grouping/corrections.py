@@ -85,6 +85,13 @@ def _had_narrow_statistics(run: Run) -> bool:
     return any(name.endswith("running_var") for name in run.model)
 
 
+def _lost_time_to_server(run: Run) -> bool:
+    """Return whether the server's step took time, in a run with deadlines or pauses."""
+    methods = "FedCompass", "GradientCoding", "MultiplexedCoding", "SelectiveRepeat"
+    has_deadlines = _values(run, "deadline") or _uses(run, *methods)
+    return bool(_values(run, "server_step") and (has_deadlines or "pause" in _values(run, "on_offline")))
+
+
 CORRECTIONS = (
     CorrectedResult("0.2.0", _is_private, "epsilon was computed differently, and a round without updates had no noise"),
     CorrectedResult(
@@ -155,6 +162,7 @@ CORRECTIONS = (
         "privacy=examples dropped a module's constraint on its weights, if it has one, which a run does not record",
     ),
     CorrectedResult("0.4.0", _had_narrow_statistics, "the whole model had the BatchNorm statistics of narrow models"),
+    CorrectedResult("0.4.0", _lost_time_to_server, "the server's step shortened deadlines, and lengthened pauses"),
 )  # fmt: skip
 
 

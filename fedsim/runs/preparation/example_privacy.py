@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Mapping
-from contextlib import suppress
 from inspect import isfunction
 from pathlib import Path
 from typing import Any
@@ -17,16 +16,15 @@ from torch import Tensor
 from fedsim.communication.example_privacy import ExampleAccountant, ExampleNoise, PrivateSteps, epsilon_of_steps
 from fedsim.communication.privacy import NOISE_RANGE, Inherited
 from fedsim.communication.renyi import ORDERS, divergences
-from fedsim.core.errors import ConfigError, FedsimError, warn_once
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import needs_seeding
 from fedsim.data.partitions import Sampled
 from fedsim.devices.availability import LabelCorrelated
 from fedsim.problems.scoring.measures import has_ignored
 from fedsim.problems.supervised import Supervised, evaluator_of, examples_of, gradients_of
 from fedsim.problems.torch_modules.modules import evaluation_mode
-from fedsim.runs.grouping.corrections import began_in
 from fedsim.runs.guarantee import EXAMPLE, Guarantee
-from fedsim.runs.loading import load
+from fedsim.runs.preparation.earlier import began_before_0_4
 from fedsim.runs.preparation.private_plan import private_jobs, training_clients
 from fedsim.runs.provenance.initial_privacy import INITIAL_MODEL, UNREADABLE, earlier_run, inherited_from, stored_with
 from fedsim.simulation.compatibility import Combination, check
@@ -62,7 +60,7 @@ def prepare_examples(sim: Simulation, privacy: ExampleNoise, resumed: Any = None
     parts, strategy, is_deployed = Combination.of(sim), sim.strategy, sim.clock == "wall"
     check(parts, "privacy of examples")
     # Nodes are told with the encoding. Without one they plan as today, and the server must count the same noise.
-    is_of_0_3 = _is_of_0_3(resumed) and (not is_deployed or getattr(sim.problem, "encoding", None) is not None)
+    is_of_0_3 = began_before_0_4(resumed) and (not is_deployed or getattr(sim.problem, "encoding", None) is not None)
     if isinstance(sim.problem, Supervised):
         _check_separable(sim.problem)
         if may_change_weights(sim.problem) and not is_of_0_3 and (name := changed_by_examples(sim.problem)):
@@ -94,12 +92,6 @@ def prepare_examples(sim: Simulation, privacy: ExampleNoise, resumed: Any = None
             f"privacy.budget={privacy.budget}: {count} of {sim.clients} clients never take part, because one task "
             "would exceed it; privacy.epsilon gives each client the noise that it needs"
         )
-
-
-def _is_of_0_3(resumed: Any) -> bool:
-    with suppress(FedsimError):  # a directory without a run is rejected later
-        return isinstance(resumed, Path) and () < began_in(load(resumed)) < (0, 4)
-    return False
 
 
 def _check_separable(problem: Supervised) -> None:

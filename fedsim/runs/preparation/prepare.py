@@ -27,6 +27,7 @@ from fedsim.pool import Pool
 from fedsim.problems import Problem
 from fedsim.problems.supervised import Supervised, choose_trained_weights
 from fedsim.runs.preparation.devices import name_clients, prepare_flops
+from fedsim.runs.preparation.earlier import began_before_0_4
 from fedsim.runs.preparation.privacy import inherit_privacy, prepare_privacy
 from fedsim.runs.preparation.target import check_patience, check_target
 from fedsim.runs.trained.saved_encoding import prepare_encoded
@@ -73,6 +74,7 @@ def prepare(setup: Setup) -> Simulation:
     """
     sim = Simulation(**connect(setup))
     sim.current = starting_model(setup.initial, setup.problem)
+    sim.tasks.has_clock_of_0_3 = began_before_0_4(setup.resumed)
     prepare_flops(sim, setup.resumed)
     complete(sim, setup.resumed)
     inherit_privacy(sim, setup.initial, setup.resumed)
