@@ -19,7 +19,9 @@ from .client import Context as Context
 from .client import Correction as Correction
 from .client import LocalSGD as LocalSGD
 from .client import LossContext as LossContext
+from .client import PlannedTask as PlannedTask
 from .client import TensorSpec as TensorSpec
+from .client import Work as Work
 from .communication.compression import Compression as Compression
 from .communication.compression import Quantiser as Quantiser
 from .communication.compression import RandomK as RandomK

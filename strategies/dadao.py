@@ -39,12 +39,14 @@ from fedsim import (
     Layout,
     LocalSGD,
     Peers,
+    PlannedTask,
     Reply,
     SimulationError,
     Task,
     TensorSpec,
     Timer,
     Topology,
+    Work,
     check_number,
 )
 
@@ -56,6 +58,10 @@ class Gradient(LocalSGD):
     @override
     def payload_spec(self, layout: Layout) -> dict[str, TensorSpec]:
         return {"gradient": TensorSpec((layout.size,), layout.dtype)}
+
+    @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        return [task.over_all("gradient")]
 
     @override
     def run(self, ctx: Context) -> dict[str, Tensor]:

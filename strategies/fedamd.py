@@ -41,9 +41,11 @@ from fedsim import (
     Federation,
     Layout,
     LocalSGD,
+    PlannedTask,
     Reply,
     Task,
     TensorSpec,
+    Work,
     check_number,
     check_optional_int,
     mean_update,
@@ -86,6 +88,10 @@ class MinerSteps(LocalSGD):
     @override
     def gradients_per_step(self) -> int:
         return 2 * super().gradients_per_step
+
+    @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        return super().planned_work(task.repeated(2))
 
     def begin(self, ctx: Context) -> None:
         """Set u_0 = v and y_{-1} = x^t."""

@@ -34,9 +34,11 @@ from fedsim import (
     Correction,
     Federation,
     LocalSGD,
+    PlannedTask,
     Reply,
     Round,
     Task,
+    Work,
     check_number,
     mean_direction,
     mean_steps,
@@ -136,6 +138,10 @@ class ReducedVarianceSteps(MomentumSteps):
     @override
     def gradients_per_step(self) -> int:
         return 2 * super().gradients_per_step
+
+    @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        return super().planned_work(task.repeated(2))
 
     def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
         """Return g_i(x; b) + (1 - beta) (g^t - g_i(x^{t-1}; b))."""

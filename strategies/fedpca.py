@@ -27,6 +27,7 @@ The score of an anomaly is its distance from the subspace, ||x - Z Z^T x||^2 (``
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -43,9 +44,11 @@ from fedsim import (
     Federation,
     Layout,
     LocalSGD,
+    PlannedTask,
     Reply,
     Round,
     Synchronous,
+    Work,
     check_choice,
     check_number,
     objective_weights,
@@ -86,6 +89,12 @@ class ConsensusSteps(LocalSGD):
         """Return qf(Z) for a new client, whose first update is all of V_i."""
         u = state["components"]
         return {} if u.any() else {"delta": orthonormal(start.reshape(u.shape)).flatten()}
+
+    @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        # U^T with a matrix, and U with the result
+        products = sum(4 * math.prod(shape) * shape[1] for shape in task.layout.shapes if len(shape) == 2)
+        return [*super().planned_work(task), Work(flops=task.steps * products)]
 
     def origin(self, ctx: Context) -> Tensor:
         """Set Y_i <- Y_i + rho (U_i - Z), and return U_i; for a new client return qf(Z)."""

@@ -44,10 +44,12 @@ from fedsim import (
     Layout,
     LocalSGD,
     PlainStep,
+    PlannedTask,
     Reply,
     Strategy,
     Task,
     TensorSpec,
+    Work,
     check_choice,
     check_int,
     check_number,
@@ -200,6 +202,12 @@ class Fit(SurrogateRule):
         return {**super().initial_state(layout), "w": torch.zeros(self.features, dtype=torch.float64)}
 
     @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        points = self.history if task.has_state else min(self.history, 1 + self.queries)
+        fit = Work(flops=2 * points * self.features * (task.layout.size + points + 1))
+        return [task.over_all("loss", 1 + self.queries), fit]
+
+    @override
     def run(self, ctx: Context) -> dict[str, Tensor]:
         radius = ctx.start.new_full((len(ctx.clients),), self.radius, dtype=torch.float64)
         if ctx.state["points"].shape[1]:  # half of the distance to the client's last point, if this is more
@@ -215,6 +223,12 @@ class SurrogateSteps(SurrogateRule):
     """The second task of a round: steps along the corrected gradient of the surrogate."""
 
     replaced_methods = ("run", "make_steps", "direction")  # a user's rule must not override these
+
+    @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        corrections = Work(flops=task.steps * 4 * task.layout.size * self.features)
+        others = super().planned_work(task._replace(directions=0))
+        return [task.over_all("loss", task.steps * (1 + self.queries)), corrections, *others]
 
     @override
     def begin(self, ctx: Context) -> None:
@@ -363,6 +377,11 @@ class RandomDifferences(LocalSGD):
     def gradients_per_step(self) -> int:
         values = 1 + min(self.directions, self.dimension)
         return math.ceil(values / 3)  # a value takes a third of the time of a gradient
+
+    @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        others = super().planned_work(task._replace(gradients_per_step=super().gradients_per_step, directions=0))
+        return [task.in_steps("loss", 1 + min(self.directions, self.dimension)), *others]
 
     @override
     def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:

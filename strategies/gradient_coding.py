@@ -53,11 +53,13 @@ from fedsim import (
     Layout,
     LocalSGD,
     PlainStep,
+    PlannedTask,
     Reply,
     Strategy,
     Task,
     TensorSpec,
     Timer,
+    Work,
     check_int,
     check_number,
     weighted_sum,
@@ -137,6 +139,12 @@ class CodedGradients(LocalSGD):
     @override
     def payload_spec(self, layout: Layout) -> dict[str, TensorSpec]:
         return {f"result_{k}": TensorSpec((layout.size,), layout.dtype) for k in range(self.results)}
+
+    @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        parts = task.message["parts"].tolist() if "parts" in task.message else [0]
+        sizes = [end - begin for part in parts for _, _, begin, end in self.terms(task.client, part) if begin < end]
+        return [Work("gradient", len(sizes), sum(sizes))]
 
     @override
     def run(self, ctx: Context) -> dict[str, Tensor]:

@@ -25,8 +25,10 @@ from fedsim import (
     Draw,
     Layout,
     LocalSGD,
+    PlannedTask,
     Regression,
     TensorSpec,
+    Work,
 )
 
 Factors = Sequence[tuple[Tensor, Tensor]]
@@ -159,6 +161,10 @@ class LowRankSteps(LocalSGD):
         by_end = dict(zip(accumulate(prod(shape) for shape in layout.shapes), layout.names, strict=True))
         weights, head = ([by_end[place.stop] for place in places] for places in (self.places, self.head_places))
         return weights, head, self.rank, self.merge != "frozen_a"
+
+    @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        return super().planned_work(task._replace(layout=Layout.flat(self.sent_numbers)))  # for the optimizer
 
     def new_adapters(self, draw: Draw) -> Tensor:
         """Return adapters for each key of ``draw``: B is 0, and A uniform up to +- 1 / sqrt(in)."""

@@ -38,6 +38,7 @@ from fedsim import (
     Federation,
     Layout,
     LocalSGD,
+    PlannedTask,
     RandomK,
     Reply,
     SimulationError,
@@ -45,6 +46,7 @@ from fedsim import (
     Task,
     TensorSpec,
     TopK,
+    Work,
     check_number,
 )
 
@@ -73,6 +75,10 @@ class AnchorGradient(LocalSGD):
         return {"anchor": layout.zeros()}
 
     @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        return [task.over_all("gradient")]
+
+    @override
     def run(self, ctx: Context) -> dict[str, Tensor]:
         ctx.state["anchor"] = ctx.grad(ctx.start)
         return {"anchor": ctx.state["anchor"]}
@@ -98,6 +104,10 @@ class Difference(LocalSGD):
     @override
     def initial_state(self, layout: Layout) -> dict[str, Tensor]:
         return {} if self.gamma is None else {"error": layout.zeros()}
+
+    @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        return [task.over_all("gradient")]
 
     @override
     def run(self, ctx: Context) -> dict[str, Tensor]:

@@ -38,10 +38,12 @@ from fedsim import (
     Federation,
     Layout,
     LocalSGD,
+    PlannedTask,
     Reply,
     Strategy,
     Task,
     TensorSpec,
+    Work,
     check_int,
     check_number,
     widened,
@@ -94,6 +96,10 @@ class Slopes(LocalSGD):
     @override
     def extra_gradients(self, samples: NDArray[np.int64]) -> NDArray[np.int64]:
         return np.full_like(samples, math.ceil(2 * self.steps / 3))
+
+    @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        return [task.in_steps("loss", 2)]
 
     @override
     def payload_spec(self, layout: Layout) -> dict[str, TensorSpec]:

@@ -45,10 +45,12 @@ from fedsim import (
     Federation,
     Layout,
     LocalSGD,
+    PlannedTask,
     Problem,
     Reply,
     Strategy,
     Task,
+    Work,
     Workload,
     check_choice,
     check_int,
@@ -99,6 +101,13 @@ class ProximalStep(LocalSGD):
         if self.solver == "exact":
             return {**state, "inverse": torch.zeros(layout.size, layout.size, dtype=layout.dtype)}
         return {**super().initial_state(layout), **state, "v": layout.zeros()}
+
+    @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        if self.solver == "steps":
+            return super().planned_work(task)
+        size = task.layout.size
+        return [task.over_all("gradient", 0 if task.has_state else size + 1), Work(flops=2 * size**2)]
 
     def run(self, ctx: Context) -> dict[str, Tensor]:
         """Compute x^+ by one of the solvers, and return what the client sends."""

@@ -15,8 +15,8 @@ Traffic     2 d down (x, c), 2 d up (Delta_i, c_i^+ - c_i) per client and round
 Defaults    option II, eta_g = 1 and uniform weights, as in the paper's experiments
 Departures  The paper computes option II from the change of y, as c_i - c + (x^t - y_K) / (K_i eta_l). For plain steps
             this is the same mean gradient. But momentum, weight decay, clipping or a proximal term also change y, and
-            would become part of c_i. The gradient of option I takes no virtual time. If an update is not used, the
-            client keeps its old c_i.
+            would become part of c_i. The gradient of option I only takes virtual time if time follows from FLOPs. If an
+            update is not used, the client keeps its old c_i.
 """
 
 from __future__ import annotations
@@ -34,9 +34,11 @@ from fedsim import (
     Federation,
     Layout,
     LocalSGD,
+    PlannedTask,
     Reply,
     Task,
     TensorSpec,
+    Work,
     check_choice,
     objective_weights,
     weighted_sum,
@@ -71,6 +73,10 @@ class ScaffoldSteps(LocalSGD):
     def initial_state(self, layout: Layout) -> dict[str, Tensor]:
         """Start with c_i = 0."""
         return {**super().initial_state(layout), "control": layout.zeros()}
+
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        """Add grad F_i(x^t) for option I."""
+        return [*super().planned_work(task), task.over_all("gradient", self.option == "I")]
 
     def begin(self, ctx: Context) -> None:
         """Set the sum of the gradients to 0; for option I, compute grad F_i(x^t)."""

@@ -38,11 +38,13 @@ from fedsim import (
     GaussianNoise,
     Layout,
     LocalSGD,
+    PlannedTask,
     Reply,
     Round,
     Synchronous,
     Task,
     TensorSpec,
+    Work,
     check_int,
     check_number,
     widened,
@@ -56,6 +58,10 @@ class FullGradient(LocalSGD):
     @override
     def payload_spec(self, layout: Layout) -> dict[str, TensorSpec]:
         return {"gradient": TensorSpec((layout.size,), layout.dtype)}
+
+    @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        return [task.over_all("gradient", 2 if "previous" in task.message else 1)]
 
     @override
     def run(self, ctx: Context) -> dict[str, Tensor]:

@@ -44,11 +44,13 @@ from fedsim import (
     Federation,
     Layout,
     LocalSGD,
+    PlannedTask,
     Reply,
     SimulationError,
     Strategy,
     Task,
     TensorSpec,
+    Work,
     check_int,
     check_number,
     mean,
@@ -64,6 +66,10 @@ class GradientChange(LocalSGD):
     @override
     def payload_spec(self, layout: Layout) -> dict[str, TensorSpec]:
         return {"change": TensorSpec((layout.size,), layout.dtype)}
+
+    @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        return [task.over_all("gradient")]
 
     @override
     def run(self, ctx: Context) -> dict[str, Tensor]:
@@ -83,6 +89,10 @@ class ProximalStep(LocalSGD):
     @override
     def payload_spec(self, layout: Layout) -> dict[str, TensorSpec]:
         return {"model": TensorSpec((layout.size,), layout.dtype)}
+
+    @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        return [task.over_all("gradient", 1 + self.solver_steps)]
 
     @override
     def run(self, ctx: Context) -> dict[str, Tensor]:

@@ -13,5 +13,16 @@ training are always the first ``ctx.running`` rows.
 from fedsim.client.context import Context, Correction, StepTerms, TensorSpec
 from fedsim.client.loss import LossContext, ModelOnBatch
 from fedsim.client.sgd import LocalSGD
+from fedsim.client.work import PlannedTask, Work
 
-__all__ = ["Context", "Correction", "LocalSGD", "LossContext", "ModelOnBatch", "StepTerms", "TensorSpec"]
+__all__ = [
+    "Context",
+    "Correction",
+    "LocalSGD",
+    "LossContext",
+    "ModelOnBatch",
+    "PlannedTask",
+    "StepTerms",
+    "TensorSpec",
+    "Work",
+]

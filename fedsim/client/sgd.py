@@ -17,6 +17,7 @@ from typing_extensions import override
 
 from fedsim.client.context import Context, Correction, StepTerms, TensorSpec
 from fedsim.client.loss import LossContext
+from fedsim.client.work import PlannedTask, Work
 from fedsim.core.checks import (
     check_bool,
     check_choice,
@@ -264,6 +265,19 @@ class LocalSGD(Overridable):
             samples: number of examples of each client, ``[k]``.
         """
         return np.zeros_like(samples)
+
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        """Return what a device computes in a task, for compute models whose time follows from FLOPs.
+
+        By default these are :attr:`gradients_per_step` and :meth:`extra_gradients` over mini-batches, and the matrix
+        products of the optimizer. Other compute models only use these two numbers of gradients.
+        """
+        batch = task.examples / task.steps if task.steps else min(task.samples, self.batch_size or task.samples)
+        return [
+            task.in_steps("gradient", task.directions * task.gradients_per_step),
+            Work("gradient", task.extra_gradients, task.extra_gradients * batch),
+            Work(flops=task.steps * self.optimizer.flops_per_step(task.layout)),
+        ]
 
     @override
     def unused_settings(self) -> dict[str, str]:

@@ -2,6 +2,7 @@
 
 A task takes ``(startup + steps * overhead + examples * flops / speed[client]) * jitter_factor`` seconds. ``flops`` are
 the floating-point operations of a forward and a backward pass of one example. They are counted before the run starts.
+``examples`` is the task's work in this unit (:mod:`fedsim.simulation.task_flops`), and need not be a whole number.
 """
 
 from __future__ import annotations

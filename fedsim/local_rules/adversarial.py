@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.client import Context, LocalSGD
+from fedsim.client import Context, LocalSGD, PlannedTask, Work
 from fedsim.core.checks import check_int, check_number, check_optional_number
 
 InputGradient = Callable[[Tensor, Tensor], Tensor]
@@ -61,8 +61,8 @@ class Adversarial(LocalSGD):
     Args:
         radius: largest change of a value, in the units of the model's inputs.
         step_size: change of a value in one step of the ascent; None takes a quarter of the radius.
-        ascent_steps: number of steps of an ascent in training. Each takes as long in virtual time as a local step of
-            SGD, because it computes a gradient, too.
+        ascent_steps: number of steps of an ascent in training. Each computes a gradient of the examples, and takes as
+            long as a local step of SGD unless time follows from FLOPs.
         test_steps: number of steps of an ascent in evaluations.
     """
 
@@ -86,6 +86,12 @@ class Adversarial(LocalSGD):
     @override
     def gradients_per_step(self) -> int:
         return (1 + self.ascent_steps) * super().gradients_per_step
+
+    @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        gradients = task.gradients_per_step / (1 + self.ascent_steps)
+        ascent = task.in_steps("input_gradient", task.directions * gradients * self.ascent_steps)
+        return [ascent, *super().planned_work(task._replace(gradients_per_step=gradients))]
 
     @override
     def prepare(self, problem: Any) -> None:

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.client import Context, LocalSGD
+from fedsim.client import Context, LocalSGD, PlannedTask, Work
 from fedsim.core.checks import check_choice, check_number
 from fedsim.core.errors import ConfigError
 from fedsim.local_rules.personal import saved_model
@@ -75,7 +75,7 @@ class Curriculum(LocalSGD):
     least the size of a mini-batch. A task has as many steps as with plain SGD, and with ``first_share = 1`` they are
     the same steps.
 
-    In virtual time, a pass that computes losses takes a third of the time of a pass that computes gradients.
+    Unless time follows from FLOPs, a pass that computes losses takes a third of the time of one with gradients.
 
     Source: Vahidian et al. 2022 (arXiv 2212.12712). The authors' code admits at least 32 examples instead of a
     mini-batch, and completes the last pass of a task.
@@ -140,8 +140,20 @@ class Curriculum(LocalSGD):
 
     @override
     def extra_gradients(self, samples: NDArray[np.int64]) -> NDArray[np.int64]:
-        passes = self._sorts * (2 if self.teacher == "both" else 1)
-        return super().extra_gradients(samples) - (-passes * self.batches_per_epoch(samples) // 3)  # rounded up
+        return super().extra_gradients(samples) + self._sorting_gradients(samples)
+
+    @property
+    def _sorting_passes(self) -> int:
+        return self._sorts * (2 if self.teacher == "both" else 1)
+
+    def _sorting_gradients(self, samples: NDArray[np.int64]) -> NDArray[np.int64]:
+        return -(-self._sorting_passes * self.batches_per_epoch(samples) // 3)  # rounded up
+
+    @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        others = task.extra_gradients - self._sorting_gradients(np.array([task.samples])).item()
+        sorting = task.over_all("loss", self._sorting_passes)
+        return [sorting, *super().planned_work(task._replace(extra_gradients=others))]
 
     def _admitted(self, samples: int, step: int, steps: int) -> int:
         """Return how many examples of a client are used in the pass that begins with a step."""

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.client import Context, LocalSGD
+from fedsim.client import Context, LocalSGD, PlannedTask, Work
 from fedsim.core.checks import check_bool, check_int, check_number
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.optimizers import Optimizer
@@ -59,6 +59,21 @@ class FedRep(LocalSGD):
         shared_from = np.minimum(np.maximum(private, 1), steps - 1)
         return np.maximum(shared_from, 1), shared_from
 
+    @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        private_until, shared_from = self._phases(np.array([task.steps]))
+        # A strategy that changes the steps may use the gradient of frozen parameters, as SCAFFOLD's variates do.
+        if private_until > shared_from or self.redefines(FedRep, "one_step", "direction", "apply_gradient"):
+            return super().planned_work(task)
+        examples = self.examples(shared_from, np.array([task.samples])).item()
+        head = task._replace(steps=shared_from.item(), examples=examples)
+        body = task._replace(steps=task.steps - head.steps, examples=task.examples - head.examples)
+        return [
+            head.in_steps("private_gradient", task.gradients_per_step),
+            body.in_steps("shared_gradient", task.gradients_per_step),
+            *super().planned_work(task._replace(gradients_per_step=0)),
+        ]
+
     def _trained(self, ctx: Context) -> Tensor:
         """Return ``[n, d]``: True for the parameters that this step trains."""
         assert ctx.private is not None  # a run without private parameters was rejected
@@ -96,6 +111,11 @@ def _personal_sgd(rule: LocalSGD, prox: float) -> LocalSGD:
     settings = {each.name: getattr(rule, each.name) for each in fields(LocalSGD) if each.init}
     # `epochs` and `steps` have no effect here, because the context determines the number of steps.
     return LocalSGD(**{**settings, "prox": prox, "epochs": 1.0, "steps": None, "keep_optimizer": False})
+
+
+def _personal_work(rule: LocalSGD, task: PlannedTask) -> list[Work]:
+    """Return the work for a personal model: one plain gradient in each step, whatever the strategy adds."""
+    return LocalSGD.planned_work(rule, task._replace(gradients_per_step=1, extra_gradients=0, directions=1))
 
 
 def saved_model(ctx: Context, name: str) -> Tensor:
@@ -142,6 +162,11 @@ class Ditto(PersonalModel):
     @override
     def gradients_per_step(self) -> int:
         return 1 + super().gradients_per_step
+
+    @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        shared = task._replace(gradients_per_step=task.gradients_per_step - 1)
+        return [*_personal_work(self, task), *super().planned_work(shared)]
 
     @override
     def make_steps(self, ctx: Context, x: Tensor) -> Tensor:
@@ -235,6 +260,11 @@ class APFL(PersonalModel):
     @override
     def gradients_per_step(self) -> int:
         return 1 + super().gradients_per_step
+
+    @override
+    def planned_work(self, task: PlannedTask) -> list[Work]:
+        shared = task._replace(gradients_per_step=task.gradients_per_step - 1)
+        return [*_personal_work(self, task), *super().planned_work(shared)]
 
     @override
     def make_steps(self, ctx: Context, x: Tensor) -> Tensor:

@@ -11,6 +11,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.core.checks import check_number
+from fedsim.core.vectors import Layout
 
 Memory = dict[str, Tensor]
 """The tensors ``[n, ...]`` that an optimizer keeps from one step to the next, by name. Each client has a row."""
@@ -64,6 +65,10 @@ class Optimizer:
             lr: learning rates, ``[n, 1]``.
         """
         return None
+
+    def flops_per_step(self, layout: Layout) -> float:
+        """Return the floating-point operations of the matrix products in :meth:`direction`, for one client."""
+        return 0
 
 
 @dataclass

@@ -10,6 +10,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.core.checks import check_choice, check_int, check_number
+from fedsim.core.vectors import Layout
 from fedsim.optimizers.base import LayerInputs, Memory, Optimizer
 
 
@@ -40,6 +41,10 @@ class MFAC(Optimizer):
     def __post_init__(self) -> None:
         self.window = check_int("window", self.window, minimum=1, maximum=1024)
         self.damping = check_number("damping", self.damping, above=0)
+
+    @override
+    def flops_per_step(self, layout: Layout) -> float:
+        return 4 * self.window * layout.size  # G g and G^T a
 
     @override
     def start(self, x: Tensor) -> Memory:
@@ -100,6 +105,11 @@ class MKOR(Optimizer):
         self.rule = check_choice("rule", self.rule, ("release", "exact"))
         self.decay = check_number("decay", self.decay, above=0, below=1)
         self.momentum = check_number("momentum", self.momentum, minimum=0, below=1)
+
+    @override
+    def flops_per_step(self, layout: Layout) -> float:
+        sides = [(shape[0], shape[1] + 1) for shape in layout.shapes if len(shape) == 2]
+        return sum(2 * m * n * (m + n) + 4 * (m * m + n * n) for m, n in sides)  # P G Q, and both updates
 
     @override
     def direction(self, gradient: Tensor, x: Tensor, memory: Memory, layers: Sequence[LayerInputs] = ()) -> Tensor:

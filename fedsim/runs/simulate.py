@@ -29,7 +29,7 @@ from fedsim.runs.limits import DEFAULT_ROUNDS, load_continuable
 from fedsim.runs.monitoring.progress import with_progress
 from fedsim.runs.monitoring.tracking import Tracker, TrackerObserver
 from fedsim.runs.parts import objects_of
-from fedsim.runs.preparation.devices import device_traits
+from fedsim.runs.preparation.flops import device_traits
 from fedsim.runs.preparation.memory import check_memory
 from fedsim.runs.preparation.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
 from fedsim.runs.preparation.prepare import Setup, check_spacing, prepare
@@ -339,7 +339,7 @@ def identity_of(
     With ``initial``, it includes the hash of the initial model.
     """
     identity = identify(config, choices, objects_of(sim), sim.pool.identity(), sim.problem) | traits_of(sim, config)
-    identity |= device_traits(sim.system)
+    identity |= device_traits(sim)
     return identity if initial is None else identity | initial_identity(sim.problem, sim.current)
 
 

@@ -253,7 +253,10 @@ class Simulation(AccountedRun):
         chosen = np.sort(self.selection.choose(self, idle, k))
         if self._reporters:
             reporters, self._reporters = np.concatenate(self._reporters), []
-            last_report = self.links.send_losses(reporters, chosen, self.tasks.server_queue.step_ends_at)
+            examples = None
+            if (flops := self.tasks.preparation.flops) is not None and flops.unit.forward:
+                examples = np.array([flops.of_loss(client) for client in reporters.tolist()]) / flops.unit.forward
+            last_report = self.links.send_losses(reporters, chosen, self.tasks.server_queue.step_ends_at, examples)
             self.trains_from |= dict.fromkeys(chosen.tolist(), last_report)
         return chosen
 

@@ -113,7 +113,8 @@ class Lifecycle:
     """
 
     has_clock_of_0_3 = False
-    """True in a run that began in release 0.3. Its deadlines and pauses ignore the wait for the server's step."""
+    """True in a run that began in release 0.3. Its deadlines and pauses ignore the wait for the server's step, and its
+    FLOPs are the same for each example of each gradient."""
 
     def __init__(
         self, sim: AccountedRun, while_training: Callable[[], None], client_states: ClientStates | None = None

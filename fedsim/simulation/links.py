@@ -151,20 +151,27 @@ class Links:
         )  # fmt: skip
         self._start(transfer)
 
-    def send_losses(self, clients: NDArray[np.int64], chosen: NDArray[np.int64], server_ready: int = 0) -> int:
+    def send_losses(
+        self,
+        clients: NDArray[np.int64],
+        chosen: NDArray[np.int64],
+        server_ready: int = 0,
+        examples: NDArray[Any] | None = None,
+    ) -> int:
         """Let clients download the model and report their losses. Return when the last report can arrive (ns).
 
         Args:
             clients: ids of the clients, ``[k]``.
             chosen: clients that get a task now. They only download the model once, which is part of their tasks.
             server_ready: the time before which the server sends nothing (ns).
+            examples: for how many single examples each client takes time, ``[k]``; default: the number that it has.
         """
         sim, network, compute = self.sim, self.sim.system.network, self.sim.system.compute
         now, server, tag = max(sim.queue.now, server_ready), np.full(len(clients), SERVER), "loss"
         model_bytes = np.array([sim.channel.download(each, sim.current, sim.version)[1] for each in clients.tolist()])
         batches = sim.strategy.jobs["train"].batches_per_epoch(sim.samples[clients])
         download, upload = network.down(clients, model_bytes), network.up(clients, LOSS_BYTES)
-        computing = compute.loss_durations(clients, batches, sim.samples[clients])
+        computing = compute.loss_durations(clients, batches, sim.samples[clients] if examples is None else examples)
         sent_at = now + download + computing
         others = ~np.isin(clients, chosen)
         sim.channel.client_versions[clients[others]] = sim.version

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedsim.client import LocalSGD, TensorSpec
+from fedsim.client import LocalSGD, PlannedTask, TensorSpec
 from fedsim.client.sgd import PLANNING_METHODS, TRAINING_METHODS
 from fedsim.communication import message_bytes
 from fedsim.core.checks import check_number
@@ -25,6 +25,7 @@ from fedsim.problems.narrowing import narrowing_of
 from fedsim.simulation.accounts import AccountedRun
 from fedsim.simulation.state import ClientStates, weakly
 from fedsim.simulation.submodels import Submodel
+from fedsim.simulation.task_flops import TaskFlops
 from fedsim.simulation.tasks import LiveTask, whole_numbers
 from fedsim.strategy import Strategy
 from fedsim.training import TaskInput, TaskResult
@@ -59,6 +60,8 @@ class Preparation:
         """The models of the jobs that do not train the whole one."""
         self.work = dict.fromkeys(jobs, 1.0) | {job: each.work for job, each in self.narrowings.items()}
         """``LiveTask.work`` by job."""
+        self.flops: TaskFlops | None = None
+        """Gives tasks their ``timed_examples``; None unless time follows from FLOPs."""
         self._layouts = dict.fromkeys(jobs, layout) | {job: each.layout for job, each in self.narrowings.items()}
         self.specs = {job: rule.payload_spec(self._layouts[job]) for job, rule in jobs.items()}
         """Names, shapes and dtypes of the tensors that clients upload, by job."""
@@ -104,6 +107,19 @@ class Preparation:
             if rule.trains_at_dispatch:
                 for task in of_job:
                     train_now(task)
+            if self.flops is not None:
+                self._set_timed_examples(of_job, job, rule, self.flops)
+
+    def _set_timed_examples(self, tasks: Sequence[LiveTask], job: str, rule: LocalSGD, flops: TaskFlops) -> None:
+        states, unit = self.client_states, flops.unit.training
+        layout = self._layouts[job] if job in self.narrowings else flops.layout
+        for task in tasks:
+            planned = PlannedTask(
+                task.client, self.sim.samples.item(task.client), task.steps, task.samples, task.gradients_per_step,
+                task.extra_gradients, layout, {} if task.input is None else task.input.message,
+                has_state=states.held(task.client) is not states.initial,
+            )  # fmt: skip
+            task.timed_examples = flops.of_task(rule, planned, job) / unit
 
     def _set_inputs(
         self, tasks: Sequence[LiveTask], job: str, rule: LocalSGD, copies: dict[int, tuple[Tensor, Tensor]]
@@ -223,10 +239,13 @@ def plan_times(tasks: Sequence[LiveTask], system: System, now: int) -> None:
 def _timed_steps(task: LiveTask, system: System) -> Any:
     """Return the number of steps for which a task takes time. Each gradient counts as a step."""
     compute, work = system.compute, task.work
+    if task.timed_examples is not None:
+        gradients = task.steps * task.gradients_per_step + task.extra_gradients
+        return compute.mean_steps(task.client, gradients, task.timed_examples)
     if work == 1:  # whole steps stay whole numbers, which a user's model may need
         steps = compute.mean_steps(task.client, task.steps, task.samples)
         return steps * task.gradients_per_step + task.extra_gradients
-    if compute.counts_flops:  # the overhead of a step does not shrink with its FLOPs
+    if compute.counts_flops:  # in a run of release 0.3; the overhead of a step does not shrink with its FLOPs
         steps = compute.mean_steps(task.client, task.steps, task.samples * work)
     else:
         steps = compute.mean_steps(task.client, task.steps, task.samples) * work

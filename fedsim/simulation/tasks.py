@@ -148,6 +148,8 @@ class LiveTask:
     """The FLOPs of the task's steps as a share of those of the run's model."""
     ready_at: int = 0
     """The end of the server's step, if the task waits for it. A pause before this time delays nothing."""
+    timed_examples: float | None = None
+    """If time follows from FLOPs: the number of examples whose gradients cost as much as the task."""
 
     def view(self) -> Task:
         """Return the task in the form that strategies get."""

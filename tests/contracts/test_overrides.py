@@ -256,6 +256,7 @@ def test_the_hooks_for_a_gpu_are_called_for_one(name: str) -> None:
 
 NO_HOOKS = {
     "untrained_payload",  # only called with privacy, compression or attacks
+    "planned_work",  # only called if time follows from FLOPs
     "wrapping",
     "refuse_own",  # the old name of require_zero
     "replace",

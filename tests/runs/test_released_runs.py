@@ -11,12 +11,13 @@ from typing import Any
 
 import pytest
 import torch
-from support import token_runs
+from support import clock_runs, token_runs
 from support.stored_runs import COMMANDS, PRETRAINED, PROGRAMS, SWEEP, default_settings, simulate
 
 import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.stored import completed
+from fedsim.runs.grouping.corrections import correction_warnings
 from fedsim.runs.grouping.groups import as_groups
 from fedsim.runs.provenance.added_settings import changed_settings
 from fedsim.runs.provenance.identity import PROCESSOR, config_sha256, implied_by
@@ -132,6 +133,20 @@ def test_a_stopped_run_on_tokens_keeps_its_head_and_its_loss(
     assert_ends_as_in_its_release(resumed, complete)
     assert resumed.metrics["loss"].tolist() == pytest.approx(complete.metrics["loss"].tolist(), rel=1e-4)
     assert re.search("start (it|the run) again", caplog.text)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", [each for each in RELEASES if (each / "clock").is_dir()], indirect=True)
+@pytest.mark.parametrize("name", clock_runs.COMMANDS)
+def test_a_stopped_run_keeps_its_clock_and_a_new_one_is_corrected(release: Path, name: str) -> None:
+    assert main(["resume", f"clock/stopped/{name}", "--allow-changes"]) == 0
+    assert main(["run", *clock_runs.COMMANDS[name].split(), "out=new"]) == 0
+    resumed, complete, new = map(fedsim.load, (f"clock/stopped/{name}", f"clock/complete/{name}", "new"))
+    times = ["dispatched", "arrived", "train_seconds"]
+    assert resumed.events[times].equals(complete.events[times])
+    assert not new.events[times].equals(complete.events[times])
+    (line,) = correction_warnings({"A": [resumed, new]})
+    assert ("the server's step" if name == "deadline" else "FLOPs") in line
 
 
 @pytest.mark.slow

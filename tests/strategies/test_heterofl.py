@@ -350,11 +350,11 @@ def test_a_task_costs_what_it_costs_with_the_small_model(compute: Any, compressi
 
 @pytest.mark.slow
 def test_the_work_of_a_convolutional_network_is_that_which_torch_counts() -> None:
-    from fedsim.problems.flops import count_flops
+    from fedsim.problems.flops.counter import FlopCounter
 
     problem = problem_of(LeNet(), side=16)
     problem.prepare(2, Randomness(0))
-    small, whole = (count_flops(narrow_problem(problem, rate, True)).training for rate in (0.3, 1))
+    small, whole = (FlopCounter(narrow_problem(problem, rate, True)).count().per_example for rate in (0.3, 1))
     assert narrowing_of(problem, 0.3, True).work == pytest.approx(small / whole)
 
 

@@ -92,6 +92,18 @@ def _lost_time_to_server(run: Run) -> bool:
     return bool(_values(run, "server_step") and (has_deadlines or "pause" in _values(run, "on_offline")))
 
 
+def _had_wrong_flops(run: Run) -> bool:
+    """Return whether time followed from FLOPs, and the method or the model may do other work than plain gradients."""
+    parts = (
+        "Adversarial", "Curriculum", "FedRep", "MFAC", "MKOR", "GeneratedMlp", "Moon", "Masha1", "Masha2", "FedPE",
+        "FedPG", "FedZO", "FZooS", "OneByte", "SpiderBoost", "GradientCoding", "MultiplexedCoding", "SelectiveRepeat",
+    )  # fmt: skip
+    is_repeated = _uses(run, "Ditto", "APFL") and _uses(run, "FedAvgMomentumVR", "ScaffoldMomentumVR", "FedAMD")
+    has_full_gradient = "I" in _values(run, "option") or "exact" in _values(run, "solver")
+    has_own_model = _has_foreign_module(run) and not _values(run, "flops")
+    return "flops" in run.manifest and (_uses(run, *parts) or is_repeated or has_full_gradient or has_own_model)
+
+
 CORRECTIONS = (
     CorrectedResult("0.2.0", _is_private, "epsilon was computed differently, and a round without updates had no noise"),
     CorrectedResult(
@@ -163,6 +175,11 @@ CORRECTIONS = (
     ),
     CorrectedResult("0.4.0", _had_narrow_statistics, "the whole model had the BatchNorm statistics of narrow models"),
     CorrectedResult("0.4.0", _lost_time_to_server, "the server's step shortened deadlines, and lengthened pauses"),
+    CorrectedResult(
+        "0.4.0",
+        _had_wrong_flops,
+        "each pass took the FLOPs of a mini-batch's gradient, and experts, work per batch and lengths were miscounted",
+    ),
 )  # fmt: skip
 
 

@@ -26,8 +26,9 @@ from fedsim.devices import System
 from fedsim.pool import Pool
 from fedsim.problems import Problem
 from fedsim.problems.supervised import Supervised, choose_trained_weights
-from fedsim.runs.preparation.devices import name_clients, prepare_flops
+from fedsim.runs.preparation.devices import name_clients
 from fedsim.runs.preparation.earlier import began_before_0_4
+from fedsim.runs.preparation.flops import prepare_flops
 from fedsim.runs.preparation.privacy import inherit_privacy, prepare_privacy
 from fedsim.runs.preparation.target import check_patience, check_target
 from fedsim.runs.trained.saved_encoding import prepare_encoded

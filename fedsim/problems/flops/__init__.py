@@ -1,0 +1,1 @@
+"""Counts floating-point operations (FLOPs): those of matrix products and convolutions."""
