@@ -44,7 +44,7 @@ a study:
   settings: {clients: 20, compute: exponential}  # shared by all methods; keys as for fedsim run
   budget: {time_limit: 60}                       # or updates, bytes, joules, rounds; no other limit
   seeds: [0, 1, 2]                               # of the final runs
-  tuning: {seeds: [100], by: final}              # by: final, late, best, mean, or time to the target
+  tuning: {seeds: [100], by: final}              # by: final, late, best, mean, time; optional: metric
   target: 0.7                                    # also optional: in_a_row, metric, better, baseline, figure
   methods:
     FedAvg: {strategy: fedavg, grid: {local.lr: [0.03, 0.1, 0.3]}}
@@ -56,6 +56,7 @@ a study:
 only budget and methods are required; run the same command again to continue
 
 fedsim compare methods runs an included study of eight methods; then copy and change runs/methods/chosen.yaml
+fedsim compare sites data.path=FOLDER data.label=COLUMN says whether each site, a file in FOLDER, gains by joining
 """
 
 TRACES_EPILOG = """\
@@ -321,7 +322,7 @@ def _add_compare(commands: argparse._SubParsersAction[_Parser]) -> None:
         allow_abbrev=False,
     )
     compare.set_defaults(function="fedsim.studies:main")
-    compare.add_argument("study", type=_path, metavar="FILE", help="the study, see below; or methods")
+    compare.add_argument("study", type=_path, metavar="FILE", help="the study, see below; or methods, or sites")
     compare.add_argument(
         "overrides", nargs="*", default=[], metavar="key=value", help="replace shared settings, the budget or the seeds"
     )

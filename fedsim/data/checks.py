@@ -139,7 +139,9 @@ def _odd_sites(column: _Column, rows: NDArray[np.int64], site: NDArray[np.int64]
         odd = [each for each, share in shares.items() if share ** sizes[each] < 1e-6]
         # Among many sites, some are special: a carrier may have one route. A value for gaps is the same at each.
         if odd and (by_site.ngroups <= 10 or (low[odd].nunique() == 1 and shares[odd[0]] < 0.5)):
-            value = "" if column.kind != "number" else f" ({low[odd[0]].round(5) + 0:.4g})"
+            # Undoing the scaling of float32 inputs leaves an error in proportion to the column's size.
+            constant_value = 0.0 if abs(low[odd[0]]) < 1e-6 * np.abs(values).max() else low[odd[0]]
+            value = "" if column.kind != "number" else f" ({constant_value:.4g})"
             return (
                 f"column {shown(column.name)} is constant{value} at {listed(names[each] for each in odd)}, but not at "
                 "the other sites; was it not recorded there?"

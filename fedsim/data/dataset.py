@@ -27,6 +27,7 @@ from fedsim.data.batches import LABEL_COLUMNS, inputs_and_target
 from fedsim.data.encoding import EARLIER, SCALINGS, Encoding, fit_and_scale, shaped_inputs
 from fedsim.data.examples import Collate, Examples, as_features, first_sha256, is_indexable
 from fedsim.data.findings import Findings
+from fedsim.data.folds import Tested
 from fedsim.data.hashing import content_sha256
 from fedsim.data.holding_out import Ties
 from fedsim.data.labels import (
@@ -106,6 +107,7 @@ class Dataset:
         ties: groups and times of the training examples, by which a problem holds some of them out; None if any
             example may be held out.
         findings: what the reader has found for the check of the data.
+        tested: the groups and the fold of the test examples; None if they have neither.
 
     Raises:
         ConfigError: for empty, mismatched or non-finite arrays, and for labels outside the classes.
@@ -131,6 +133,7 @@ class Dataset:
     test_clients: NDArray[Any] | None = field(default=None, compare=False, repr=False)
     ties: Ties | None = field(default=None, repr=False)
     findings: Findings | None = field(default=None, compare=False, repr=False)
+    tested: Tested | None = field(default=None, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "classes", target_kind(self.targets).checked_classes(self.targets, self.classes))
@@ -480,8 +483,8 @@ class Dataset:
             client: column with the natural client of each example; None if there is none.
             features: columns with the inputs of the model; None for all other columns.
             options: other arguments of :meth:`from_arrays`; and ``exclude``, ``categories``, ``fill``, ``missing``,
-                ``skip_unlabelled``, ``day_first``, ``group``, ``time`` and ``hold_out`` of
-                :class:`~fedsim.data.files.TableFile`.
+                ``skip_unlabelled``, ``day_first``, ``group``, ``time``, ``hold_out``, ``test_share``, ``folds`` and
+                ``fold`` of :class:`~fedsim.data.files.TableFile`.
         """
         # Imported here because pandas takes half a second.
         from fedsim.data.tables.conversion import Conversion

@@ -80,7 +80,9 @@ def text_dataset(
         data = _dataset(
             [[parts[0][row] for row in split.train.tolist()], tested], text, labels, clients, targets, name, names
         )
-        data = replace(data, test_clients=sites_of_test_rows(tables, roles, split), ties=split.ties)
+        data = replace(
+            data, test_clients=sites_of_test_rows(tables, roles, split), ties=split.ties, tested=split.tested
+        )
     data = replace(
         data, findings=split_findings(tables, roles, split, labels, [str(train.find(each)) for each in as_list(text)])
     )

@@ -50,7 +50,8 @@ UNHASHED_SETTINGS: dict[str, dict[str, Any]] = {
     "network": {"server_in": None, "server_out": None, "match": False},
     "availability": {"match": False},
     "strategy": {"ranks": None},
-    "data": dict.fromkeys(("group", "time", "hold_out", "prompt", "answer", "messages", "tags")),
+    "data": dict.fromkeys(("group", "time", "hold_out", "prompt", "answer", "messages", "tags"))
+    | dict.fromkeys(("test_share", "folds", "fold")),
     "model": {"dtype": None},
     "problem": {"monitor": "shared", "positive": None, "scale_targets": False, "micro_batch": None},
 }

@@ -9,6 +9,7 @@ from typing import Literal
 import numpy as np
 
 from fedsim.runs import Run
+from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.groups import Groups, t_interval
 from fedsim.runs.results import Floats
 
@@ -28,7 +29,8 @@ BAND_NAMES = {
 def band_name(groups: Groups, band: Band) -> str:
     """Return the text that explains lines and bands; empty if every group has one run."""
     fewest, most = min(map(len, groups.values())), max(map(len, groups.values()))
-    return "" if most == 1 else BAND_NAMES[band].format(most if fewest == most else f"{fewest} to {most}")
+    text = "" if most == 1 else BAND_NAMES[band].format(most if fewest == most else f"{fewest} to {most}")
+    return text.replace("seeds", "runs") if any(fold_of(runs[0]) for runs in groups.values()) else text
 
 
 def mean_and_band(by_run: Floats, band: Band, geometric: bool = False) -> tuple[Floats, Floats, Floats]:

@@ -13,6 +13,7 @@ from matplotlib.lines import Line2D
 
 from fedsim.core.errors import one_line
 from fedsim.plots.estimates import _marker
+from fedsim.plots.fonts import families_for
 from fedsim.plots.lines import group_lines
 from fedsim.plots.style import COLUMN, FONT, GREY, add_legend, format_axes, literal, new_figure
 from fedsim.runs.grouping.groups import Groups
@@ -83,6 +84,8 @@ def _draw_rows(
         ax.plot(values, rows, linestyle="none", zorder=4, **_marker(lines[label]))
     texts = (textwrap.fill(one_line(name), 28, max_lines=2, placeholder="…") for name in names)
     ax.set_yticks(range(len(names)), list(map(literal, texts)))
+    for tick in ax.get_yticklabels():
+        tick.set_fontfamily(families_for(tick.get_text()) or tick.get_fontfamily())
     ax.set_yticks(np.arange(len(names) - 1) + 0.5, minor=True)
     ax.grid(False, axis="y")
     ax.grid(axis="y", which="minor", color="#DDDDDD", linewidth=0.5)

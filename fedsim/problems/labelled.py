@@ -17,6 +17,7 @@ from fedsim.data.dataset import Dataset, as_source, load_and_hash
 from fedsim.data.encoding import Encoding
 from fedsim.data.files import Femnist, ImageFolder, Leaf, NpzFile, TableFile
 from fedsim.data.findings import Findings
+from fedsim.data.folds import Tested
 from fedsim.data.images import Embedded
 from fedsim.data.overview import overview
 from fedsim.data.partitions import Dirichlet, DisjointSpread, FlwrDatasets, Iid, LabelTable, Natural, Partition, Spread
@@ -60,6 +61,7 @@ class LabelledProblem(Problem):
     _natural_clients: NDArray[Any] | None = None
     _absent_clients: tuple[int, ...] | None = None
     _sites: Sites | None = None
+    _tested: Tested | None = None
     _has_groups = False
     _reads_as_0_2 = False
     _checks_data: bool | None = None
@@ -97,6 +99,7 @@ class LabelledProblem(Problem):
     def prepare(self, clients: int, randomness: Randomness) -> None:
         data, self._data_sha256 = self._load_data()
         self._sites, self._has_groups = Sites.of(data), data.ties is not None and data.ties.groups is not None
+        self._tested = data.tested
         if data.augment and not self._can_augment:
             raise ConfigError(
                 f"data.augment={list(data.augment)}: has no effect with {type(self).__name__}; leave it out"
@@ -120,7 +123,7 @@ class LabelledProblem(Problem):
 
     def _hashed(self) -> dict[str, Any]:
         """The attributes that :func:`~fedsim.content_sha256` takes with other values."""
-        changed: dict[str, Any] = dict.fromkeys(("_sites", "_findings", "_absent_clients", "_new_remarks"))
+        changed: dict[str, Any] = dict.fromkeys(("_sites", "_tested", "_findings", "_absent_clients", "_new_remarks"))
         for name in ("remarks", "_data_remarks") if self._new_remarks else ():
             changed[name] = tuple(each for each in getattr(self, name) if each not in self._new_remarks)
         if self._encoding is not None and self._encoding.inputs.keys() & {RANGES, READING}:
@@ -165,6 +168,11 @@ class LabelledProblem(Problem):
     def sites(self) -> Sites | None:
         """The natural client of each example and client, after :meth:`prepare`; None if the data name none."""
         return self._sites
+
+    @property
+    def tested(self) -> Tested:
+        """The groups and the fold of the test examples, after :meth:`prepare`."""
+        return self._tested or Tested()
 
     @property
     def has_groups(self) -> bool:

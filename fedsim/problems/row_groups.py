@@ -13,6 +13,7 @@ from torch import Tensor
 
 from fedsim.problems.evaluating.measuring import Evaluator
 from fedsim.problems.scoring.measures import Measure, Measured, finished, measure_batches
+from fedsim.problems.scoring.metrics import mean_absolute_error
 from fedsim.problems.scoring.predictors import ClassChoices
 
 __all__: list[str] = []
@@ -25,13 +26,17 @@ def measure_rows(evaluator: Evaluator, x: Tensor, groups: Sequence[Rows]) -> dic
     return finished(evaluator.measures, [_measured(evaluator, x, groups)], list(map(len, groups)))
 
 
-def jackknife(evaluator: Evaluator, x: Tensor, rows: Rows, parts: int) -> dict[str, list[float]]:
-    """Return the loss and the metrics on at least two test rows, without each of some equal parts in turn.
+def jackknife_parts(rows: Rows, units: Rows, most: int) -> list[Rows]:
+    """Divide rows into at most ``most`` parts, so that the rows of one unit, such as a patient, stay together."""
+    part = np.unique(units, return_inverse=True)[1] % most
+    return [rows[part == each] for each in range(part.max() + 1)]
 
-    The parts only depend on the rows, so the results of two models can be subtracted.
-    """
-    groups = [rows[start::parts] for start in range(min(parts, len(rows)))]
+
+def jackknife(evaluator: Evaluator, x: Tensor, groups: Sequence[Rows]) -> dict[str, list[float]]:
+    """Return the loss and the metrics on some groups of test rows, without each group in turn."""
     measures, sizes = evaluator.measures, list(map(len, groups))
+    if len(groups) == 1:
+        return {name: [np.nan] for name in measures}
     whole = _measured(evaluator, x, groups)
     part_of_row = torch.from_numpy(np.repeat(np.arange(len(sizes)), sizes))
     results: dict[str, list[float]] = {name: [] for name in measures}
@@ -40,8 +45,27 @@ def jackknife(evaluator: Evaluator, x: Tensor, rows: Rows, parts: int) -> dict[s
         values = {name: [torch.cat(each)[kept]] for name, each in whole.values.items()}
         pieces = {name: [[*chain(*each[:part], *each[part + 1 :])]] for name, each in whole.pieces.items()}
         rest = Measured(values, pieces, [torch.cat(whole.counts)[kept]])
-        for name, (value,) in finished(measures, [rest], [len(rows) - size]).items():
+        for name, (value,) in finished(measures, [rest], [sum(sizes) - size]).items():
             results[name].append(float(value))
+    return results
+
+
+def constant_answer(evaluator: Evaluator, trained: Tensor, tested: Tensor, classes: int | None) -> dict[str, float]:
+    """Return fedsim's own metrics for the targets ``tested``, if each gets the best constant for those ``trained``.
+
+    This is the share of each class, or without ``classes`` the mean, or for the absolute error the median.
+    """
+    results = {}
+    for name, metric in evaluator.given_measures.items():
+        if name != "loss" and metric.is_named:
+            if classes is not None:
+                answer = (torch.bincount(trained, minlength=classes).double() + 1e-6).log()
+            elif metric.function is mean_absolute_error:
+                answer = trained.double().median(0).values
+            else:
+                answer = trained.double().mean(0)
+            value = evaluator.label_fit.metric(metric)(answer.expand(len(tested), *answer.shape), tested)
+            results[name] = float(torch.as_tensor(value, dtype=torch.float64).mean())
     return results
 
 

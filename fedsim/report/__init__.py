@@ -8,7 +8,8 @@ turns them into readable tables, which ``terminal``, ``formats`` (Markdown, CSV)
 ``paper`` and ``figures`` make what a paper prints, and ``scenarios`` joins the reports of the cases of a study.
 ``base`` prints and writes both kinds of reports.
 ``measures`` ranks the groups, ``verdict`` says the result in sentences, and ``overview`` shows it in one short table.
-``site_results`` and ``sites`` are the numbers and the texts of the report by site.
+The report by site has its numbers in ``site_results`` and ``site_statistics``, and its texts in ``site_verdict`` and
+``sites``.
 """
 
 from fedsim.report.command import main, parse_levels

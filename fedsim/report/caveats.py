@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Sequence
 
@@ -11,6 +12,7 @@ from fedsim.report.comparison import Comparison, Target, first_reaching, reverse
 from fedsim.report.unpriced import unpriced_work
 from fedsim.runs import Run
 from fedsim.runs.grouping.corrections import correction_warnings
+from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.groups import Groups, without_references
 from fedsim.runs.grouping.origins import named_groups
 from fedsim.runs.limits import cut_short
@@ -28,6 +30,8 @@ def run_warnings(groups: Groups) -> list[str]:
                 affected[line][label] = None
             if isinstance(caveat := run.manifest.get("compute_caveat"), str):
                 affected[caveat][label] = None
+            if (fold := fold_of(run)) and run.guarantee is not None:
+                affected[_spent_by_folds(fold[1])][label] = None
             # Later formats store the directions that a problem has stated.
             if run.manifest.get("format", 1) in (0, 1) and (names := reversed_metrics(run)):
                 line = (
@@ -36,7 +40,30 @@ def run_warnings(groups: Groups) -> list[str]:
                 )
                 affected[line][label] = None
     lines = [f"{named_groups(list(labels))}: {line}" for line, labels in affected.items()]
-    return [*lines, *unpriced_work(list(groups.values())), *correction_warnings(groups)]
+    return [*data_findings(groups), *lines, *unpriced_work(list(groups.values())), *correction_warnings(groups)]
+
+
+def _spent_by_folds(folds: int) -> str:
+    return (
+        f"epsilon is that of one run; the {folds} folds train on the same rows, so publishing all their models spends "
+        f"privacy up to {folds} times, and the test rows are not protected"
+    )
+
+
+def data_findings(groups: Groups) -> list[str]:
+    """Return a line for each finding of the data check. Those of folds that differ only in numbers are one."""
+    found: dict[str, tuple[str, dict[str, None]]] = {}
+    for label, runs in groups.items():
+        for run in runs:
+            lines = run.summary.get("findings")
+            for line in map(str, lines if isinstance(lines, list) else ()):
+                # A number after "column" is a name.
+                kind = re.sub(r"(?<!column )(?<![\w.,-])-?\d[\d.,e-]*", "", line) if fold_of(run) else line
+                found.setdefault(kind, (line, {}))[1][label] = None
+    return [
+        f"data{'' if len(labels) == len(groups) else f' of {named_groups(list(labels))}'}: {line}"
+        for line, labels in found.values()
+    ]
 
 
 def spacing_warnings(comparison: Comparison) -> list[str]:

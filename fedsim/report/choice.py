@@ -29,6 +29,8 @@ CRITERIA = ("final", "late", "best", "mean", "time")
 """What a run is judged by: the last value, the mean of those in the last fifth of its time, the best one, the mean
 over virtual time, or the time to the target."""
 
+AT_THE_EDGE = "is at the edge of the grid"
+
 
 def validation_column(
     metric: str, columns: Collection[str], config: Mapping[str, Any], known_solution: bool = False
@@ -213,7 +215,7 @@ def choose(label: str, candidates: Sequence[Candidate], criterion: Criterion, wa
             warn(f"{label}: no setting has reached the target with all seeds, so the final value decides")
         for key, value in best.values.items():
             if side := _edge(value, [each.values[key] for each in candidates]):
-                warn(f"{label}: the best {key}={value} is at the edge of the grid; add a {side} value")
+                warn(f"{label}: the best {key}={value} {AT_THE_EDGE}; add a {side} value")
     return Choice(candidates, criterion, best)
 
 

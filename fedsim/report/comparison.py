@@ -25,6 +25,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.explosion import explosion
 from fedsim.core.log import METRIC_COLUMNS, PERSONAL
 from fedsim.runs import Run, main_metric, print_warning
+from fedsim.runs.grouping.folds import of_each_seed, run_key
 from fedsim.runs.grouping.groups import Groups, Interval, distinctions, over_seeds, without_references
 from fedsim.runs.grouping.labels import present_label
 from fedsim.runs.grouping.origins import named_groups
@@ -318,17 +319,17 @@ class Summary(NamedTuple):
 def summarise(runs: Sequence[Run], target: Target) -> Summary:
     """Return the means over the runs of a group."""
     costs = (mean_cost(runs, target, column) for column in _COST_COLUMNS)
-    return Summary(*_means([_results(run, target) for run in runs]), *costs)
+    return Summary(*_means({key: _results(run, target) for key, run in by_seed(runs).items()}), *costs)
 
 
 def difference(runs: Sequence[Run], baseline: Sequence[Run], target: Target) -> Summary:
     """Return the mean differences between a group and a baseline, over pairs of runs with the same seed."""
-    baseline_runs = {run.seed: run for run in baseline}
-    differences = []
-    for run in runs:
-        if run.seed in baseline_runs:
-            ours, theirs = _results(run, target), _results(baseline_runs[run.seed], target)
-            differences.append({name: ours[name] - theirs[name] for name in ours.keys() & theirs.keys()})
+    baseline_runs = {run_key(run): run for run in baseline}
+    differences = {}
+    for key, run in by_seed(runs).items():
+        if run_key(run) in baseline_runs:
+            ours, theirs = _results(run, target), _results(baseline_runs[run_key(run)], target)
+            differences[key] = {name: ours[name] - theirs[name] for name in ours.keys() & theirs.keys()}
     costs = (cost_difference(runs, baseline, target, column)[0] for column in _COST_COLUMNS)
     return Summary(*_means(differences), *costs)
 
@@ -366,10 +367,10 @@ def _costs(runs: Sequence[Run], target: Target, column: str) -> dict[str, Value]
 
 
 def by_seed(runs: Sequence[Run]) -> dict[str, Run]:
-    """Return runs by their seed. In a group that the user has put together, a seed may occur several times."""
+    """Return runs by their seed and fold. In a group that the user has put together, these may occur twice."""
     result: dict[str, Run] = {}
     for run in runs:
-        key = str(run.seed)
+        key = run_key(run)
         while key in result:
             key += "'"
         result[key] = run
@@ -385,10 +386,14 @@ def _results(run: Run, target: Target) -> dict[str, float]:
     return {"final": float(values[-1]), "best": float(values[best_row])}
 
 
-def _means(results: Sequence[Mapping[str, float]]) -> tuple[Interval, Interval]:
-    """Return the means of :func:`_results` over the seeds that have them."""
-    final, best = (over_seeds([each[name] for each in results if name in each]) for name in ("final", "best"))
-    return final, best
+def _means(results: Mapping[str, Mapping[str, float]]) -> tuple[Interval, Interval]:
+    """Return the means of :func:`_results`, by the keys of :func:`by_seed`, over the seeds that have them."""
+
+    def mean(name: str) -> Interval:
+        folds = of_each_seed({key: each[name] for key, each in results.items() if name in each}).values()
+        return over_seeds([sum(each) / len(each) for each in folds])
+
+    return mean("final"), mean("best")
 
 
 class Totals(NamedTuple):
@@ -606,7 +611,7 @@ def compare(groups: Groups, targets: Sequence[Target], baselines: Mapping[str, s
     """
     worst = {label: _worst_tenth(runs, targets[0]) for label, runs in without_references(groups).items()}
     diverged = {
-        label: {str(run.seed): how for run in runs if (how := how_diverged(run))} for label, runs in groups.items()
+        label: {run_key(run): how for run in runs if (how := how_diverged(run))} for label, runs in groups.items()
     }
     return Comparison(
         groups,

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from fedsim.plots.names import shown_label
+from fedsim.report.comparison import by_seed
 from fedsim.report.tables import NONE, TextTable
 from fedsim.runs import Run, parts
 from fedsim.runs.grouping.compared_settings import UNSET, comparable_settings, short_name
+from fedsim.runs.grouping.folds import of_each_seed
 from fedsim.runs.grouping.groups import Groups, configuration_differences, distinctions, without_references
 from fedsim.runs.grouping.labels import is_within, strategy_name, unused_keys
 from fedsim.runs.limits import LIMITS
@@ -36,7 +38,7 @@ def methods_table(groups: Groups) -> TextTable:
         budget = ", ".join(f"{key}={str(value).removesuffix('.0')}" for key, value in limits.items() if value)
         endings = dict.fromkeys(str(run.summary.get("stopped", NONE)) if run.finished else "unfinished" for run in runs)
         settings = [f"{key}={text}" for key, text in own.items() if key not in ("strategy", *LIMITS)]
-        seeds = ", ".join(str(run.seed) for run in runs)
+        seeds = ", ".join(of_each_seed(by_seed(runs))).replace("'", "")
         row = [label, shown_label(strategy_name(runs[0]), runs), seeds, budget, ", ".join(endings), ", ".join(settings)]
         rows.append([text or NONE for text in row])
     return TextTable("methods", ["group", "method", "seeds", "limits", "stopped by", "own settings"], rows)

@@ -20,6 +20,7 @@ from fedsim.report.energy import ENERGY_FIELDS, energy_of, has_energy
 from fedsim.report.measures import COSTS, cost_ranking
 from fedsim.report.overview import compared_with
 from fedsim.report.tables import TextTable
+from fedsim.runs.grouping.folds import seed_count
 from fedsim.runs.grouping.groups import Interval
 from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.reference import is_reference
@@ -132,7 +133,7 @@ def _csv_row(comparison: Comparison, label: str, target: Target, summary: Summar
     total = comparison.totals[label]
     row = {
         "group": label,
-        "seeds": len(comparison.groups[label]),
+        "seeds": seed_count(comparison.groups[label]),
         "metric": target.metric,
         "best_selected_by": target.selection_column,
         "weighting": total.weighting,

@@ -11,6 +11,7 @@ import numpy as np
 from fedsim.core import costs
 from fedsim.report.comparison import Comparison, Target, by_seed, cost_to_target, late_mean
 from fedsim.runs import Run
+from fedsim.runs.grouping.folds import of_each_seed
 from fedsim.runs.grouping.groups import Groups, prefer_finished, without_references
 from fedsim.runs.grouping.paired import Sample, Value
 from fedsim.runs.grouping.ranking import Ranking
@@ -50,7 +51,7 @@ def rankings(comparison: Comparison, target: Target | None = None) -> dict[str, 
         relative = target.metric.rpartition("_")[2] in _SPAN_DECADES and _is_positive(samples.values())
         result[kind] = Ranking(samples, f"{kind} {target.metric}", "", relative, target.larger_is_better, outsiders)
     samples = {
-        label: dict(zip(by_seed(groups[label]), map(Value, means), strict=True))
+        label: _over_folds(dict(zip(by_seed(groups[label]), map(Value, means), strict=True)))
         for label, means in own.items()
         if np.isfinite(means).all()
     }
@@ -98,8 +99,17 @@ def _samples(groups: Groups, value_of: Callable[[Run], Value | None]) -> dict[st
         values = {seed: value_of(run) for seed, run in by_seed(runs).items()}
         finite = {seed: each for seed, each in values.items() if each is not None and math.isfinite(each.value)}
         if len(finite) == len(values):
-            samples[label] = finite
+            samples[label] = _over_folds(finite)
     return samples
+
+
+def _over_folds(values: Sample) -> Sample:
+    """Return the mean of the folds of each seed. It is a bound if one of them is."""
+    sample = {}
+    for seed, folds in of_each_seed(values).items():
+        value, missed, step = (sum(each) / len(folds) for each in zip(*folds, strict=True))
+        sample[seed] = Value(value, missed > 0, step)
+    return sample
 
 
 def _metric(run: Run, metric: str, kind: str) -> Value | None:

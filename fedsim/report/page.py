@@ -58,6 +58,7 @@ def as_page(
     verdict: Sequence[str] = (),
     short_tables: Sequence[TextTable] = (),
     figures: Mapping[str, Figure] | None = None,
+    answers_sites: bool = False,
 ) -> str:
     """Return the HTML page of a report, a single file with all figures. It begins with the verdict.
 
@@ -71,6 +72,7 @@ def as_page(
         verdict: its sentences.
         short_tables: the tables between the verdict and the figure.
         figures: those that follow the overview, by their captions.
+        answers_sites: whether the verdict is about sites. Warnings and ``figures`` then precede the overview.
     """
     groups = comparison.groups
     runs = sum(map(len, groups.values()))
@@ -78,8 +80,11 @@ def as_page(
     title = " · ".join(groups) if len(groups) <= 4 else f"{comparison.target.metric} of {len(groups)} groups"
     body = [f"<h1>{escape(title)}</h1>", f'<p class="quiet">{count}; fedsim {escape(__version__)}</p>']
     body += [f'<p class="verdict">{escape(" ".join(verdict))}</p>'] if verdict else []
-    body += [*_html_tables(short_tables), _html_figure(overview, comparison.target.metric)]
-    body += [_html_figure(figure, name) for name, figure in (figures or {}).items()]
+    curves = _html_figure(overview, comparison.target.metric)
+    shown = [_html_figure(figure, name) for name, figure in (figures or {}).items()]
+    if answers_sites:
+        body, warnings = [*body, *_html_warnings(warnings)], ()
+    body += [*_html_tables(short_tables), *([*shown, curves] if answers_sites else [curves, *shown])]
     others = ["<h2>Figures</h2>", *_other_figures(comparison, options or {})]
     return _document(title, [*body, *_sections(groups, warnings, tables, notes, others)])
 
@@ -105,14 +110,17 @@ def _sections(
     groups: Groups, warnings: Sequence[str], tables: Sequence[TextTable], notes: Sequence[str], figures: Sequence[str]
 ) -> list[str]:
     """Return what follows the first screen of a page."""
-    items = "".join(f"<li>{escape(line)}</li>" for line in warnings)
-    body = ["<h2>Warnings</h2>", f'<ul class="warnings">{items}</ul>'] if warnings else []
-    body += ["<h2>Results</h2>", *_html_tables(tables)]
+    body = [*_html_warnings(warnings), "<h2>Results</h2>", *_html_tables(tables)]
     body += ["<h2>What was run</h2>", *(f"<p>{escape(note)}</p>" for note in notes)]
     for table in (methods_table(groups), shared_table(groups)):
         body += [_html_table(table.columns, table.rows, table.heading, left=True)] if table.rows else []
     body += [*figures, "<h2>Settings that differ between groups</h2>", _settings_table(groups)]
     return [*body, "<h2>Runs</h2>", _runs_table(groups)]
+
+
+def _html_warnings(warnings: Sequence[str]) -> list[str]:
+    items = "".join(f"<li>{escape(line)}</li>" for line in warnings)
+    return ["<h2>Warnings</h2>", f'<ul class="warnings">{items}</ul>'] if warnings else []
 
 
 def _document(title: str, body: Sequence[str]) -> str:

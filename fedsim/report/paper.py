@@ -14,6 +14,7 @@ from fedsim.report.measures import COSTS, OWN, WORDS
 from fedsim.report.overview import estimate_text, number_text, pair_text
 from fedsim.report.tables import NONE, TextTable, _decimals
 from fedsim.runs.grouping.cases import Case, label_in
+from fedsim.runs.grouping.folds import seed_count
 from fedsim.runs.grouping.groups import without_references
 from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.meanings import metric_title
@@ -192,7 +193,7 @@ def _metric_cell(outcome: Outcome, _measure: str, label: str) -> Cell:
 
 
 def _seed_counts(outcomes: Sequence[Outcome]) -> list[int]:
-    return sorted({len(runs) for each in outcomes for runs in each.comparison.groups.values()})
+    return sorted({seed_count(runs) for each in outcomes for runs in each.comparison.groups.values()})
 
 
 def _over_seeds(outcomes: Sequence[Outcome], what: str) -> str:

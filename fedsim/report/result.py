@@ -17,6 +17,7 @@ from fedsim.core.checks import check_choice
 from fedsim.plots import CurveOptions
 from fedsim.plots.names import shown_label
 from fedsim.report.base import FORMATS, BaseReport
+from fedsim.report.caveats import data_findings
 from fedsim.report.comparison import Comparison
 from fedsim.report.figures import RATIOS, Panel, curves_with_ratios, has_ratios
 from fedsim.report.formats import TEXT_COLUMNS, as_csv, as_markdown, ranking_csv
@@ -26,7 +27,7 @@ from fedsim.report.overview import overview_table
 from fedsim.report.page import as_cell, as_page
 from fedsim.report.paper import Outcome
 from fedsim.report.site_results import site_results
-from fedsim.report.sites import SiteReport, alone_notes, with_own_rows, write_sites
+from fedsim.report.sites import SiteReport, alone_notes, with_findings, with_own_rows, write_sites
 from fedsim.report.tables import TextTable, text_tables
 from fedsim.report.terminal import as_text, print_verdict
 from fedsim.report.verdict import verdict
@@ -68,10 +69,20 @@ class Report(BaseReport):
 
     @cached_property
     def verdict(self) -> list[str]:
-        """Two or three sentences: which groups are first, by how much, and how many seeds would decide a tie."""
-        sentences = verdict(self.comparison, self.rankings, self.measure, self.failed)
-        is_against_alone = self.sites and self.sites.results.alone and len(self.sites.results.methods) == 1
-        return sentences[:1] if is_against_alone else sentences  # the report by site has the comparison
+        """The gains of sites over training alone, if the runs show them. Then two or three sentences: which groups are
+        first, by how much, and how many seeds would decide a tie."""
+        return [*(self._answer.verdict if self._answer else ()), *self._ranking_verdict]
+
+    @cached_property
+    def _ranking_verdict(self) -> list[str]:
+        if self._answer and len(self._answer.results.methods) == 1 and not (self.failed or self.comparison.diverged):
+            return []  # the comparison with training alone is the only one
+        return verdict(self.comparison, self.rankings, self.measure, self.failed)
+
+    @property
+    def _answer(self) -> SiteReport | None:
+        """The report by site if it has gains, so that the report begins with it."""
+        return self.sites if self.sites and self.sites.results.has_gains else None
 
     @cached_property
     def overview(self) -> TextTable:
@@ -91,7 +102,7 @@ class Report(BaseReport):
 
     @property
     def _whole_verdict(self) -> list[str]:
-        return [*self.verdict, *(self.sites.verdict if self.sites else ())]
+        return [*self.verdict, *(self.sites.verdict if self.sites and not self._answer else ())]
 
     @cached_property
     def tables(self) -> list[TextTable]:
@@ -103,7 +114,7 @@ class Report(BaseReport):
     @property
     def _short_tables(self) -> list[TextTable]:
         """The overview for a page that also has all other tables."""
-        return [] if self.measure is None else [replace(self.overview, notes=())]
+        return [] if self.measure is None or not self._ranking_verdict else [replace(self.overview, notes=())]
 
     @property
     def frame(self) -> pd.DataFrame:
@@ -156,13 +167,21 @@ class Report(BaseReport):
             return as_csv(self.comparison, warnings=self.warnings)
         if format == "latex":
             names = {label: shown_label(label, runs) for label, runs in self.comparison.groups.items()}
-            return as_latex([_renamed(table, names) for table in self.tables], self.warnings)
+            tables = with_findings(self.tables, data_findings(self.comparison.groups))
+            return as_latex([_renamed(table, names) for table in tables], self.warnings)
         return as_text(self.tables_with_warnings) if format == "rich" else as_markdown(self.tables_with_warnings)
 
     def _print_short(self, table: TextTable, file: TextIO) -> None:
-        print_verdict(self.verdict, table, file)
-        if self.sites:
-            self.sites.print(file)
+        if not self._answer:
+            print_verdict(self.verdict, table, file)
+            if self.sites:
+                self.sites.print(file)
+        elif self._ranking_verdict:
+            self._answer._print(self._answer.verdict, file)
+            file.write("\n")
+            print_verdict(self._ranking_verdict, table, file)
+        else:  # the notes of the overview have the guarantees of privacy, and the warnings
+            self._answer._print(self.verdict, file, more=table.notes)
 
     def _write_figures(self, folder: Path, latex: bool) -> dict[str, Figure]:
         if self.sites is None:
@@ -170,17 +189,23 @@ class Report(BaseReport):
         return write_sites(folder, {"": self.sites}, self.sites.csv(), self.sites.tables if latex else ())
 
     def _markdown(self) -> str:
-        return as_markdown([*self._short_tables, *self.tables_with_warnings], self._whole_verdict)
+        if not self._answer:
+            return as_markdown([*self._short_tables, *self.tables_with_warnings], self._whole_verdict)
+        first, *others = by_site = self._answer.tables
+        rest = [*self._short_tables, *(each for each in self.tables if each not in by_site)]
+        return as_markdown([self._with_warnings(first), *others, *rest], self._whole_verdict)
 
     def _ranking_csv(self) -> str:
         return ranking_csv(self.comparison, self.rankings)
 
     def _page(self, curves: Figure, others: Mapping[str, Figure], options: CurveOptions) -> str:
-        rest = (self.warnings, curves, self.notes, options, self._whole_verdict, self._short_tables, others)
-        return as_page(self.comparison, self.tables, *rest)
+        short = [*(self._answer.short_tables if self._answer else ()), *self._short_tables]
+        rest = (self.warnings, curves, self.notes, options, self._whole_verdict, short, others)
+        return as_page(self.comparison, self.tables, *rest, answers_sites=bool(self._answer))
 
     def _repr_html_(self, figure: Figure | None = None) -> str:
-        short = [self._with_warnings(self.overview), *(self.sites.short_tables if self.sites else ())]
+        overview, by_site = self._with_warnings(self.overview), self.sites.short_tables if self.sites else []
+        short = [*by_site, overview] if self._answer else [overview, *by_site]
         return as_cell(short, self.notes, figure or self.figure(), self._whole_verdict, self.tables)
 
 

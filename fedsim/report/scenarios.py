@@ -142,9 +142,12 @@ class ScenarioReport(BaseReport):
     def _print_short(self, table: TextTable, file: TextIO) -> None:
         print_verdict(self._short_verdict, table, file, all_columns=True)
         for number, (label, each) in enumerate(self.sites.items(), 1):
-            if len(self.cases) <= WHOLE_VERDICTS:
+            if len(self.cases) <= WHOLE_VERDICTS and each.results.has_gains:  # its verdict is above
+                file.write("\n")
+                each._print([label], file, with_notes=number == len(self.sites))
+            elif len(self.cases) <= WHOLE_VERDICTS:
                 each.print(file, label, with_notes=number == len(self.sites))
-            elif each.verdict:
+            elif each.verdict and not each.results.has_gains:
                 print(printable(one_line(f"{label}: {each.verdict[0]}")), file=file)
 
     @property

@@ -5,16 +5,22 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
-from scipy.special import stdtrit
 
+from fedsim.core.errors import one_line
+from fedsim.report.caveats import data_findings
 from fedsim.report.comparison import Comparison, by_seed
+from fedsim.report.overview import number_text
+from fedsim.report.site_statistics import Difference, Gain, Score, decide, difference, mean_difference
+from fedsim.report.tables import NONE
+from fedsim.runs import Run
+from fedsim.runs.grouping.folds import fold_of, seed_of
 from fedsim.runs.grouping.groups import Groups, prefer_finished
-from fedsim.runs.grouping.paired import ALPHA, Estimate, Value, compare_pair
 from fedsim.runs.own_rows import has_sites, have_client_test, own_results
 from fedsim.runs.reference import REFERENCES, reference_of
 
@@ -25,12 +31,16 @@ __all__: list[str] = []
 
 POOLED, ALONE = REFERENCES
 
-FEWEST_ROWS = 10
-"""A site with fewer test rows gets no verdict."""
+MOST_ROWS = 20
+"""With more sites, tables and figures show their distribution."""
 
-UNKNOWN = Estimate(math.nan, math.nan, math.nan)
+CHANCE = {"auc": 0.5, "c_index": 0.5}
+"""The metrics that every constant answer has."""
 
 _DERIVED = re.compile(r"^((own_)?client_|personal_|nodes_)?(val_)?|_(worst|std)$")
+
+Fold = tuple[int, int] | None
+ByGroup = dict[str, dict[str, dict[Fold, Score]]]
 
 
 @dataclass
@@ -39,42 +49,48 @@ class Site:
 
     name: str
     samples: list[float] = field(default_factory=list)
-    rows: list[float] = field(default_factory=list)
+    sizes: dict[Fold, list[tuple[float, float]]] = field(default_factory=dict)
+    """The numbers of its test rows and test units."""
     classes: list[NDArray[np.float64]] = field(default_factory=list)
-    values: dict[str, dict[str, Value]] = field(default_factory=dict)
-    """The metric by group and seed."""
-    jackknife: dict[str, dict[str, Any]] = field(default_factory=dict)
+    scores: ByGroup = field(default_factory=dict)
+    """The metric by group, seed and fold."""
+    constants: ByGroup = field(default_factory=dict)
+    """The same for a constant answer."""
     epsilons: dict[str, float] = field(default_factory=dict)
     """By group, the largest of all seeds."""
 
     @property
     def test_rows(self) -> int:
-        """The mean number of its test rows."""
-        return round(float(np.mean(self.rows))) if self.rows else 0
+        """The number of its test rows in all folds, as a mean over runs."""
+        return self._size(0)
+
+    @property
+    def test_units(self) -> int:
+        """The same for its groups, such as patients; without groups, for its rows."""
+        return self._size(1)
+
+    def _size(self, column: int) -> int:
+        # Groups may have different numbers of folds, and each fold has all rows of a held-out site.
+        totals: dict[Any, float] = {}
+        for fold, sizes in self.sizes.items():
+            split = fold[1] if fold and self.samples else fold
+            totals[split] = totals.get(split, 0) + sum(each[column] for each in sizes) / len(sizes)
+        return round(max(totals.values(), default=0))
 
     def value(self, label: str | None) -> float:
-        """Return the mean of a group over its seeds; NaN if it has no result here."""
-        values = [each.value for each in self.values.get(label or "", {}).values()]
-        return sum(values) / len(values) if values else math.nan
+        """Return the mean of a group over folds and seeds; NaN if it has no result here."""
+        return _mean(
+            [_mean([each.value for each in own.values()]) for own in self.scores.get(label or "", {}).values()]
+        )
 
-    def difference(self, label: str, other: str) -> Estimate:
-        """Return one group less another. The interval covers the seeds, and the test rows if there is a jackknife."""
-        if not (self.values.get(label) and self.values.get(other)):
-            return UNKNOWN
-        mean, _, high, _ = compare_pair(self.values[label], self.values[other], relative=False).estimate
-        half = math.hypot(high - mean, self._row_error(label, other))
-        return Estimate(mean, mean - half, mean + half)
+    @property
+    def constant(self) -> float:
+        """The metric of a constant answer; NaN if it is unknown."""
+        return replace(self, scores=self.constants).value(next(iter(self.constants), None))
 
-    def _row_error(self, label: str, other: str) -> float:
-        """Return the half-width that the sample of test rows gives the difference. All seeds have the same rows."""
-        lists = [list(self.jackknife.get(each, {}).values()) for each in (label, other)]
-        lengths = {len(each) for of_group in lists for each in of_group}
-        if not all(lists):
-            return 0.0
-        if len(lengths) > 1 or (parts := lengths.pop()) < 2:
-            return math.nan
-        gaps = np.mean(lists[0], axis=0) - np.mean(lists[1], axis=0)
-        return float(stdtrit(parts - 1, 1 - ALPHA / 2) * np.sqrt((parts - 1) * gaps.var()))
+
+def _mean(values: Sequence[float]) -> float:
+    return sum(values) / len(values) if values else math.nan
 
 
 @dataclass(frozen=True)
@@ -95,53 +111,98 @@ class SiteResults:
     held_out: Sequence[Site]
     """The sites that have test rows, but have taken part in no run."""
     class_names: Sequence[str]
+    findings: Sequence[str] = ()
+    """What the check of the data has found."""
+    sites_per_unit: float = 1.0
+    """The mean number of sites at which a tested group has rows."""
 
     @property
-    def covers_rows(self) -> bool:
-        """Whether the intervals also cover the choice of the test rows."""
-        return any(site.jackknife for site in self.clients)
+    def folds(self) -> int:
+        """The number of folds; 0 without cross-validation."""
+        return max((fold[1] for site in self.clients for fold in site.sizes if fold), default=0)
 
-    def gain(self, site: Site, label: str) -> Estimate:
+    @property
+    def has_gains(self) -> bool:
+        """Whether a method can be compared with training alone."""
+        return any(self.mean_gain(label).answer for label in self.methods)
+
+    def _lead(self, site: Site, label: str, other: Mapping[str, Mapping[Fold, Score]]) -> Difference | None:
+        """Return by how much a group is better than other scores at a site."""
+        redrawn = site.test_rows / max(1, _mean(site.samples)) if self.is_client_test else 0.0
+        better, worse = (site.scores.get(label, {}), other)[:: self.sign]
+        return difference(better, worse, site.test_units, redrawn)
+
+    def _mean_lead(self, of_sites: Sequence[Difference | None]) -> Difference | None:
+        return mean_difference([each for each in of_sites if each is not None], self.sites_per_unit)
+
+    @cached_property
+    def _gains(self) -> dict[tuple[str, str | None], Gain]:
+        """By group and name of the site, or None for the mean. The claims about all methods are corrected together."""
+        gains: dict[tuple[str, str | None], Gain] = {}
+        references = [[label] for label in self.groups if label not in (*self.methods, self.alone)]
+        for labels in () if self.alone is None else (self.methods, *references):
+            leads = {
+                label: [self._lead(site, label, site.scores.get(self.alone or "", {})) for site in self.clients]
+                for label in labels
+            }
+            keys = [(label, site.name) for label in labels for site in self.clients]
+            gains.update(zip(keys, decide([each for own in leads.values() for each in own]), strict=True))
+            means = decide([self._mean_lead(own) for own in leads.values()])
+            gains.update(zip(((label, None) for label in labels), means, strict=True))
+        return gains
+
+    def gain(self, site: Site, label: str) -> Gain:
         """Return by how much a group is better than training alone."""
-        if self.alone is None or label == self.alone:
-            return UNKNOWN
-        return site.difference(*(label, self.alone)[:: self.sign])
+        return self._gains.get((label, site.name), Gain())
 
-    def answer(self, site: Site, label: str) -> str:
-        """Return ``gains``, ``loses`` or ``unclear``; empty if there is nothing to compare."""
-        value, low, high, _ = self.gain(site, label)
-        if math.isnan(value):
-            return ""
-        is_decided = site.test_rows >= FEWEST_ROWS and (low > 0 or high < 0)
-        return "unclear" if not is_decided else "gains" if value > 0 else "loses"
+    def mean_gain(self, label: str) -> Gain:
+        """Return the unweighted mean of the sites' gains."""
+        return self._gains.get((label, None), Gain())
+
+    def over_constant(self, label: str) -> tuple[Gain, list[Site]]:
+        """Return a group's mean lead over a constant answer, and the sites at which it has none."""
+        leads = [self._lead(site, label, site.constants.get(label, {})) for site in self.clients]
+        behind = [site for site, lead in zip(self.clients, leads, strict=True) if lead and lead.value <= 1e-9]
+        return decide([self._mean_lead(leads)])[0], behind
 
     def mean(self, label: str) -> float:
-        """Return the unweighted mean of a group over the clients that have a result, and then over seeds."""
-        of_sites = [site.values.get(label, {}) for site in self.clients]
-        seeds = dict.fromkeys(seed for each in of_sites for seed in each)
-        means = [np.mean([each[seed].value for each in of_sites if seed in each]) for seed in seeds]
-        return float(np.mean(means)) if means else math.nan
+        """Return the unweighted mean of a group over the clients that have a result."""
+        return _mean([site.value(label) for site in self.clients if label in site.scores])
+
+    def text(self, value: float, sign: str = "") -> str:
+        """Return a value of the metric, or a difference, as a text."""
+        if math.isnan(value):
+            return NONE
+        return f"{value:{sign}.3f}" if self._is_share else number_text(value, sign)
+
+    @cached_property
+    def _is_share(self) -> bool:
+        """Whether three decimals suit all values, as they do for accuracies."""
+        sizes = [abs(site.value(label)) for site in (*self.clients, *self.held_out) for label in self.groups]
+        return bool(0.05 <= np.nanmax(sizes) < 10)
 
 
 def site_results(comparison: Comparison, order: Sequence[str]) -> SiteResults | None:
     """Return the results by site, given the groups from the best to the worst; None if the runs have none."""
     metric = _DERIVED.sub("", comparison.target.metric)
     complete = {
-        label: {seed: run for seed, run in by_seed(runs).items() if has_sites(run)}
+        label: {key: run for key, run in by_seed(runs).items() if has_sites(run)}
         for label, runs in prefer_finished(comparison.groups).items()
     }
-    is_client_test = have_client_test((run for runs in complete.values() for run in runs.values()), metric)
+    all_runs = [run for runs in complete.values() for run in runs.values()]
+    is_client_test = have_client_test(all_runs, metric)
     trained: dict[str, Site] = {}
     others: dict[str, Site] = {}
     for label, of_group in complete.items():
-        for seed, run in of_group.items():
+        for key, run in of_group.items():
             _add_clients(trained, run.clients, label)
+            place = label, seed_of(key), run
             if (own := own_results(run, metric, is_client_test)) is not None:
-                _add_results(trained, own, metric, label, seed)
+                _add_results(trained, own, metric, *place)
             if metric in (sites := run.sites):
-                _add_results(others, sites[(sites["client"] < 0) & (sites["test_samples"] > 0)], metric, label, seed)
+                _add_results(others, sites[(sites["client"] < 0) & (sites["test_samples"] > 0)], metric, *place)
     held_out = [site for name, site in others.items() if name not in trained]
-    labels = [label for label in complete if any(site.values.get(label) for site in (*trained.values(), *held_out))]
+    labels = [label for label in complete if any(label in site.scores for site in (*trained.values(), *held_out))]
     if not labels:
         return None
     kinds = {label: reference_of(comparison.groups[label][0]) for label in labels}
@@ -151,10 +212,17 @@ def site_results(comparison: Comparison, order: Sequence[str]) -> SiteResults | 
     names = next((each for runs in groups.values() if (each := runs[0].summary.get("class_names"))), ())
     sign = 1 if comparison.target.larger_is_better != comparison.target.metric.endswith("_std") else -1
     fields = _by_name(list(trained.values())), _by_name(held_out), list(map(str, names if type(names) is list else ()))
-    results = SiteResults(metric, sign, is_client_test, groups, None, methods, *fields)
+    about = data_findings(comparison.groups), max(1.0, _mean(list(map(_sites_per_unit, all_runs))))
+    results = SiteResults(metric, sign, is_client_test, groups, None, methods, *fields, *about)
     # Of several ways to train alone, a site would take the best.
-    best = max(alone, key=lambda label: sign * results.mean(label), default=None)
-    return SiteResults(metric, sign, is_client_test, groups, best, methods, *fields)
+    return replace(results, alone=max(alone, key=lambda label: sign * results.mean(label), default=None))
+
+
+def _sites_per_unit(run: Run) -> float:
+    distinct = run.summary.get("test_groups")
+    if type(distinct) is int and distinct > 0 and "test_groups" in run.sites:
+        return float(run.sites["test_groups"].sum() / distinct)
+    return 1.0
 
 
 def _named(sites: dict[str, Site], table: pd.DataFrame) -> list[Site]:
@@ -173,16 +241,27 @@ def _add_clients(sites: dict[str, Site], clients: pd.DataFrame, label: str) -> N
             site.epsilons[label] = max(site.epsilons.get(label, 0.0), epsilons[row])
 
 
-def _add_results(sites: dict[str, Site], table: pd.DataFrame, metric: str, label: str, seed: str) -> None:
-    lists = table.get(f"jackknife_{metric}", [()] * len(table))
-    for site, rows, value, partial in zip(
-        _named(sites, table), table["test_samples"], table[metric], lists, strict=True
-    ):
-        site.rows.append(rows)
+def _add_results(sites: dict[str, Site], table: pd.DataFrame, metric: str, label: str, seed: str, run: Run) -> None:
+    fold, rows = fold_of(run), table["test_samples"].tolist()
+    units, lists = list(table.get("test_groups", rows)), list(table.get(f"jackknife_{metric}", [()] * len(rows)))
+    if run.setting("data.group") is not None and "test_groups" not in table:
+        lists = [()] * len(rows)  # release 0.3.0 has left out rows, and not groups
+    constants = list(table.get(f"constant_{metric}", [math.nan] * len(rows)))
+    for at, (site, value) in enumerate(zip(_named(sites, table), table[metric], strict=True)):
+        site.sizes.setdefault(fold, []).append((rows[at], units[at]))
         if math.isfinite(value):
-            site.values.setdefault(label, {})[seed] = Value(value)
-            if len(partial):
-                site.jackknife.setdefault(label, {})[seed] = partial
+            site.scores.setdefault(label, {}).setdefault(seed, {})[fold] = Score(value, lists[at])
+            constant = constants[at] if math.isfinite(constants[at]) else _usual_constant(site, metric)
+            if math.isfinite(constant):
+                score = Score(constant, [constant] * len(lists[at]))
+                site.constants.setdefault(label, {}).setdefault(seed, {})[fold] = score
+
+
+def _usual_constant(site: Site, metric: str) -> float:
+    """Return the metric of a constant answer, for a run that has not measured it; NaN if it is unknown."""
+    if metric == "accuracy" and site.classes and site.classes[-1].sum():
+        return float(site.classes[-1].max() / site.classes[-1].sum())
+    return CHANCE.get(metric, math.nan)
 
 
 def _by_name(sites: list[Site]) -> list[Site]:
@@ -203,10 +282,14 @@ def site_rows(results: SiteResults) -> list[Mapping[str, Any]]:
         about |= {"rows_of": "client_test" if is_client_test else "test set", "metric": results.metric}  # type: ignore[dict-item]
         shares = {f"share_{name}": share for name, share in class_shares(results, site).items()}
         for label in results.groups:
-            gain = dict(zip(("gain", "gain_low", "gain_high"), results.gain(site, label), strict=False))
-            own = {"seeds": len(site.values.get(label, ())), "value": site.value(label), **gain}
-            privacy = {"answer": results.answer(site, label), "epsilon": site.epsilons.get(label, math.nan)}
-            rows.append({"site": site.name, "group": label, **about, **own, **privacy, **shares})
+            gain, mean = results.gain(site, label), results.mean_gain(label)
+            own: dict[str, Any] = {"seeds": len(site.scores.get(label, ())), "value": site.value(label)}
+            own |= {"gain": gain.value, "gain_low": gain.low, "gain_high": gain.high, "answer": gain.answer}
+            own |= {"epsilon": site.epsilons.get(label, math.nan), **shares}
+            own |= {"test_units": site.test_units, "constant": site.constant, "could_show": gain.detectable}
+            own |= {"mean_gain": mean.value, "mean_gain_low": mean.low, "mean_gain_high": mean.high}
+            own |= {"warnings": " | ".join(map(one_line, results.findings))} if results.findings else {}
+            rows.append({"site": site.name, "group": label, **about, **own})
     return rows
 
 

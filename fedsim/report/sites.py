@@ -1,11 +1,10 @@
-"""The report by site as sentences, tables and figures. It says whether each natural client gains by taking part."""
+"""The report by site as tables and figures. It says whether each natural client gains by taking part."""
 
 from __future__ import annotations
 
 import csv
 import io
 import math
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -15,17 +14,22 @@ from typing import TYPE_CHECKING, TextIO
 import numpy as np
 from matplotlib.figure import Figure
 
+from fedsim.core.errors import one_line
 from fedsim.core.outputs import is_output, output
+from fedsim.plots.fonts import families_for
 from fedsim.plots.sites import SitePanel, site_figure
 from fedsim.report.comparison import Comparison
 from fedsim.report.figures import save_both
 from fedsim.report.formats import _inert, _raw
 from fedsim.report.latex import as_latex
-from fedsim.report.overview import number_text
-from fedsim.report.site_results import FEWEST_ROWS, Site, SiteResults, class_shares, site_rows
+from fedsim.report.site_results import CHANCE, MOST_ROWS, Site, SiteResults, class_shares, site_rows
+from fedsim.report.site_statistics import FEWEST_UNITS, Gain
+from fedsim.report.site_verdict import site_verdict
 from fedsim.report.tables import NONE, TextTable
 from fedsim.report.terminal import print_verdict
-from fedsim.report.verdict import MOST_NAMES, _count, _name, _names
+from fedsim.report.verdict import _count, _names
+from fedsim.runs.grouping.folds import fold_of
+from fedsim.runs.grouping.paired import Estimate
 from fedsim.runs.own_rows import is_judged_on_other_sites
 
 if TYPE_CHECKING:
@@ -33,8 +37,8 @@ if TYPE_CHECKING:
 
 __all__: list[str] = []
 
-MOST_ROWS, WORST = 20, 10
-"""With more sites than the first number, tables have their distribution, and so many of the worst."""
+WORST = 10
+"""The number of the worst sites in a table of their distribution."""
 
 SITE_FILES = [f"report_sites.{kind}" for kind in ("png", "pdf", "csv", "tex")]
 
@@ -56,32 +60,8 @@ class SiteReport:
 
     @cached_property
     def verdict(self) -> list[str]:
-        """For each of the first methods: which sites gain over training alone, and which is the worst."""
-        results = self.results
-        sentences = [self._sentence(label) for label in results.methods[:MOST_NAMES]]
-        if results.alone is None and results.clients and results.methods:
-            sentences.append("To see whether each site gains, add a method with strategy=local.")
-        return [each for each in sentences if each]
-
-    def _sentence(self, label: str) -> str:
-        results, parts = self.results, []
-        tested = [site for site in results.clients if site.values.get(label)]
-        gains = [gain for site in tested if not math.isnan(gain := results.gain(site, label).value)]
-        if gains and len(results.clients) > MOST_ROWS:
-            ahead, behind = sum(each > 0 for each in gains), sum(each < 0 for each in gains)
-            parts.append(f"{ahead} of {len(gains)} sites are ahead of training alone and {behind} behind")
-            parts.append(f"the median gain is {self._text(float(np.median(gains)), '+')}")
-        elif gains:
-            words = {"gains": "better than alone at", "loses": "worse than alone at", "unclear": "undecided at"}
-            for answer, text in words.items():
-                if names := [site.name for site in tested if results.answer(site, label) == answer]:
-                    parts.append(f"{text} {_names(names)}")
-        for sites, kind in ((tested, "site"), (results.held_out, "held-out site")):
-            if known := [site for site in sites if site.values.get(label)]:
-                worst = min(known, key=lambda site: results.sign * site.value(label))
-                which = f"the {'worst ' * (len(known) > 1)}{kind} is {_name(worst.name)}"
-                parts.append(f"{which} ({results.metric} {self._text(worst.value(label))})")
-        return f"By site, {_name(label)}: {'; '.join(parts)}." if parts else ""
+        """The mean gain over training alone, the sites that gain or lose, and what limits this answer."""
+        return site_verdict(self.results)
 
     @cached_property
     def tables(self) -> list[TextTable]:
@@ -103,7 +83,7 @@ class SiteReport:
             (results.clients, labels, f"by site: final {results.metric} of each site's model on {rows}"),
             (
                 results.held_out,
-                [label for label in labels if any(site.values.get(label) for site in results.held_out)],
+                [label for label in labels if any(label in site.scores for site in results.held_out)],
                 f"held-out sites, which never trained: final {results.metric} of the shared model on their test rows",
             ),
         )
@@ -112,7 +92,7 @@ class SiteReport:
                 continue
             gaining = methods if results.alone and sites is results.clients else []
             notes = self._notes(bool(gaining)) if sites is results.clients else []
-            heading += ", mean over seeds"
+            heading += f", mean over {f'{results.folds} folds and ' * bool(results.folds)}seeds"
             if len(sites) > MOST_ROWS:
                 tables.append(self._distribution(sites, shown, gaining, heading))
                 sites = self._worst(sites, (*methods, *shown)[0], bool(gaining))
@@ -127,21 +107,38 @@ class SiteReport:
         return [sites[index] for index in np.argsort(scores, kind="stable")[:WORST]]  # NaN is last
 
     def _table(self, sites: Sequence[Site], labels: Sequence[str], gaining: Sequence[str], heading: str) -> TextTable:
-        results = self.results
+        results, text = self.results, self.results.text
+        has_groups = any(site.test_units != site.test_rows for site in sites)
+        has_constant = results.metric not in CHANCE and any(site.constants for site in sites)
+        numbers = self._numbers
+        # Each column ends with its mean over the sites.
         columns = [
-            ["site", *(site.name for site in sites)],
-            ["training rows", *(f"{np.mean(site.samples):.0f}" if site.samples else "" for site in sites)],
-            ["classes", *(_shares_text(class_shares(results, site)) for site in sites)],
-            ["test rows", *(str(site.test_rows) for site in sites)],
-            *([label, *(self._text(site.value(label)) for site in sites)] for label in labels),
+            ["site", *(site.name for site in sites), "mean"],
+            ["no.", *(str(numbers.get(site.name, "")) for site in sites), ""],
+            ["training rows", *(f"{np.mean(site.samples):.0f}" if site.samples else "" for site in sites), ""],
+            ["classes", *(_shares_text(class_shares(results, site)) for site in sites), ""],
+            ["test rows", *(str(site.test_rows) for site in sites), ""],
+            ["test groups", *(str(site.test_units) * has_groups for site in sites), ""],
+            ["constant", *(text(site.constant) * has_constant for site in sites), ""],
+            *([label, *(text(site.value(label)) for site in sites), text(results.mean(label))] for label in labels),
         ]
         for label in gaining:
-            columns.append([f"gain of {label}", *(self._gain_text(site, label) for site in sites)])
+            gains = [*(results.gain(site, label) for site in sites), results.mean_gain(label)]
+            columns.append([f"gain of {label}", *map(self._gain_text, gains)])
+            sizes = (text(each.detectable) * (each.answer == "unclear" and each.detectable > 0) for each in gains)
+            columns.append(["could show" + f" for {label}" * (len(gaining) > 1), *sizes])
         for label in labels:
             epsilons = (f"{site.epsilons[label]:.4g}" if label in site.epsilons else "" for site in sites)
-            columns.append([f"epsilon of {label}" if len(gaining) != 1 else "epsilon", *epsilons])
+            columns.append([f"epsilon of {label}" if len(gaining) != 1 else "epsilon", *epsilons, ""])
         head, *rows = map(list, zip(*(each for at, each in enumerate(columns) if not at or any(each[1:])), strict=True))
-        return TextTable(heading, head, rows)
+        return TextTable(heading, head, rows if gaining and sites is results.clients else rows[:-1])
+
+    @cached_property
+    def _numbers(self) -> dict[str, int]:
+        """The number of each site by its name, if the figure needs numbers because no font has some name."""
+        names = [site.name for site in (*self.results.clients, *self.results.held_out)]
+        is_needed = len(names) <= MOST_ROWS and any(families_for(name) is None for name in names)
+        return {name: number for number, name in enumerate(names, 1)} if is_needed else {}
 
     def _distribution(
         self, sites: Sequence[Site], labels: Sequence[str], gaining: Sequence[str], heading: str
@@ -152,44 +149,52 @@ class SiteReport:
         for name, sign, values in lines:
             if known := [each for each in values if not math.isnan(each)]:
                 numbers = [np.mean(known), *np.quantile(known, list(_QUANTILES.values()))]
-                rows.append([name, str(len(known)), *(self._text(float(each), sign) for each in numbers)])
+                rows.append([name, str(len(known)), *(self.results.text(float(each), sign) for each in numbers)])
         return TextTable(heading, ["over sites", "sites", "mean", *_QUANTILES], rows)
 
     def _notes(self, has_gains: bool) -> list[str]:
-        results, notes = self.results, []
-        if has_gains:
-            covered = (
-                "the seeds and the sample of test rows, taken as independent"
-                if results.covers_rows
-                else "the seeds only, not the chance in a site's few rows"
-            )
-            notes.append(
-                f"gain: how much better than {results.alone}, paired by seed. Its 95 % interval needs two seeds, holds "
-                f"for one site at a time, and covers {covered}"
-            )
-            if few := sum(site.test_rows < FEWEST_ROWS for site in results.clients):
-                notes.append(f"{_count(few, 'site')} with fewer than {FEWEST_ROWS} test rows: too few to decide")
+        results, notes = self.results, self._interval_notes() if has_gains else []
         if not any(site.test_rows for site in results.clients):
             notes.append("the test set has no rows of these sites; set problem.client_test=0.2")
-        data = Counter(str(runs[0].manifest.get("data_sha256")) for runs in results.groups.values())
-        if len(data) > 1:
+        counted = {
+            site.name: min(len(folds) for seeds in site.scores.values() for folds in seeds.values())
+            for site in results.clients
+            if site.scores
+        }
+        if short := [f"{name} ({count})" for name, count in counted.items() if count < results.folds]:
+            notes.append(f"fewer than {results.folds} folds have a {results.metric} at {_names(short)}")
+        hashes = {(fold_of(runs[0]), str(runs[0].manifest.get("data_sha256"))) for runs in results.groups.values()}
+        if len(hashes) > len({fold for fold, _ in hashes}):
             notes.append("the groups have different data, so their test rows may differ")
         return notes
 
-    def _text(self, value: float, sign: str = "") -> str:
-        if math.isnan(value):
-            return NONE
-        return f"{value:{sign}.3f}" if self._is_share else number_text(value, sign)
-
-    @cached_property
-    def _is_share(self) -> bool:
-        """Whether three decimals suit all values, as they do for accuracies."""
+    def _interval_notes(self) -> list[str]:
         results = self.results
-        sizes = [abs(site.value(label)) for site in (*results.clients, *results.held_out) for label in results.groups]
-        return bool(0.05 <= np.nanmax(sizes) < 10)
+        units = "groups" if any(site.test_units != site.test_rows for site in results.clients) else "rows"
+        chance = "the test rows that two or more seeds draw" if results.is_client_test else f"seeds and test {units}"
+        notes = [
+            f"gain: how much better than {results.alone}. The 95 % intervals cover the chance in {chance}, and those "
+            "of sites have Holm's correction; could show: the true gain that the data would decide 4 times in 5"
+        ]
+        if few := sum(site.test_units < FEWEST_UNITS for site in results.clients):
+            notes.append(f"{_count(few, 'site')} with fewer than {FEWEST_UNITS} test {units}: too few to decide")
+        has_parts = any(
+            len(score.without)
+            for site in results.clients
+            for folds in site.scores.get(results.alone or "", {}).values()
+            for score in folds.values()
+        )
+        if not has_parts and not results.is_client_test:
+            notes.append("these runs lack what the intervals of sites need; run them again, a table with data.folds=5")
+        if results.sites_per_unit > 1.05:
+            notes.append(
+                "groups have rows at several sites, which widens the interval of the mean; if each site numbers its "
+                "own, add the column of the site to data.group"
+            )
+        return notes
 
-    def _gain_text(self, site: Site, label: str) -> str:
-        value, low, high = (self._text(each, "+") for each in self.results.gain(site, label)[:3])
+    def _gain_text(self, gain: Gain) -> str:
+        value, low, high = (self.results.text(each, "+") for each in gain[:3])
         return value if low == NONE else f"{value} ({low} to {high})"
 
     def figure(self) -> Figure:
@@ -207,11 +212,17 @@ class SiteReport:
 
     def print(self, file: TextIO, case: str = "", with_notes: bool = True) -> None:
         """Print the sentences, after the label of a ``case``, and the short tables."""
-        sentences, tables = [f"{case}: {each}" if case else each for each in self.verdict], self.short_tables
-        for table in tables:
-            file.write("\n")
-            print_verdict(sentences, table if with_notes else replace(table, heading="", notes=()), file, True)
-            sentences = []
+        file.write("\n")
+        self._print([f"{case}: {each}" if case else each for each in self.verdict], file, with_notes)
+
+    def _print(self, sentences: Sequence[str], file: TextIO, with_notes: bool = True, more: Sequence[str] = ()) -> None:
+        """Print sentences and the short tables, of which the first gets ``more`` notes."""
+        for at, table in enumerate(self.short_tables):
+            shown = replace(table, notes=[*table.notes, *more[: 0 if at else None]])
+            file.write("\n" * bool(at))
+            print_verdict(
+                () if at else sentences, shown if with_notes else replace(table, heading="", notes=()), file, True
+            )
 
     def __repr__(self) -> str:
         self.print(stream := io.StringIO())
@@ -245,12 +256,18 @@ def with_own_rows(table: TextTable, sites: SiteReport | None, notes: Mapping[str
     rows = [
         [
             *(text if row[0] not in notes or keep or not text else NONE for text, keep in zip(row, kept, strict=True)),
-            sites._text(sites.results.mean(row[0])),
+            sites.results.text(sites.results.mean(row[0])),
         ]
         for row in table.rows
     ]
     heading = f"{table.heading}; own rows: final {sites.results.metric} on each site's own test rows, mean over sites"
     return TextTable(heading, [*table.columns, "own rows"], rows, table.notes)
+
+
+def with_findings(tables: Sequence[TextTable], findings: Sequence[str]) -> list[TextTable]:
+    """Return tables of which the first has the findings of the data check as notes. LaTeX prints no other warnings."""
+    lines = [f"Warning: {line}" for line in findings]
+    return [replace(table, notes=[*table.notes, *lines]) if not at else table for at, table in enumerate(tables)]
 
 
 def sites_figure(reports: Mapping[str, SiteReport]) -> Figure:
@@ -261,10 +278,20 @@ def sites_figure(reports: Mapping[str, SiteReport]) -> Figure:
         sites = [*results.clients, *results.held_out]
         if len(sites) > MOST_ROWS:
             sites = list(results.clients or results.held_out)
-        names = [f"{site.name} ({site.test_rows}{'' if site.samples else ', held out'})" for site in sites]
+        is_distribution, numbers = len(sites) > MOST_ROWS, report._numbers
+        names = [
+            f"{f'no. {numbers[site.name]}' if numbers and not families_for(site.name) else site.name} "
+            f"({site.test_rows}{'' if site.samples else ', held out'})"
+            for site in sites
+        ]
         values = {label: [site.value(label) for site in sites] for label in results.groups}
         gains = {label: [results.gain(site, label) for site in sites] for label in results.methods if results.alone}
-        panels.append(SitePanel(title, results.metric, results.groups, names, values, gains, len(sites) > MOST_ROWS))
+        if gains and not is_distribution:
+            names.append("mean over sites")
+            values = {label: [*own, results.mean(label)] for label, own in values.items()}
+            gains = {label: [*own, results.mean_gain(label)] for label, own in gains.items()}
+        estimates = {label: [Estimate(*each[:3]) for each in own] for label, own in gains.items()}
+        panels.append(SitePanel(title, results.metric, results.groups, names, values, estimates, is_distribution))
     return site_figure(panels)
 
 
@@ -281,8 +308,12 @@ def write_sites(
                 (folder / name).unlink(missing_ok=True)
         return {}
     figure = sites_figure(reports)
-    save_both(figure, folder, "report_sites")
-    for kind, text in {"csv": csv_text, **({"tex": as_latex(tables)} if tables else {})}.items():
+    findings = list(dict.fromkeys(line for each in reports.values() for line in each.results.findings))
+    save_both(figure, folder, "report_sites", " | ".join(f"Warning: {one_line(line)}" for line in findings))
+    for kind, text in {
+        "csv": csv_text,
+        **({"tex": as_latex(with_findings(tables, findings))} if tables else {}),
+    }.items():
         with output(folder, f"report_sites.{kind}") as draft:
             draft.write_text(text, encoding="utf-8", newline="\n")
     return {"results by site": figure}

@@ -17,6 +17,7 @@ from fedsim.report.comparison import (
 )
 from fedsim.report.energy import energy_of, has_energy
 from fedsim.runs import Run
+from fedsim.runs.grouping.folds import seed_count
 from fedsim.runs.grouping.groups import Interval, distinctions
 from fedsim.runs.grouping.labels import strategy_name
 from fedsim.runs.reference import is_reference
@@ -67,7 +68,7 @@ def _result_tables(comparison: Comparison) -> list[TextTable]:
         return []
     columns = ["group", "seeds", f"final {target.metric}", target.best_name]
     rows = [
-        [label, str(len(groups[label])), _metric(summary.final, target), _metric(summary.best, target)]
+        [label, str(seed_count(groups[label])), _metric(summary.final, target), _metric(summary.best, target)]
         for label, summary in comparison.summaries[0].items()
     ]
     if comparison.worst:

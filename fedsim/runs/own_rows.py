@@ -39,8 +39,12 @@ def has_sites(run: Run) -> bool:
 
 
 def have_client_test(runs: Iterable[Run], metric: str) -> bool:
-    """Return whether all runs with sites have a metric on the rows of ``problem.client_test``."""
-    return all("test_samples" in run.clients and metric in run.clients for run in runs if has_sites(run))
+    """Return whether all runs with sites have a metric on the rows of ``problem.client_test``, and no folds."""
+    return all(
+        "test_samples" in run.clients and metric in run.clients and "folds" not in run.summary
+        for run in runs
+        if has_sites(run)
+    )
 
 
 def own_results(run: Run, metric: str, is_client_test: bool) -> pd.DataFrame | None:

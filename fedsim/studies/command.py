@@ -28,11 +28,14 @@ from fedsim.studies.file import read_study
 from fedsim.studies.launch import Launch
 from fedsim.studies.plan import Plan
 from fedsim.studies.result import CHOSEN_FILE, StudyResult, check_study_folder
+from fedsim.studies.site_study import for_the_data
 from fedsim.studies.stages import Launcher, Stages
 from fedsim.studies.trust import check_names
 
 INCLUDED = Path(__file__).parent / "included"
 """The folder of the studies that are installed with the package, and run by their name in any folder."""
+
+SITES = INCLUDED / "sites.yaml"
 
 
 def compare(
@@ -53,7 +56,8 @@ def compare(
     since are set aside and made again.
 
     Args:
-        study: a study file, a mapping with the content of one, or ``methods`` for the study of the README. In a
+        study: a study file, a mapping with the content of one, ``methods`` for the study of the README, or
+            ``sites`` for that of hospitals, which needs ``data.path`` and ``data.label``. In a
             mapping, a value may be a class or function, also one of a notebook: ``{"strategy": Mine}``.
         overrides: words such as ``clients=20``. They replace shared settings, the budget, ``target``, or with
             ``seed=0,1`` the final seeds. Several values replace those under ``vary``.
@@ -79,7 +83,7 @@ def compare(
         raise ConfigError(f"out={changes['out']}: the folder is given twice, also as {out}; give it once")
     out = changes.pop("out", out)
     if isinstance(study, Mapping):
-        content, trust = study, True
+        content, trust, path = study, True, None
     else:
         path = _study_file(check_path("study", study))
         content, out = read_settings(path), Path("runs", path.stem) if out is None else out
@@ -93,7 +97,9 @@ def compare(
             check_study_folder(folder, html, overwrite, beside_sweep=rerun is True)
         jobs = check_optional_int("jobs", jobs, minimum=1)
         launch = _launcher(hydra_overrides, jobs, address, allow_changes, verbose)
+        described, remarks = for_the_data(described, changes, trust) if path == SITES else (described, [])
         plan = Plan(described, hydra_overrides, trust, check_bool("overwrite", rerun))
+        plan.warnings += remarks
         if address is not None and plan.has_workers:
             raise ConfigError(
                 f"address={address}: gives each run one core of the cluster; leave out pool=ray or address"

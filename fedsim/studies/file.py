@@ -122,18 +122,24 @@ class Study:
     vary: Mapping[str, Sequence[Any]] = field(default_factory=dict)
     chosen: Mapping[str, Mapping[str, Mapping[str, Any]]] = field(default_factory=dict)
     in_a_row: int = 1
+    tuning_metric: str | None = None
 
     def with_values(self, chosen: Mapping[str, Mapping[str, Any]], cases: Sequence[str] = ("",)) -> dict[str, Any]:
         """Return the content of a file for this study, with ``chosen`` values in place of grids.
 
         Args:
-            chosen: the values by :attr:`Method.name`. A method that lacks them in some case is left out.
+            chosen: the values by :attr:`Method.name`. A method that lacks them in some case is left out, unless it has
+                values for each fold: then it keeps its grid.
             cases: the labels of the cases.
         """
-        methods, by_case = {}, dict[str, dict[str, Any]]()
+        methods, by_case, tuning = {}, dict[str, dict[str, Any]](), None
         for each in self.methods:
-            if all(label_in(each.label, case) in chosen for case in cases):
-                methods[each.label] = {**each.settings, **({"epochs": each.epochs} if each.epochs else {})}
+            settings = {**each.settings, **({"epochs": each.epochs} if each.epochs else {})}
+            if any(in_fold(label_in(each.label, case), 0) in chosen for case in cases):
+                methods[each.label] = settings | {"grid": dict(each.grid)}
+                tuning = {"seeds": list(self.tuning_seeds), "by": self.by, "metric": self.tuning_metric}
+            elif all(label_in(each.label, case) in chosen for case in cases):
+                methods[each.label] = settings
                 for case in cases:
                     own = {**self.chosen.get(case, {}).get(each.label, {}), **chosen[label_in(each.label, case)]}
                     if not case:
@@ -141,12 +147,17 @@ class Study:
                     elif own:
                         by_case.setdefault(case, {})[each.label] = own
         baseline = self.baseline if self.baseline in methods else None
-        values = (dict(self.settings), dict(self.budget), list(self.seeds), None, list(self.targets))
+        values = (dict(self.settings), dict(self.budget), list(self.seeds), tuning, list(self.targets))
         of_cases = {label: each.content for label, each in self.scenarios.items()}, dict(self.vary), by_case
         others = self.metric, self.better, baseline, dict(self.figure), methods
         rule = self.in_a_row if self.in_a_row > 1 else None
         entries = zip(STUDY_KEYS, (*values, *others, *of_cases, rule), strict=True)
         return {key: value for key, value in entries if value}
+
+
+def in_fold(name: str, fold: int | None) -> str:
+    """Return the name under which a method is tuned for one fold; None stands for a study without folds."""
+    return name if fold is None else f"{name}, fold {fold}"
 
 
 def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
@@ -173,7 +184,7 @@ def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
     if not methods:
         raise ConfigError("methods: must be given, such as methods: {FedAvg: {strategy: fedavg}}")
     seeds = _seeds("seeds", content.get("seeds", [0, 1, 2]))
-    tuning = _mapping("tuning", content.get("tuning"), ("seeds", "by"))
+    tuning = _mapping("tuning", content.get("tuning"), ("seeds", "by", "metric"))
     metric, better = content.get("metric"), content.get("better")
     scenarios = {
         label: _scenario(label, each, vary, keeps_budget=not limits, keeps_target=not has_new_target)
@@ -199,6 +210,7 @@ def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
         vary=vary,
         chosen=_chosen(content.get("chosen"), [each.label for each in methods]),
         in_a_row=check_int("in_a_row", content.get("in_a_row", 1), minimum=1),
+        tuning_metric=None if tuning.get("metric") is None else str(tuning["metric"]),
     )
     if content.get("baseline") is not None:
         labels = [each.label for each in methods]
@@ -366,5 +378,7 @@ def _check_tuning(study: Study) -> None:
             "would look too good; take other seeds"
         )
     targets = [study.targets if each.targets is None else each.targets for each in study.scenarios.values()]
+    if study.by == "time" and study.tuning_metric is not None:
+        raise ConfigError(f"tuning.metric={study.tuning_metric}: by=time needs the metric of the target; leave it out")
     if study.by == "time" and not all(targets or [study.targets]):
         raise ConfigError("tuning.by=time: needs a target, such as target: 0.7")

@@ -5,12 +5,14 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import Composer, choice_names, resolved
 from fedsim.core.errors import ConfigError
 from fedsim.core.log import PERSONAL
+from fedsim.data.files import TableFile
 from fedsim.plots.names import METHOD_NAMES
 from fedsim.runs import print_warning
 from fedsim.runs.grouping.cases import Case
@@ -72,6 +74,8 @@ class Plan:
         """The overrides that a run uses and those that it leaves out, by name and values of the grid."""
         self._metrics: dict[str, dict[str, float]] = {}
         """The metrics of the initial model, by :func:`data_key`."""
+        self.folds: dict[str, Sequence[int | None]] = {}
+        """The folds that each method runs, by its name; only None without cross-validation."""
         self._checks = MemberChecks()
         self.warnings: list[str] = []
         """Doubts about the methods, which also belong on the page of the report."""
@@ -86,14 +90,18 @@ class Plan:
         self._checks.forget_data()
         self._check_shared()
 
-    def runs(self, method: Method, point: Mapping[str, Any], seeds: Sequence[int]) -> list[PlannedRun]:
-        """Return a run for each seed, given a method and one combination of its grid."""
+    def runs(
+        self, method: Method, point: Mapping[str, Any], seeds: Sequence[int], fold: int | None = None
+    ) -> list[PlannedRun]:
+        """Return a run for each seed, given a method, one combination of its grid, and one of its ``folds``."""
         runs = []
         for seed in seeds:
             given = [*self._fitted[method.name, repr(point)].kept, f"seed={seed}"]
+            given += [] if fold is None else [f"data.fold={fold}"]
             composed = self._composer(given)
             config, choices = resolved(composed), choice_names(composed.hydra)
             words = [choices.get("strategy", "run"), *(f"{key.rpartition('.')[2]}-{point[key]}" for key in point)]
+            words += [] if fold is None else [f"fold{fold}"]
             readable = re.sub(r"[^\w.-]+", "-", "_".join(words), flags=re.ASCII)[:100]
             digest = hashlib.sha256(repr(member_key(config, choices)).encode()).hexdigest()[:10]
             overrides = [each for each in given if each not in self._search_path]
@@ -111,7 +119,9 @@ class Plan:
             for key, value in study.settings.items()
             if key not in skipped and not (method.epochs and is_of_federations(key))
         }
-        if str(study.metric).startswith(PERSONAL) and "problem.client_test" in shared | own:
+        if (str(study.metric).startswith(PERSONAL) and "problem.client_test" in shared | own) or (
+            str(study.tuning_metric).startswith(PERSONAL) and "problem.client_validation" in shared | own
+        ):
             shared = {"client_eval_every": 1} | shared  # otherwise only the last row has the personal measure
         no_limits = dict.fromkeys(LIMITS)  # an experiment may bring any of them
         settings = {**no_limits, **shared, **own, "overwrite": self._rerun}
@@ -211,10 +221,23 @@ class Plan:
         if key not in self._metrics:
             problem = self._checks.problem_of(assembly)
             self._metrics[key] = problem.evaluate(problem.initial())
-        check_metric(self._studies[method.case], assembly, self._metrics[key], is_tuned)
+        study = self._studies[method.case]
+        check_metric(study, assembly, self._metrics[key], is_tuned and study.tuning_metric is None)
+        if is_tuned and study.tuning_metric is not None:
+            check_metric(replace(study, metric=study.tuning_metric, targets=()), assembly, self._metrics[key], True)
         self._checks.check(assembly)
+        self._note_folds(method, getattr(assembly.problem, "data", None))
         if point == method.points[0]:
             self._check_label(method, run.choices["strategy"])
+
+    def _note_folds(self, method: Method, data: Any) -> None:
+        """Record the folds of a method, given the source of its data."""
+        if not isinstance(data, TableFile):
+            self.folds[method.name] = [None]
+        elif keys := sorted(method.grid.keys() & {"data.folds", "data.fold", "data.test_share"}):
+            raise ConfigError(f"grid: {keys[0]}: changes the test rows, and cannot be tuned; write it under settings")
+        else:
+            self.folds[method.name] = range(data.folds) if data.folds and data.fold is None else [None]
 
     def _check_label(self, method: Method, strategy: str) -> None:
         """Warn of a method that has the name of a strategy, but does not choose it."""

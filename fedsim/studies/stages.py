@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.errors import FedsimError
-from fedsim.report.choice import Candidate, Choice, choose, criterion_for, values_text
+from fedsim.report.choice import AT_THE_EDGE, Candidate, Choice, Criterion, choose, criterion_for, values_text
 from fedsim.report.making import report_of_cases
 from fedsim.runs import Run, print_warning
-from fedsim.studies.file import LIMITS
+from fedsim.studies.file import LIMITS, Method, in_fold
 from fedsim.studies.launch import complete_runs
 from fedsim.studies.outdated import has_other_fedsim, outdated_runs, set_aside
 from fedsim.studies.plan import Plan, PlannedRun
@@ -52,8 +52,9 @@ class Stages:
         for method in self.plan.methods:
             if len(method.points) == 1:
                 chosen[method.name] = method.points[0]
-            elif method.name in choices and (best := choices[method.name].best) is not None:
-                chosen[method.name] = dict(best.values)
+            for name in (in_fold(method.name, fold) for fold in self.plan.folds[method.name]):
+                if name in choices and (best := choices[name].best) is not None:
+                    chosen[name] = dict(best.values)
         groups = self._final_runs(chosen)
         if not groups:
             raise FedsimError(f"{self.folder}: no method has a complete run, because all have failed")
@@ -73,9 +74,11 @@ class Stages:
 
     def _final_runs(self, chosen: Mapping[str, Mapping[str, Any]]) -> dict[str, list[Run]]:
         """Run the chosen settings with the final seeds, and return the complete runs by the name of the method."""
-        study = self.study
-        methods = [each for each in self.plan.methods if each.name in chosen]
-        planned = {each.name: self.plan.runs(each, chosen[each.name], study.seeds) for each in methods}
+        study, planned = self.study, dict[str, list[PlannedRun]]()
+        for method in self.plan.methods:
+            for fold in self.plan.folds[method.name]:
+                if (point := chosen.get(in_fold(method.name, fold), chosen.get(method.name))) is not None:
+                    planned.setdefault(method.name, []).extend(self.plan.runs(method, point, study.seeds, fold))
         complete = self._sweep([run for runs in planned.values() for run in runs], FINAL)
         groups = {}
         for label in (each.name for each in self.plan.methods):
@@ -84,37 +87,55 @@ class Stages:
                 self._warn(f"{label}: is left out, because its runs have failed")
                 continue
             groups[label] = runs
-            if len(runs) < len(study.seeds):
-                self._warn(f"{label}: only {len(runs)} of {len(study.seeds)} seeds are complete")
+            if len(runs) < (count := len(study.seeds) * len(self.plan.folds[label])):
+                kind = "seeds" if count == len(study.seeds) else "runs"
+                self._warn(f"{label}: only {len(runs)} of {count} {kind} are complete")
             if reasons := {str(run.summary.get("stopped")) for run in runs} - set(LIMITS):
                 self._warn(f"{label}: runs ended before their budget, stopped by {', '.join(sorted(reasons))}")
         return groups
 
     def _tune(self) -> dict[str, Choice]:
-        """Run the grids of all cases, and return the choice of each method that has one, by its name."""
+        """Run the grids of all cases, and return the choice of each method that has one, by its name.
+
+        Each fold has its own choice, because the validation rows of the other folds include its test rows.
+        """
         study = self.study
         methods = [each for each in self.plan.methods if len(each.points) > 1]
         if not methods:
             return {}
         planned = {
-            each.name: [self.plan.runs(each, point, study.tuning_seeds) for point in each.points] for each in methods
+            in_fold(each.name, fold): [self.plan.runs(each, point, study.tuning_seeds, fold) for point in each.points]
+            for each in methods
+            for fold in self.plan.folds[each.name]
         }
         complete = self._sweep([run for of_method in planned.values() for runs in of_method for run in runs], TUNING)
         if not complete:
             raise FedsimError(f"{self.folder / TUNING}: all runs have failed")
         choices: dict[str, Choice] = {}
         for case, _ in self.plan.cases:
-            tried: dict[str, list[Candidate]] = {each.name: [] for each in methods if each.case == case.label}
-            for method in (each for each in methods if each.name in tried):
-                for point, runs in zip(method.points, planned[method.name], strict=True):
-                    results = [complete[each.name] for each in runs if each.name in complete]
-                    tried[method.name].append(Candidate(point, results, failed=len(runs) - len(results)))
+            tried: dict[str, list[Candidate]] = {}
+            for method in (each for each in methods if each.case == case.label):
+                for name in (in_fold(method.name, fold) for fold in self.plan.folds[method.name]):
+                    for point, runs in zip(method.points, planned[name], strict=True):
+                        results = [complete[each.name] for each in runs if each.name in complete]
+                        tried.setdefault(name, []).append(Candidate(point, results, failed=len(runs) - len(results)))
             if results := [run for candidates in tried.values() for each in candidates for run in each.runs]:
-                level = case.targets[0] if case.targets else None
-                criterion = criterion_for(
-                    results, study.by, study.metric, study.better, level, self._warn, study.in_a_row
-                )
-                choices |= {name: choose(name, each, criterion, self._warn) for name, each in tried.items()}
+                level = case.targets[0] if case.targets and study.tuning_metric is None else None
+                metric = (study.metric, study.better) if study.tuning_metric is None else (study.tuning_metric, None)
+                criterion = criterion_for(results, study.by, *metric, level, self._warn, study.in_a_row)
+                for method in (each for each in methods if each.case == case.label):
+                    choices |= self._choose(method, tried, criterion)
+        return choices
+
+    def _choose(
+        self, method: Method, tried: Mapping[str, Sequence[Candidate]], criterion: Criterion
+    ) -> dict[str, Choice]:
+        """Return the choices of a method. Single folds often choose the edge of a grid, so all must share a doubt."""
+        names, doubts = [in_fold(method.name, fold) for fold in self.plan.folds[method.name]], list[str]()
+        choices = {name: choose(method.name, tried[name], criterion, doubts.append) for name in names}
+        for line in doubts:
+            if AT_THE_EDGE not in line or doubts.count(line) == len(names):
+                self._warn(line)
         return choices
 
     def _sweep(self, runs: Sequence[PlannedRun], stage: str) -> dict[str, Run]:
@@ -124,6 +145,7 @@ class Stages:
         kept = self._handle_outdated(distinct, stage)
         if distinct:
             keys = [key for each in self.plan.methods for key in (*each.settings, *each.grid)]
+            keys += ["data.fold"] * any(folds[0] is not None for folds in self.plan.folds.values())
             keys += [*(key for each in self.study.scenarios.values() for key in each.settings), *self.study.vary]
             self.launch(distinct, self.folder / stage, list(dict.fromkeys(key.lstrip("+") for key in keys)))
         complete = complete_runs(runs, self.folder / stage)

@@ -133,14 +133,15 @@ def deploy_in_process(launch: dict, run_config: dict, out: Path, resume: bool = 
 
 
 def short_study(content: Any, changes: Mapping[str, Any]) -> Study:
-    """Return a study with a small budget, one seed, and two values of each setting that is tuned."""
+    """Return a study with a small budget, one seed, two folds, and two values of each setting that is tuned."""
     study = read_study(content, changes)
     methods = [
         replace(each, grid={key: values[:2] for key, values in each.grid.items()}, epochs=each.epochs and 1)
         for each in study.methods
     ]
     seeds = {"seeds": study.seeds[:1], "tuning_seeds": study.tuning_seeds[:1]}
-    return replace(study, methods=methods, budget={"time_limit": 2}, **seeds)
+    settings = {key: 2 if key == "data.folds" else value for key, value in study.settings.items()}
+    return replace(study, settings=settings, methods=methods, budget={"time_limit": 2}, **seeds)
 
 
 def shortened(command: str) -> list[str]:

@@ -19,6 +19,7 @@ from fedsim.problems.models import Logistic
 from fedsim.report import make_report
 from fedsim.report.figures import cost_figure, vary_figure
 from fedsim.report.making import report_of_cases
+from fedsim.report.site_statistics import difference
 from fedsim.report.sites import _shares_text
 from fedsim.runs.grouping.cases import Case
 from fedsim.strategies.fedavg import FedAvg
@@ -91,9 +92,14 @@ def test_the_interval_covers_seeds_and_rows(hospitals) -> None:
     # The accuracy of a part follows from the whole and the rest. For a mean, the jackknife is the t-interval of parts.
     parts_alone = np.mean([20 * each["accuracy"] - 19 * each["jackknife_accuracy"] for each in alone], axis=0)
     by_part = joint.mean(0).reshape(-1, 20).mean(0) - parts_alone
-    half = np.hypot(*(stats.t.ppf(0.975, len(each) - 1) * stats.sem(each) for each in (by_seed, by_part)))
+    results = report_of(groups).sites.results
+    (site,) = (each for each in results.clients if each.name == name)
+    spread = difference(site.scores["Joint"], site.scores["Alone"], len(rows)).spread
+    assert spread.variance == pytest.approx(stats.sem(by_seed) ** 2 + stats.sem(by_part) ** 2)
     found = frame.loc[name, "Joint"]
-    assert [found["gain"], found["gain_high"]] == pytest.approx([by_seed.mean(), by_seed.mean() + half])
+    assert found["gain"] == pytest.approx(by_seed.mean())
+    halves = [stats.t.isf(0.025 / tests, spread.freedom) * spread.variance**0.5 for tests in (1, 2, 3)]
+    assert found["gain_high"] - found["gain"] in map(pytest.approx, halves)
     assert found["gain"] < 0
     assert np.isnan(frame.loc[(HELD_OUT, "Alone"), "value"])
     losses = report_of(groups, metric="loss").sites.frame.set_index(["site", "group"]).loc[name]

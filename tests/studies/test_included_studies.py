@@ -1,13 +1,20 @@
-"""Studies by name: the one that is installed with the package, and the user's own files."""
+"""Studies by name: those that are installed with the package, and the user's own files."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
+import numpy as np
+import pandas as pd
 import pytest
 
+import fedsim
 from fedsim.cli.main import main
-from fedsim.studies.command import INCLUDED, _study_file
+from fedsim.configuration.yaml_files import read_settings
+from fedsim.report import make_report
+from fedsim.studies.command import INCLUDED, SITES, _study_file
+from fedsim.studies.file import read_study
+from fedsim.studies.site_study import for_the_data
 
 
 @pytest.fixture(autouse=True)
@@ -26,5 +33,67 @@ def test_a_file_of_the_user_takes_precedence_but_a_folder_does_not() -> None:
 def test_a_missing_study_names_the_included_one(given: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["compare", given]) == 2
     (line,) = capsys.readouterr().err.splitlines()
-    assert line.endswith("the name of an included study: methods")
+    assert line.endswith("the name of an included study: methods, sites")
     assert not any(Path().iterdir())
+
+
+@pytest.fixture
+def clinics() -> pd.DataFrame:
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(180, 2))
+    rows = pd.DataFrame({"a": x[:, 0], "b": x[:, 1], "ill": np.where(x[:, 0] + rng.normal(size=180) > 0, "yes", "no")})
+    Path("clinics").mkdir()
+    for at in range(3):
+        rows[at::3].to_csv(f"clinics/site{at}.csv", index=False)
+    rows.assign(Hospital=np.arange(180) % 2).to_csv("all.csv", index=False)
+    return rows
+
+
+@pytest.mark.parametrize(
+    ("given", "metric", "wanted"),
+    [
+        ({}, "auc", {"clients": 3, "cohort": 3, "data.folds": 5}),
+        ({"data.path": "all.csv"}, "auc", {"clients": 2, "data.client": "Hospital"}),
+        ({"data.label": "a", "problem": "regression"}, "mean_absolute_error", {"problem.scale_targets": True}),
+        ({"data.time": "b", "problem.metrics": "brier_score"}, "brier_score", {"data.folds": None}),
+        ({"data.hold_out": "site1", "cohort": 1}, "auc", {"clients": 2, "cohort": 1}),
+    ],
+)
+def test_the_data_complete_the_study_of_sites(clinics: pd.DataFrame, given: dict, metric: str, wanted: dict) -> None:
+    given = {"data.path": "clinics", "data.label": "ill", **given}
+    study, warnings = for_the_data(read_study(read_settings(SITES), given), given, trust=False)
+    assert (study.metric, {key: study.settings.get(key) for key in wanted}) == (metric, wanted)
+    assert bool(warnings) == ("data.folds" not in study.settings)
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("", "needs your data"),
+        ("data.path=clinics data.label=il", "there is no column il"),
+        ("data.path=clinics/site0.csv data.label=ill", "has one site"),
+    ],
+)
+def test_wrong_data_get_one_line(clinics: pd.DataFrame, words: str, message: str, capsys) -> None:
+    assert main(["compare", "sites", *words.split()]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert message in line
+    assert not Path("runs").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_the_study_of_sites_tunes_each_fold_and_tests_each_row(clinics: pd.DataFrame) -> None:
+    result = fedsim.compare("sites", "data.path=clinics", "data.label=ill", "data.folds=2")
+    for label, runs in result.groups.items():
+        for fold, run in enumerate(runs):
+            choice = result.choices[f"{label}, fold {fold}"]
+            tuned = [each for candidate in choice.candidates for each in candidate.runs]
+            assert {each.manifest["data_sha256"] for each in tuned} == {run.manifest["data_sha256"]}
+            best = min(tuned, key=lambda each: each.column("personal_val_loss")[-1])
+            assert run.setting("local.weight_decay") == best.setting("local.weight_decay")
+    assert result.report.sites.frame["test_rows"].tolist() == [60] * 9
+    assert Path("runs/sites/report.md").read_text().startswith(result.report.verdict[0])
+    assert fedsim.compare("runs/sites/chosen.yaml", out="runs/sites").report.verdict == result.report.verdict
+    of_sweep = make_report("runs/sites/tuning", metric="auc", warn=lambda _: None)
+    assert [len(runs) for runs in of_sweep.comparison.groups.values()] == [2] * 9

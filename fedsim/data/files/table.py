@@ -66,6 +66,10 @@ class TableFile:
         messages: column with chats: lists of messages with a ``role`` and a ``content``. The model's template joins
             them, and the messages of the ``assistant`` count in the loss.
         tags: column with a tag for each word of ``text``. Words and tags are lists, or are separated by spaces.
+        test_share: share of the rows, or of the groups, that are for testing if there is no test file; None for 0.2.
+        folds: number of folds of a cross-validation, to which the rows or groups of each site and class are dealt. A
+            run tests on one, and a study runs all. None for a single split.
+        fold: the fold that is for testing, from 0; None for the first, and in a study for each in turn.
 
     Raises:
         ConfigError: if there is no such file; from :meth:`load` if the file cannot be read or lacks a column.
@@ -89,6 +93,9 @@ class TableFile:
     answer: Any = None
     messages: Any = None
     tags: Any = None
+    test_share: float | None = None
+    folds: int | None = None
+    fold: int | None = None
     skip_unlabelled = False
     header: bool | int = True
 
@@ -120,6 +127,9 @@ class TableFile:
         answer: str | None = None,
         messages: str | None = None,
         tags: str | None = None,
+        test_share: float | None = None,
+        folds: int | None = None,
+        fold: int | None = None,
     ) -> None:
         if path is None:
             raise ConfigError("path=null: give a CSV or parquet file, or a folder with train.csv and test.csv, say")
@@ -147,6 +157,8 @@ class TableFile:
         self.decimal = None if decimal is None else check_choice("decimal", decimal, DECIMALS)
         self.prompt, self.answer = _check_names("prompt", prompt), _check_names("answer", answer)
         self.messages, self.tags = _check_names("messages", messages), _check_names("tags", tags)
+        self.test_share, self.folds, self.fold = test_share, folds, fold
+        ColumnRoles(time=time, hold_out=hold_out, test_share=test_share, folds=folds, fold=fold)  # checks them
         self._check_texts()
 
     def _check_texts(self) -> None:

@@ -117,7 +117,7 @@ class Conversion:
             "pooled_statistics": tuple(key for key, is_pooled in pooled.items() if is_pooled), "augment": self.augment,
             "moments": fitted.moments if fitted.scaling == "images" else None, "notes": tuple(dict.fromkeys(notes)),
             "fitted": replace(fitted, inputs=entries), "test_clients": test_clients, "ties": split.ties,
-            "findings": findings,
+            "findings": findings, "tested": split.tested,
         }  # fmt: skip
 
     def _split(self, table: Table, labels: list[Any], y: Tensor) -> Split:

@@ -7,8 +7,13 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
+from fedsim.core.checks import check_optional_int, check_optional_number
+from fedsim.core.errors import ConfigError
+
 MISSING = ["", "#N/A", "#NA", "<NA>", "N/A", "NA", "NULL", "NaN", "n/a", "nan", "null"]
 """Missing values in a CSV file. For pandas, ``None`` is one, too, but it is more often a class or a category."""
+
+MOST_FOLDS = 100
 
 FILLS = ("median", "mean", "zero")
 
@@ -57,6 +62,22 @@ class ColumnRoles:
     group: Any = None
     time: Any = None
     hold_out: Any = None
+    test_share: float | None = None
+    folds: int | None = None
+    fold: int | None = None
+
+    def __post_init__(self) -> None:
+        check_optional_number("test_share", self.test_share, above=0, below=1)
+        if check_optional_int("folds", self.folds, minimum=2, maximum=MOST_FOLDS) is None and self.fold is not None:
+            raise ConfigError(f"fold={self.fold}: needs the number of folds, such as data.folds=5")
+        check_optional_int("fold", self.fold, maximum=(self.folds or 1) - 1)
+        if self.folds is not None and self.time is not None:
+            raise ConfigError(
+                f"folds={self.folds}: would train on later rows than it tests; leave out data.time or this"
+            )
+        for key in ("folds", "hold_out") if self.test_share is not None else ():
+            if getattr(self, key) is not None:
+                raise ConfigError(f"test_share={self.test_share}: has no effect with data.{key}; leave it out")
 
     @property
     def markers(self) -> list[str]:

@@ -17,9 +17,11 @@ from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data.findings import Findings
+from fedsim.data.folds import Tested
 from fedsim.data.holding_out import Indices, Mask, Ties
 from fedsim.data.summary import counted, listed, shown
 from fedsim.data.tables.date_columns import column_days, holds_dates
+from fedsim.data.tables.folding import check_own_split, describe_tested, fold_rows
 from fedsim.data.tables.numbers import GAPS
 from fedsim.data.tables.settings import MISSING, ColumnRoles, as_list
 from fedsim.data.tables.table import Table, as_text, plain_name
@@ -44,11 +46,13 @@ class Split(NamedTuple):
         train: the rows of the first table that are for training.
         test: for each table, the rows that are for testing.
         ties: groups and times of the training rows; None if there are none.
+        tested: the groups and the fold of the test rows.
     """
 
     train: Indices
     test: list[Indices]
     ties: Ties | None = None
+    tested: Tested | None = None
 
 
 def keep_placed_rows(table: Table, roles: ColumnRoles) -> None:
@@ -78,29 +82,35 @@ def split_tables(tables: Sequence[Table], roles: ColumnRoles, classes: Indices |
         classes: the class of each row of the first table; None if there are no classes.
     """
     table, given = tables[0], [np.arange(len(each)) for each in tables[1:]]
+    check_own_split(tables, roles)
     groups = _groups(tables, roles)
     ties = None
     if groups or roles.time is not None:
         ties = Ties(groups[0] if groups else None, None if roles.time is None else _times(table, roles))
     is_held = _held_out_sites(table, roles)
-    if given or is_held.any():
+    if given or is_held.any() or roles.folds is not None:
         is_kept = ~is_held
         if groups and is_held.any():
             is_kept &= ~np.isin(groups[0], groups[0][is_held])
             _report_shared_groups(table, roles, int((~is_held).sum()), int(is_kept.sum()))
         train, test = np.flatnonzero(is_kept), np.flatnonzero(is_held)
-    elif ties is None:
+        if roles.folds is not None:
+            train, of_fold = fold_rows(table, roles, train, groups[0] if groups else None, classes)
+            test = np.union1d(test, of_fold)
+    elif ties is None and roles.test_share in (None, TEST_SHARE):
         return None
     else:
         sites = None if roles.client is None else table.texts(roles.client)[1].astype(np.int64)
-        train, test = ties.split(TEST_SHARE, Randomness(0)("official split"), sites, classes)
+        units = ties or Ties(np.arange(len(table)))
+        train, test = units.split(roles.test_share or TEST_SHARE, Randomness(0)("official split"), sites, classes)
         if not len(test):
-            raise ConfigError(f"{table.where}: cannot be split into training and test rows: {ties.too_few}")
-        table.notes.append(_described(table, roles, ties, train, test))
+            raise ConfigError(f"{table.where}: cannot be split into training and test rows: {units.too_few}")
+        table.notes += [_described(table, roles, ties, train, test)] if ties else []
         if sites is not None and len(untrained := np.setdiff1d(sites, sites[train])):
             names = listed(table.texts(roles.client)[0][each] for each in untrained)
             table.warn(f"the split leaves no training row for {names}")
-    return Split(train, [test, *given], None if ties is None else ties.of(train))
+    rows = [test, *given]
+    return Split(train, rows, None if ties is None else ties.of(train), describe_tested(roles, groups, rows))
 
 
 def _described(table: Table, roles: ColumnRoles, ties: Ties, train: Indices, test: Indices) -> str:

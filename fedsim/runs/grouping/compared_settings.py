@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from fedsim.core.checks import parse_scalar
 from fedsim.legacy.migrations import UNHASHED_DEFAULTS
 from fedsim.legacy.stored import with_file_hashes
+from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.twins import adopt_twins
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, sections
 from fedsim.runs.provenance.added_settings import Completer
@@ -186,7 +187,9 @@ def settings_of(run: Run, config: Mapping[str, Any] | None = None) -> ComparedSe
         values.pop(key.removesuffix("_target_") + "seed", None)
     texts = {}
     # If the data depend on the seed, their hashes would separate the runs of a group.
-    if (loaded := loaded_sha256(manifest)) is not None:
+    if values.get("data.folds") and fold_of(run):  # the folds belong to one group, like the seeds
+        values["data.fold"] = None
+    elif (loaded := loaded_sha256(manifest)) is not None:
         path = values.pop("data.path", None)
         values[DATA_HASH] = loaded
         texts[DATA_HASH] = values[DATA_HASH][:8] + ("" if path is None else f" ({path})")

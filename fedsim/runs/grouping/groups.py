@@ -1,4 +1,4 @@
-"""Puts runs into groups, for reports and figures. The runs of a *group* differ only in their seed.
+"""Puts runs into groups, for reports and figures. The runs of a *group* differ only in their seed and fold.
 
 :func:`as_groups` loads runs and groups them by their settings. The label of a group names the settings in which the
 group differs from other groups, such as ``fedbuff, buffer_size=5``. :func:`over_seeds` computes the mean over the runs
@@ -25,6 +25,7 @@ from fedsim.runs.grouping.compared_settings import (
     ComparedSettings,
     comparable_settings,
 )
+from fedsim.runs.grouping.folds import run_key
 from fedsim.runs.grouping.group_list import listed_groups
 from fedsim.runs.grouping.labels import (
     automatic_labels,
@@ -133,7 +134,7 @@ def group(runs: Iterable[Run], warn: Warn = print_warning) -> dict[str, list[Run
     runs = list(runs)
     for run, settings in zip(runs, comparable_settings(runs), strict=True):
         key = json.dumps(settings.values, sort_keys=True, default=str) + ("" if run.finished else str(run.path))
-        twins = by_seed[key, str(run.seed)]
+        twins = by_seed[key, run_key(run)]
         twin = next((each for each in twins if _is_repetition(each, run)), None)
         if twin is None:
             by_settings.setdefault((key, len(twins)), (settings, []))[1].append(run)

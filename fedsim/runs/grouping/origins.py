@@ -7,6 +7,7 @@ from typing import Any
 
 from fedsim.core.gpu_keys import GPU_KEYS
 from fedsim.runs.grouping.compared_settings import DATA_HASH, settings_of
+from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.results import Run
 
 MAXIMUM_NAMED = 3
@@ -25,9 +26,7 @@ def origin_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
     groups = dict(sorted(groups.items()))  # the same lines for any order, so that a report has each once
     within: dict[str, list[str]] = {}  # the groups whose runs differ, by the name of the entry
     for label, runs in groups.items():
-        known = [str(run.manifest[DATA_HASH])[:8] for run in runs if DATA_HASH in run.manifest]
-        hashes = set(known)
-        if 1 < len(hashes) < len(known):  # if the data depended on the seed, all runs would differ
+        if hashes := _different_data(runs):
             warnings.append(f"group {label}: runs differ in data, not only in the seed ({', '.join(sorted(hashes))})")
         for path, models in _versions_of(runs, "initial_sha256", "initial").items():
             warnings.append(f"group {label}: runs differ in the model that the file {path} held ({models})")
@@ -57,6 +56,16 @@ def origin_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
             "the server's rounds; for equal work, set updates= instead of rounds="
         )
     return warnings
+
+
+def _different_data(runs: Sequence[Run]) -> set[str]:
+    """Return the short hashes of the data, if runs that should have the same data do not."""
+    by_fold: dict[Any, list[str]] = {}
+    for run in runs:
+        if DATA_HASH in run.manifest:
+            by_fold.setdefault(fold_of(run), []).append(str(run.manifest[DATA_HASH])[:8])
+    # If the data depended on the seed, all runs would differ. Those of folds never do.
+    return next((set(known) for fold, known in by_fold.items() if 1 < len(set(known)) < len(known) + bool(fold)), set())
 
 
 def _versions_of(runs: Sequence[Run], key: str, *settings: str) -> dict[str, str]:

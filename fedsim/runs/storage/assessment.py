@@ -1,4 +1,4 @@
-"""What a run measures once, at its end: the table ``sites``, the calibration, and classes that are not predicted."""
+"""What a run measures once, at its end: the table ``sites``, and the summary's entries on data and classes."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.core.arrow import from_numpy, from_values
-from fedsim.data.summary import listed
-from fedsim.problems.row_groups import class_predictions, jackknife, measure_rows
+from fedsim.data.summary import WARNING, listed
+from fedsim.problems.labelled import LabelledProblem
+from fedsim.problems.row_groups import class_predictions, constant_answer, jackknife, jackknife_parts, measure_rows
 from fedsim.problems.scoring.metrics import METRICS, OF_POSITIVE_CLASS, brier_score
 from fedsim.problems.supervised import Supervised, evaluator_of
 from fedsim.simulation.engine import Simulation
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 __all__: list[str] = []
 
 JACKKNIFE_PARTS, JACKKNIFE_SITES = 20, 20
-"""The parts into which the test rows of a site are divided, in runs with at most so many natural clients."""
+"""The parts into which the test rows of a site are divided, in runs with folds or at most so many clients."""
 
 RARE = 0.8
 """A class is rare if it has less than this part of an equal share of the test set."""
@@ -56,8 +57,11 @@ def site_table(sim: Simulation) -> pa.Table | None:
     - ``client``: its id in the run; -1 if it has not taken part
     - ``samples``: its training examples in the run
     - ``test_samples``: its rows of the test set
+    - ``test_groups``: with ``data.group``, the groups among these rows, such as patients
     - ``loss``, ``accuracy``: metrics on these rows of its personal model, or else of the final model; NaN without one
-    - ``jackknife_NAME``: with at most 20 clients, a list of the metric without each twentieth of these rows
+    - ``jackknife_NAME``: with folds or at most 20 clients, a list of the metric without each twentieth of these rows,
+      or of their groups
+    - ``constant_NAME``: in the same runs, the metric of the best constant answer for the site's training examples
     """
     problem = _assessed(sim)
     sites = None if problem is None else problem.sites
@@ -77,21 +81,43 @@ def site_table(sim: Simulation) -> pa.Table | None:
     evaluator = evaluator_of(problem)
     metrics = {name: np.full(count, np.nan) for name in evaluator.measures}
     partial: dict[str, list[list[float]]] = {name: [[] for _ in rows] for name in metrics}
+    groups, is_detailed = problem.tested.groups, sim.clients <= JACKKNIFE_SITES or problem.tested.fold is not None
+    detailed = (sizes > 0) & (client >= 0) & is_detailed
     with sim.evaluation._seeded():
         for users, model in _site_models(sim, client):
             tested = users[sizes[users] > 0]
             if len(tested):
                 for name, values in measure_rows(evaluator, model, [rows[each] for each in tested]).items():
                     metrics[name][tested] = values
-            for site in tested[(sizes[tested] > 1) & (client[tested] >= 0)] if sim.clients <= JACKKNIFE_SITES else ():
-                for name, without in jackknife(evaluator, model, rows[site], JACKKNIFE_PARTS).items():
+            for site in users[detailed[users]]:
+                parts = jackknife_parts(
+                    rows[site], rows[site] if groups is None else groups[rows[site]], JACKKNIFE_PARTS
+                )
+                for name, without in jackknife(evaluator, model, parts).items():
                     partial[name][site] = without
-    numbers: dict[str, Any] = metrics | {"client": client, "samples": samples, "test_samples": sizes}
+    numbers: dict[str, Any] = {"client": client, "samples": samples, "test_samples": sizes}
+    if groups is not None:
+        numbers["test_groups"] = np.array([len(np.unique(groups[each])) for each in rows])
+    numbers = numbers | metrics | _constant_answers(problem, rows, np.flatnonzero(detailed)) | numbers
     columns = {"natural_client": from_values(sites.names, pa.string())}
-    columns |= {name: from_numpy(numbers[name]) for name in ("client", "samples", "test_samples", *metrics)}
+    columns |= {name: from_numpy(values) for name, values in numbers.items()}
     columns |= {f"jackknife_{name}": pa.array(each, pa.list_(pa.float64())) for name, each in partial.items()}
     table = pa.Table.from_arrays(list(columns.values()), list(columns))
     return table.slice(count - len(sites.held_out)) if sites.of_client is None else table
+
+
+def _constant_answers(problem: Supervised, rows: list[NDArray[np.int64]], wanted: NDArray[np.int64]) -> dict[str, Any]:
+    """Return the columns ``constant_NAME``, given the test rows of all sites. Those not ``wanted`` have NaN."""
+    has_classes, columns = problem.targets == "classes", dict[str, Any]()
+    if problem.sites is not None and (
+        has_classes or (problem.targets == "numbers" and isinstance(problem.test_x, Tensor))
+    ):
+        for site in wanted:
+            targets = problem.train_y[np.flatnonzero(problem.sites.of_train == site)], problem.test_y[rows[site]]
+            answer = constant_answer(evaluator_of(problem), *targets, problem.outputs if has_classes else None)
+            for name, value in answer.items():
+                columns.setdefault(f"constant_{name}", np.full(len(rows), np.nan))[site] = value
+    return columns
 
 
 def _site_models(sim: Simulation, client: NDArray[np.int64]) -> Iterator[tuple[NDArray[np.int64], Tensor]]:
@@ -106,6 +132,19 @@ def _site_models(sim: Simulation, client: NDArray[np.int64]) -> Iterator[tuple[N
         yield site[[each for each in clients.tolist() if each not in own]], model
     for clients, model in clients_and_models(sim, own):
         yield site[clients], model
+
+
+def data_entries(sim: Simulation) -> dict[str, Any]:
+    """Return the entries of the summary about the data: the findings of their check, the fold and the test groups."""
+    problem, entries = sim.problem, dict[str, Any]()
+    if not isinstance(problem, LabelledProblem):
+        return entries
+    if lines := [line.removeprefix(WARNING) for each in problem.remarks if (line := each.lstrip()).startswith(WARNING)]:
+        entries["findings"] = lines
+    groups, fold = problem.tested
+    if fold is not None:
+        entries["fold"], entries["folds"] = map(int, fold)
+    return entries if groups is None else entries | {"test_groups": len(np.unique(groups))}
 
 
 def class_summary(sim: Simulation) -> dict[str, Any]:

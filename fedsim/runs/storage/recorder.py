@@ -36,7 +36,7 @@ from fedsim.runs.parts import objects_of, with_nested
 from fedsim.runs.provenance.identity import NEXT_CONFIG, config_sha256, stored_sha256, vector_sha256
 from fedsim.runs.results import Run, read_mapping
 from fedsim.runs.storage.added_state import complete_state
-from fedsim.runs.storage.assessment import class_summary, site_table
+from fedsim.runs.storage.assessment import class_summary, data_entries, site_table
 from fedsim.runs.storage.checkpoint import RESERVE, CheckpointFolder, CheckpointSchedule
 from fedsim.runs.storage.directory import RunDirectory
 from fedsim.runs.storage.saved_models import SavedModels
@@ -406,7 +406,8 @@ class Recorder:
             pool: the pool's description of its workers and kernel, for the manifest.
         """
         sites = site_table(sim)
-        self._final_summary, self._final_tables = class_summary(sim), {} if sites is None else {"sites": sites}
+        self._final_summary = class_summary(sim) | data_entries(sim)
+        self._final_tables = {} if sites is None else {"sites": sites}
         summary, manifest, clients = self._summary(sim), self._manifest(sim, pool), client_table(sim)
         if "cut_short" in summary:
             sim.announce(summary["cut_short"], "a budget that is cut short")

@@ -1,0 +1,130 @@
+"""The sentences with which a report by site begins: the mean gain, who gains or loses, and what limits the answer."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from fedsim.report.site_results import MOST_ROWS, Site, SiteResults
+from fedsim.report.verdict import MOST_NAMES, _count, _name, _names
+from fedsim.runs.grouping.folds import seed_count
+
+__all__: list[str] = []
+
+
+def site_verdict(results: SiteResults) -> list[str]:
+    """Return the answer for each of the first methods, and then the caveats."""
+    sentences, methods = [], results.methods[:MOST_NAMES]
+    for label in methods:
+        has_gain = bool(results.mean_gain(label).answer)
+        sentences += [_mean_gain(results, label), _decided(results, label)] if has_gain else []
+        sentences += [_undecided(results, label)] if has_gain and label == methods[0] else []
+        sentences.append(_worst(results, label, with_clients=not has_gain))
+    if results.alone is None and results.clients and results.methods:
+        sentences.append("To see whether each site gains, add a method with strategy=local")
+    sentences += [*_like_a_constant(results, [*filter(None, [results.alone]), *methods]), *_unequal_seeds(results)]
+    if results.has_gains and results.findings:
+        sentences.append("The check of the data has findings that may change this answer; see the warnings")
+    return [f"{each}." for each in sentences if each]
+
+
+def _mean_gain(results: SiteResults, label: str) -> str:
+    gain, text = results.mean_gain(label), results.text
+    sites = _count(sum(bool(results.gain(site, label).answer) for site in results.clients), "site")
+    interval = (
+        "no interval" if math.isnan(gain.low) else f"95 % interval {text(gain.low, '+')} to {text(gain.high, '+')}"
+    )
+    method = f"with {_name(label)} instead of training alone"
+    if gain.answer != "unclear":
+        amount = f"{text(abs(gain.value))} in {results.metric}"
+        return f"On average, a site {gain.answer} {amount} {method} ({interval}, {sites})"
+    could = "" if math.isnan(gain.detectable) else f"; the data could have shown {text(gain.detectable)}"
+    mean = f"{text(gain.value, '+')} in {results.metric}"
+    return f"The mean gain {method} is undecided: {mean} ({interval}, {sites}){could}"
+
+
+def _decided(results: SiteResults, label: str) -> str:
+    gains = [results.gain(site, label) for site in results.clients]
+    if len(gains) > MOST_ROWS and all(math.isnan(each.low) for each in gains):
+        ahead, behind = sum(each.value > 0 for each in gains), sum(each.value < 0 for each in gains)
+        median = results.text(float(np.nanmedian([each.value for each in gains])), "+")
+        return f"{ahead} sites are ahead of training alone and {behind} behind; the median gain is {median}"
+    winners, losers = (
+        [site for site, gain in zip(results.clients, gains, strict=True) if gain.answer == answer]
+        for answer in ("gains", "loses")
+    )
+    if not winners and not losers:
+        return "No single site surely gains or loses"
+    parts = [
+        f"{_sites(sites)} surely {verb}{'s' * (len(sites) == 1)}" if sites else f"no site surely {verb}s"
+        for sites, verb in ((winners, "gain"), (losers, "lose"))
+    ]
+    return "; ".join(parts if winners else parts[::-1])
+
+
+def _undecided(results: SiteResults, label: str) -> str:
+    gains = [(site, results.gain(site, label)) for site in results.clients]
+    tested = [(site, gain.detectable) for site, gain in gains if gain.answer == "unclear" and gain.detectable > 0]
+    others = [site for site, gain in gains if math.isnan(gain.low)]
+    parts = []
+    if len(tested) > MOST_NAMES:
+        least, most = (results.text(choose(size for _, size in tested)) for choose in (min, max))
+        parts.append(f"The data of the {len(tested)} undecided sites could only have shown gains of {least} to {most}")
+    elif tested:
+        sizes = _joined([f"{results.text(size)} at {_name(site.name)}" for site, size in tested])
+        parts.append(f"Where it is undecided, the data could only have shown a gain of {sizes}")
+    if others and len(others) < len(gains):
+        parts.append(f"{'t' if parts else 'T'}here is no interval for {_sites(others)}")
+    return "; ".join(parts)
+
+
+def _worst(results: SiteResults, label: str, with_clients: bool) -> str:
+    """Return the site with the worst metric. Beside gains it would mislead: a hard site often gains most."""
+    parts = []
+    for sites, kind in ((results.clients if with_clients else (), "site"), (results.held_out, "held-out site")):
+        if known := [site for site in sites if label in site.scores]:
+            worst = min(known, key=lambda site: results.sign * site.value(label))
+            which = f"the {'worst ' * (len(known) > 1)}{kind} is {_name(worst.name)}"
+            parts.append(f"{which} ({results.metric} {results.text(worst.value(label))})")
+    return f"By site, {_name(label)}: {'; '.join(parts)}" if parts else ""
+
+
+def _like_a_constant(results: SiteResults, labels: Sequence[str]) -> Iterator[str]:
+    everywhere, places = [], []
+    for label in labels:
+        mean, sites = results.over_constant(label)
+        if mean.value <= 0 or mean.low <= 0:
+            everywhere.append(label)
+        if sites and mean.value > 0:
+            places.append(f"{_name(label)} at {_sites(sites)}")
+    constant = "a constant answer" + (", such as the majority class" if results.metric.endswith("accuracy") else "")
+    if everywhere:
+        yield f"On average, {_names(everywhere)} {'are' if everywhere[1:] else 'is'} not clearly better than {constant}"
+    if places:
+        yield f"No better than {constant}: {'; '.join(places)}"
+
+
+def _unequal_seeds(results: SiteResults) -> Iterator[str]:
+    totals = {label: seed_count(runs) for label, runs in results.groups.items()}
+    for label, total in totals.items():
+        tested = [site for site in results.clients if label in site.scores]
+        if short := [site for site in tested if len(site.scores[label]) < total]:
+            fewest, *_, most = sorted([len(site.scores[label]) for site in short] * 2)
+            count = f"{f'{fewest} to ' * (fewest < most)}{most} of {total} seeds"
+            where = "by site" if len(short) == len(tested) else f"at {_sites(short)}"
+            yield f"The results of {_name(label)} {where} are from only {count}"
+    if len(set(totals.values())) > 1:
+        counts = ", ".join(f"{_name(label)} {total}" for label, total in totals.items())
+        yield f"The numbers of seeds are unequal ({counts}){'; a gain is paired by seed' * results.has_gains}"
+
+
+def _sites(sites: Sequence[Site]) -> str:
+    """Return the names of sites. A site looks for its own name, so only a very long list is shortened."""
+    names = [site.name for site in sites]
+    return _names(names) if len(names) > MOST_ROWS else _joined(list(map(_name, names)))
+
+
+def _joined(texts: Sequence[str]) -> str:
+    return f"{', '.join(texts[:-1])} and {texts[-1]}" if len(texts) > 1 else texts[0]

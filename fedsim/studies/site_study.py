@@ -1,0 +1,77 @@
+"""Completes the included study ``sites`` with what the user's table decides: the sites, the metric and the split."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from fedsim.configuration.assemble import Assembly
+from fedsim.configuration.compose import Composer, choice_names, resolved
+from fedsim.core.errors import ConfigError
+from fedsim.data.dataset import Dataset, load_and_hash
+from fedsim.data.sites import Sites
+from fedsim.data.tables.folders import find_files
+from fedsim.problems.supervised import Supervised
+from fedsim.studies.file import Study
+from fedsim.studies.trust import WaryComposer
+from fedsim.studies.values import value_text
+
+SITE = re.compile(r"(study[ _-]?)?(site|hospital|cent(er|re)|clinic|institution)([ _-]?(id|name|code))?", re.I)
+"""The names of a column with the site of each row."""
+
+
+def for_the_data(study: Study, given: Mapping[str, Any], trust: bool) -> tuple[Study, list[str]]:
+    """Return the completed study, and warnings for its report. The settings ``given`` by the user stay as they are.
+
+    Raises:
+        ConfigError: if the table cannot be read, or has fewer than two sites.
+    """
+    settings, composer = dict(study.settings), Composer() if trust else WaryComposer()
+    if settings.get("data.path") is None:
+        raise ConfigError(
+            "sites: needs your data: fedsim compare sites data.path=FOLDER data.label=COLUMN, with a file for each site"
+        )
+    files = find_files(str(settings["data.path"]), settings["data.client"] == "file")
+    reasons = {
+        "the test files are used as they are": files.test,
+        "the latest rows are for testing (data.time)": settings.get("data.time") is not None,
+        "data.test_share asks for one split": settings.get("data.test_share") is not None,
+    }
+    warnings = []
+    if "data.folds" not in given and (reason := next((text for text, holds in reasons.items() if holds), None)):
+        del settings["data.folds"]
+        warnings.append(f"there are no folds, because {reason}; fewer rows are tested, so the intervals are wider")
+    problem, data = _loaded(settings, composer)
+    if _count(data) < 2 and "data.client" not in given:
+        columns = [each["name"] for each in data.encoding.inputs.get("columns", ()) if SITE.fullmatch(each["name"])]
+        if len(columns) == 1:
+            settings["data.client"] = columns[0]
+            problem, data = _loaded(settings, composer)
+    if (count := _count(data)) < 2:
+        raise ConfigError(
+            f"{data.name}: has one site to train on; give a folder with a file for each site, or the column with the "
+            "sites as data.client"
+        )
+    own: dict[str, Any] = {"clients": count, "cohort": settings.get("clients", count)}
+    metric = next((name for name in problem.measures() if name != "loss"), "loss")
+    if data.targets == "classes" and data.classes == 2 and "problem.metrics" not in given:
+        metric, own["problem.metrics"] = "auc", ["auc", "accuracy"]
+    if data.targets == "numbers":
+        own["problem.scale_targets"] = True
+    return replace(study, settings=settings | own | settings, metric=metric), warnings
+
+
+def _loaded(settings: Mapping[str, Any], composer: Composer) -> tuple[Supervised, Dataset]:
+    keys = [key for key in settings if key.lstrip("+").partition(".")[0] in ("data", "problem", "partition", "model")]
+    config = composer([f"{key}={value_text(settings[key])}" for key in keys])
+    problem = Assembly(resolved(config), choice_names(config.hydra)).problem
+    if not isinstance(problem, Supervised):
+        raise ConfigError(f"problem={settings.get('problem')}: the study sites needs classification or regression")
+    return problem, load_and_hash(problem.data, problem.targets)[0]
+
+
+def _count(data: Dataset) -> int:
+    sites = Sites.of(data)
+    return 0 if sites is None else len(sites.names) - len(sites.held_out)
