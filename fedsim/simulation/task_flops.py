@@ -54,7 +54,8 @@ class TaskFlops:
             SimulationError: if the rule states impossible work.
         """
         model = self.model if job is None else self.of_jobs.get(job, self.model)
-        length = 1.0 if job is None else self._length(task.client)
+        is_pooled = task.samples != self.problem.samples.item(task.client)  # centralized training has all examples
+        length = 1.0 if job is None or is_pooled else self._length(task.client)
         planned = rule.planned_work(task)
         if not isinstance(planned, (list, tuple)) or not all(map(_is_valid, planned)):
             raise SimulationError(

@@ -19,8 +19,12 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 import fedsim
 from fedsim.configuration.choices import choices
+from fedsim.data.partitions import Iid
+from fedsim.devices.device_classes import DeviceCompute
 from fedsim.pool import InlinePool
 from fedsim.problems.narrowing import narrow_problem
+from fedsim.problems.pooled import pooled
+from fedsim.strategies.fedavg import FedAvg
 from fedsim.training import TaskInput
 from fedsim.training.trainer import GroupTrainer
 
@@ -94,10 +98,13 @@ class Adapted(nn.Module):
         return self.layer(x) + self.b(self.a(x))
 
 
-def plain_loop(module: nn.Module, problem: Any, examples: int) -> int:
-    """Return the FLOPs of gradients over so many examples."""
+def plain_loop(module: nn.Module, problem: Any, examples: int, ascents: int = 0) -> int:
+    """Return the FLOPs of gradients over so many examples, each after some gradients of the examples themselves."""
     with Products() as counter:
         for x in torch.split(problem.train_x[:examples], 10):
+            for _ in range(ascents):
+                changed = x.clone().requires_grad_()
+                torch.autograd.grad(module(changed).sum(), changed)
             module(x).sum().backward()
     return counter.flops
 
@@ -106,6 +113,8 @@ def on_a_device(sim: Any, task: TaskInput, examples: int) -> float:
     """Return the FLOPs that a device needs for a task."""
     rule = sim.strategy.jobs[task.job]
     problem = sim.problem if rule._narrowing is None else narrow_problem(sim.problem, *rule._narrowing)
+    if getattr(sim.strategy, "pools_examples", False):
+        problem = pooled(problem)
     trainer = GroupTrainer(problem, {task.job: rule}, sim.randomness)
     trainer.prepare_alone(task)
     with Products() as counter:
@@ -115,7 +124,8 @@ def on_a_device(sim: Any, task: TaskInput, examples: int) -> float:
         for name, layer in list(module.named_modules()):
             if isinstance(layer, nn.Linear):
                 module.set_submodule(name, Adapted(layer, rule.rank, rule.merge != "frozen_a"))
-        return plain_loop(module, problem, examples) * (2 if isinstance(rule, fedsim.SAM) else 1)
+        flops = plain_loop(module, problem, examples, getattr(rule, "ascent_steps", 0))
+        return flops * (2 if isinstance(rule, fedsim.SAM) else 1)
     if isinstance(rule, fedsim.local_rules.FedRep) and not uses_whole_gradients(rule):  # the simulator masks them
         last = examples - 10 * (task.steps - 1)  # in short tasks, one step trains the body
         flops -= plain_loop(module, problem, examples)
@@ -174,3 +184,21 @@ def test_a_strategy_with_a_local_rule_is_charged_their_flops(
     except fedsim.ConfigError as error:
         assert name != "fedavg"
         pytest.skip(str(error))
+
+
+def test_kept_features_are_charged_as_in_a_plain_loop() -> None:
+    x, y = torch.rand(40, 64, generator=torch.Generator().manual_seed(0)), torch.arange(40) % 4
+    module = nn.Sequential(nn.Sequential(nn.Linear(64, 256), nn.GELU()).requires_grad_(False), nn.Linear(256, 4))
+    problem = fedsim.Classification(fedsim.Dataset.from_arrays(x, y, x[:4], y[:4]), module, Iid(), validation=0)
+    strategy, system = FedAvg(fedsim.LocalSGD(epochs=10)), fedsim.System(DeviceCompute("middle_phone"))
+    with Products() as simulator:
+        done = fedsim.simulate(strategy, problem, system, stop=fedsim.Stop(rounds=1), clients=1, cohort=1, eval_every=0)
+    expected = 10 * plain_loop(module, problem, 40)
+    assert done.events.train_seconds.iloc[0] * SPEED == pytest.approx(expected, rel=0.1)
+    assert simulator.flops < expected / 2
+
+
+@pytest.mark.slow
+def test_slim_kl_says_that_its_solver_is_not_counted(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    run("slim_kl", *DEVICES, *SMALLEST["slim_kl"], "rounds=1", out=tmp_path)
+    assert "are not counted, so times are too short" in caplog.text

@@ -68,6 +68,13 @@ def test_only_the_corrections_of_a_run_are_named(
     assert all(words in line for words, line in zip(expected, lines, strict=True))
 
 
+@pytest.mark.parametrize("name", ["devices", "python_narrow", "busy_server", "energy"])
+def test_times_that_were_right_get_no_warning_about_the_clock(name: str) -> None:
+    lines = across(fedsim.load(STORED / "0.3.0/complete" / name), "0.3.0", "0.4.0")
+    assert "FLOPs" not in lines
+    assert "server's step" not in lines
+
+
 @pytest.mark.slow
 def test_every_warning_is_in_each_format(tmp_path: Path) -> None:
     for seed, release in enumerate(["0.2.0", "0.3.0"]):

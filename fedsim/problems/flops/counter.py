@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import cached_property, partial
 from typing import Any, NamedTuple
 
@@ -56,8 +56,7 @@ class FlopCounter:
     def count(self, kind: str = "gradient") -> PassFlops:
         """Return the FLOPs of a kind of pass, as :class:`fedsim.Work` names them."""
         if not isinstance(self._problem, Supervised):
-            gradient = self._of_function
-            return PassFlops(*(each / 2 for each in gradient)) if kind == "loss" else gradient  # as in a linear model
+            return self._of_problem(kind)
         median = _through(partial(self._flops, kind, self._sample.median), (1, 2, 3))
         return median._replace(per_example=float(round(median.per_example / self._fit[1])))
 
@@ -116,19 +115,27 @@ class FlopCounter:
             return [each for name, each in trained.items() if (name in private) == (kind == "shared_gradient")]
         return []
 
-    @cached_property
-    def _of_function(self) -> PassFlops:
-        """The FLOPs of the method ``gradient`` of a problem without a module."""
+    def _of_problem(self, kind: str) -> PassFlops:
+        """Return the FLOPs of a pass in a problem without a module."""
         problem = self._problem
-        client = int(problem.samples.argmax())
+        if kind == "loss":
+            with suppress(Exception):  # the problem has no such losses, or a user's method takes no batch
+                if any(loss := self._of_method(problem.example_losses)):
+                    return loss
+            return PassFlops(*(each / 2 for each in self._of_problem("gradient")))  # as in a linear model
+        return self._of_method(lambda x, client, batch: problem.gradient(x, client, batch, 0))
+
+    def _of_method(self, method: Callable[[Tensor, int, Tensor], Tensor]) -> PassFlops:
+        """Return the FLOPs of a function of the model, a client and a batch."""
+        x, client = self._problem.initial(), int(self._problem.samples.argmax())
 
         def flops(examples: int) -> int:
             with seeded(0), Uncounted(()) as uncounted, counting() as counter:
-                problem.gradient(problem.initial(), client, torch.arange(examples), 0)
+                method(x.clone(), client, torch.arange(examples))
             self.uncounted |= uncounted.names(counter.get_total_flops())
             return int(counter.get_total_flops())
 
-        most = min(int(problem.samples[client]), FEW)
+        most = min(int(self._problem.samples[client]), FEW)
         return _through(flops, (1, (most + 1) // 2, most)) if most > 2 else PassFlops(0.0, flops(most) / most)
 
 
@@ -140,7 +147,8 @@ def both_passes(module: nn.Module, batch: Batch, counting: Callable[[], Any] = c
         loss = batch.loss(module)
         forward = counter.get_total_flops()
         if loss.requires_grad:
-            torch.autograd.backward(loss)
+            of_inputs = isinstance(batch.inputs, Tensor) and batch.inputs.requires_grad  # then not of adapters
+            torch.autograd.backward(loss, inputs=batch.inputs if of_inputs else None)
         return counter.get_total_flops(), forward
 
 

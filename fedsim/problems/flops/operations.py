@@ -56,6 +56,7 @@ FORMULAS_OF_0_3: dict[str, Any] = {
 }
 
 FORMULAS = FORMULAS_OF_0_3 | {
+    "aten.vdot": FORMULAS_OF_0_3["aten.dot"],
     "aten._trilinear": _trilinear,
     **dict.fromkeys(("aten.addbmm", "aten.addbmm_", "aten.addmm_", "aten.baddbmm_"), _added_product),
     **dict.fromkeys(("aten._grouped_mm", "transformers.grouped_mm_fallback"), _grouped),

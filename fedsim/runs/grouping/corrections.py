@@ -100,8 +100,10 @@ def _had_wrong_flops(run: Run) -> bool:
     )  # fmt: skip
     is_repeated = _uses(run, "Ditto", "APFL") and _uses(run, "FedAvgMomentumVR", "ScaffoldMomentumVR", "FedAMD")
     has_full_gradient = "I" in _values(run, "option") or "exact" in _values(run, "solver")
-    has_own_model = _has_foreign_module(run) and not _values(run, "flops")
-    return "flops" in run.manifest and (_uses(run, *parts) or is_repeated or has_full_gradient or has_own_model)
+    has_own_problem = not str(run.setting("problem._target_")).startswith("fedsim.")
+    has_losses = _uses(run, "PowerOfChoice") and _uses(run, "PrincipalComponents", "GaussianProcess")
+    is_miscounted = (_has_foreign_module(run) or has_own_problem or has_losses) and not _values(run, "flops")
+    return "flops" in run.manifest and (_uses(run, *parts) or is_repeated or has_full_gradient or is_miscounted)
 
 
 CORRECTIONS = (
@@ -178,7 +180,7 @@ CORRECTIONS = (
     CorrectedResult(
         "0.4.0",
         _had_wrong_flops,
-        "each pass took the FLOPs of a mini-batch's gradient, and experts, work per batch and lengths were miscounted",
+        "each pass cost the FLOPs of a plain gradient, and any experts, work per batch or lengths were miscounted",
     ),
 )  # fmt: skip
 
