@@ -322,8 +322,8 @@ def _needs_iid(own: Mapping[str, Any], command: Mapping[str, Any]) -> bool:
     learns_numbers = given.get("problem") in ("regression", "gaussian_process") and (
         "problem" not in command or is_ours("problem", command["problem"], Path.cwd())
     )
-    has_tokens = any(given.get(f"data.{key}") is not None for key in ("answer", "messages", "tags"))
-    has_classes = not (learns_numbers or has_tokens) and given.get("problem.targets") in (None, "classes")
+    has_others = any(given.get(f"data.{key}") is not None for key in ("answer", "messages", "tags", "duration"))
+    has_classes = not (learns_numbers or has_others) and given.get("problem.targets") in (None, "classes")
     return not has_classes and not {"partition", "experiment"} & given.keys()
 
 

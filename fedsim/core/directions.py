@@ -38,7 +38,7 @@ _CONDITIONS = {"at", "on", "of", "for", "in", "with", "under", "per"}
 
 _OWN_COLUMNS = {
     "round": "larger", "reward": "larger", "backdoor": "smaller", "consensus": "smaller", "epsilon": "smaller",
-    "gap": "smaller", "residual": "smaller",
+    "gap": "smaller", "residual": "smaller", "c_index": "larger",
 }  # fmt: skip
 """Directions of the columns of fedsim whose names have none of these words."""
 

@@ -44,7 +44,7 @@ from fedsim.data.scaling import (
     rescaled,
 )
 from fedsim.data.scanning import lazy_fields
-from fedsim.data.tables.settings import ColumnRoles, as_list
+from fedsim.data.tables.settings import ColumnRoles, as_list, survival_label
 from fedsim.data.target_kinds import TARGET_KINDS, Kept, target_kind
 from fedsim.data.targets import labels_and_classes, split_rows
 
@@ -80,16 +80,17 @@ class Dataset:
         train_x: inputs for training, ``[n, ...]``: finite float32 or float64, int64, or uint8 (see :meth:`as_floats`).
         train_y: labels for training. Their type depends on ``targets``: int64 ``[n]`` for ``classes``, float64 ``[n]``
             or ``[n, k]`` for ``numbers``, bool ``[n, labels]`` for ``multilabel``, int64 ``[n, positions]`` for
-            ``sequence``, with -100 at positions without a label. Masks of images have further axes.
+            ``sequence``, with -100 at positions without a label, float64 ``[n, 2]`` for ``survival``. Masks of images
+            have further axes.
         test_x: inputs for testing, ``[m, ...]``, with the shape and type of ``train_x`` except for the first dimension.
         test_y: labels for testing, in the form of ``train_y``.
-        classes: number of classes, which are ``0 .. classes - 1``; None if ``targets`` is ``numbers`` or
-            ``multilabel``.
+        classes: number of classes, which are ``0 .. classes - 1``; None if ``targets`` is ``numbers``,
+            ``multilabel`` or ``survival``.
         name: name of the data in error messages.
         train_ids: natural client of each training example, such as its writer: int64 ``[n]``, numbered from 0. Other
             ids are converted to such numbers. None if the data have no natural clients.
         targets: kind of the labels: ``classes``, ``numbers`` (regression), ``multilabel`` (several yes-or-no labels per
-            example) or ``sequence`` (one class per position).
+            example), ``sequence`` (one class per position) or ``survival`` (a duration and an event).
         label_names: names of the classes, or of the columns of ``train_y``; None if they have none. Runs record them in
             ``manifest.json``.
         client_names: the original id of each number in ``train_ids``; None if the ids were such numbers. Runs record
@@ -231,6 +232,7 @@ class Dataset:
                 - ``numbers``: ``[n]`` or ``[n, k]``, for regression
                 - ``multilabel``: 0 or 1 for each of several labels, ``[n, labels]``
                 - ``sequence``: a class for each position, ``[n, positions]``
+                - ``survival``: the duration, and 1 if it ended with the event or 0 if it is censored, ``[n, 2]``
             label_names: names of the classes ``0, 1, ..``; None takes the labels in ``y_train``. Give the names if
                 each machine has a part of the data, because a class may be missing in a part.
             shape: shape of one example, such as ``[28, 28]``, if ``x_train`` has flat rows of pixels; None keeps the
@@ -483,8 +485,8 @@ class Dataset:
             client: column with the natural client of each example; None if there is none.
             features: columns with the inputs of the model; None for all other columns.
             options: other arguments of :meth:`from_arrays`; and ``exclude``, ``categories``, ``fill``, ``missing``,
-                ``skip_unlabelled``, ``day_first``, ``group``, ``time``, ``hold_out``, ``test_share``, ``folds`` and
-                ``fold`` of :class:`~fedsim.data.files.TableFile`.
+                ``skip_unlabelled``, ``day_first``, ``group``, ``time``, ``hold_out``, ``test_share``, ``folds``,
+                ``fold``, ``duration``, ``event`` and ``event_value`` of :class:`~fedsim.data.files.TableFile`.
         """
         # Imported here because pandas takes half a second.
         from fedsim.data.tables.conversion import Conversion
@@ -497,6 +499,10 @@ class Dataset:
         )
         features = None if features is None else as_list(features)
         remake = partial(cls.from_frame, frames[0], label, *frames[1:], client=client, features=features, **options)
+        duration, event = options.pop("duration", None), options.pop("event", None)
+        label = survival_label(label, duration, event, options.get("event_value"))
+        if duration is not None and options.setdefault("targets", "survival") != "survival":
+            raise ConfigError(f"duration={duration}: is for survival, not targets={options['targets']}; leave it out")
         settings = {key: options.pop(key) for key in ColumnRoles.__dataclass_fields__ if key in options}
         roles = ColumnRoles(label, client, features, **settings)
         if options.get("encoding") is not EARLIER:

@@ -37,6 +37,7 @@ class Encoding:
             ``kind`` names the reader.
         class_weights: the weights of ``problem.class_weights=balanced``.
         target_moments: mean and deviation of each number to predict, with ``problem.scale_targets``.
+        intervals: the end of each interval of time, with ``problem.loss=discrete_hazard``.
     """
 
     targets: str = "classes"
@@ -49,11 +50,13 @@ class Encoding:
     inputs: dict[str, Any] = field(default_factory=lambda: {"kind": "arrays"})
     class_weights: tuple[float, ...] | None = None
     target_moments: Moments | None = None
+    intervals: tuple[float, ...] | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the encoding as dictionaries, lists, numbers and texts."""
         plain: dict[str, Any] = json.loads(json.dumps(asdict(self), default=_plain))
-        return {key: each for key, each in plain.items() if each or key not in ("class_weights", "target_moments")}
+        optional = ("class_weights", "target_moments", "intervals")
+        return {key: each for key, each in plain.items() if each or key not in optional}
 
     @classmethod
     def from_json(cls, content: Any, where: str = "encoding") -> Encoding:
@@ -71,6 +74,7 @@ class Encoding:
                 moments=None if read.moments is None else tuple((float(a), float(b)) for a, b in read.moments),
                 class_weights=tuple(map(float, read.class_weights or ())) or None,
                 target_moments=tuple((float(a), float(b)) for a, b in read.target_moments or ()) or None,
+                intervals=tuple(map(float, read.intervals or ())) or None,
             )
             read._check()
         except (TypeError, ValueError, OverflowError) as error:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from enum import Enum, auto
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -365,11 +366,49 @@ class Multilabel(Values):
         return f"{counted(outputs, 'label')} to predict{_in_brackets(names)}"
 
 
+class Survival(Values):
+    """float64 ``[n, 2]``: the duration, and 1 if it ended with the event or 0 if it is censored."""
+
+    description = "a duration and an event for each example"
+
+    @override
+    def convert(self, where: str, raw: Any) -> Tensor:
+        array = as_array(where, raw)
+        if array.dtype.names:  # as in scikit-survival, whose event comes first
+            array = np.column_stack([array[each] for each in sorted(array.dtype.names, key=partial(_is_flag, array))])
+        if array.ndim != 2 or array.shape[1] != 2:
+            raise ConfigError(f"{where} must be [examples, 2], duration and event: its shape is {array.shape}")
+        pairs = _numeric(where, array).astype(np.float64)
+        durations, events = pairs.T
+        if len(wrong := events[(events != 0) & (events != 1)]):
+            raise ConfigError(f"{where} has the event {wrong[0]:g}; give the duration, then 1 for an event or else 0")
+        if len(wrong := durations[~np.isfinite(durations) | (durations < 0)]):
+            raise ConfigError(f"{where} has the duration {wrong[0]:g}, must be a number >= 0")
+        return torch.from_numpy(pairs)
+
+    @override
+    def cells(self, count: int) -> Sequence[Cell]:
+        return [Cell.CODE] * count  # read_survival has made numbers of them, with NaN for data.missing
+
+    @override
+    def strata(self, targets: NDArray[Any]) -> NDArray[np.int64] | None:
+        return targets[:, 1].astype(np.int64)
+
+    @override
+    def columns(self, targets: NDArray[Any]) -> list[tuple[NDArray[Any], bool]]:
+        return [(targets[:, 0], False), (targets[:, 1], True)]
+
+    @override
+    def describe(self, outputs: int, names: Names) -> str:
+        return f"survival{_in_brackets(names)}"
+
+
 TARGET_KINDS: dict[str, TargetKind] = {
     "classes": Classes(),
     "numbers": Numbers(),
     "multilabel": Multilabel(),
     "sequence": Positions(),
+    "survival": Survival(),
 }
 """The kinds of labels that a model can learn to predict."""
 
@@ -405,6 +444,10 @@ def _numeric(where: str, array: NDArray[Any]) -> NDArray[Any]:
     if array.dtype.kind not in "fiub":
         raise ConfigError(f"{where} holds {item_type(array)} items, not numbers")
     return array
+
+
+def _is_flag(records: NDArray[Any], field: str) -> bool:
+    return bool(records[field].dtype == np.bool_)
 
 
 def _in_brackets(names: Names) -> str:

@@ -18,6 +18,7 @@ from fedsim.data.summary import listed
 from fedsim.data.tables.oddities import check_rows
 from fedsim.data.tables.settings import ColumnRoles, as_list, reading_entry
 from fedsim.data.tables.splitting import Split, keep_placed_rows, sites_of_test_rows, split_findings, split_tables
+from fedsim.data.tables.survival import read_survival
 from fedsim.data.tables.table import Table
 from fedsim.data.tables.targets import (
     check_classes,
@@ -52,6 +53,7 @@ def text_dataset(
     for each in as_list(text) if task in ("", "answers") else ():
         if train.holds_lists(each):
             raise train.error(each, "has lists; name chats by data.messages, or words by data.text with data.tags")
+    coding = read_survival(tables, labels, roles, encoding) if targets == "survival" else {}
     parts = [_examples(each, as_list(text), labels, roles, targets, task, each is train) for each in tables]
     tags = None
     if task == "tags":
@@ -88,7 +90,7 @@ def text_dataset(
     )
     data = data if encoding is None else data.with_encoding(encoding)
     notes = dict.fromkeys(note for each in tables for note in each.notes)
-    entries = reading_entry() | ({"task": task} if task else {})
+    entries = reading_entry() | coding | ({"task": task} if task else {})
     return data.described(*notes, label=[str(each) for each in labels], **entries)
 
 

@@ -51,9 +51,9 @@ UNHASHED_SETTINGS: dict[str, dict[str, Any]] = {
     "availability": {"match": False},
     "strategy": {"ranks": None},
     "data": dict.fromkeys(("group", "time", "hold_out", "prompt", "answer", "messages", "tags"))
-    | dict.fromkeys(("test_share", "folds", "fold")),
+    | dict.fromkeys(("test_share", "folds", "fold", "duration", "event", "event_value")),
     "model": {"dtype": None},
-    "problem": {"monitor": "shared", "positive": None, "scale_targets": False, "micro_batch": None},
+    "problem": {"monitor": "shared", "positive": None, "scale_targets": False, "micro_batch": None, "intervals": None},
 }
 """The same for the settings that the classes of a group have gained."""
 

@@ -15,7 +15,7 @@ class _KindsOf:
         self._problem = problem
 
     def __get__(self, *_: Any) -> tuple[str, ...]:
-        return tuple(name for name, kind in OUTPUT_KINDS.items() if kind.problem == self._problem)
+        return tuple(name for name, kind in OUTPUT_KINDS.items() if kind.problem in (self._problem, "both"))
 
 
 class Classification(Supervised):
@@ -25,6 +25,6 @@ class Classification(Supervised):
 
 
 class Regression(Supervised):
-    """Prediction of numbers by a torch module."""
+    """Prediction of numbers, or of survival, by a torch module."""
 
     allowed_targets = _KindsOf("regression")

@@ -81,6 +81,7 @@ from fedsim.problems.scoring.measures import (
 from fedsim.problems.scoring.model_interface import ModelInterface
 from fedsim.problems.scoring.output_kinds import PredictionsOfKind, checked_measures, output_kind
 from fedsim.problems.scoring.predictors import Choices
+from fedsim.problems.scoring.survival import INSTEAD_OF_COX, check_intervals, hazard_loss
 from fedsim.problems.sharing import Sharing
 from fedsim.problems.thread_use import ThreadUse, with_autograd
 from fedsim.problems.torch_modules.calls import ModuleCall
@@ -145,18 +146,19 @@ class Supervised(LabelledProblem):
         partition: how to distribute the training examples. Default: :class:`~fedsim.data.partitions.Dirichlet` for
             classes, else :class:`~fedsim.data.partitions.Iid`.
         targets: kind of the labels: ``classes``, a ``sequence`` of classes, ``multilabel`` (yes or no for each of
-            several labels) or ``numbers``. Default: ``classes`` in classification, ``numbers`` in regression,
-            ``sequence`` for a table with answers, chats or tags.
+            several labels), ``numbers`` or ``survival``. Default: ``classes`` in classification, ``numbers`` in
+            regression, ``sequence`` for a table with answers, chats or tags, ``survival`` for data with durations.
         loss: ``cross_entropy``, ``binary`` (one output for two classes, or one for each label), ``squared`` or
-            ``huber`` (of numbers), ``weighted_cross_entropy`` (see ``class_weights``), ``model`` (the ``.loss`` that
-            the module returns), or a function of outputs and targets that returns one number, or one number for each
-            example. Default: ``model`` if the module takes labels and returns a loss, else the first of these names
-            that suits the targets.
+            ``huber`` (of numbers), ``cox`` or ``discrete_hazard`` (of survival), ``weighted_cross_entropy`` (see
+            ``class_weights``), ``model`` (the ``.loss`` that the module returns), or a function of outputs and targets
+            that returns one number, or one number for each example. Default: ``model`` if the module takes labels and
+            returns a loss, else the first of these names that suits the targets.
         metrics: metrics in addition to the loss: ``accuracy``, ``macro_f1``, ``auc``, ``balanced_accuracy``,
             ``sensitivity``, ``specificity``, ``average_precision``, ``brier_score``, ``perplexity``,
-            ``mean_absolute_error``, ``r2``, functions of all outputs and targets, a list of names and functions, or a
-            mapping from columns to names and functions. The run key ``target`` refers to the first metric. Default:
-            ``accuracy`` of classes, ``macro_f1`` of labels, ``mean_absolute_error`` of numbers.
+            ``mean_absolute_error``, ``r2``, ``c_index``, functions of all outputs and targets, a list of names and
+            functions, or a mapping from columns to names and functions. The run key ``target`` refers to the first
+            metric. Default: ``accuracy`` of classes, ``macro_f1`` of labels, ``mean_absolute_error`` of numbers,
+            ``c_index`` of survival.
         class_weights: weights of the classes; None for equal weights. ``cross_entropy`` takes the weighted mean of each
             batch, as torch does, so the weights cancel in batches of one class. With ``weighted_cross_entropy`` they do
             not. ``balanced`` gives each class of the training set the same total weight, and does not cancel.
@@ -187,6 +189,8 @@ class Supervised(LabelledProblem):
             data; the loss is that of the standardised numbers.
         micro_batch: gradient accumulation: at most so many examples of a batch are computed at once, which saves
             memory. A step still has the gradient of the whole batch. None computes whole batches.
+        intervals: for ``discrete_hazard``, the ends of the intervals of time, such as ``[365, 730, 1825]``, or the
+            number of intervals with about equal numbers of events in the training set. Default: 10.
 
     Raises:
         ConfigError: from the constructor for wrong arguments, from :meth:`prepare` if the model cannot take the data.
@@ -230,6 +234,7 @@ class Supervised(LabelledProblem):
     positive: Any = None
     scale_targets = False
     micro_batch: int | None = None
+    intervals: int | list[float] | None = None
     monitor = "shared"  # for objects that an earlier release has pickled
     computed_by = "torch"
     to_predictions = PredictionsOfKind()
@@ -261,9 +266,13 @@ class Supervised(LabelledProblem):
         positive: str | int | None = None,
         scale_targets: bool = False,
         micro_batch: int | None = None,
+        intervals: list[float] | int | None = None,
     ) -> None:
         if not targets and isinstance(data, TableFile) and data.default_targets in self.allowed_targets:
             targets = data.default_targets
+        if not targets and isinstance(data, Dataset) and data.targets == "survival":
+            targets = data.targets
+        self.intervals = check_intervals(intervals)
         self.micro_batch = check_optional_int("micro_batch", micro_batch, minimum=1)
         self.targets = check_choice("targets", targets or self.allowed_targets[0], self.allowed_targets)
         super().__init__(data, partition, self.targets)
@@ -364,12 +373,14 @@ class Supervised(LabelledProblem):
         fit = self._label_fit = output_kind(self.targets).fit(self, data, self._server_encoding)
         data, self.pooled_statistics = fit.scaled(data), (*self.pooled_statistics, *fit.statistics)
         self._encoding = self._encoding and replace(
-            self._encoding, class_weights=fit.weights, target_moments=fit.moments
+            self._encoding, class_weights=fit.weights, target_moments=fit.moments, intervals=fit.intervals
         )
         if standardise_outputs := getattr(self.model, "standardise_outputs", None):  # it may have a trained head
             standardise_outputs(fit.moments)
         if fit.weights:
             self._loss = balanced_loss(self.loss, self.label_smoothing, fit.weights)
+        if fit.intervals:
+            self._loss = hazard_loss(fit.intervals)
         takes_any = self._has_default_loss and output_kind(self.targets).takes_model_loss
         own_loss = None if takes_any else self.loss == "model"
         prepared = prepare_module(self, data, randomness, self._loss, own_loss, self._trains_below_adapters)
@@ -736,7 +747,8 @@ class Supervised(LabelledProblem):
     @override
     def example_losses(self, x: Tensor, client: int, batch: Tensor | None = None) -> Tensor:
         if not self._loss.by_example:
-            raise ConfigError(f"problem.loss={self._loss.name}: gives no loss of single examples, but one of a batch")
+            text = f"problem.loss={self._loss.name}: gives no loss of single examples, but one of a batch"
+            raise ConfigError(text + f"; {INSTEAD_OF_COX}" * (self.loss == "cox"))
         if not (stored := examples_of(self)).is_lazy:
             return evaluator_of(self).example_losses(x, example_set(*self._batch(client, batch)))
         rows = self.rows(client) if batch is None else self.rows(client)[batch]

@@ -26,6 +26,7 @@ from fedsim.devices import System
 from fedsim.local_rules import FedRep, PersonalModel
 from fedsim.optimizers import Schedule
 from fedsim.problems import Problem, ScheduleOnly
+from fedsim.problems.scoring.survival import INSTEAD_OF_COX
 from fedsim.problems.sharing import Sharing
 from fedsim.problems.supervised import Supervised, gradients_of
 from fedsim.simulation.program import ServerProgram
@@ -133,6 +134,11 @@ class Combination:
     def protects_examples(self) -> bool:
         """Whether clients train by DP-SGD."""
         return isinstance(self.privacy, ExampleNoise)
+
+    @property
+    def has_cox_loss(self) -> bool:
+        """Whether the loss is Cox's, which compares the examples of a batch with each other."""
+        return isinstance(self.problem, Supervised) and self.problem.loss == "cox"
 
     def has_batch_statistics(self) -> bool:
         """Return whether the module has running statistics, or normalises by those of the batch."""
@@ -253,6 +259,10 @@ RULES: dict[str, tuple[Conflict, ...]] = {
                 and run.problem.redefines(Supervised, "gradient", "gradient_at", "descend")
             ),
             "problem: {problem} computes its own gradients, and {local} has its own loss; keep one of the two",
+        ),
+        Conflict(
+            lambda run: run.has_cox_loss and run.local.batch_size == 1,
+            "local.batch_size=1: Cox's loss of a single example is 0; take larger batches, or " + INSTEAD_OF_COX,
         ),
     ),
     "optimizers": (  # of the optimizers in fedsim, only MKOR reads layers
@@ -423,6 +433,10 @@ RULES: dict[str, tuple[Conflict, ...]] = {
         Conflict(
             lambda run: not run.has_example_gradients(),
             "privacy=examples: {problem} has no gradients of single examples; take classification or regression",
+        ),
+        Conflict(
+            lambda run: run.has_cox_loss,
+            "privacy=examples: Cox's loss has no gradients of single examples; " + INSTEAD_OF_COX,
         ),
     ),
     "personal models": (

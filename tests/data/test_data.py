@@ -465,7 +465,7 @@ def test_other_targets_than_classes(form: str) -> None:
         ("multilabel", np.full((50, 2), 0.5), "must hold 0 and 1 only"),
         ("sequence", np.full((50, 2), 0.5), "100 labels that are not whole"),
         ("sequence", np.full((50, 2), -1), "80 labels out of range, the first is -1; allowed: 0 to 1"),
-        ("tags", np.zeros(50), "targets=tags: unknown name, allowed: classes, multilabel, numbers, sequence"),
+        ("tags", np.zeros(50), "targets=tags: unknown name, allowed: classes, multilabel, numbers, sequence, survival"),
     ],
 )
 def test_targets_of_another_kind_give_one_line(targets: str, y: object, words: str) -> None:

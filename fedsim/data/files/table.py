@@ -14,7 +14,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import EARLIER, SCALINGS, Encoding
 from fedsim.data.tables.folders import matches
-from fedsim.data.tables.settings import DECIMALS, FILLS, SEPARATORS, ColumnRoles, FileFormat, as_list
+from fedsim.data.tables.settings import DECIMALS, FILLS, SEPARATORS, ColumnRoles, FileFormat, as_list, survival_label
 
 if TYPE_CHECKING:  # the modules that import pandas are imported on use, because it takes half a second
     import pandas as pd
@@ -70,6 +70,9 @@ class TableFile:
         folds: number of folds of a cross-validation, to which the rows or groups of each site and class are dealt. A
             run tests on one, and a study runs all. None for a single split.
         fold: the fold that is for testing, from 0; None for the first, and in a study for each in turn.
+        duration: for survival, in place of ``label``: column with the time until the event or the last contact.
+        event: column that says whether the event was seen: 1 beside 0, 2 beside 1, ``true``, ``yes`` or ``dead``.
+        event_value: the values of ``event`` that are events, for other codes; rows with other values are censored.
 
     Raises:
         ConfigError: if there is no such file; from :meth:`load` if the file cannot be read or lacks a column.
@@ -96,6 +99,9 @@ class TableFile:
     test_share: float | None = None
     folds: int | None = None
     fold: int | None = None
+    duration: Any = None
+    event: Any = None
+    event_value: Any = None
     skip_unlabelled = False
     header: bool | int = True
 
@@ -130,6 +136,9 @@ class TableFile:
         test_share: float | None = None,
         folds: int | None = None,
         fold: int | None = None,
+        duration: str | None = None,
+        event: str | None = None,
+        event_value: list[str | float] | str | float | None = None,
     ) -> None:
         if path is None:
             raise ConfigError("path=null: give a CSV or parquet file, or a folder with train.csv and test.csv, say")
@@ -159,6 +168,9 @@ class TableFile:
         self.messages, self.tags = _check_names("messages", messages), _check_names("tags", tags)
         self.test_share, self.folds, self.fold = test_share, folds, fold
         ColumnRoles(time=time, hold_out=hold_out, test_share=test_share, folds=folds, fold=fold)  # checks them
+        self.duration, self.event = _check_names("duration", duration), _check_names("event", event)
+        self.event_value = _check_names("event_value", event_value)
+        survival_label(label, duration, event, event_value)
         self._check_texts()
 
     def _check_texts(self) -> None:
@@ -174,6 +186,7 @@ class TableFile:
                 key for key in (*keys, "label") if key not in (first, {"tags": "text", "text": "label"}.get(first))
             ]
             unused = {key: getattr(self, key) for key in ("features", "shape", "exclude", "fill", *others)}
+            unused["duration"] = None if first == "text" else self.duration
             unused["day_first"] = self.day_first if self.time is None else None
             for key, value in (unused | {"scaling": None if self.scaling == "images" else self.scaling}).items():
                 if value is not None:
@@ -185,24 +198,31 @@ class TableFile:
             return "answers", self.prompt, self.answer
         if self.messages is not None:
             return "chat", self.messages, None
-        return ("", self.text, self.label) if self.tags is None else ("tags", self.text, self.tags)
+        if self.tags is not None:
+            return "tags", self.text, self.tags
+        return "", self.text, survival_label(self.label, self.duration, self.event, self.event_value)
 
     @property
     def default_targets(self) -> str | None:
-        """``sequence`` for answers, chats and tags; otherwise None, because the problem chooses."""
-        return "sequence" if self._task()[0] else None
+        """``sequence`` for answers, chats and tags, ``survival`` with durations; None if the problem chooses."""
+        return "sequence" if self._task()[0] else None if self.duration is None else "survival"
 
-    def load(self, targets: str = "classes", encoding: Encoding | None = None) -> Dataset:
-        """Read the table. Arguments are those of :meth:`fedsim.Dataset.from_arrays`."""
+    def load(self, targets: str | None = None, encoding: Encoding | None = None) -> Dataset:
+        """Read the table, with arguments of :meth:`fedsim.Dataset.from_arrays`. By default, a label is a class."""
         from fedsim.data.tables.conversion import Conversion
         from fedsim.data.tables.earlier import earlier_frames
         from fedsim.data.tables.parts import read_parts
         from fedsim.data.texts import earlier_text_dataset, text_dataset
 
-        name = f"data.path={Path(self.path)}"
+        name, targets = f"data.path={Path(self.path)}", targets or self.default_targets or "classes"
         task, text, label = self._task()
         if task and targets != "sequence":
             raise ConfigError(f"{name}: has {task}, which need problem=classification with problem.targets=sequence")
+        if self.duration is not None and targets != "survival":
+            raise ConfigError(
+                f"data.duration={self.duration}: is for survival, not targets={targets}; take problem=regression, and "
+                "leave out problem.targets"
+            )
         roles = ColumnRoles(**{each.name: getattr(self, each.name) for each in fields(ColumnRoles)} | {"label": label})
         options: dict[str, Any] = {"targets": targets, "shape": self.shape, "scaling": self.scaling, "name": name}
         if encoding is EARLIER and not task:

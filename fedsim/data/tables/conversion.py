@@ -30,6 +30,7 @@ from fedsim.data.tables.oddities import check_rows, names_rows, warn_of_counter
 from fedsim.data.tables.ranges import ranges_of
 from fedsim.data.tables.settings import FILLS, RANGES, READING, ColumnRoles, as_list, reading_entry
 from fedsim.data.tables.splitting import Split, keep_placed_rows, sites_of_test_rows, split_findings, split_tables
+from fedsim.data.tables.survival import read_survival
 from fedsim.data.tables.table import Table, plain_name
 from fedsim.data.tables.targets import keep_labelled_rows, label_columns, table_clients, table_labels
 from fedsim.data.target_kinds import TARGET_KINDS, target_kind
@@ -74,6 +75,7 @@ class Conversion:
         labels = label_columns(tables[0], roles.label)
         for table in () if roles.skip_unlabelled else tables:
             check_rows(table)  # first, because a row of totals often has no label
+        coding = read_survival(tables, labels, roles, given) if self.targets == "survival" else {}
         for table in tables:
             keep_labelled_rows(table, labels, roles, self.targets)
             if roles.skip_unlabelled:
@@ -100,7 +102,7 @@ class Conversion:
             table.keep(slice(0))
         x, fitted = self._scaled(inputs, values)
         entries = {key: value for key, value in fitted.inputs.items() if key != READING} | inputs.to_json() | own
-        entries |= {"label": [str(each) for each in labels], **reading_entry()}
+        entries |= {"label": [str(each) for each in labels], **reading_entry(), **coding}
         pooled = {
             "scaling": fitted.scaling not in ("none", "bytes") and self.mean is None,
             "categories": any(each.kind == "category" for each in inputs.features),

@@ -65,6 +65,7 @@ class ColumnRoles:
     test_share: float | None = None
     folds: int | None = None
     fold: int | None = None
+    event_value: Any = None
 
     def __post_init__(self) -> None:
         check_optional_number("test_share", self.test_share, above=0, below=1)
@@ -83,6 +84,21 @@ class ColumnRoles:
     def markers(self) -> list[str]:
         """The texts that stand for missing values, in addition to the usual ones."""
         return [str(each) for each in as_list(self.missing)]
+
+
+def survival_label(label: Any, duration: Any, event: Any, event_value: Any) -> Any:
+    """Return the columns of the labels: ``duration`` and ``event`` if they are given, otherwise ``label``."""
+    given = {"duration": duration, "event": event, "event_value": event_value}
+    if (key := next((key for key, value in given.items() if value is not None), None)) is None:
+        return label
+    for name, meaning in (("duration", "the time until the event"), ("event", "whether the event was seen")):
+        if given[name] is None:
+            raise ConfigError(f"{key}={given[key]}: needs data.{name}, the column with {meaning}")
+        if len(as_list(given[name])) != 1:
+            raise ConfigError(f"{name}={given[name]}: must be one column")
+    if label is not None:
+        raise ConfigError(f"label={label}: has no effect with data.duration and data.event; leave it out")
+    return [*as_list(duration), *as_list(event)]
 
 
 def reading_entry() -> dict[str, Any]:

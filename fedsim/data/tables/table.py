@@ -209,8 +209,12 @@ class Table:
     def respell(self, name: Any, texts: Sequence[str]) -> None:
         """Replace the different cells of a column, in the order of :meth:`texts`."""
         cells = np.array([each or None for each in texts], dtype=object)[self.texts(name)[1]]
+        self.assign(name, cells)
+
+    def assign(self, name: Any, cells: NDArray[Any]) -> None:
+        """Replace a column. The data frame that the table was made of is not changed."""
         self.frame = self.frame.copy(deep=False)
-        self.frame[self.require(name)] = pd.Series(cells, self.frame.index, dtype=object)
+        self.frame[self.require(name)] = pd.Series(cells, self.frame.index, dtype=cells.dtype)
         self._texts.clear()
 
     def rows_by_file(self) -> list[slice]:

@@ -1,4 +1,4 @@
-"""What a problem derives from its training labels: the positive class, balanced weights, and the scale of numbers."""
+"""What a problem derives from its training labels: the positive class, weights, the scale of numbers, intervals."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ from fedsim.problems.scoring.losses import loss_of
 from fedsim.problems.scoring.measures import Measure, MeasureFunction, label_counts
 from fedsim.problems.scoring.metrics import OF_POSITIVE_CLASS, with_kind
 from fedsim.problems.scoring.predictions import Predictions
+from fedsim.problems.scoring.survival import INTERVALS, equal_intervals
 
 __all__: list[str] = []
 
@@ -43,11 +44,15 @@ class LabelFit:
         positive: the class to which sensitivity and similar metrics refer; None for the mean over classes.
         weights: the weight of each class with ``class_weights=balanced``.
         moments: mean and deviation of each number to predict, if the model learns them standardised.
+        intervals: the end of each interval of the discrete hazard.
+        has_public_intervals: whether the user has given these ends.
     """
 
     positive: int | None = None
     weights: tuple[float, ...] | None = None
     moments: Moments | None = None
+    intervals: tuple[float, ...] | None = None
+    has_public_intervals: bool = False
 
     @classmethod
     def of_classes(cls, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
@@ -68,13 +73,32 @@ class LabelFit:
         """Fit the scale of numbers, or take that of the ``given`` encoding."""
         return cls(moments=_moments(are_scaled, data, given))
 
+    @classmethod
+    def of_survival(cls, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
+        """Fit the intervals of the discrete hazard. A node, and a model that was trained before, keep theirs."""
+        if of_server is not None:
+            return cls(intervals=of_server.intervals)
+        if not data.train_y[:, 1].any():
+            raise ConfigError(f"{data.name}: no training example has the event, so there is nothing to learn")
+        wanted, given = problem.intervals, problem.given_encoding and problem.given_encoding.intervals
+        if problem.loss != "discrete_hazard":
+            return cls()
+        if isinstance(wanted, list):
+            return cls(intervals=tuple(wanted), has_public_intervals=True)
+        is_kept = given and wanted in (None, len(given))
+        return cls(intervals=given if is_kept else equal_intervals(data.train_y, wanted or INTERVALS))
+
     @property
     def statistics(self) -> tuple[str, ...]:
         """The entries for ``pooled_statistics``."""
-        return ("class weights",) * bool(self.weights) + ("target scaling",) * bool(self.moments)
+        fitted = {"class weights": self.weights, "target scaling": self.moments}
+        fitted["intervals"] = None if self.has_public_intervals else self.intervals
+        return tuple(name for name, each in fitted.items() if each)
 
     def scaled(self, data: Dataset) -> Dataset:
         """Return the data with the targets that the model learns."""
+        if self.intervals is not None:  # they determine the number of outputs
+            return replace(data, fitted=replace(data.fitted or Encoding(), intervals=self.intervals))
         if self.moments is None:
             return data
         train, test = (_standardised(each, self.moments) for each in (data.train_y, data.test_y))

@@ -27,6 +27,7 @@ from fedsim.problems.scoring.measures import (
 )
 from fedsim.problems.scoring.predictions import Predictions
 from fedsim.problems.scoring.predictors import Choices, NumberPredictor, OutputForm, Predictor, choices_of
+from fedsim.problems.scoring.survival import c_index
 
 
 def _has_single_outputs(outputs: Tensor, targets: Tensor) -> bool:
@@ -208,6 +209,7 @@ METRICS = {
     "perplexity": Measure("perplexity", perplexity, ("classes", "sequence"), False, _losses_and_counts, _perplexity_of),
     "mean_absolute_error": Measure("mean_absolute_error", mean_absolute_error, ("numbers",)),
     "r2": Measure("r2", r2, ("numbers",), by_example=False),
+    "c_index": Measure("c_index", c_index, ("survival",), by_example=False),
 }
 """The metrics that can be chosen by name."""
 

@@ -23,7 +23,8 @@ from fedsim.problems.scoring.measures import Measure
 from fedsim.problems.scoring.metrics import METRICS, metrics_of
 from fedsim.problems.scoring.model_interface import ModelInterface
 from fedsim.problems.scoring.predictions import Predictions
-from fedsim.problems.scoring.predictors import ClassChoices, LabelChoices, NumberPredictor, Predictor
+from fedsim.problems.scoring.predictors import ClassChoices, LabelChoices, Loss, NumberPredictor, OutputForm, Predictor
+from fedsim.problems.scoring.survival import COX, INSTEAD_OF_COX, SURVIVAL_LOSSES, risks
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -35,7 +36,7 @@ class OutputKind(Predictor):
     @property
     @abstractmethod
     def problem(self) -> str:
-        """The choice of ``problem`` that allows the kind: ``classification`` or ``regression``."""
+        """The choice of ``problem`` that allows the kind: ``classification``, ``regression`` or ``both``."""
 
     @property
     @abstractmethod
@@ -221,11 +222,57 @@ class NumberOutputs(NumberPredictor, _OnePerTarget):
         return number_table(outputs, encoding)
 
 
+class SurvivalOutputs(OutputKind):
+    """The logarithm of the relative hazard, or with the loss ``discrete_hazard`` a logit for each interval of time."""
+
+    problem = "both"  # so that data.duration needs no further setting
+    losses = SURVIVAL_LOSSES
+    metrics = _named(METRICS, "survival", "c_index")
+    settings = ()
+    takes_model_loss = False
+    problem_type = None
+
+    @override
+    def fit(self, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
+        return LabelFit.of_survival(problem, data, of_server)
+
+    @override
+    def outputs(self, data: Dataset, loss: Any) -> int:
+        return len(data.encoding.intervals or ()) if loss == "discrete_hazard" else 1
+
+    @override
+    def output_shape(self, targets: Tensor, outputs: int) -> tuple[int, ...]:
+        return (outputs,)
+
+    @override
+    def any_targets(self, inputs: Tensor, outputs: int) -> Tensor:
+        return torch.zeros(len(inputs), 2)
+
+    @override
+    def form_for(self, loss: Loss, outputs: Tensor, targets: Tensor, classes: int) -> OutputForm:
+        return OutputForm()
+
+    @override
+    def as_logits(self, outputs: Tensor, targets: Tensor, form: OutputForm) -> Tensor:
+        return outputs.reshape(len(targets), -1)
+
+    @override
+    def predict(self, logits: Tensor, targets: Tensor) -> Tensor:
+        return risks(logits)
+
+    @override
+    def table(self, outputs: Tensor, encoding: Encoding, interface: ModelInterface, mask: Any) -> pd.DataFrame:
+        from fedsim.problems.scoring.predicted_tables import survival_table
+
+        return survival_table(outputs, encoding)
+
+
 OUTPUT_KINDS: dict[str, OutputKind] = {
     "classes": ClassOutputs(),
     "sequence": PositionOutputs(),
     "multilabel": LabelOutputs(),
     "numbers": NumberOutputs(),
+    "survival": SurvivalOutputs(),
 }
 """The outputs for each kind of targets. The first kind of a problem is its default."""
 
@@ -257,7 +304,8 @@ def checked_measures(problem: Any) -> tuple[Measure, dict[str, Measure]]:
         raise ConfigError(f"scale_targets=true: is for problem=regression, not targets={problem.targets}; leave it out")
     # The names of other kinds are found, too, so that the error says for which targets they are.
     if not isinstance(problem.class_weights, str):
-        loss = loss_of(problem.loss, problem.class_weights, problem.label_smoothing, {**LOSSES, **kind.losses})
+        known = {**LOSSES, **SURVIVAL_LOSSES, **kind.losses}
+        loss = loss_of(problem.loss, problem.class_weights, problem.label_smoothing, known)
     elif problem.class_weights != BALANCED:
         raise ConfigError(
             f"class_weights={problem.class_weights}: must be a list with a number for each class, or balanced"
@@ -269,6 +317,13 @@ def checked_measures(problem: Any) -> tuple[Measure, dict[str, Measure]]:
     metrics = metrics_of(problem.metrics, {**METRICS, **kind.metrics})
     for key, each in (("loss", loss), *(("metrics", each) for each in metrics.values())):
         each.check(key, problem.targets)
+    if problem.intervals is not None and problem.loss != "discrete_hazard":
+        raise ConfigError(f"intervals={problem.intervals}: is for loss=discrete_hazard, not {loss.name}; leave it out")
+    if problem.micro_batch and loss is COX:
+        raise ConfigError(
+            f"micro_batch={problem.micro_batch}: Cox's loss compares all examples of a batch, so it cannot be computed "
+            f"in parts; {INSTEAD_OF_COX}"
+        )
     return loss, metrics
 
 

@@ -14,6 +14,7 @@ from fedsim.data.encoding import Encoding
 from fedsim.problems.scoring.label_fit import unscaled
 from fedsim.problems.scoring.model_interface import ModelInterface
 from fedsim.problems.scoring.predictors import OutputForm, single_logits
+from fedsim.problems.scoring.survival import risks, survival_curves
 
 
 def number_table(outputs: Tensor, encoding: Encoding) -> pd.DataFrame:
@@ -34,6 +35,17 @@ def label_table(outputs: Tensor, encoding: Encoding, interface: ModelInterface) 
     return pd.DataFrame(
         {f"{kind}{each}": values[:, at].numpy() for kind, values in parts.items() for at, each in enumerate(endings)}
     )
+
+
+def survival_table(outputs: Tensor, encoding: Encoding) -> pd.DataFrame:
+    """Return the risk, and for the discrete hazard the probability of no event up to the end of each interval."""
+    outputs, ends = _rows(outputs), encoding.intervals or ()
+    if ends and len(ends) != outputs.shape[1]:
+        raise _unusable(outputs)
+    names = [f"{each:g}" for each in ends]
+    names = names if len(set(names)) == len(ends) else list(map(repr, ends))
+    curves = {f"survival_{name}": each for name, each in zip(names, survival_curves(outputs).T.numpy(), strict=False)}
+    return pd.DataFrame({"risk": risks(outputs).numpy(), **curves})
 
 
 def _rows(outputs: Tensor) -> Tensor:

@@ -34,6 +34,7 @@ REMEDIES = examples.REMEDIES | {
     "pooled fill values": "they are means or medians of all clients; fill the gaps by public constants",
     "pooled class weights": "they count the labels of all clients; give problem.class_weights as public numbers",
     "pooled target scaling": "it uses the targets of all clients; scale them by public constants",
+    "pooled intervals": "they are quantiles of all clients' events; give problem.intervals as a list of public times",
     "the losses that select clients": "they are sent without noise; set selection=random",
     "colluding attackers": "they see honest updates without noise; set privacy.noise_by=client",
     "early stopping": "it reads validation examples without noise; leave out patience and target",

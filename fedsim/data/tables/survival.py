@@ -1,0 +1,137 @@
+"""Converts the two columns of survival data to durations, and to events that are 0 or 1."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.core.errors import ConfigError
+from fedsim.data.encoding import Encoding
+from fedsim.data.summary import counted, listed, shown
+from fedsim.data.tables import dates
+from fedsim.data.tables.numbers import GAPS
+from fedsim.data.tables.settings import ColumnRoles, as_list
+from fedsim.data.tables.table import Table, as_text, plain_name
+
+EVENT_CODE = "event_code"
+"""The key in ``Encoding.inputs`` that is 2 if events are coded 1 and 2. A node's file may have only 1s."""
+
+_MEANINGS = {
+    **dict.fromkeys(("true", "t", "yes", "y", "event", "dead", "death", "died", "deceased", "1:deceased"), "1"),
+    **dict.fromkeys(("false", "f", "no", "n", "no event", "censored", "censor", "alive", "living", "0:living"), "0"),
+}
+
+
+def read_survival(
+    tables: Sequence[Table], names: Sequence[Any], roles: ColumnRoles, given: Encoding | None
+) -> dict[str, Any]:
+    """Replace the columns ``names``, duration and event, by numbers with NaN for gaps in each table.
+
+    Returns:
+        Entries for ``Encoding.inputs``.
+
+    Raises:
+        ConfigError: if a cell is no duration, or if it is not clear which values are events.
+    """
+    train = tables[0]
+    if len(set(names)) != 2 or len(names) != 2:
+        settings = f"{train.setting('duration', 'COLUMN')} and {train.setting('event', 'COLUMN')}"
+        raise ConfigError(f"{train.where}: survival needs two columns, not {listed(names)}; set {settings}")
+    duration, event = names
+    values = [_plain_cells(each, event, roles.markers) for each in tables]
+    durations = [_durations(each, duration, roles.markers) for each in tables]
+    if roles.event_value is None:
+        events, code = _coded_events(tables, event, values, given)
+    else:
+        events, code = _named_events(train, event, values, roles.event_value, given is None), 1
+    first = {as_text(each) for each in train.column(event)[events[0] == 1].unique()}
+    train.notes.append(
+        f"{counted(int((events[0] == 1).sum()), 'event')} ({shown(event)} is {listed(sorted(first)) or 'never one'}) "
+        f"and {counted(int((events[0] == 0).sum()), 'censored row')}"
+    )
+    for table, *columns in zip(tables, durations, events, strict=True):
+        for name, column in zip(names, columns, strict=True):
+            table.assign(name, column)
+    return {EVENT_CODE: code}
+
+
+def _durations(table: Table, name: Any, markers: Sequence[str]) -> NDArray[np.float64]:
+    column = table.column(name)
+    remedy = "give the time from the start to the event or to the last contact, as a number"
+    if column.dtype.kind == "M" or table.holds_lists(name):
+        raise table.error(name, f"holds {'dates' if column.dtype.kind == 'M' else 'lists'}; {remedy}")
+    try:
+        values = dates.days(column) if column.dtype.kind == "m" else table.numbers(name, markers).astype(np.float64)
+    except ConfigError as error:  # its advice is for features
+        if any(map(dates.looks_like_date, table.texts(name)[0][:5])):
+            raise table.error(name, f"holds dates; {remedy}") from None
+        raise ConfigError(re.sub(r", set '?(data\.)?categories=.*(?=\. It is in)", "", str(error))) from None
+    if (is_wrong := (values < 0) | np.isinf(values)).any():
+        value = as_text(values[is_wrong][0])
+        raise table.error(
+            name,
+            f"has the duration {value} in {table.place(is_wrong)}, must be a number >= 0; correct it, or set "
+            f"{table.setting('missing', [value])}",
+        )
+    return values
+
+
+def _plain(value: Any) -> str:
+    """Return the same text for the spellings of a value, such as ``1`` and ``1.0``, or ``Dead`` and ``dead``."""
+    with suppress(ValueError):
+        return as_text(float(str(value).replace(",", ".")))
+    return plain_name(value)
+
+
+def _plain_cells(table: Table, name: Any, markers: Sequence[str]) -> NDArray[Any]:
+    """Return the :func:`_plain` text of each row; empty for a missing value."""
+    texts, codes = table.texts(name)
+    gaps = {*map(_plain, (*GAPS, *markers))}
+    return np.take(np.array(["" if (text := _plain(each)) in gaps else text for each in texts], dtype=object), codes)
+
+
+def _named_events(
+    table: Table, name: Any, values: list[NDArray[Any]], wanted: Any, must_occur: bool
+) -> list[NDArray[np.float64]]:
+    found, chosen = set().union(*values) - {""}, set()
+    for each in as_list(wanted):
+        # YAML reads yes and no as truth values.
+        aliases = ("true", "yes", "on") if each is True else ("false", "no", "off") if each is False else ()
+        chosen |= (spellings := {_plain(each), *aliases})
+        if must_occur and not spellings & found:
+            setting = table.setting("event_value", shown(each))
+            raise ConfigError(f"{setting}: is no value of column {shown(name)}, which has {listed(sorted(found))}")
+    return [np.where(each == "", np.nan, np.isin(each, list(chosen))) for each in values]
+
+
+def _coded_events(
+    tables: Sequence[Table], name: Any, values: list[NDArray[Any]], given: Encoding | None
+) -> tuple[list[NDArray[np.float64]], int]:
+    """Return the events, and their code. Each file may have its own: 1 beside 0, or as in R 2 beside 1."""
+    train, found = tables[0], sorted(set().union(*values) - {""})
+    codes = [np.array([_MEANINGS.get(text, text) for text in each], dtype=object) for each in values]
+    files = [each[rows] for table, each in zip(tables, codes, strict=True) for rows in table.rows_by_file()]
+    kinds = {"".join(sorted(set(each))) if set(each) <= {"", "0", "1", "2"} else "other" for each in files} - {""}
+    is_mixed = "12" in kinds and "01" in kinds and kinds <= {"0", "01", "12"}
+    remedy = f"name those that are events by {train.setting('event_value', 'VALUE')}, and all others are censored"
+    has_twos = "2" in found
+    if "other" in kinds or (has_twos and not is_mixed and not kinds <= {"1", "2", "12"}):
+        if len(found) > 10:
+            raise train.error(name, f"has {len(found):,} different values, but must say whether the event was seen")
+        raise train.error(name, f"has the values {listed(found, 10)}; {remedy}")
+    if is_mixed:
+        train.warn(f"column {shown(name)} is 0 or 1 in some files and 1 or 2 in others; the larger one is the event")
+    elif re.search("cens|cnsr", plain_name(name)) and "censored" not in found:
+        train.warn(f"column {shown(name)} may say which rows are censored, but is read as the event; if so, {remedy}")
+    saved = 2 if given is not None and given.inputs.get(EVENT_CODE) == 2 else 1
+    code = 2 if has_twos else saved if found == ["1"] else 1
+    events = [np.where(each == "", np.nan, 0.0) for each in codes]
+    for table, own, column in zip(tables, codes, events, strict=True):
+        for rows in table.rows_by_file():
+            column[rows] += own[rows] == (max(own[rows]) if is_mixed and set(own[rows]) - {"", "0"} else str(code))
+    return events, code
