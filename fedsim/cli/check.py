@@ -11,6 +11,7 @@ from fedsim.core.errors import ConfigError, one_line
 from fedsim.data.findings import Findings
 from fedsim.data.summary import WARNING, counted
 from fedsim.data.tables.conversion import ColumnsError
+from fedsim.data.tables.lacking import LackingError
 from fedsim.data.tables.settings import as_list
 from fedsim.problems import LabelledProblem
 
@@ -19,25 +20,31 @@ def main(overrides: Sequence[str]) -> int:
     """Print what was read and all findings, and return the exit status: 2 if the data are rejected, else 0."""
     config, choices = compose_command(list(overrides), "and fedsim check takes one configuration")
     has_clients = any(each.startswith("clients=") for each in overrides)
-    logger, errors = logging.getLogger("fedsim"), []
+    logger, data = logging.getLogger("fedsim"), config["data"]
+    errors: dict[type, ConfigError] = {}
     logger.addFilter(_is_no_warning)  # they are printed together below
     try:
-        try:
-            problem = _prepared(Assembly(config, choices), has_clients)
-        except ColumnsError as error:  # the other findings are those of the other columns
-            errors = [str(error).removeprefix(f"data.path={config['data'].get('path')}: ")]
-            config["data"]["exclude"] = [*as_list(config["data"].get("exclude")), *error.columns]
+        while True:
             try:
                 problem = _prepared(Assembly(config, choices), has_clients)
-            except ConfigError:
-                raise error from None
-            unusable = tuple(error.columns)
+                break
+            except ConfigError as error:  # the other findings are those of the mended data
+                if type(error) in errors or not isinstance(error, (ColumnsError, LackingError)):
+                    raise next(iter(errors.values()), error) from None
+                errors[type(error)] = error
+                if isinstance(error, ColumnsError):
+                    data["exclude"] = [*as_list(data.get("exclude")), *error.columns]
+                else:
+                    data["fill"] = "median"
     finally:
         logger.removeFilter(_is_no_warning)
     found = problem.findings or Findings()
     warned = [line.removeprefix(WARNING) for each in problem.remarks if (line := each.lstrip()).startswith(WARNING)]
-    lines = [*errors, *(each for each in warned if each != found.advice)]
-    remedy = Findings((), found.excluded, (*(unusable if errors else ()), *found.unwanted), found.group).remedy
+    lines = [str(each).removeprefix(f"data.path={data.get('path')}: ") for each in errors.values()]
+    lines += [each for each in warned if each != found.advice]
+    unusable = getattr(errors.get(ColumnsError), "columns", ())
+    remedy = Findings((), found.excluded, (*unusable, *found.unwanted), found.group).remedy
+    remedy = f"{remedy} data.fill=median".strip() if LackingError in errors else remedy
     for line in problem.data_summary or ["these data come with fedsim or with your code, and are not checked"]:
         print(one_line(line))
     print(f"{counted(len(lines), 'finding')}:" if lines else "no findings")

@@ -29,6 +29,9 @@ SMALLEST_SITE, ROWS_OF_SITE = 20, 2000
 _DRAW = Randomness(0)
 
 
+NOT_RECORDED = "if it was not recorded there, the other sites can still learn from it"
+
+
 class _Column(NamedTuple):
     """A feature in the training rows and then the test rows: raw numbers, or positions of categories."""
 
@@ -66,7 +69,8 @@ def check_data(
     if others := list(odd)[10:]:
         lines.append(f"further columns are constant or far off at a site: {listed(others, 20)}")
     lines += [*_repeated_rows(data), *_rare_classes(data, is_weighted), *_unused_sites(sites, has_client_tests)]
-    return replace(found, lines=tuple(lines), unwanted=(*found.unwanted, *leaks, *odd))
+    far_off = [name for name, line in odd.items() if not line.endswith(NOT_RECORDED)]
+    return replace(found, lines=tuple(lines), unwanted=(*found.unwanted, *leaks, *far_off))
 
 
 def _columns(data: Dataset) -> Iterator[_Column]:
@@ -144,7 +148,7 @@ def _odd_sites(column: _Column, rows: NDArray[np.int64], site: NDArray[np.int64]
             value = "" if column.kind != "number" else f" ({constant_value:.4g})"
             return (
                 f"column {shown(column.name)} is constant{value} at {listed(names[each] for each in odd)}, but not at "
-                "the other sites; was it not recorded there?"
+                f"the other sites; {NOT_RECORDED}"
             )
     if column.kind != "number":
         return ""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -13,6 +13,9 @@ from fedsim.core.randomness import Draw
 Indices = NDArray[np.int64]
 Mask = NDArray[np.bool_]
 
+LARGE = 4
+"""A group is large if it has more than so many times the examples of the median group."""
+
 
 @dataclass(frozen=True, eq=False)
 class Ties:
@@ -21,17 +24,20 @@ class Ties:
     Attributes:
         groups: number of each example's group, ``[n]``; None if there are no groups.
         times: time of each example, ``[n]``; None if their order does not matter.
+        keeps_large: whether :meth:`split` keeps a large group that by itself exceeds the share. fedsim 0.3 did not.
     """
 
     groups: Indices | None = None
     times: NDArray[Any] | None = None
+    keeps_large: bool = field(default=True, compare=False)
 
     def __len__(self) -> int:
         return max(len(each) for each in (self.groups, self.times) if each is not None)
 
     def of(self, rows: Indices) -> Ties:
         """Return the ties of some examples."""
-        return Ties(*(None if each is None else each[rows] for each in (self.groups, self.times)))
+        groups, times = (None if each is None else each[rows] for each in (self.groups, self.times))
+        return Ties(groups, times, self.keeps_large)
 
     @property
     def too_few(self) -> str:
@@ -64,6 +70,13 @@ class Ties:
             order = draw.permutation(int(groups.max()) + 1)
             if self.times is None:
                 is_held = _some_groups(groups, share, order, sites, classes, of_each_site)[groups]
+                is_small = ~too_large(groups, share)
+                if self.keeps_large and 2 * (is_held & ~is_small).sum() > is_held.sum():
+                    # The other groups give the share of all examples, as far as half of them can.
+                    small, of_small = Ties(groups[is_small], keeps_large=False), min(0.5, share / is_small.mean())
+                    own_sites, own_classes = (None if each is None else each[is_small] for each in (sites, classes))
+                    held = small.split(of_small, draw, own_sites, own_classes, of_each_site)[1]
+                    is_held = np.isin(np.arange(len(groups)), np.flatnonzero(is_small)[held])
                 is_kept = ~is_held
             else:
                 is_late = _late_groups(groups, is_held, share, order)[groups]
@@ -71,6 +84,12 @@ class Ties:
         if not is_kept.any() or not is_held.any():
             return np.arange(len(is_kept)), np.arange(0)
         return np.flatnonzero(is_kept), np.flatnonzero(is_held)
+
+
+def too_large(groups: Indices, share: float) -> Mask:
+    """Return which examples are of a large group that has more than ``share`` of all examples."""
+    _, group, sizes = np.unique(groups, return_inverse=True, return_counts=True)
+    return np.asarray(sizes[group] > max(share * len(groups), LARGE * np.median(sizes)))
 
 
 def _latest(times: NDArray[Any], share: float) -> Mask:

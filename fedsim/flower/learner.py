@@ -50,7 +50,7 @@ from fedsim.runs.parts import owned_by
 from fedsim.runs.preparation.noise_level import choose_noise
 from fedsim.runs.preparation.prepare import load_data
 from fedsim.runs.preparation.private_plan import private_jobs
-from fedsim.runs.trained.saved_encoding import is_of_0_2
+from fedsim.runs.trained.saved_encoding import read_as
 from fedsim.simulation.evaluation import hides_losses
 from fedsim.training import TaskInput, Trainer
 from fedsim.training.backend import trainer_for
@@ -144,7 +144,7 @@ def _build_learner(
         problem.given_encoding = _parse_encoding(encoding)  # that of the run from whose model this one starts
     if isinstance(problem, LabelledProblem):
         problem.check_data(False)  # the server has done so
-        problem.reads_as_0_2 = bool(encoding) and is_of_0_2(_parse_encoding(encoding))
+        read_as(problem, _parse_encoding(encoding) if encoding else None)
     torch.set_num_threads(1)  # several threads would add numbers in another order, and are slower for small models
     model, pinned = getattr(problem, "model", None), _parse_json(encoding or "{}")
     name = str(config.config["model"].get("name"))

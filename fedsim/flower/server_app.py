@@ -31,7 +31,7 @@ from fedsim.runs.simulate import (
     run_recorded,
 )
 from fedsim.runs.storage.resuming import check_resumable
-from fedsim.runs.trained.saved_encoding import is_of_0_2, read_saved, recorded_model
+from fedsim.runs.trained.saved_encoding import read_as, read_saved, recorded_model
 
 logger = logging.getLogger("fedsim")
 
@@ -85,7 +85,7 @@ def deploy(
         resumed = assembly.out if config.resume and assembly.initial is not None else None
         if config.resume and assembly.out and isinstance(assembly.problem, LabelledProblem):
             saved = read_saved(assembly.out)
-            assembly.problem.reads_as_0_2 = saved is not None and is_of_0_2(saved.encoding)
+            read_as(assembly.problem, saved and saved.encoding)
         with recorded_model(assembly.problem, resumed=assembly.out if config.resume else None):
             load_data(
                 assembly.problem, assembly.clients, assembly.seed, assembly.initial, resumed, strategy=assembly.strategy

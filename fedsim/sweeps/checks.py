@@ -96,8 +96,7 @@ class MemberChecks:
             warn: is called with each warning, of the form ``path: text``.
             whole: False to check only the data and the folder.
         """
-        if runner.readings.choose(assembly, path):
-            release = "0.2" if getattr(assembly.problem, "reads_as_0_2", False) else "0.1"
+        if release := runner.readings.choose(assembly, path):
             warn(
                 f"{path or 'a new run'}: reads its data as fedsim {release} did, like the stored runs of this sweep; "
                 "for the corrected reading give another directory or overwrite=true"

@@ -84,7 +84,8 @@ def data_key(assembly: Assembly) -> str:
     The seed is left out, because most data do not depend on it. They are then loaded once for all seeds.
     """
     settings = [assembly.config[key] for key in DATA_KEYS]
-    return repr([*settings, *(getattr(assembly.problem, each, None) for each in ("given_encoding", "reads_as_0_2"))])
+    reading = [getattr(assembly.problem, each, None) for each in ("given_encoding", "reads_as_0_2", "splits_as_0_3")]
+    return repr([*settings, *reading])
 
 
 class Action(Enum):

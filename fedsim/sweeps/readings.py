@@ -1,4 +1,4 @@
-"""Lets a sweep of fedsim 0.1 or 0.2 go on with the reading of its data that it began with.
+"""Lets a sweep of fedsim 0.1 to 0.3 go on with the reading of its data that it began with.
 
 Later releases read some files differently: a column of ids, for example, is no feature any more. The runs of one sweep
 are compared with each other, so those that had not started get the earlier reading, too.
@@ -7,21 +7,24 @@ are compared with each other, so those that had not started get the earlier read
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.constructors import defaults
 from fedsim.core.errors import ConfigError, FedsimError
-from fedsim.data.encoding import EARLIER
+from fedsim.data.encoding import EARLIER, Encoding
+from fedsim.data.hashing import content_sha256
 from fedsim.legacy.migrations import UNHASHED_SETTINGS
 from fedsim.problems import LabelledProblem
 from fedsim.runs import load
 from fedsim.runs.loading import MARKER
 from fedsim.runs.provenance.identity import base_sha256, data_identity
-from fedsim.runs.trained.saved_encoding import ENCODING_FILE, is_of_0_2, read_saved
+from fedsim.runs.trained.saved_encoding import ENCODING_FILE, is_of_0_2, is_of_0_3, read_saved
 
 
 @dataclass
@@ -32,6 +35,8 @@ class Readings:
     """The settings that data had when the sweep began; None if it began with the present reading."""
     _sources_of_0_2: list[Any] = field(default_factory=list)
     """The tables that stored runs have read as fedsim 0.2 did."""
+    _sources_of_0_3: list[Any] = field(default_factory=list)
+    """The same for the splits of fedsim 0.3."""
     _differs: dict[str, bool] = field(default_factory=dict)
     """Whether the earlier reading gives other examples, by the settings of data and problem."""
 
@@ -42,21 +47,35 @@ class Readings:
             with contextlib.suppress(FedsimError, LookupError, TypeError, AttributeError):  # a run that cannot be read
                 if _lacks_encoding(marker.parent) and _source(data := load(marker.parent).config["data"]) in sources:
                     self._known = set(data) if self._known is None else self._known & set(data)
-                if _is_of_0_2(marker.parent):
-                    self._sources_of_0_2.append(_source(load(marker.parent).config["data"]))
+                for is_of, found in ((is_of_0_2, self._sources_of_0_2), (is_of_0_3, self._sources_of_0_3)):
+                    if _has_encoding(marker.parent, is_of):
+                        found.append(_source(load(marker.parent).config["data"]))
 
-    def choose(self, assembly: Assembly, path: Path | None) -> bool:
-        """Give the earlier reading to the member in ``path`` if it needs it; return True if it is a new run with it."""
+    def choose(self, assembly: Assembly, path: Path | None) -> str:
+        """Give an earlier reading to the member in ``path`` if it needs it; return its release if the run is new."""
         problem = assembly.problem
         if not isinstance(problem, LabelledProblem) or assembly.overwrite:
-            return False
+            return ""
         is_stored = path is not None and (path / "config.yaml").exists()
         is_earlier = _lacks_encoding(path) if path and is_stored else self._needs_earlier(assembly)
         if is_earlier:
             problem.given_encoding = EARLIER
+        elif path and is_stored:
+            problem.reads_as_0_2, problem.splits_as_0_3 = (_has_encoding(path, each) for each in (is_of_0_2, is_of_0_3))
         else:
-            problem.reads_as_0_2 = _is_of_0_2(path) if path and is_stored else self._needs_0_2(assembly)
-        return (is_earlier or problem.reads_as_0_2) and not is_stored
+            problem.reads_as_0_2, problem.splits_as_0_3 = self._needs_0_2(assembly), self._needs_0_3(assembly)
+        releases = {"0.1": is_earlier, "0.2": problem.reads_as_0_2, "0.3": problem.splits_as_0_3}
+        return next((release for release, is_used in releases.items() if is_used and not is_stored), "")
+
+    def _needs_0_3(self, assembly: Assembly) -> bool:
+        """As :meth:`_needs_earlier`, for the splits of fedsim 0.3. Those for validation depend on the seed."""
+        data = assembly.config["data"]
+        if _source(data) not in self._sources_of_0_3 or (data.get("group") is None and data.get("time") is None):
+            return False
+        key = repr([*(assembly.config[each] for each in ("data", "problem", "partition", "clients", "seed")), "0.3"])
+        if key not in self._differs:
+            self._differs[key] = _split_sha256(assembly, as_0_3=True) not in (None, _split_sha256(assembly))
+        return self._differs[key]
 
     def _needs_0_2(self, assembly: Assembly) -> bool:
         """As :meth:`_needs_earlier`, for the reading of fedsim 0.2."""
@@ -92,23 +111,36 @@ def _lacks_encoding(path: Path) -> bool:
     return (path / "config.yaml").exists() and not (path / ENCODING_FILE).exists()
 
 
-def _is_of_0_2(path: Path) -> bool:
-    """Return whether a folder has a run that has read tables as fedsim 0.2 did."""
+def _has_encoding(path: Path, is_of_release: Callable[[Encoding], bool]) -> bool:
+    """Return whether a folder has a run whose encoding is of a release."""
     try:
-        return (saved := read_saved(path)) is not None and is_of_0_2(saved.encoding)
+        return (saved := read_saved(path)) is not None and is_of_release(saved.encoding)
     except ConfigError:  # the run reports it if it needs the file
         return False
 
 
 def _data_sha256(assembly: Assembly, earlier: bool = False, as_0_2: bool = False) -> str | None:
     """Return the hash of a member's data in one of the readings; None if this reading rejects them."""
+    problem = _prepared(assembly, earlier, as_0_2, as_0_3=False)
+    return None if problem is None else str(base_sha256(data_identity(problem)))
+
+
+def _split_sha256(assembly: Assembly, as_0_3: bool = False) -> str | None:
+    """As :func:`_data_sha256`, together with the rows on which the clients train."""
+    problem = _prepared(assembly, earlier=False, as_0_2=False, as_0_3=as_0_3)
+    if problem is None:
+        return None
+    return content_sha256(problem.data_sha256(), problem.training_rows(np.arange(problem.clients)))
+
+
+def _prepared(assembly: Assembly, earlier: bool, as_0_2: bool, as_0_3: bool) -> LabelledProblem | None:
     other = Assembly(assembly.config, assembly.choices)
     assert isinstance(other.problem, LabelledProblem)
     other.problem.given_encoding = EARLIER if earlier else None
-    other.problem.reads_as_0_2 = as_0_2
+    other.problem.reads_as_0_2, other.problem.splits_as_0_3 = as_0_2, as_0_3
     other.problem.check_data(False)
     try:
         other.prepare()
     except ConfigError:
         return None
-    return str(base_sha256(data_identity(other.problem)))
+    return other.problem

@@ -83,10 +83,43 @@ def test_one_setting_mends_all_findings(
     remedy = shlex.split(printed.splitlines()[-1].partition(", set ")[2])
     assert main(["check", *TABLE, *remedy]) == 0
     printed = capsys.readouterr().out
-    assert "no findings" in printed
-    assert "numbers (a), 1 column of categories (sex)" in printed
+    assert "1 finding:\n- column b is constant" in printed
+    assert "exclude" not in printed.partition("1 finding")[2]
+    assert "numbers (a, b), 1 column of categories (sex)" in printed
     assert main(["check", *TABLE, *remedy, "clients=2"]) == 0
     assert "1 of 3 sites take no part" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("how", ["no column", "empty", "?"])
+def test_a_column_that_one_site_lacks_is_filled_there_and_kept(
+    how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for site, rows in clean().groupby("site"):
+        if site == "north":
+            rows = rows.drop(columns="b") if how == "no column" else rows.assign(b="?" if how == "?" else None)
+        rows.to_csv(f"{site}.csv", index=False)
+    assert main(["check", *TABLE, "data.path=*.csv"]) == 2
+    printed = capsys.readouterr().out
+    assert printed.endswith("together, set data.fill=median\n")
+    assert main(["check", *TABLE, "data.path=*.csv", "data.fill=median"]) == 0
+    printed += capsys.readouterr().out
+    assert "numbers (a, b)" in printed
+    assert "b (200)" in printed
+    assert "exclude" not in printed
+
+
+@pytest.mark.parametrize(
+    "name", ["subject#", "Subject #", "USUBJID", "PTID", "pat_no", "id_patient", "Patient (ID)", "record_id", "id"]
+)
+def test_the_usual_names_of_a_person_are_known(name: str) -> None:
+    (line,) = lines(clean().assign(**{name: lambda t: t.index % 150 * 7 % 150}))
+    assert f"have a {name} that training rows have" in line
+
+
+@pytest.mark.parametrize("name", ["patients", "patient age", "PT", "cases", "child", "study"])
+def test_measurements_name_no_person(name: str) -> None:
+    assert lines(clean().assign(**{name: lambda t: t.index * 7 % 150})) == ()
 
 
 def test_class_weights_mend_a_rare_class(

@@ -150,3 +150,71 @@ def test_a_test_file_without_a_twin_is_trained_on_with_a_warning(tmp_path: Path)
     data = TableFile(str(tmp_path), client="file").load()
     assert len(data.client_names) == 3
     assert [each.split()[1] for each in data.notes if each.startswith("warning")] == ["south_test.csv"]
+
+
+def dated(form: str, step: str) -> pd.DataFrame:
+    dates = pd.date_range("2015-01-01 08:30", periods=100, freq=step)
+    frame = pd.DataFrame({"x": range(100), "when": dates.strftime(form), "label": [0, 1] * 50})
+    return frame.sample(frac=1, random_state=0)
+
+
+@pytest.mark.parametrize(
+    ("form", "step"),
+    [
+        *((form, "MS") for form in ("%m.%Y", "%m,%Y", "%m%Y", "%d%m%Y", "%Y.%m", "%Y%m")),
+        *((form, "17D") for form in ("%d%m%Y", "%m%d%Y", "%d%m%Y%H%M", "%V.%G", "%m%d%y", "%y%m%d", "%Y%m%d")),
+    ],
+)
+def test_dates_that_look_like_numbers_are_ordered_as_dates(form: str, step: str, tmp_path: Path) -> None:
+    frame = dated(form, step)
+    frame.to_csv(tmp_path / "t.csv", index=False, sep=";")
+    numbers = frame.assign(when=frame["when"].str.replace(",", ".").astype(float))
+    settings: dict[str, Any] = {"time": "when", "features": ["x"]}
+    for data in (TableFile(str(tmp_path / "t.csv"), **settings).load(), Dataset.from_frame(numbers, **settings)):
+        assert sorted(rows(data.test_x)) == list(range(80, 100))
+        problem = prepared(data, Iid())
+        assert sorted(rows(problem.val_x)) == list(range(72, 80))
+    early, late = numbers[numbers["x"] < 70], numbers[numbers["x"] >= 70]
+    assert not Dataset.from_frame(early, test=late, **settings).findings.lines
+
+
+def test_numbers_whose_order_as_dates_is_unclear_are_rejected() -> None:
+    days = [f"{day:02}{month:02}2015" for month in range(1, 11) for day in range(1, 11)]
+    unclear = pd.DataFrame({"x": range(100), "when": days, "label": [0, 1] * 50})
+    for frame in (unclear, dated("%d%m%y", "17D")):
+        with pytest.raises(ConfigError, match=r"when may hold dates as DDMMYY.* day_first"):
+            Dataset.from_frame(frame, time="when", features=["x"])
+        assert min(rows(Dataset.from_frame(frame, time="when", features=["x"], day_first=True).test_x)) == 80
+    with pytest.raises(ConfigError, match="holds dates, but 99999999 is none"):
+        Dataset.from_frame(unclear.assign(when=[*days[1:], "99999999"]), time="when")
+    with pytest.raises(ConfigError, match="January or October"):
+        Dataset.from_frame(unclear.assign(when=[f"{2015 + at // 12}.{at % 12 + 1}" for at in range(100)]), time="when")
+
+
+@pytest.mark.parametrize("scale", [1e-3, 0.01, 0.25, 1, 7, 1000, 86400])
+@pytest.mark.parametrize("start", [0, 2015, 41900, 1012000, 1.5e9])
+def test_other_numbers_keep_their_order(start: float, scale: float) -> None:
+    times = start + scale * np.random.default_rng(0).permutation(1000)[:200]
+    data = Dataset.from_frame(pd.DataFrame({"when": times, "label": [0, 1] * 100}), time="when")
+    assert data.ties.times.tolist() == times[times < np.sort(times)[160]].tolist()
+
+
+def with_large_group(position: int, size: int = 600) -> pd.DataFrame:
+    group = np.repeat(np.arange(41), np.roll([size] + [10] * 40, position))
+    return pd.DataFrame({"x": np.arange(len(group)), "group": group, "label": np.arange(len(group)) % 2})
+
+
+def test_one_large_group_is_never_held_out() -> None:
+    for position in range(12):
+        frame = with_large_group(position)
+        problem = prepared(Dataset.from_frame(frame, group="group"), Iid(), seed=position, client_test=0.2)
+        held = [problem.test_x, problem.val_x, problem.train_x[problem.part_rows(np.arange(3), "test")]]
+        assert all(len(each) and position not in set(frame["group"][rows(each)]) for each in held)
+
+
+def test_a_lopsided_split_is_a_finding() -> None:
+    late = with_large_group(40).assign(when=lambda t: t["group"])
+    (line,) = Dataset.from_frame(late, group="group", time="when").findings.lines
+    assert line.startswith("600 of 600 test rows are of group 40")
+    (line,) = Dataset.from_frame(late.assign(when=late["x"] >= 100), time="when").findings.lines
+    assert line.startswith("900 rows are for testing and 100 for training")

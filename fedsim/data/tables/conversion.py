@@ -26,6 +26,7 @@ from fedsim.data.tables.features import (
     with_fill,
 )
 from fedsim.data.tables.inputs import TableInputs
+from fedsim.data.tables.lacking import LackingError, admit_lacking_columns, check_recorded
 from fedsim.data.tables.oddities import check_rows, names_rows, warn_of_counter
 from fedsim.data.tables.ranges import ranges_of
 from fedsim.data.tables.settings import FILLS, RANGES, READING, ColumnRoles, as_list, reading_entry
@@ -90,6 +91,8 @@ class Conversion:
         split = split or self._split(train, labels, y[0])
         y = [y[0][split.train], torch.cat([each[rows] for each, rows in zip(y, split.test, strict=True)])]
         ids, test_clients = None if ids is None else ids[split.train], sites_of_test_rows(tables, roles, split)
+        for table in tables:
+            admit_lacking_columns(table, labels, roles)
         inputs, values = (self._fitted if given is None else self._given)(tables, labels, split.train)
         findings = split_findings(tables, roles, split, labels, [each.name for each in inputs.features])
         values = [
@@ -284,8 +287,11 @@ def _with_all_columns(
     for name in names:
         try:
             if (feature := fit(name)) is not None:
+                check_recorded(train, feature, roles)
                 for table in tables:
                     check_digits(table, feature.name, feature_values(table, feature, roles.markers))
+        except LackingError as lacking:
+            return lacking
         except ConfigError:
             unusable.append(name)
     advice = (each.leave_out(name) for each in tables for name in each.unwanted[:])

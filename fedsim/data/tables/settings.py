@@ -24,6 +24,10 @@ AS_IN_0_2: ContextVar[bool] = ContextVar("AS_IN_0_2", default=False)
 """Whether tables are read as by fedsim 0.2, for the runs that it began: ``north_test.csv`` is trained on, ``1`` and
 ``1.0`` are two categories, and JSON files in a folder are left out."""
 
+AS_IN_0_3: ContextVar[bool] = ContextVar("AS_IN_0_3", default=False)
+"""Whether tables are split as by fedsim 0.3, for the runs that it began: ``06.2015`` is a number, and a group of any
+size may be held out."""
+
 UNIFIED = "codes such as "
 """The beginning of the note that ``1`` and ``1.0`` are one category."""
 
@@ -103,7 +107,7 @@ def survival_label(label: Any, duration: Any, event: Any, event_value: Any) -> A
 
 def reading_entry() -> dict[str, Any]:
     """Return the entry of ``Encoding.inputs`` that records how tables are read at present."""
-    return {} if AS_IN_0_2.get() else {READING: "0.3"}
+    return {} if AS_IN_0_2.get() else {READING: "0.3" if AS_IN_0_3.get() else "0.4"}
 
 
 def as_list(names: Any) -> list[Any]:

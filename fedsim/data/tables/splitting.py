@@ -18,20 +18,28 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data.findings import Findings
 from fedsim.data.folds import Tested
-from fedsim.data.holding_out import Indices, Mask, Ties
+from fedsim.data.holding_out import Indices, Mask, Ties, too_large
 from fedsim.data.summary import counted, listed, shown
 from fedsim.data.tables.date_columns import column_days, holds_dates
 from fedsim.data.tables.folding import check_own_split, describe_tested, fold_rows
+from fedsim.data.tables.numbered_dates import in_date_order
 from fedsim.data.tables.numbers import GAPS
-from fedsim.data.tables.settings import MISSING, ColumnRoles, as_list
+from fedsim.data.tables.settings import AS_IN_0_3, MISSING, ColumnRoles, as_list
 from fedsim.data.tables.table import Table, as_text, plain_name
 from fedsim.data.tables.targets import identifiers
 
 TEST_SHARE = 0.2
 
+_WHO = (
+    "patient|pat|subject|subj|person|participant|individual|respondent|volunteer|donor|speaker|customer|cust|client|"
+    "user|account|member|household|borrower|employee|student|patienten|proband|paciente|paziente"
+)
+_NUMBER = r"id|#|no\.?|n°|nr\.?|nbr|num|number|code|key|name|identifier|uid|uuid|barcode"
+
 PERSON = re.compile(
-    r"(patient|pat|subject|subj|person|participant|customer|cust|client|user|account|member|household|borrower|"
-    r"employee|student)[ .-]?(id|no\.?|nr\.?|nbr|num|number|code|key|name)?|mrn|pid|uid|ssn|iban"
+    rf"((id|no|nr|num|code|#|unique|study|anon)[ .-]*)?({_WHO})[ .(-]*({_NUMBER})?\)?"
+    rf"|(pt|case|record|study|child|mother|family|animal|sub|nhs|medical record)[ .-]*({_NUMBER})"
+    r"|id|mrn|pid|uid|ssn|iban|usubjid|uniquepid|eid|rid|seqn"
 )
 """Plain names of columns that identify a person."""
 
@@ -60,7 +68,9 @@ def keep_placed_rows(table: Table, roles: ColumnRoles) -> None:
     for key, name in [*(("group", each) for each in as_list(roles.group)), *(("time", roles.time),)]:
         if name is None:
             continue
-        is_gap = np.isnan(_times(table, roles)) if key == "time" else _ids([table], name, roles.markers)[0] < 0
+        is_gap = (
+            np.isnan(_written_times(table, roles)[0]) if key == "time" else _ids([table], name, roles.markers)[0] < 0
+        )
         if is_gap.any() and (not roles.skip_unlabelled or is_gap.all()):
             setting = "data.skip_unlabelled=true" if table.files else "skip_unlabelled=True"
             raise table.error(
@@ -86,7 +96,8 @@ def split_tables(tables: Sequence[Table], roles: ColumnRoles, classes: Indices |
     groups = _groups(tables, roles)
     ties = None
     if groups or roles.time is not None:
-        ties = Ties(groups[0] if groups else None, None if roles.time is None else _times(table, roles))
+        ties = Ties(groups[0] if groups else None, None if roles.time is None else _times([table], roles))
+        ties = replace(ties, keeps_large=not AS_IN_0_3.get())
     is_held = _held_out_sites(table, roles)
     if given or is_held.any() or roles.folds is not None:
         is_kept = ~is_held
@@ -205,16 +216,24 @@ def _plain_id(text: str) -> str:
     return re.sub(r"(?<!\d)0+|(?<![\d\s_-])[\s_-]+", "", text.removeprefix("'"))
 
 
-def _times(table: Table, roles: ColumnRoles) -> NDArray[np.float64]:
-    """Return the column ``time`` as days, or as the numbers that it has; NaN for gaps."""
+def _times(tables: Sequence[Table], roles: ColumnRoles) -> NDArray[np.float64]:
+    """Return numbers in the order of the column ``time``, for the rows of all tables; NaN for gaps."""
+    parts, are_numbers = zip(*(_written_times(each, roles) for each in tables), strict=True)
+    times = np.concatenate(parts)
+    is_plain = AS_IN_0_3.get() or not all(are_numbers)
+    return times if is_plain else in_date_order(tables[0], roles.time, times, roles.day_first)
+
+
+def _written_times(table: Table, roles: ColumnRoles) -> tuple[NDArray[np.float64], bool]:
+    """Return the column ``time`` as days or as the numbers that it has, and whether it has numbers."""
     name, kind = roles.time, table.column(roles.time).dtype.kind
     if kind not in "fiubmM":
         is_known = np.array([each.strip() not in (*GAPS, *roles.markers) for each in table.texts(name)[0]])
         kind = "M" if holds_dates(table, name, is_known) else kind
     try:
         if kind in "mM":
-            return column_days(table, name, roles.markers, roles.day_first)[0]
-        return table.numbers(name, roles.markers).astype(np.float64)
+            return column_days(table, name, roles.markers, roles.day_first)[0], False
+        return table.numbers(name, roles.markers).astype(np.float64), True
     except ConfigError as error:  # its advice is for features
         if kind in "mM":
             raise ConfigError(re.sub(r", or leave it out by .*", "", str(error))) from None
@@ -259,11 +278,14 @@ def split_findings(
             "have, too; the given test rows are used as they are, so move these groups to one side"
         )
     has_times = len(tables) > 1 and roles.time is not None and _has(tables[1], roles.time)
-    if has_times and (count := int((_times(tables[1], roles) <= _times(table, roles)[split.train].max()).sum())):
+    times = _times(tables, roles) if has_times else None
+    if times is not None and (count := int((times[len(table) :] <= times[split.train].max()).sum())):
         lines.append(
             f"{count:,} of {len(tables[1]):,} test rows are not later than all training rows in "
             f"{shown(roles.time)}; the given test rows are used as they are"
         )
+    if split.ties is not None and len(tables) == 1 and not as_list(roles.hold_out):
+        lines += _lopsided(table, roles, split)
     used = set(inputs)
     taken = {*labels, *map(table.find, [*as_list(roles.client), *as_list(roles.time)])}
     others: list[Any] = [] if as_list(roles.group) else list(table.frame.columns.drop_duplicates(keep=False))
@@ -277,6 +299,29 @@ def split_findings(
     unwanted = dict.fromkeys(each for one in tables for each in one.unwanted)
     excluded = tuple(map(str, as_list(roles.exclude)))
     return Findings(tuple(lines), excluded, tuple(unwanted), group, bool(table.files))
+
+
+def _lopsided(table: Table, roles: ColumnRoles, split: Split) -> list[str]:
+    """Return a sentence if one large group is most of the test rows, or if these are most of all rows."""
+    test, names = split.test[0], as_list(roles.group)
+    if names:
+        groups = _groups([table], roles)[0]
+        largest = np.bincount(groups[test]).argmax()
+        rows = test[groups[test] == largest]
+        if 2 * len(rows) > len(test) and too_large(groups, 0)[rows[0]]:
+            return [
+                f"{len(rows):,} of {len(test):,} test rows are of {_group_name(table, roles, int(rows[0]))}, so the "
+                "test metrics mostly describe this one group"
+            ]
+    share = 1 / roles.folds if roles.folds else roles.test_share or TEST_SHARE
+    if len(test) > max(len(split.train), 2 * share * len(table)):
+        columns = listed([*names, *as_list(roles.time)])
+        return [f"{len(test):,} rows are for testing and {len(split.train):,} for training, as many share a {columns}"]
+    return []
+
+
+def _group_name(table: Table, roles: ColumnRoles, row: int) -> str:
+    return ", ".join(f"{shown(each)} {shown(as_text(table.column(each).iloc[row]))}" for each in as_list(roles.group))
 
 
 def _names_person(name: Any) -> bool:

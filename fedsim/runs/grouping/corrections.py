@@ -182,6 +182,16 @@ CORRECTIONS = (
         _had_wrong_flops,
         "each pass cost the FLOPs of a plain gradient, and any experts, work per batch or lengths were miscounted",
     ),
+    CorrectedResult(
+        "0.4.0",
+        lambda run: _uses(run, "TableFile") and bool(_values(run, "group")),
+        "one large group, if the data have one, could be most of the held-out rows",
+    ),
+    CorrectedResult(
+        "0.4.0",
+        lambda run: _uses(run, "TableFile") and bool(_values(run, "time")),
+        "dates such as 06.2015, if data.time has them, were ordered as numbers",
+    ),
 )  # fmt: skip
 
 

@@ -112,12 +112,13 @@ def _prepare_encoded(problem: Problem, clients: int, randomness: Randomness, ini
         saved = read_saved(resumed)
         # Without `initial`, the same data give the same encoding again, and other data are rejected by their hash.
         given = EARLIER if saved is None else None if initial is None else saved.encoding
-        before, problem.reads_as_0_2 = problem.reads_as_0_2, saved is not None and is_of_0_2(saved.encoding)
+        before = problem.reads_as_0_2, problem.splits_as_0_3
+        read_as(problem, saved and saved.encoding)
         try:
             with going_on(saved.interface.labels is not None) if saved and saved.interface else nullcontext():
                 _prepare_with(problem, clients, randomness, given)
         finally:
-            problem.reads_as_0_2 = before  # the object may be used for another run
+            problem.reads_as_0_2, problem.splits_as_0_3 = before  # the object may be used for another run
     elif (directory := _run_of(initial)) is None or (saved := read_saved(directory)) is None:
         problem.prepare(clients, randomness)
     else:
@@ -134,6 +135,17 @@ def _prepare_encoded(problem: Problem, clients: int, randomness: Randomness, ini
         for each in warnings:
             warn_once(each)
         problem.remarks = (*problem.remarks, *warnings)  # for run.log, which is not open yet
+
+
+def read_as(problem: LabelledProblem, encoding: Encoding | None) -> None:
+    """Let a problem read and split tables as the release did that has made an encoding; for None as today."""
+    problem.reads_as_0_2 = encoding is not None and is_of_0_2(encoding)
+    problem.splits_as_0_3 = encoding is not None and is_of_0_3(encoding)
+
+
+def is_of_0_3(encoding: Encoding) -> bool:
+    """Return whether an encoding is that of tables which were split as fedsim 0.3 did."""
+    return encoding.inputs.get(READING) == "0.3"
 
 
 def is_of_0_2(encoding: Encoding) -> bool:
