@@ -27,8 +27,8 @@ ROWS = {
 }
 """The description and the measured rounds of each row."""
 
-REPEATS = 3
-"""The largest number of repeats, each of which takes up to a minute."""
+REPEATS = 2
+"""The largest number of repeats, each of which takes one to three minutes."""
 
 AGREEMENT = 0.02
 """By which share of their change the models may differ after one round. A ReLU at its kink magnifies rounding."""
