@@ -9,11 +9,12 @@ import numpy as np
 import pandas as pd
 
 from fedsim.calibration.bandwidths import MOST_CLIENTS, fit_bandwidths
-from fedsim.calibration.measured import gradients_per_step, is_dropin, measured_tasks
+from fedsim.calibration.measured import gradients_per_step, is_dropin, measured_tasks, step_terms, term_seconds
 from fedsim.core.checks import check_int, check_seconds
 from fedsim.core.errors import ConfigError
 from fedsim.core.event_queue import SHORTEST
 from fedsim.devices.network import BYTES_PER_MEGABIT
+from fedsim.devices.step_terms import MEASURED_RULE, extra_seconds, rule_name, untimed
 from fedsim.runs import Run
 
 FEWEST_TASKS = 2
@@ -45,6 +46,9 @@ class Calibration:
     """Standard deviation of the factor by which a task's time without transfers differs from its expected value."""
     notes: list[str] = field(default_factory=list)
     """Sentences about what could not be measured."""
+    steps: pd.DataFrame = field(default_factory=pd.DataFrame)
+    """A row for each client: the seconds of each term of local rules that the nodes have timed, ``seconds_per_step``
+    without those of the run's own terms, and the ``measured_rule`` that it still includes."""
 
 
 def calibrate(run: Run) -> Calibration:
@@ -82,7 +86,22 @@ def calibrate(run: Run) -> Calibration:
     if idle := devices.index[devices["tasks"] == 0].tolist():
         devices.loc[idle] = devices.loc[idle].fillna(devices.median())
         result.notes.append(f"{_named(idle)}: no task has finished; the table has the medians of the others")
+    _separate_terms(result, run)
     return result
+
+
+def _separate_terms(result: Calibration, run: Run) -> None:
+    """Store the times of a plain step and of the terms that local rules add to it."""
+    terms, times = step_terms(run), term_seconds(run).reindex(result.devices.index)
+    times = times.fillna(times.median())
+    included = extra_seconds(terms, {str(name): each for name, each in times.items()}) / (gradients_per_step(run) or 1)
+    plain = (result.devices["seconds_per_step"] - included).clip(lower=SHORTEST)
+    result.steps = times.assign(seconds_per_step=plain, **{MEASURED_RULE: rule_name(untimed(terms, times.columns))})
+    if times.columns.empty and run.clock == "wall":
+        result.notes.append(
+            "other local rules: their times are only known for a finished run of `fedsim deploy` of 0.4.0 or later, "
+            "and not for very large models; all steps take as long as those of this run"
+        )
 
 
 def _fit_link(result: Calibration, way: str, is_real: bool) -> None:

@@ -30,7 +30,9 @@ def device_table(calibration: Calibration) -> pd.DataFrame:
     """Return the table for ``compute=trace`` and ``network=trace``; without bandwidths if none is measured."""
     devices = calibration.devices
     links = list(SERVER_KEYS) if _has_bandwidths(calibration) else []
-    return devices[["seconds_per_step", "startup", *links]].fillna(UNLIMITED).rename_axis("device").reset_index()
+    table = devices[["seconds_per_step", "startup", *links]].fillna(UNLIMITED)
+    table = table.assign(**{str(name): column for name, column in calibration.steps.items()})
+    return table.rename_axis("device").reset_index()
 
 
 def _has_bandwidths(calibration: Calibration) -> bool:

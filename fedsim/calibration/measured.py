@@ -5,7 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
+from fedsim.core.checks import LONGEST_SECONDS
 from fedsim.core.errors import ConfigError, error_text
+from fedsim.devices.step_terms import TERMS
 from fedsim.runs import Run
 
 _TIMES = ("dispatched", "started", "computed", "upload_started", "arrived")
@@ -21,6 +23,21 @@ def gradients_per_step(run: Run) -> int | None:
     """Return how many gradients each local step of a run has computed; None if this is unknown."""
     count = run.manifest.get("gradients_per_step")
     return count if type(count) is int and 0 < count < 2**31 else None
+
+
+def step_terms(run: Run) -> list[str]:
+    """Return what the steps of a run have computed besides gradients. Runs that do not say so count as plain SGD."""
+    terms = run.manifest.get("step_terms")
+    if not isinstance(terms, list) or is_dropin(run):
+        return []
+    return [each for each in terms if isinstance(each, str) and each.isidentifier()]  # the run may be a stranger's
+
+
+def term_seconds(run: Run) -> pd.DataFrame:
+    """Return the seconds that terms add to a step of each client, as far as any node has timed them; others are NaN."""
+    times = (run.clients if run.finished else pd.DataFrame()).filter(list(TERMS.values()))
+    times = times.apply(pd.to_numeric, errors="coerce").astype(float)
+    return times.where((times >= 0) & (times <= LONGEST_SECONDS)).dropna(axis=1, how="all")
 
 
 def measured_tasks(run: Run) -> pd.DataFrame:

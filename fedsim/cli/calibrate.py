@@ -67,6 +67,8 @@ def main(directory: str, out: str | None = None, overwrite: bool = False, simula
 
 def _describe(calibration: Calibration, replayed: pd.DataFrame) -> list[str]:
     """Return lines with the devices, and with the times of the run beside those of its replay."""
+    from fedsim.devices.step_terms import TERMS
+
     real = replayed["arrived"] - replayed["dispatched"]
     again = replayed["replay_arrived"] - replayed["replay_dispatched"]
     devices = calibration.devices
@@ -81,8 +83,11 @@ def _describe(calibration: Calibration, replayed: pd.DataFrame) -> list[str]:
     )
     server = (f"{way} {mbps:.3g} Mbit/s" for way, mbps in calibration.server.items() if mbps is not None)
     end, replay_end = replayed["arrived"].max(), replayed["replay_arrived"].max()
+    terms = calibration.steps.mean(numeric_only=True)
+    added = [f"{term} {1000 * terms[name]:.2g}" for term, name in TERMS.items() if name in terms]
     return [
         *text.splitlines(),
+        *([f"Local rules add to a step of plain SGD, in ms: {', '.join(added)}."] if added else []),
         f"The server's link: {', '.join(server) or 'no limit measured'}. Jitter of tasks: {calibration.jitter:.1%}.",
         f"Replay: {len(replayed):,} updates in {replay_end:.4g} s instead of {end:.4g} s "
         f"({replay_end / end - 1:+.1%}). A task is off by {(again - real).abs().sum() / real.sum():.1%} on average.",

@@ -5,8 +5,8 @@ A trace is a folder with one or two tables:
 * ``devices.parquet`` has one row per device, sorted by the column ``device``, which is any whole number. The other
   columns are ``seconds_per_step`` (mean duration of a local step), ``down`` and ``up`` (bandwidths for downloads and
   uploads in Mbit/s), ``period`` (s), ``startup`` (fixed seconds per task), ``gflops`` (10^9 FLOP/s, in place of
-  ``seconds_per_step``), ``train_watts`` and ``idle_watts``. Columns may be missing if the values were not measured, and
-  those of watts may have gaps.
+  ``seconds_per_step``), ``train_watts``, ``idle_watts``, and those of :mod:`fedsim.devices.step_terms`. Columns may be
+  missing if the values were not measured, and those of watts may have gaps.
 * ``presence.parquet`` must exist if there is a column ``period``. It has one row ``device, online, offline`` for each
   *span* of time online: the device comes online at ``online`` and goes offline at ``offline`` (s). Rows are sorted by
   device and time. Spans of a device do not overlap, and lie within ``[0, period]``. After its period, a device starts
@@ -23,6 +23,7 @@ the trace may be the file itself.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -38,6 +39,7 @@ from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.event_queue import SHORTEST, Nanoseconds, nanoseconds
 from fedsim.core.files import open_plain
 from fedsim.core.randomness import Randomness
+from fedsim.devices.step_terms import MEASURED_RULE, PLAIN, TERMS
 from fedsim.devices.written_traces import WATTS, Place, read_written_tables, used_columns
 
 if TYPE_CHECKING:
@@ -50,7 +52,7 @@ SUFFIXES = (".parquet", ".csv", ".tsv", ".txt", ".xlsx")
 """The kinds of tables, the preferred one first."""
 
 MINIMUM = {"seconds_per_step": SHORTEST, "down": 1e-9, "up": 1e-9, "period": SHORTEST, "startup": 0.0, "gflops": 1e-9}
-MINIMUM |= dict.fromkeys(WATTS, 0.0)
+MINIMUM |= dict.fromkeys((*WATTS, *TERMS.values()), 0.0)
 """The optional columns of ``devices.parquet`` with their minimum values. All have the maximum ``LONGEST_SECONDS``."""
 
 
@@ -151,6 +153,22 @@ def read_edges(path: str) -> NDArray[Any] | None:
     if (missing := (column.isna() | (texts == "")).to_numpy()).any():
         raise ConfigError(f"path={path}: row {load_trace(path).numbers[missing.argmax()]} has no edge; fill it in")
     return np.asarray(column) if column.dtype.kind in "fiu" else np.asarray(texts, dtype=str)
+
+
+def read_measured_rule(path: str) -> str | None:
+    """Return the name of the local rule whose steps a calibration's table has; None for other tables."""
+    from fedsim.data.tables.reading import read_file
+
+    file = _find_tables(path)[0]
+    if file.suffix == ".parquet":
+        return None
+    table = read_file(file, verbatim=["device", MEASURED_RULE], where=f"path={path}", expected=MINIMUM)
+    if table.find(MEASURED_RULE) is not None:
+        return str(table.column(MEASURED_RULE).iloc[0])
+    # Release 0.3 has not written the column, but its experiment file says where it comes from.
+    with contextlib.suppress(OSError), open_plain(file.with_name("experiment.yaml")) as experiment:
+        return PLAIN if file.name == "devices.csv" and b"`fedsim calibrate`" in experiment.readline(200) else None
+    return None
 
 
 def _find_tables(path: str) -> list[Path]:

@@ -7,6 +7,7 @@ own row instead. The client has the speed, the bandwidths and the availability o
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Collection
 from typing import Any
 
 import numpy as np
@@ -22,7 +23,8 @@ from fedsim.devices.availability.base import States
 from fedsim.devices.flop_compute import FlopCompute
 from fedsim.devices.names import ClientNames, positions_of
 from fedsim.devices.network import BYTES_PER_MEGABIT, Bandwidths, Network
-from fedsim.devices.trace_files import Switches, Trace, load_trace, load_version, read_edges
+from fedsim.devices.step_terms import PLAIN, TERMS, extra_seconds, rule_name, untimed
+from fedsim.devices.trace_files import Switches, Trace, load_trace, load_version, read_edges, read_measured_rule
 from fedsim.devices.written_traces import WATTS
 
 
@@ -90,6 +92,8 @@ class TraceCompute(FlopCompute, _Matching):
             whose column ``device`` has the client's name; True for ``name`` if both have names, otherwise ``position``.
     """
 
+    _caveat = ""
+
     def __init__(
         self,
         path: str | None = None,
@@ -120,6 +124,28 @@ class TraceCompute(FlopCompute, _Matching):
         super().prepare(clients, randomness)
         if "startup" in self._trace.columns:
             self._startup = self.startup + self._column("startup", clients)
+
+    def use_local_rule(self, terms: Collection[str], gradients_per_step: int) -> None:
+        """Add the time of a rule's terms to the steps, as far as the table has it; called once after ``prepare``."""
+        from fedsim.data.summary import shown
+
+        if self.counts_flops:
+            return
+        names, clients = self._trace.columns.keys() & TERMS.values(), len(self.seconds_per_step)
+        extra = extra_seconds(terms, {name: self._column(name, clients) for name in names})
+        self.seconds_per_step = self.seconds_per_step + extra / max(gradients_per_step, 1)
+        measured, lacking = read_measured_rule(self.path), rule_name(untimed(terms, names))
+        self._caveat = ""
+        if measured is not None and measured != lacking:
+            which = "" if measured == PLAIN else f" ({shown(measured)})"
+            self._caveat = (
+                f"compute.path={self.path}: has no time for steps with {lacking}, so the times are those of the "
+                f"measured local rule{which}; deploy this method and calibrate on it"
+            )
+
+    @override
+    def caveat(self) -> str:
+        return self._caveat
 
     def _column(self, name: str, clients: int) -> NDArray[np.float64]:
         if name not in self._trace.columns:

@@ -50,6 +50,7 @@ from fedsim.flower.messages import (
     pack_tensors,
     unpack_tensors,
 )
+from fedsim.flower.step_times import STEP_TIMES, time_terms
 from fedsim.simulation.starting import untrained_payload
 from fedsim.simulation.waiting import is_mirrored
 from fedsim.training import TaskInput
@@ -100,11 +101,13 @@ def _describe_node(content: RecordDict, context: Context) -> RecordDict:
     config = context.node_config
     client = check_int("partition-id", config.get("partition-id", offer.client))
     clients = check_int("num-partitions", config.get("num-partitions", offer.clients), minimum=1)
-    samples, parameters, seconds = 0, 0, 0.0
+    samples, parameters, seconds, step_times = 0, 0, 0.0, ConfigRecord()
     if client < offer.clients:  # otherwise the server rejects the node
         learner = learner_for(context, client, content)
         samples, parameters = int(learner.problem.samples[client]), learner.problem.layout.size
-        seconds = seconds_per_gradient(learner, client) if samples else 0.0
+        if samples:
+            seconds = seconds_per_gradient(learner, client)
+            step_times.update(time_terms(learner, client))
     pause, next_steps = _pause_and_steps(config)
     description = NodeDescription(
         client=client,
@@ -117,7 +120,7 @@ def _describe_node(content: RecordDict, context: Context) -> RecordDict:
         fedsim=__version__,
         local_data=has_local_data(context),
     )
-    return RecordDict({"description": description.pack()})
+    return RecordDict({"description": description.pack(), STEP_TIMES: step_times})
 
 
 def _train_task(content: RecordDict, context: Context) -> RecordDict:

@@ -80,6 +80,7 @@ from fedsim.flower.messages import (
     unpack_tensors,
 )
 from fedsim.flower.pulls import Pulls
+from fedsim.flower.step_times import received_times
 from fedsim.pool import Pool
 from fedsim.problems import Problem
 from fedsim.training import TaskInput, TaskResult
@@ -193,6 +194,8 @@ class NodePool(Pool):
         """The connected node of each client, by client id."""
         self.rejected: dict[int, str] = {}
         """The reason for each rejected node, by node id. These nodes get a new offer when a client id becomes free."""
+        self.step_times: dict[int, dict[str, float]] = {}
+        """What the terms of local rules add to a step at the newest node of each client (s), by client and column."""
         self._former: dict[int, ClientNode] = {}
         """The last node of each client that has none now, by client id. The client's next node continues its lists."""
         self._silent: set[int] = set()
@@ -483,6 +486,7 @@ class NodePool(Pool):
             logger.warning("client %d now runs on a different node", client)
         node.id, node.next_steps = node_id, description.next_steps
         self.nodes[client], self._samples[client] = node, description.samples
+        self.step_times[client] = received_times(reply.content)
         logger.info("client %d is node %d, with %d examples", client, node_id, description.samples)
         return description
 

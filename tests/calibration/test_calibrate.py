@@ -17,6 +17,7 @@ import fedsim
 from fedsim.calibration.devices import calibrate
 from fedsim.calibration.replay import replay
 from fedsim.cli.main import main
+from fedsim.devices.step_terms import TERMS
 from fedsim.devices.traces import TraceCompute, TraceNetwork
 from fedsim.flower import as_strategy
 from fedsim.local_rules import SAM
@@ -108,7 +109,9 @@ def test_a_deployment_is_simulated_with_its_workload_and_times(tmp_path, capsys)
     np.testing.assert_allclose(again.events["arrived"], real.events["arrived"], rtol=1e-4)
     np.testing.assert_allclose(again.model["x"], real.model["x"], atol=1e-6)
     assert main([*command[:-1], "strategy=fedcompass", "local.steps=null", "out=compass"]) == 0
-    assert list(pd.read_csv("out/calibration/devices.csv")) == ["device", "seconds_per_step", "startup"]
+    assert list(pd.read_csv("out/calibration/devices.csv")) == [
+        "device", "seconds_per_step", "startup", *TERMS.values(), "measured_rule"
+    ]  # fmt: skip
 
 
 def test_a_strangers_code_does_not_reach_the_experiment(tmp_path, capsys) -> None:

@@ -30,6 +30,7 @@ from fedsim.runs.preparation.devices import name_clients
 from fedsim.runs.preparation.earlier import began_before_0_4
 from fedsim.runs.preparation.flops import prepare_flops
 from fedsim.runs.preparation.privacy import inherit_privacy, prepare_privacy
+from fedsim.runs.preparation.step_times import time_local_rule
 from fedsim.runs.preparation.target import check_patience, check_target
 from fedsim.runs.trained.saved_encoding import prepare_encoded
 from fedsim.simulation import Stop
@@ -74,6 +75,7 @@ def prepare(setup: Setup) -> Simulation:
         ConfigError: naming the setting.
     """
     sim = Simulation(**connect(setup))
+    time_local_rule(sim)
     sim.current = starting_model(setup.initial, setup.problem)
     sim.tasks.has_clock_of_0_3 = began_before_0_4(setup.resumed)
     prepare_flops(sim, setup.resumed)
