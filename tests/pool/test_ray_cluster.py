@@ -229,6 +229,7 @@ def two_nodes(head: Cluster) -> Cluster:
 @pytest.mark.xdist_group("ray")
 @pytest.mark.usefixtures("far")
 @pytest.mark.parametrize(("strategy", "group"), [("fedavg", 12), ("fedasync", 1)])  # the next test has FedBuff
+@pytest.mark.long
 def test_two_nodes_do_not_show(strategy: str, group: int, two_nodes: Cluster, tmp_path: Path) -> None:
     pool = AllThere(address=two_nodes.address, group=group)
     assert run(pool, strategy, Noting(tmp_path)) == run(InlinePool(), strategy)

@@ -66,6 +66,7 @@ def test_a_run_is_saved_and_goes_on_without_ray(name: str, tmp_path: Path, capfd
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("ray")
+@pytest.mark.long
 def test_a_run_that_writes_nothing_goes_on_in_its_own_process() -> None:
     killed = []
 

@@ -56,6 +56,7 @@ def run(pool: Pool) -> fedsim.Run:
     )  # fmt: skip
 
 
+@pytest.mark.long
 def test_a_worker_with_another_instruction_set_is_left_out(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("WARNING", "fedsim"):
         found = run(Mixed(2, kernel="torch")).manifest

@@ -490,6 +490,7 @@ def pinball(outputs: Tensor, targets: Tensor) -> Tensor:
 @pytest.mark.slow
 @pytest.mark.xdist_group("ray")
 @pytest.mark.usefixtures("no_task_is_short")
+@pytest.mark.long
 def test_ray_gives_the_hash_of_the_inline_run() -> None:
     from fedsim.pool.ray import RayPool
 

@@ -105,6 +105,7 @@ def test_every_command_of_an_experiment_composes(experiment: str, tmp_path: Path
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_table_of_defences(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     small = ["clients=9", "cohort=5", "rounds=1", "aggregator=median", f"out={tmp_path / 'runs'}"]
     assert main(["run", "-m", "-j", "1", "experiment=defences", "attack=none,noise,sign_flip,alie", *small]) == 0

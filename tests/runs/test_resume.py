@@ -67,6 +67,7 @@ def killed(out: Path, *arguments: str) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", resumable.STRATEGIES)
+@pytest.mark.long
 def test_killed_at_random_moments(strategy: str, undisturbed: dict[str, Path], tmp_path: Path) -> None:
     assert int(killed(tmp_path / "run", strategy, "random", "7")) >= 10
     assert_same(tmp_path / "run", undisturbed[strategy])

@@ -57,6 +57,7 @@ def test_every_exchange_of_svrs_is_that_of_the_paper(method: type[SVRS]) -> None
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_exchanges_of_svrs_grow_with_the_condition_and_of_accsvrs_with_its_root() -> None:
     """Until the squared distance is 1e-5 of the first."""
 

@@ -65,6 +65,7 @@ def test_what_cannot_be_sent_or_named_is_rejected(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_study_tunes_a_class_and_runs_it_again_when_it_changes(tmp_path):
     def study(cell):
         methods = {
@@ -86,6 +87,7 @@ def test_a_study_tunes_a_class_and_runs_it_again_when_it_changes(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_spawned_processes_get_the_classes_and_give_the_hashes_of_a_single_run(tmp_path, monkeypatch):
     monkeypatch.setattr("fedsim.sweeps.processes.can_fork", lambda: False)  # as on macOS
     methods = {"Mine": {"strategy": defined(), "local": defined(name="Rule")}}

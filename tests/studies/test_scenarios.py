@@ -57,6 +57,7 @@ def last_distances(folder: str) -> pd.DataFrame:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_each_case_is_tuned_by_itself_and_a_stopped_study_continues(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -284,6 +284,7 @@ SMALL = {**STUDY, "seeds": [0], "methods": {"A": {"grid": {"local.lr": [0.01, 0.
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_killed_script_continues_to_the_same_table() -> None:
     Path("script.py").write_text(f"import fedsim\nfedsim.compare({SMALL!r}, out='killed', jobs=1)\n")  # with no guard
     with subprocess.Popen([sys.executable, "script.py"], start_new_session=True) as process:

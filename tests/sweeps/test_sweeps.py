@@ -193,6 +193,7 @@ def test_an_interrupted_sweep_goes_on_where_it_was(folder: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_an_interrupted_sweep_of_spawned_members_goes_on_where_it_was(folder: Path) -> None:
     interrupt_and_continue(folder, spawns=True)
 
@@ -367,6 +368,7 @@ def unlocked(member: Path) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("spawns", [pytest.param(False, marks=pytest.mark.long), True])
+@pytest.mark.long
 def test_members_save_themselves_when_the_sweep_is_killed_and_the_next_one_goes_on(folder: Path, spawns: bool) -> None:
     sweep = ["run", "-m", "-j", "2", *HELD, "seed=0,1", "out=sweep"]
     members = [folder / f"sweep/seed{seed}" for seed in (0, 1)]
