@@ -1,4 +1,4 @@
-"""Deploys on three nodes with limited links, each in a network namespace of its own.
+"""Deploys on nodes with limited links, each in a network namespace of its own.
 
     this process, superlink, server app --- switch --- node 0, node 1, node 2
 
@@ -15,6 +15,7 @@ import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 from experiments.prediction.sleeping import VARIABLE
 from fedsim import SimulationError
@@ -22,31 +23,43 @@ from fedsim.flower.commands import write_deployment
 from fedsim.flower.local import LocalDeployment
 from fedsim.flower.messages import DeploymentConfig
 
-SECONDS_PER_STEP = (0.2, 0.5, 1.0)
-NODE_MBPS = (None, 1.0, None)
-SERVER_MBPS = 4.0
-"""The limits of the links in each direction; None for no limit."""
-
 SERVER = "10.44.0.1"
 CLONE_NEWNET = 0x40000000
+LARGEST_UPDATE = 2**24
+"""Bytes; SCAFFOLD-M uploads two vectors of the CNN."""
+
+
+class Machines(NamedTuple):
+    """The limits of the links in each direction (Mbit/s; None for no limit), and the sleep of each node's steps."""
+
+    server_mbps: float | None
+    node_mbps: tuple[float | None, ...]
+    sleep: tuple[float, ...]
+    burst: str = "8kb"
+    """What a link may send at once. A fast link needs more to reach its rate."""
+
+
+SLEEPING = Machines(server_mbps=4.0, node_mbps=(None, 1.0, None), sleep=(0.2, 0.5, 1.0))
+COMPUTING = Machines(server_mbps=None, node_mbps=(40.0, 40.0), sleep=(0.0, 0.0), burst="64kb")
 
 
 @contextlib.contextmanager
-def namespaces() -> Iterator[list[int]]:
+def namespaces(machines: Machines) -> Iterator[list[int]]:
     """Move this process into the server's namespace for good, and yield the id of a process in each node's."""
     if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET):
         raise SimulationError(f"no network namespace ({os.strerror(ctypes.get_errno())}); run this as root on Linux")
     with contextlib.ExitStack() as stack:
-        switch, *nodes = (stack.enter_context(_namespace()) for _ in range(1 + len(NODE_MBPS)))
+        switch, *nodes = (stack.enter_context(_namespace()) for _ in range(1 + len(machines.node_mbps)))
+        limits = machines.server_mbps, *machines.node_mbps
         _run(switch, "ip link add name bridge0 up type bridge")
-        for number, (host, mbps) in enumerate(zip((os.getpid(), *nodes), (SERVER_MBPS, *NODE_MBPS), strict=True), 1):
+        for number, (host, mbps) in enumerate(zip((os.getpid(), *nodes), limits, strict=True), 1):
             _run(switch, f"ip link add name port{number} type veth peer name eth0 netns {host}")
             _run(switch, f"ip link set dev port{number} master bridge0 up")
             _run(host, f"ip address add 10.44.0.{number}/24 dev eth0")
             for device in ("lo", "eth0"):
                 _run(host, f"ip link set dev {device} up")
             for place, device in ((host, "eth0"), (switch, f"port{number}")) if mbps else ():
-                _run(place, f"tc qdisc add dev {device} root tbf rate {mbps}mbit burst 8kb latency 200ms")
+                _run(place, f"tc qdisc add dev {device} root tbf rate {mbps}mbit burst {machines.burst} latency 200ms")
         yield nodes
 
 
@@ -70,13 +83,13 @@ def _run(process: int, command: str) -> None:
         raise SimulationError(f"{command}: {done.stderr.strip()}")
 
 
-def deploy(nodes: list[int], folder: Path, config: DeploymentConfig) -> None:
+def deploy(machines: Machines, nodes: list[int], folder: Path, config: DeploymentConfig) -> None:
     """Run a deployment on the nodes of :func:`namespaces`, with Flower's files in ``folder``."""
     shutil.rmtree(folder, ignore_errors=True)
-    commands = write_deployment(folder, SERVER, 8000, [9094] * len(nodes), 2**22, config.run_config())
+    commands = write_deployment(folder, SERVER, 8000, [9094] * len(nodes), LARGEST_UPDATE, config.run_config())
     supernodes = [
         replace(command, words=[*_inside(node), "env", f"{VARIABLE}={seconds}", "no_proxy=*", *command.words])
-        for command, node, seconds in zip(commands.supernodes, nodes, SECONDS_PER_STEP, strict=True)
+        for command, node, seconds in zip(commands.supernodes, nodes, machines.sleep, strict=True)
     ]
     # Without bytecode, each task would compile fedsim again.
     environment = {"PYTHONPATH": str(Path(__file__).resolve().parents[2]), "PYTHONDONTWRITEBYTECODE": ""}

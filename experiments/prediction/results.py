@@ -12,7 +12,7 @@ import psutil
 from matplotlib.figure import Figure
 
 import fedsim
-from experiments.prediction.network import NODE_MBPS, SECONDS_PER_STEP, SERVER_MBPS
+from experiments.prediction.network import SLEEPING
 from experiments.prediction.stages import METHODS, time_of
 from fedsim.plots.timeline import client_timeline, timeline_legend
 
@@ -30,19 +30,24 @@ def write(out: Path, folder: Path) -> str:
         row = {"method": METHODS[name][0], "predicted": predictions["seconds"][name]}
         row["real"] = time_of(real, predictions["updates"])
         for kind, run in (("predicted", predicted), ("real", real)):
-            row |= _mean_parts(run, devices).add_prefix(f"{kind}_").to_dict()
+            row |= mean_parts(run, devices).add_prefix(f"{kind}_").to_dict()
         rows.append(row)
     table = pd.DataFrame(rows)
     table.to_csv(folder / "results.csv", index=False, float_format="%.4g")
     _figure(runs).savefig(folder / "timelines.png", dpi=150)
     text = "\n\n".join([*_comparison(table, predictions["updates"]), *_conditions(out, devices)])
-    if (page := folder / "README.md").exists():
-        block = f"<!-- results -->\n\n{text}\n\n![Predicted and real timelines](timelines.png)\n\n<!-- end -->"
-        page.write_text(re.sub(r"<!-- results -->.*<!-- end -->", lambda _: block, page.read_text(), flags=re.S))
+    fill_in(folder / "README.md", "results", f"{text}\n\n![Predicted and real timelines](timelines.png)")
     return text
 
 
-def _mean_parts(run: fedsim.Run, devices: pd.DataFrame) -> pd.Series:
+def fill_in(page: Path, name: str, text: str) -> None:
+    """Replace the generated part of a page that has this name, if the page exists."""
+    if page.exists():
+        block = f"<!-- {name} -->\n\n{text}\n\n<!-- end -->"
+        page.write_text(re.sub(f"<!-- {name} -->.*?<!-- end -->", lambda _: block, page.read_text(), flags=re.S))
+
+
+def mean_parts(run: fedsim.Run, devices: pd.DataFrame) -> pd.Series:
     """Return the mean seconds of each part of a finished task."""
     tasks = run.events.dropna(subset="arrived")
     steps = tasks["train_seconds"]
@@ -76,7 +81,7 @@ def _comparison(table: pd.DataFrame, updates: int) -> list[str]:
         if len(set(orders)) == 1
         else "**The order is wrong**: {} was predicted, {} is real.".format(*orders),
     ]
-    return [_markdown(rows), "\n".join(verdict)]
+    return [markdown(rows), "\n".join(verdict)]
 
 
 def _conditions(out: Path, devices: pd.DataFrame) -> list[str]:
@@ -84,19 +89,27 @@ def _conditions(out: Path, devices: pd.DataFrame) -> list[str]:
     rows = [["node", "sleep per step (s)", "link (Mbit/s)", "calibrated step", "fixed time", "down", "up"]]
     columns = devices.reindex(columns=["seconds_per_step", "startup", "down", "up"])
     for node, values in enumerate(columns.to_numpy()):
-        link = f"{NODE_MBPS[node]:g}" if NODE_MBPS[node] else f"the server's {SERVER_MBPS:g}"
-        rows.append([str(node), f"{SECONDS_PER_STEP[node]:g}", link, *(f"{each:.3g}" for each in values)])
+        link = f"{mbps:g}" if (mbps := SLEEPING.node_mbps[node]) else f"the server's {SLEEPING.server_mbps:g}"
+        rows.append([str(node), f"{SLEEPING.sleep[node]:g}", link, *(f"{each:.3g}" for each in values)])
+    return [markdown(rows), *calibration_and_machine(out)]
+
+
+def calibration_and_machine(out: Path) -> list[str]:
+    """Return what the calibration has said below its table, and a sentence about the machine."""
     lines = (out / "calibration.txt").read_text().splitlines()
-    said = "\n".join(line for line in lines if line.startswith(("The server's", "Replay", "Not measured", "- ")))
+    said = "\n".join(
+        line for line in lines if line.startswith(("Local rules", "The server's", "Replay", "Not measured", "- "))
+    )
     load = max((float(path.read_text()) for path in out.rglob("load.txt")), default=float("nan"))
     machine = (
         f"Measured on {psutil.cpu_count()} cores ({platform.machine()}), of which other processes used at most "
         f"{load:.0f} % before a deployment."
     )
-    return [_markdown(rows), f"```text\n{said}\n```", machine]
+    return [f"```text\n{said}\n```", machine]
 
 
-def _markdown(rows: list[list[str]]) -> str:
+def markdown(rows: list[list[str]]) -> str:
+    """Return a table whose first row is its head."""
     head, *body = (f"| {' | '.join(row)} |" for row in rows)
     return "\n".join([head, "|---" * len(rows[0]) + "|", *body])
 
