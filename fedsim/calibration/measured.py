@@ -35,7 +35,7 @@ def step_terms(run: Run) -> list[str]:
 
 def term_seconds(run: Run) -> pd.DataFrame:
     """Return the seconds that terms add to a step of each client, as far as any node has timed them; others are NaN."""
-    times = (run.clients if run.finished else pd.DataFrame()).filter(list(TERMS.values()))
+    times: pd.DataFrame = (run.clients if run.finished else pd.DataFrame()).filter(list(TERMS.values()))
     times = times.apply(pd.to_numeric, errors="coerce").astype(float)
     return times.where((times >= 0) & (times <= LONGEST_SECONDS)).dropna(axis=1, how="all")
 
