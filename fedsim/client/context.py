@@ -159,7 +159,7 @@ class Context(ABC):
         """Return each client's mean loss at its row of ``x [n, d]``, without dropout, as float64 numbers ``[n, 1]``.
 
         This is for methods without gradients. It takes a third of the time of :meth:`grad`, which a rule must declare
-        (:meth:`LocalSGD.extra_gradients`).
+        (:meth:`LocalSGD.extra_gradients`, :meth:`LocalSGD.planned_work`).
 
         Args:
             x: parameters, ``[n, d]``.
