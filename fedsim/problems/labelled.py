@@ -67,6 +67,7 @@ class LabelledProblem(Problem):
     _reads_as_0_2 = False
     _splits_as_0_3 = False
     _checks_data: bool | None = None
+    _prints_findings = True
     _findings: Findings | None = None
     labels: NDArray[np.int64]
     outputs: int
@@ -154,13 +155,17 @@ class LabelledProblem(Problem):
         found = check_data(data, self._sites, "test" in self.client_parts, is_weighted) if is_users else Findings()
         self._findings = found
         lines = [*found.lines, *([found.advice] if found.lines and found.advice else [])]
-        for line in lines:
+        for line in lines if self._prints_findings else ():
             warn_once(f"{data.name}: {line}")
         return lines
 
     def check_data(self, wanted: bool) -> None:
         """Say whether :meth:`prepare` checks the data; otherwise it checks users' tables and texts."""
         self._checks_data = wanted
+
+    def check_data_quietly(self) -> None:
+        """Let :meth:`prepare` keep its findings for the log and the summary, without printing them."""
+        self._prints_findings = False
 
     # These are properties, because a public attribute would count as a setting.
 

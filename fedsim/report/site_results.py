@@ -37,6 +37,9 @@ MOST_ROWS = 20
 CHANCE = {"auc": 0.5, "c_index": 0.5}
 """The metrics that every constant answer has."""
 
+NOTHING = "nothing"
+"""What data could show if no possible gain would be decided."""
+
 _DERIVED = re.compile(r"^((own_)?client_|personal_|nodes_)?(val_)?|_(worst|std)$")
 
 Fold = tuple[int, int] | None
@@ -164,6 +167,13 @@ class SiteResults:
         leads = [self._lead(site, label, site.constants.get(label, {})) for site in self.clients]
         behind = [site for site, lead in zip(self.clients, leads, strict=True) if lead and lead.value <= 1e-9]
         return decide([self._mean_lead(leads)])[0], behind
+
+    def could_show(self, gain: Gain) -> str:
+        """Return the gain that the data of an undecided claim could have shown; empty for other claims."""
+        if gain.answer != "unclear" or math.isnan(gain.detectable):
+            return ""
+        is_bounded = self.metric in CHANCE or self.metric.endswith(("accuracy", "sensitivity", "specificity"))
+        return NOTHING if is_bounded and gain.detectable >= 1 else self.text(gain.detectable)
 
     def mean(self, label: str) -> float:
         """Return the unweighted mean of a group over the clients that have a result."""

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from fedsim.report.site_results import MOST_ROWS, Site, SiteResults
+from fedsim.report.site_results import MOST_ROWS, NOTHING, Site, SiteResults
 from fedsim.report.verdict import MOST_NAMES, _count, _name, _names
 from fedsim.runs.grouping.folds import seed_count
 
@@ -40,7 +40,7 @@ def _mean_gain(results: SiteResults, label: str) -> str:
     if gain.answer != "unclear":
         amount = f"{text(abs(gain.value))} in {results.metric}"
         return f"On average, a site {gain.answer} {amount} {method} ({interval}, {sites})"
-    could = "" if math.isnan(gain.detectable) else f"; the data could have shown {text(gain.detectable)}"
+    could = "" if math.isnan(gain.detectable) else f"; the data could have shown {results.could_show(gain)}"
     mean = f"{text(gain.value, '+')} in {results.metric}"
     return f"The mean gain {method} is undecided: {mean} ({interval}, {sites}){could}"
 
@@ -66,17 +66,17 @@ def _decided(results: SiteResults, label: str) -> str:
 
 def _undecided(results: SiteResults, label: str) -> str:
     gains = [(site, results.gain(site, label)) for site in results.clients]
-    tested = [(site, gain.detectable) for site, gain in gains if gain.answer == "unclear" and gain.detectable > 0]
-    others = [site for site, gain in gains if math.isnan(gain.low)]
+    tested = [(site, gain.detectable) for site, gain in gains if results.could_show(gain) not in ("", NOTHING)]
+    others = [site for site, gain in gains if math.isnan(gain.low) or results.could_show(gain) == NOTHING]
     parts = []
     if len(tested) > MOST_NAMES:
         least, most = (results.text(choose(size for _, size in tested)) for choose in (min, max))
-        parts.append(f"The data of the {len(tested)} undecided sites could only have shown gains of {least} to {most}")
+        parts.append(f"The data of {len(tested)} undecided sites could only have shown gains of {least} to {most}")
     elif tested:
         sizes = _joined([f"{results.text(size)} at {_name(site.name)}" for site, size in tested])
         parts.append(f"Where it is undecided, the data could only have shown a gain of {sizes}")
     if others and len(others) < len(gains):
-        parts.append(f"{'t' if parts else 'T'}here is no interval for {_sites(others)}")
+        parts.append(f"{'t' if parts else 'T'}he data of {_sites(others)} cannot show any gain")
     return "; ".join(parts)
 
 

@@ -92,7 +92,7 @@ class SiteReport:
                 continue
             gaining = methods if results.alone and sites is results.clients else []
             notes = self._notes(bool(gaining)) if sites is results.clients else []
-            heading += f", mean over {f'{results.folds} folds and ' * bool(results.folds)}seeds"
+            heading += f", mean over {f'{results.folds} folds and all ' * bool(results.folds)}seeds"
             if len(sites) > MOST_ROWS:
                 tables.append(self._distribution(sites, shown, gaining, heading))
                 sites = self._worst(sites, (*methods, *shown)[0], bool(gaining))
@@ -125,7 +125,7 @@ class SiteReport:
         for label in gaining:
             gains = [*(results.gain(site, label) for site in sites), results.mean_gain(label)]
             columns.append([f"gain of {label}", *map(self._gain_text, gains)])
-            sizes = (text(each.detectable) * (each.answer == "unclear" and each.detectable > 0) for each in gains)
+            sizes = map(results.could_show, gains)
             columns.append(["could show" + f" for {label}" * (len(gaining) > 1), *sizes])
         for label in labels:
             epsilons = (f"{site.epsilons[label]:.4g}" if label in site.epsilons else "" for site in sites)

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
+
+import torch
+from torch import Tensor
 
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import Composer, choice_names, resolved
@@ -60,6 +64,8 @@ def for_the_data(study: Study, given: Mapping[str, Any], trust: bool) -> tuple[S
         metric, own["problem.metrics"] = "auc", ["auc", "accuracy"]
     if data.targets == "numbers":
         own["problem.scale_targets"] = True
+    if "local.lr" not in given and (stable := _stable_rate(data)) < settings["local.lr"]:
+        settings["local.lr"] = stable
     return replace(study, settings=settings | own | settings, metric=metric), warnings
 
 
@@ -70,6 +76,17 @@ def _loaded(settings: Mapping[str, Any], composer: Composer) -> tuple[Supervised
     if not isinstance(problem, Supervised):
         raise ConfigError(f"problem={settings.get('problem')}: the study sites needs classification or regression")
     return problem, load_and_hash(problem.data, problem.targets)[0]
+
+
+def _stable_rate(data: Dataset) -> float:
+    """Return a learning rate at which a linear model converges at each site, also with many correlated columns."""
+    x, sites = data.train_x, data.train_ids
+    if not (isinstance(x, Tensor) and x.ndim == 2 and sites is not None):
+        return math.inf
+    of_sites = (x[sites == site].float() for site in sites.unique())
+    largest = 1 + max(float(torch.linalg.matrix_norm(rows, 2)) ** 2 / len(rows) for rows in of_sites)  # 1 for the bias
+    # The second derivative of the squared error is 2, and that of the cross-entropy at most 0.5.
+    return float(f"{1 / (largest * (2 if data.targets == 'numbers' else 0.5)):.1g}")
 
 
 def _count(data: Dataset) -> int:

@@ -258,8 +258,8 @@ class MemberRunner:
         while True:
             assembly = Assembly({**resolved(config), "out": str(path)}, choices)
             self.readings.choose(assembly, path)
-            if isinstance(assembly.problem, LabelledProblem):  # the sweep has checked them once for all members
-                assembly.problem.check_data(False)
+            if isinstance(assembly.problem, LabelledProblem):  # the sweep has printed the findings once for all
+                assembly.problem.check_data_quietly()
             action = next_action(assembly, path, self.allow_changes)
             if action is Action.SKIP:
                 break

@@ -22,7 +22,7 @@ from typing import Any
 
 from fedsim.core.process.signals import SIGNALS, WARNING_SIGNALS
 
-PRELOADED = ["fedsim.sweeps", "pyarrow.parquet", "pandas"]
+PRELOADED = ["fedsim.sweeps", "pyarrow.parquet", "pandas", "fedsim.data.tables.parts", "fedsim.data.checks"]
 """Modules that every member needs. They are imported once for all, because this takes longer than many runs."""
 
 ALL_SIGNALS = {*SIGNALS, *WARNING_SIGNALS}

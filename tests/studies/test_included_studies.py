@@ -66,6 +66,13 @@ def test_the_data_complete_the_study_of_sites(clinics: pd.DataFrame, given: dict
     assert bool(warnings) == ("data.folds" not in study.settings)
 
 
+def test_correlated_columns_get_a_rate_that_converges(clinics: pd.DataFrame) -> None:
+    clinics.assign(site=np.arange(180) % 2, **{f"a{at}": clinics["a"] for at in range(30)}).to_csv("w.csv", index=False)
+    given = {"data.path": "w.csv", "data.label": "b", "problem": "regression"}
+    rate = for_the_data(read_study(read_settings(SITES), given), given, trust=False)[0].settings["local.lr"]
+    assert 0.25 < rate * 2 * 31 < 2  # the curvature of 31 equal columns; gradient descent diverges above 2
+
+
 @pytest.mark.parametrize(
     ("words", "message"),
     [
@@ -84,6 +91,7 @@ def test_wrong_data_get_one_line(clinics: pd.DataFrame, words: str, message: str
 @pytest.mark.slow
 @pytest.mark.long
 def test_the_study_of_sites_tunes_each_fold_and_tests_each_row(clinics: pd.DataFrame) -> None:
+    clinics[::3].assign(b=0).to_csv("clinics/site0.csv", index=False)
     result = fedsim.compare("sites", "data.path=clinics", "data.label=ill", "data.folds=2")
     for label, runs in result.groups.items():
         for fold, run in enumerate(runs):
@@ -94,6 +102,7 @@ def test_the_study_of_sites_tunes_each_fold_and_tests_each_row(clinics: pd.DataF
             assert run.setting("local.weight_decay") == best.setting("local.weight_decay")
     assert result.report.sites.frame["test_rows"].tolist() == [60] * 9
     assert Path("runs/sites/report.md").read_text().startswith(result.report.verdict[0])
+    assert "column b is constant (0) at site0" in Path("runs/sites/report.md").read_text()
     assert fedsim.compare("runs/sites/chosen.yaml", out="runs/sites").report.verdict == result.report.verdict
     of_sweep = make_report("runs/sites/tuning", metric="auc", warn=lambda _: None)
     assert [len(runs) for runs in of_sweep.comparison.groups.values()] == [2] * 9

@@ -11,7 +11,7 @@ settings:
   problem.validation: 0
   problem.client_validation: 0.15  # training alone must be tuned on the site's own rows
   local.batch_size: null  # with whole batches, small and large sites converge alike, and seeds matter little
-  local.lr: 0.1
+  local.lr: 0.1  # less if the columns are so correlated that training would diverge
   eval_every: 10
   client_eval_every: 40
 budget: {rounds: 40}
