@@ -235,3 +235,12 @@
   measure: late
   unverified: read off a figure
   against: 12b
+'17':
+  study: '17'
+  method: FedAdam
+  source: FLamby
+  setting: FedAdam on TCGA-BRCA, Cox's model, 6 regions, 100 steps in batches of 8, 5 rounds; Harrell's C
+  published: 84.2
+  spread: 1.7
+  explanation: Four seeds end between 83.3 and 85.1, and one at 54.1. Age is not scaled, so C swings by up to 37 points
+    from round to round, and the initial weight of age decides whether round 5 is a good one.

@@ -13,7 +13,7 @@ import yaml
 import fedsim
 
 Curve = Mapping[int, float]
-"""The test accuracy of one run in percent, by round."""
+"""The test accuracy of one run, or its study's ``metric``, in percent, by round."""
 
 
 class BoardStudy:
@@ -22,6 +22,7 @@ class BoardStudy:
     def __init__(self, path: Path) -> None:
         self.name = path.stem
         self.content: dict[str, Any] = yaml.safe_load(path.read_text(encoding="utf-8"))
+        self.metric: str = self.content.get("metric", "accuracy")
         self.results_file = path.parent / "results" / path.name
         stored = yaml.safe_load(self.results_file.read_text(encoding="utf-8")) if self.results_file.exists() else {}
         self._results = {
@@ -40,7 +41,7 @@ class BoardStudy:
         if label not in self._results:
             return []
         result = self._results[label]
-        return [dict(zip(result["rounds"], each, strict=True)) for each in result["accuracy_by_seed"].values()]
+        return [dict(zip(result["rounds"], each, strict=True)) for each in result[f"{self.metric}_by_seed"].values()]
 
     @property
     def missing(self) -> list[str]:
@@ -56,8 +57,8 @@ class BoardStudy:
                 self._results[label] = {
                     "settings_sha256": self._digest(label),
                     "rounds": runs[0].metrics["round"].tolist(),
-                    "accuracy_by_seed": {
-                        run.seed: [round(100 * each, 2) for each in run.metrics["accuracy"].tolist()] for run in runs
+                    f"{self.metric}_by_seed": {
+                        run.seed: [round(100 * each, 2) for each in run.metrics[self.metric].tolist()] for run in runs
                     },
                 }
         self.results_file.parent.mkdir(exist_ok=True)

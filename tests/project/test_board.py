@@ -66,7 +66,9 @@ def test_the_rates_of_rows_5_and_6_are_the_chosen_ones() -> None:
 @pytest.mark.parametrize("path", STUDIES, ids=lambda path: path.stem)
 def test_the_settings_of_a_study_are_valid(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Plan, "_check", lambda *_: None)  # it would read the data, which need a download
-    study = read_study(yaml.safe_load(path.read_text()), {"data": "embedded"})
+    content = yaml.safe_load(path.read_text())
+    is_table = content["settings"]["data"] == "table"
+    study = read_study(content, {"data.path": str(path)} if is_table else {"data": "embedded"})  # any file will do
     study = replace(study, methods=[replace(each, grid={}) for each in study.methods])
     plan = Plan(study, [], trust=True, rerun=False)
     for method in study.methods:
