@@ -212,6 +212,18 @@ def test_rows_with_a_gap_are_left_out_on_request() -> None:
     assert from_files(missing=-999, skip_unlabelled=True).load().train_y.equal(from_frame(patients()[2:]).train_y)
 
 
+def test_durations_whose_points_may_mark_thousands_get_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    frame = patients().round().astype(int).eval("days = 10 * days")
+    frame.assign(days=[f"{each:_}".replace("_", ".") for each in frame["days"]]).to_csv("t.csv", index=False, sep=";")
+    from_files().load()
+    assert "the points in days are read as decimal points" in caplog.text
+    caplog.clear()
+    assert from_files(decimal="comma").load().train_y.equal(from_frame(frame).train_y)
+    frame.assign(days=(frame["days"] / 365).round(3)).to_csv("t.csv", index=False, float_format="%g")
+    from_files().load()
+    assert "decimal points" not in caplog.text
+
+
 def test_arrays_and_time_spans_give_the_same_targets() -> None:
     frame = patients()
     expected = from_frame(frame).train_y
@@ -270,3 +282,28 @@ def test_clients_of_unequal_size_make_the_steps_of_plain_torch(loss: str) -> Non
     for name, each in module.named_parameters():
         torch.testing.assert_close(run.model[name], each - 0.5 * each.grad)
     assert (problem.stackable_module() is None) == (loss == "cox")
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_the_study_of_sites_has_the_c_of_lifelines_in_each_fold() -> None:
+    from lifelines.utils import concordance_index
+
+    frame = patients(120).assign(site=np.arange(120) % 2, patient=np.arange(120) % 60)
+    frame.to_csv("t.csv", index=False)
+    words = "data.path=t.csv data.duration=days data.event=status data.group=patient data.folds=2 rounds=2"
+    result = fedsim.compare("sites", *words.split(), jobs=1)
+    by_fold, tested = [], []
+    for fold, run in enumerate(result.groups["Together"]):
+        data = from_frame(frame.assign(row=frame.index), features=["row"], group="patient", folds=2, fold=fold)
+        rows = frame.loc[data.test_x[:, 0].tolist()]
+        rows = rows.assign(risk=run.predict(rows)["risk"].to_numpy())
+        by_fold.append([concordance_index(t["days"], -t["risk"], t["status"]) for _, t in rows.groupby("site")])
+        tested += set(rows["patient"])
+    assert sorted(tested) == list(range(60))
+    alone = np.mean([run.sites["c_index"] for run in result.groups["Alone"]], axis=0)
+    table = result.report.sites.frame.query("group == 'Together'")
+    np.testing.assert_allclose(table["value"], np.mean(by_fold, axis=0))
+    np.testing.assert_allclose(table["gain"], np.mean(by_fold, axis=0) - alone, atol=1e-12)
+    assert (table["gain_low"] < table["gain_high"]).all()
+    assert table[["metric", "test_units", "constant"]].to_numpy().tolist() == [["c_index", 30, 0.5]] * 2

@@ -78,7 +78,18 @@ def _durations(table: Table, name: Any, markers: Sequence[str]) -> NDArray[np.fl
             f"has the duration {value} in {table.place(is_wrong)}, must be a number >= 0; correct it, or set "
             f"{table.setting('missing', [value])}",
         )
+    if column.dtype.kind == "O" and table.files and table.decimal is None:
+        _warn_of_thousands(table, name, values)
     return values
+
+
+def _warn_of_thousands(table: Table, name: Any, values: NDArray[np.float64]) -> None:
+    """Warn of ``1.280`` beside ``611``: with a decimal point, the longest durations would be the shortest."""
+    texts, codes = table.texts(name)
+    is_grouped = np.array([bool(re.fullmatch(r"[1-9]\d{0,2}\.\d{3}", each.strip())) for each in texts])[codes]
+    others = values[~is_grouped & ~np.isnan(values)]
+    if len(others) and not (others % 1).any() and (values[is_grouped] < others.max()).any():
+        table.warn(f"the points in {shown(name)} are read as decimal points; for thousands set data.decimal=comma")
 
 
 def _plain(value: Any) -> str:
