@@ -1,4 +1,4 @@
-"""Reads prompts with answers, chats, and words with tags from the columns of a table."""
+"""Reads prompts with answers, and words with tags, from the columns of a table, and lists and messages from cells."""
 
 from __future__ import annotations
 
@@ -10,10 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.core.errors import warn_once
-from fedsim.data.labels import IGNORED, is_answer
+from fedsim.data.labels import IGNORED
 from fedsim.data.summary import counted, listed, shown
-from fedsim.data.tables.settings import ColumnRoles
 from fedsim.data.tables.table import Table, as_text
 
 __all__: list[str] = []
@@ -37,7 +35,7 @@ def task_of(table: Table, text: Sequence[Any], label: Any) -> str:
 
 
 def task_inputs(table: Table, task: str, names: Sequence[Any]) -> list[Any]:
-    """Return the prompt, the messages or the words of each row."""
+    """Return the prompt or the words of each row."""
     if task == "answers":  # the second column is often empty, as Alpaca's "input"
         columns = [np.array(texts, dtype=object)[codes] for texts, codes in map(table.texts, names)]
         values: list[Any] = ["\n".join(filter(None, row)) for row in zip(*columns, strict=True)]
@@ -45,7 +43,7 @@ def task_inputs(table: Table, task: str, names: Sequence[Any]) -> list[Any]:
         values = []
         for row, cell in enumerate(table.column(names[0])):
             try:
-                values.append(as_messages(cell) if task == "chat" else as_words(cell))
+                values.append(as_words(cell))
             except ValueError as error:
                 raise table.error(names[0], f"has in {table.place(row)} {error}") from None
     if (is_gap := np.array([not each for each in values])).any():
@@ -54,37 +52,21 @@ def task_inputs(table: Table, task: str, names: Sequence[Any]) -> list[Any]:
     return values
 
 
-def keep_answered_chats(table: Table, name: Any, roles: ColumnRoles) -> None:
-    """Remove the chats without a message of the assistant, if ``roles`` allows this; otherwise reject them."""
-    chats = task_inputs(table, "chat", [name])
-    if others := sorted({each["role"] for chat in chats for each in chat} - ROLES.keys()):
-        warn_once(
-            f"{table.where}: messages of the roles {listed(others)} do not count in the loss; if they are answers, "
-            "give them the role assistant"
-        )
-    is_gap = np.array([not any(map(is_answer, chat[1:])) for chat in chats])
-    if not is_gap.any():
-        return
-    found = f"{counted(int(is_gap.sum()), 'chat')} without an answer of the role assistant, first {table.place(is_gap)}"
-    if is_gap.all() or not roles.skip_unlabelled:
-        skip = "" if is_gap.all() else ", or leave these rows out by data.skip_unlabelled=true"
-        raise table.error(name, f"has {found}; add the answers{skip}")
-    table.notes.append(f"left out: {found}")
-    table.keep(~is_gap)
-
-
 def task_examples(table: Table, task: str, text: Sequence[Any], labels: Sequence[Any]) -> list[dict[str, Any]]:
-    """Return the examples of the rows: ``prompt`` and ``answer``, ``messages``, or ``words`` and ``tags``."""
-    inputs = task_inputs(table, task, text)
-    if task == "chat":
-        return [{"messages": each} for each in inputs]
-    pairs = list(zip(inputs, task_inputs(table, task, labels), strict=True))
+    """Return the examples of the rows: ``prompt`` and ``answer``, or ``words`` and ``tags``."""
+    pairs = list(zip(task_inputs(table, task, text), task_inputs(table, task, labels), strict=True))
     if task == "answers":
         return [{"prompt": prompt, "answer": answer} for prompt, answer in pairs]
     for row, (words, tags) in enumerate(pairs):
         if len(words) != len(tags):
             counts = f"{counted(len(tags), 'tag')} for {counted(len(words), 'word')}"
             raise table.error(labels[0], f"has {counts} in {table.place(row)}; give one tag for each word")
+    for rows in table.rows_by_file():
+        if rows.stop - rows.start > 1 and all(len(words) == 1 for words, _ in pairs[rows]):
+            table.warn(
+                f"each text from {table.place(rows.start)} on has one word, so the model sees no neighbours; name the "
+                "column of the sentences by data.sentence, or put an empty row after each"
+            )
     return [{"words": words, "tags": tags} for words, tags in pairs]
 
 
@@ -107,7 +89,7 @@ def number_tags(
 
 def as_words(cell: Any) -> list[str]:
     """Return the items of a list, or the words of a text between its spaces; none for a missing value."""
-    items = _as_list(cell)
+    items = cell_list(cell)
     if items is None:
         return [] if cell is None or cell != cell else as_text(cell).split()
     if any(each is None or isinstance(each, (list, dict)) for each in items):
@@ -118,7 +100,7 @@ def as_words(cell: Any) -> list[str]:
 def as_messages(cell: Any) -> list[dict[str, Any]]:
     """Return the messages of a chat, each with a ``role`` and a ``content``."""
     messages: list[dict[str, Any]] = []
-    for each in _as_list(cell) or [None]:
+    for each in cell_list(cell) or [None]:
         message = {key: value for key, value in each.items() if value is not None} if isinstance(each, Mapping) else {}
         if "from" in message and "value" in message:
             message |= {"role": message.pop("from"), "content": message.pop("value")}
@@ -136,7 +118,7 @@ def as_messages(cell: Any) -> list[dict[str, Any]]:
     return messages
 
 
-def _as_list(cell: Any) -> list[Any] | None:
+def cell_list(cell: Any) -> list[Any] | None:
     """Return a cell as a list of plain values, also if it is written as JSON or by pandas; None if it is no list."""
     if isinstance(cell, (list, tuple, np.ndarray)):  # parquet has arrays, also within messages
         return list(json.loads(json.dumps(list(cell), default=lambda each: getattr(each, "tolist", each.__str__)())))

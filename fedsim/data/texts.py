@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -11,15 +12,16 @@ import torch
 
 from fedsim.core.errors import ConfigError
 from fedsim.data.batches import LABEL_COLUMNS
+from fedsim.data.chat_columns import ChatColumns, are_chats
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
 from fedsim.data.labels import IGNORED, number_classes, number_clients
-from fedsim.data.summary import listed
+from fedsim.data.summary import listed, shown
 from fedsim.data.tables.oddities import check_rows
-from fedsim.data.tables.settings import ColumnRoles, as_list, reading_entry
+from fedsim.data.tables.settings import CONTEXT, ColumnRoles, as_list, reading_entry
 from fedsim.data.tables.splitting import Split, keep_placed_rows, sites_of_test_rows, split_findings, split_tables
 from fedsim.data.tables.survival import read_survival
-from fedsim.data.tables.table import Table
+from fedsim.data.tables.table import Table, plain_name
 from fedsim.data.tables.targets import (
     check_classes,
     identifiers,
@@ -28,7 +30,7 @@ from fedsim.data.tables.targets import (
     label_columns,
     label_values,
 )
-from fedsim.data.text_tasks import keep_answered_chats, number_tags, task_examples, task_of
+from fedsim.data.text_tasks import number_tags, task_examples, task_of
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -36,12 +38,13 @@ if TYPE_CHECKING:
 
 def text_dataset(
     tables: Sequence[Table], text: Any, roles: ColumnRoles, targets: str, name: str, encoding: Encoding | None = None,
-    task: str = "",
+    task: str = "", further: Mapping[str, Any] | None = None,
 ) -> Dataset:  # fmt: skip
     """Return the texts in the rows for training, and in those for testing if there are any.
 
     Arguments are those of :class:`~fedsim.data.files.TableFile` and its ``load``. For sequences, ``task`` is
-    ``answers``, ``chat`` or ``tags``; empty for the one that the columns show.
+    ``answers``, ``chat`` or ``tags``; empty for the one that the columns show. ``further`` has the columns
+    ``system``, ``history``, ``tools`` and ``sentence``, if they are given.
 
     Raises:
         ConfigError: if a column does not exist, or has missing values.
@@ -50,11 +53,15 @@ def text_dataset(
     task = task or (task_of(train, as_list(text), next(iter(labels), None)) if targets == "sequence" else "")
     if task and (len(labels) > 1 or (task != "answers" and len(as_list(text)) > 1)):
         raise ConfigError(f"{name}: {task} need one column each, not {listed([*as_list(text), *labels])}")
-    for each in as_list(text) if task in ("", "answers") else ():
+    further = dict(further or {})
+    context = {key: str(each) for key, each in further.items() if key in CONTEXT}
+    has_chats = task == "chat" or (task == "answers" and are_chats(tables, as_list(text), labels, context))
+    for each in as_list(text) if task in ("", "answers") and not has_chats else ():
         if train.holds_lists(each):
             raise train.error(each, "has lists; name chats by data.messages, or words by data.text with data.tags")
     coding = read_survival(tables, labels, roles, encoding) if targets == "survival" else {}
-    parts = [_examples(each, as_list(text), labels, roles, targets, task, each is train) for each in tables]
+    chats = ChatColumns(as_list(text), next(iter(labels), None), **context) if has_chats else None
+    parts = [_examples(each, as_list(text), labels, roles, targets, task, each is train, chats) for each in tables]
     tags = None
     if task == "tags":
         known = encoding.label_names if encoding is not None else None
@@ -66,9 +73,9 @@ def text_dataset(
     if roles.client is not None:
         _complete_texts(train, roles.client)
         clients = identifiers(train, roles.client, {"false": 0, "true": 1})[train.texts(roles.client)[1]]
-    used = {*labels, *map(train.find, [*as_list(text), *as_list(roles.client)])}
-    if others := [each for each in train.frame.columns if each not in used]:
-        train.notes.append(f"left out: {listed(others, None)} (only the texts are inputs)")
+    _note_left_out(
+        train, [*labels, *as_list(text), *as_list(roles.client), *chain(*map(as_list, further.values()))], task
+    )
     classes = train.texts(labels[0])[1].astype(np.int64) if has_classes else None
     if (split := split_tables(tables, roles, classes)) is None:
         data = _dataset(parts, text, labels, clients, targets, name, tags)
@@ -90,20 +97,34 @@ def text_dataset(
     )
     data = data if encoding is None else data.with_encoding(encoding)
     notes = dict.fromkeys(note for each in tables for note in each.notes)
-    entries = reading_entry() | coding | ({"task": task} if task else {})
+    entries = reading_entry() | coding | ({"task": task} if task else {}) | further | context
     return data.described(*notes, label=[str(each) for each in labels], **entries)
 
 
+def _note_left_out(table: Table, names: list[Any], task: str) -> None:
+    """Note the columns beside ``names``, and warn of those that seem to be part of a chat."""
+    used = set(map(table.find, names))
+    if others := [each for each in table.frame.columns if each not in used]:
+        table.notes.append(f"left out: {listed(others, None)} (only the texts are inputs)")
+    for name in others if task in ("answers", "chat") else ():
+        if (key := plain_name(name).removesuffix(" prompt")) in CONTEXT:
+            table.warn(f"the model does not get the column {shown(name)}; set {table.setting(key, str(name))}")
+
+
 def _examples(
-    table: Table, text: list[Any], labels: list[Any], roles: ColumnRoles, targets: str, task: str, is_training: bool
-) -> list[dict[str, Any]]:
+    table: Table, text: list[Any], labels: list[Any], roles: ColumnRoles, targets: str, task: str, is_training: bool,
+    chats: ChatColumns | None,
+) -> list[dict[str, Any]]:  # fmt: skip
     """Check the rows of a table, remove those that ``roles`` leaves out, and return the examples of the others."""
-    keep_labelled_rows(table, labels, roles, targets)
-    if task == "chat":
-        keep_answered_chats(table, text[0], roles)
+    if chats is None:
+        keep_labelled_rows(table, labels, roles, targets)
+    else:
+        chats.keep_answered(table, roles)
     check_rows(table)
     if is_training:
         keep_placed_rows(table, roles)
+    if chats is not None:
+        return chats.examples(table)
     if task:
         return task_examples(table, task, text, labels)
     examples: list[dict[str, Any]] = text_examples(table, text)

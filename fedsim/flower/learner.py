@@ -35,6 +35,7 @@ from fedsim.flower.messages import (
     HUB_COMMIT,
     IMAGE_SIZE,
     LOADER_KEY,
+    MODEL_RULES,
     MODEL_TASK,
     PRIVACY_OF_0_3,
     DataEncoding,
@@ -44,7 +45,7 @@ from fedsim.flower.messages import (
 from fedsim.flower.node_data import read_node_data
 from fedsim.problems import Problem
 from fedsim.problems.labelled import LabelledProblem
-from fedsim.problems.pretrained.huggingface import at_commit, at_image_size, at_task
+from fedsim.problems.pretrained.huggingface import Rules, at_commit, at_image_size, at_rules, at_task
 from fedsim.problems.supervised import Supervised, use_encoding_of_server
 from fedsim.runs.parts import owned_by
 from fedsim.runs.preparation.noise_level import choose_noise
@@ -127,7 +128,8 @@ def _build_learner(
     """
     config = DeploymentConfig.parse({CONFIG_KEY: text, LOADER_KEY: loader or ""})
     assembly = _assembly_for_node(config, data_owner is not None)
-    problem, randomness = assembly.problem, Randomness(assembly.seed)
+    problem, randomness, pinned = assembly.problem, Randomness(assembly.seed), _parse_json(encoding or "{}")
+    rules = Rules(*pinned[MODEL_RULES]) if MODEL_RULES in pinned else None
     if data_owner is not None:
         client, node_config = data_owner[0], dict(data_owner[1])
         if config.loader:
@@ -136,7 +138,8 @@ def _build_learner(
             path = str(node_config.get("data", config.settings.node_data.replace("{client}", str(client))))
             if not (isinstance(problem, Supervised) and encoding):
                 raise ConfigError(f"data={path}: {type(problem).__name__} cannot use a node's files; give a loader")
-            data = read_node_data(path, config.config["data"], _parse_encoding(encoding))
+            with at_rules(problem.model, rules):
+                data = read_node_data(path, config.config["data"], _parse_encoding(encoding))
             problem = problem.with_data(data, OneHolder(client))
         if isinstance(problem, Supervised) and encoding:
             use_encoding_of_server(problem, _parse_encoding(encoding))
@@ -146,12 +149,13 @@ def _build_learner(
         problem.check_data(False)  # the server has done so
         read_as(problem, _parse_encoding(encoding) if encoding else None)
     torch.set_num_threads(1)  # several threads would add numbers in another order, and are slower for small models
-    model, pinned = getattr(problem, "model", None), _parse_json(encoding or "{}")
+    model = getattr(problem, "model", None)
     name = str(config.config["model"].get("name"))
     with (
         at_commit(model, name, pinned.get(HUB_COMMIT, "")),
         at_image_size(model, pinned.get(IMAGE_SIZE)),
         at_task(model, pinned.get(MODEL_TASK)),
+        at_rules(model, rules),
     ):
         load_data(problem, assembly.clients, assembly.seed, strategy=assembly.strategy)
     if data_owner is not None and problem.samples[client] != problem.samples.sum():
@@ -190,7 +194,7 @@ def _assembly_for_node(config: DeploymentConfig, has_own_data: bool) -> Assembly
 
 
 def _parse_encoding(text: str) -> Encoding:
-    pinned = HUB_COMMIT, IMAGE_SIZE, MODEL_TASK, PRIVACY_OF_0_3
+    pinned = HUB_COMMIT, IMAGE_SIZE, MODEL_RULES, MODEL_TASK, PRIVACY_OF_0_3
     content = {key: value for key, value in _parse_json(text).items() if key not in pinned}
     return Encoding.from_json(content, "the server's encoding")
 

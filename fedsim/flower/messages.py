@@ -66,6 +66,9 @@ PRIVACY_OF_0_3 = "privacy_of_0_3"
 MODEL_TASK = "model_task"
 """Key in :class:`DataEncoding`: the task of a resumed pretrained model, if the data would give it another head."""
 
+MODEL_RULES = "model_rules"
+"""Key in :class:`DataEncoding`: the rules of a pretrained model, if they are those of an earlier release."""
+
 DTYPES = {
     np.dtype(name).str: getattr(torch, name)
     for name in ("float16", "float32", "float64", "int8", "int16", "int32", "int64", "uint8")

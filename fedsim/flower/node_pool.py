@@ -62,6 +62,7 @@ from fedsim.flower.messages import (
     IMAGE_SIZE,
     LOSS,
     MIRRORED,
+    MODEL_RULES,
     MODEL_TASK,
     PING,
     PRIVACY_OF_0_3,
@@ -250,6 +251,8 @@ class NodePool(Pool):
             pinned[PRIVACY_OF_0_3] = True
         if (task := getattr(getattr(problem, "model", None), "_kept_task", None)) is not None:
             pinned[MODEL_TASK] = task
+        if getattr(interface, "pretrained_on", "") and not (interface.matches_head and interface.matches_prompts):
+            pinned[MODEL_RULES] = interface.matches_head, interface.matches_prompts, interface.template_date
         self._encoding = None if encoding is None else DataEncoding(json.dumps(encoding.to_json() | pinned))
 
     @override

@@ -51,7 +51,8 @@ UNHASHED_SETTINGS: dict[str, dict[str, Any]] = {
     "availability": {"match": False},
     "strategy": {"ranks": None},
     "data": dict.fromkeys(("group", "time", "hold_out", "prompt", "answer", "messages", "tags"))
-    | dict.fromkeys(("test_share", "folds", "fold", "duration", "event", "event_value")),
+    | dict.fromkeys(("test_share", "folds", "fold", "duration", "event", "event_value"))
+    | dict.fromkeys(("system", "history", "tools", "sentence")),
     "model": {"dtype": None},
     "problem": {"monitor": "shared", "positive": None, "scale_targets": False, "micro_batch": None, "intervals": None},
 }

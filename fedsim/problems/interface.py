@@ -17,6 +17,7 @@ def interface_of(problem: Any, data: Dataset, outputs: int, batch: int, is_perso
     kind = input_kind(data) if hasattr(problem.model, "tokenized") else ""
     first = lazy.first_batch()[0] if lazy is not None and kind == "texts" else None
     commit = getattr(problem.model, "commit", None) if kind else None
+    rules = getattr(problem.model, "rules", None) if kind else None
     return ModelInterface(
         outputs=outputs,
         batch=batch,
@@ -37,4 +38,5 @@ def interface_of(problem: Any, data: Dataset, outputs: int, batch: int, is_perso
         hub_commit=commit or "",
         image_size=getattr(problem.model, "image_size", ()) if kind == "images" else (),
         task=getattr(problem.model, "task", "") if kind else "",
+        **(rules._asdict() if rules else {}),
     )

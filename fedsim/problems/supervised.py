@@ -70,6 +70,7 @@ from fedsim.problems.module_preparation import (
     setting_against_layers,
 )
 from fedsim.problems.relabelling import Relabelling, relabelling_of
+from fedsim.problems.scoring.entities import ENTITY_F1, entity_measure
 from fedsim.problems.scoring.label_fit import LabelFit, balanced_loss
 from fedsim.problems.scoring.losses import MODEL_LOSS
 from fedsim.problems.scoring.measures import (
@@ -154,7 +155,7 @@ class Supervised(LabelledProblem):
             that returns one number, or one number for each example. Default: ``model`` if the module takes labels and
             returns a loss, else the first of these names that suits the targets.
         metrics: metrics in addition to the loss: ``accuracy``, ``macro_f1``, ``auc``, ``balanced_accuracy``,
-            ``sensitivity``, ``specificity``, ``average_precision``, ``brier_score``, ``perplexity``,
+            ``sensitivity``, ``specificity``, ``average_precision``, ``brier_score``, ``perplexity``, ``entity_f1``,
             ``mean_absolute_error``, ``r2``, ``c_index``, functions of all outputs and targets, a list of names and
             functions, or a mapping from columns to names and functions. The run key ``target`` refers to the first
             metric. Default: ``accuracy`` of classes, ``macro_f1`` of labels, ``mean_absolute_error`` of numbers,
@@ -733,7 +734,8 @@ class Supervised(LabelledProblem):
 
     def measures(self) -> dict[str, Measure]:
         """The loss and the metrics, by the names of their columns."""
-        return {"loss": self._loss, **self._metrics}
+        is_added = self._label_fit.adds_entity_f1 and self._has_default_metrics
+        return {"loss": self._loss, **self._metrics, **({ENTITY_F1: entity_measure()} if is_added else {})}
 
     @override
     def evaluate(self, x: Tensor) -> dict[str, float]:

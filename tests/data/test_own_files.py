@@ -238,7 +238,9 @@ def test_other_paths_are_refused(tmp_path: Path) -> None:
     assert refused(TableFile).startswith("path=null: give a CSV or parquet file")
     assert refused(lambda: TableFile("/nowhere.csv")) == "path=/nowhere.csv: no such file"
     (tmp_path / "rows.xls").write_text("")
-    assert refused(TableFile(str(tmp_path / "rows.xls")).load).endswith(".txt, .data, .xlsx, .jsonl, .json or .parquet")
+    assert refused(TableFile(str(tmp_path / "rows.xls")).load).endswith(
+        ".txt, .data, .xlsx, .jsonl, .json, .conll or .parquet"
+    )
     assert refused(TableFile(str(tmp_path)).load).endswith("there is no table in it whose name begins with train")
 
 

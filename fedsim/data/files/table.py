@@ -14,7 +14,17 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import EARLIER, SCALINGS, Encoding
 from fedsim.data.tables.folders import matches
-from fedsim.data.tables.settings import DECIMALS, FILLS, SEPARATORS, ColumnRoles, FileFormat, as_list, survival_label
+from fedsim.data.tables.settings import (
+    CONTEXT,
+    DECIMALS,
+    FILLS,
+    SEPARATORS,
+    TEXTS_AS_IN_0_3,
+    ColumnRoles,
+    FileFormat,
+    as_list,
+    survival_label,
+)
 
 if TYPE_CHECKING:  # the modules that import pandas are imported on use, because it takes half a second
     import pandas as pd
@@ -29,9 +39,9 @@ class TableFile:
 
     Args:
         path: a file whose name ends in ``.csv``, ``.tsv``, ``.txt``, ``.data``, ``.jsonl``, ``.json`` (also with
-            ``.gz``), ``.xlsx`` or ``.parquet``; a pattern such as ``sites/*.csv``; or a folder with files whose names
-            begin with ``train`` and ``test``. ``north_test.csv`` beside ``north.csv`` is a test file, too. If there is
-            no test file, a fifth of each class is for testing.
+            ``.gz``), ``.xlsx``, ``.parquet``, ``.conll`` or ``.conllu``; a pattern such as ``sites/*.csv``; or a folder
+            with files whose names begin with ``train`` and ``test``. ``north_test.csv`` beside ``north.csv`` is a test
+            file, too. If there is no test file, a fifth of each class is for testing.
         label: column that the model learns to predict, or a list of columns; None for the column ``label``, ``labels``,
             ``target`` or ``y``.
         client: column with the natural client of each example, for ``partition=natural``; ``file`` if each file is a
@@ -62,10 +72,12 @@ class TableFile:
         time: column of dates or numbers; every split holds the latest rows out, and equal values stay together.
         hold_out: natural clients whose rows are all for testing, in place of a fifth of each class.
         prompt: column with the prompts for a language model, or several that are joined by line breaks.
-        answer: column with the answers to the prompts. Only they count in the loss.
+        answer: column with the answers to the prompts. Only they count in the loss. Prompts and answers are texts, or
+            lists of messages.
         messages: column with chats: lists of messages with a ``role`` and a ``content``. The model's template joins
             them, and the messages of the ``assistant`` count in the loss.
         tags: column with a tag for each word of ``text``. Words and tags are lists, or are separated by spaces.
+            Or each row has one word, and an empty row ends a sentence, as in CoNLL files.
         test_share: share of the rows, or of the groups, that are for testing if there is no test file; None for 0.2.
         folds: number of folds of a cross-validation, to which the rows or groups of each site and class are dealt. A
             run tests on one, and a study runs all. None for a single split.
@@ -73,6 +85,10 @@ class TableFile:
         duration: for survival, in place of ``label``: column with the time until the event or the last contact.
         event: column that says whether the event was seen: 1 beside 0, 2 beside 1, ``true``, ``yes`` or ``dead``.
         event_value: the values of ``event`` that are events, for other codes; rows with other values are censored.
+        system: column with the system prompt of each prompt or chat.
+        history: column with the earlier turns of each prompt: messages, or pairs of a prompt and an answer.
+        tools: column with the list of tools that the model may call, as JSON schemas.
+        sentence: column, or several, that name the sentence of each row, if a row has one word and its tag.
 
     Raises:
         ConfigError: if there is no such file; from :meth:`load` if the file cannot be read or lacks a column.
@@ -102,6 +118,10 @@ class TableFile:
     duration: Any = None
     event: Any = None
     event_value: Any = None
+    system: Any = None
+    history: Any = None
+    tools: Any = None
+    sentence: Any = None
     skip_unlabelled = False
     header: bool | int = True
 
@@ -139,6 +159,10 @@ class TableFile:
         duration: str | None = None,
         event: str | None = None,
         event_value: list[str | float] | str | float | None = None,
+        system: str | None = None,
+        history: str | None = None,
+        tools: str | None = None,
+        sentence: list[str] | str | None = None,
     ) -> None:
         if path is None:
             raise ConfigError("path=null: give a CSV or parquet file, or a folder with train.csv and test.csv, say")
@@ -171,13 +195,20 @@ class TableFile:
         self.duration, self.event = _check_names("duration", duration), _check_names("event", event)
         self.event_value = _check_names("event_value", event_value)
         survival_label(label, duration, event, event_value)
+        self.system, self.history = _check_names("system", system), _check_names("history", history)
+        self.tools, self.sentence = _check_names("tools", tools), _check_names("sentence", sentence)
         self._check_texts()
 
     def _check_texts(self) -> None:
         """Reject settings that are missing or have no effect beside the columns of texts."""
-        for key, partner in (("prompt", "answer"), ("answer", "prompt"), ("tags", "text")):
+        for key, partner in (("prompt", "answer"), ("answer", "prompt"), ("tags", "text"), ("sentence", "tags")):
             if getattr(self, key) is not None and not as_list(getattr(self, partner)):
                 raise ConfigError(f"{key}={getattr(self, key)}: needs data.{partner}, the name of another column")
+        for key, value in self._context().items():
+            if self.prompt is None and self.messages is None:
+                raise ConfigError(f"{key}={value}: needs data.prompt or data.messages, the name of another column")
+            if isinstance(value, (list, tuple)):
+                raise ConfigError(f"{key}={value}: must be one column")
         if isinstance(self.text, (list, tuple)) and len(self.text) not in (1, 2):
             raise ConfigError(f"text={self.text}: must be one column, or two for pairs of texts")
         keys = ("prompt", "messages", "tags", "text")
@@ -191,6 +222,10 @@ class TableFile:
             for key, value in (unused | {"scaling": None if self.scaling == "images" else self.scaling}).items():
                 if value is not None:
                     raise ConfigError(f"{key}={value}: has no effect with data.{first}")
+
+    def _context(self) -> dict[str, Any]:
+        """Return the further columns of chats that are given, by their settings."""
+        return {key: getattr(self, key) for key in CONTEXT if getattr(self, key) is not None}
 
     def _task(self) -> tuple[str, Any, Any]:
         """Return the task that the settings name, if any, the columns of its texts, and those of its labels."""
@@ -212,6 +247,7 @@ class TableFile:
         from fedsim.data.tables.conversion import Conversion
         from fedsim.data.tables.earlier import earlier_frames
         from fedsim.data.tables.parts import read_parts
+        from fedsim.data.tables.sentences import Sentences
         from fedsim.data.texts import earlier_text_dataset, text_dataset
 
         name, targets = f"data.path={Path(self.path)}", targets or self.default_targets or "classes"
@@ -233,10 +269,17 @@ class TableFile:
             return Dataset.from_frame(train, self.label, *test, **options).described("read as fedsim 0.1.0 read it")
         form = self._format()
         texts = [*as_list(self.categories), *_categories_of(encoding)]
-        tables = read_parts(self.path, form, roles, [*as_list(self.client), *as_list(text)], texts)
+        context, ids, sentences = self._context(), [str(each) for each in as_list(self.sentence)], None
+        if task == "tags" and not TEXTS_AS_IN_0_3.get():
+            owners = [*as_list(self.client), *as_list(self.group)]
+            sentences = Sentences(str(as_list(text)[0]), str(as_list(label)[0]), ids, owners)
+        verbatim = [*as_list(self.client), *as_list(text), *context.values()]
+        tables = read_parts(self.path, form, roles, verbatim, texts, sentences)
         try:
             if text is not None:
-                data = text_dataset(tables, text, roles, targets, name, encoding, task)
+                data = text_dataset(
+                    tables, text, roles, targets, name, encoding, task, context | ({"sentence": ids} if ids else {})
+                )
             else:
                 data = Dataset(**Conversion(roles, **options, encoding=encoding).fields(tables))
         except MemoryError:

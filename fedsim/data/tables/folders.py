@@ -18,6 +18,7 @@ KINDS = {
     "xlsx": (".xlsx", ".xlsm"),
     "parquet": (".parquet",),
     "json": (".jsonl", ".ndjson", ".json"),
+    "conll": (".conll", ".conllu", ".iob", ".iob2", ".bio"),
 }
 
 PART_WORD = re.compile(r"(?:(?<![^\W_])|(?<=[a-z])(?=T))(?i:(train|test)(?:ing)?(?:[ _-]?(?:set|data))?)(?![^\W\d_])")
@@ -40,7 +41,9 @@ class TableFiles(NamedTuple):
 def table_kind(path: Path) -> str:
     """Return a key of ``KINDS``, according to the end of the file's name; empty for files that are no tables."""
     name = path.name.lower()
-    return next((kind for kind, ends in KINDS.items() if _unpacked(name, kind in ("csv", "json")).endswith(ends)), "")
+    return next(
+        (kind for kind, ends in KINDS.items() if _unpacked(name, kind in ("csv", "json", "conll")).endswith(ends)), ""
+    )
 
 
 def _unpacked(name: str, may_be_packed: bool = True) -> str:
@@ -68,7 +71,7 @@ def find_files(path: str, all_are_clients: bool = False) -> TableFiles:
         found = _entries(root)
         inner = [each for each in found if each.is_dir() and not table_kind(each)]
         deep = [each for each in found if each not in inner]
-        if not any(_part(each.name) == "train" for each in deep if table_kind(each) not in ("", "json")):
+        if not any(_part(each.name) == "train" for each in deep if table_kind(each) not in ("", "json", "conll")):
             deep += [file for each in inner for file in _entries(each)]
             is_named = any(_part(each.name) == "train" for each in tables_among(deep) if each.parent == root)
             found = found if is_named else deep
@@ -91,7 +94,8 @@ def find_files(path: str, all_are_clients: bool = False) -> TableFiles:
     others = [each for each in found if each not in {*train, *test}]
     reasons = {"not named train or test": [each for each in others if each in parts and not parts[each]]}
     reasons["another table is preferred"] = [each for each in others if parts.get(each)]
-    reasons["JSON beside other tables"] = [each for each in others if each not in parts and table_kind(each)]
+    for kind, name in (("json", "JSON"), ("conll", "CoNLL")):
+        reasons[f"{name} beside other tables"] = [e for e in others if e not in parts and table_kind(e) == kind]
     reasons["no table"] = [each for each in others if not table_kind(each)]
     lines = [f"{listed(each.relative_to(base) for each in files)} ({why})" for why, files in reasons.items() if files]
     return TableFiles(train, test, "; ".join(lines), doubtful)
@@ -99,7 +103,10 @@ def find_files(path: str, all_are_clients: bool = False) -> TableFiles:
 
 def tables_among(files: Sequence[Path]) -> list[Path]:
     """Return the tables among the files of a folder. A JSON file beside other tables usually describes them."""
-    tables = [each for each in files if table_kind(each)]
+    tables = [each for each in files if table_kind(each) not in ("", "conll")]
+    conll = [each for each in files if table_kind(each) == "conll"]
+    if conll and all(_is_note(each) or (table_kind(each) == "json" and not _part(each.name)) for each in tables):
+        return conll
     usual = [each for each in tables if table_kind(each) != "json"]
     lines = [each for each in tables if _unpacked(each.name.lower()).endswith((".jsonl", ".ndjson"))]
     parts = {_part(each.name) for each in usual if not _is_note(each)}

@@ -17,6 +17,7 @@ from fedsim.data.summary import counted, listed
 from fedsim.data.tables.folders import client_names, find_files, table_kind, twins_of, without_part
 from fedsim.data.tables.oddities import check_rows
 from fedsim.data.tables.reading import read_file
+from fedsim.data.tables.sentences import Sentences
 from fedsim.data.tables.settings import ColumnRoles, FileFormat, as_list
 from fedsim.data.tables.table import Table, joined, plain_name
 
@@ -24,17 +25,19 @@ FILE = "file"
 """The value of ``data.client`` with which each file is a client, unless a column has this name."""
 
 APPLIES_TO = {
-    "header": ("csv", "xlsx"), "columns": ("csv", "xlsx"), "decimal": ("csv", "xlsx", "json"),
-    "separator": ("csv",), "charset": ("csv", "json"), "sheet": ("xlsx",),
+    "header": ("csv", "xlsx", "conll"), "columns": ("csv", "xlsx", "conll"), "decimal": ("csv", "xlsx", "json"),
+    "separator": ("csv", "conll"), "charset": ("csv", "json", "conll"), "sheet": ("xlsx",),
 }  # fmt: skip
 
 
 def read_parts(
-    path: str, form: FileFormat, roles: ColumnRoles, verbatim: Sequence[Any], texts: Sequence[Any]
-) -> list[Table]:
+    path: str, form: FileFormat, roles: ColumnRoles, verbatim: Sequence[Any], texts: Sequence[Any],
+    sentences: Sentences | None = None,
+) -> list[Table]:  # fmt: skip
     """Return the table for training, and that for testing if there is one.
 
     ``verbatim`` and ``texts`` are those of :func:`~fedsim.data.tables.reading.read_file`. The labels are added.
+    ``sentences`` reads the files if they have words with tags.
     """
     where = f"data.path={Path(path)}"
     train, test, left_out, doubtful = find_files(path, roles.client == FILE)
@@ -45,12 +48,13 @@ def read_parts(
             raise ConfigError(f"data.{key}={value}: has no effect with {table_kind(files[0])} files")
     verbatim = [*verbatim, *as_list(roles.label), *as_list(roles.group)]
     default = LABEL_COLUMNS if roles.label is None else ()
-    tables = [read_file(each, form, verbatim, texts, one_of=default) for each in files]
+    read = read_file if sentences is None else sentences.read
+    tables = [read(each, form, verbatim, texts, one_of=default) for each in files]
     # A file in which a column of categories happens to have only numbers has lost their spelling.
     worded = {plain_name(name) for each in tables for name in each.frame.select_dtypes(exclude=["number", "bool"])}
     for at, table in enumerate(tables):
         if mixed := [each for each in table.frame.select_dtypes(["number", "bool"]) if plain_name(each) in worded]:
-            tables[at] = read_file(files[at], form, verbatim, [*texts, *mixed], one_of=default)
+            tables[at] = read(files[at], form, verbatim, [*texts, *mixed], one_of=default)
     for table, name in zip(tables, _short_names(files), strict=True):
         table.files = [name]
     if FILE in (roles.client, *as_list(roles.group)) and all(each.find(FILE) is None for each in tables):
@@ -108,8 +112,9 @@ def read_new_rows(
 
     A file is read with the settings of the training files, in ``inputs``, if it does not show these columns by itself.
     """
+    sentences = _sentences_of(inputs)
     if isinstance(rows, pd.DataFrame):
-        table = Table("rows", rows)
+        table = Table("rows", rows) if sentences is None else sentences.of_table(Table("rows", rows))
     elif isinstance(rows, (str, PathLike)):
         table = _read_new_file(Path(rows), inputs, needed, verbatim, texts)
     else:
@@ -120,17 +125,40 @@ def read_new_rows(
     return table
 
 
+def new_conll(path: Path, inputs: Mapping[str, Any]) -> Table | None:
+    """Return the sentences of a CoNLL file for a model of tags; None for other files and models."""
+    if (sentences := _sentences_of(inputs)) is None or not path.is_file():
+        return None
+    saved = _saved_format(path, inputs)
+    forms = FileFormat(charset=saved.charset), FileFormat(False, saved.columns, charset=saved.charset)
+    table = sentences.of_conll(path, forms[0], str(path))
+    has_header = table is not None and not any(each.startswith("Unnamed: ") for each in table.frame.columns)
+    return table if has_header or saved.columns is None else sentences.of_conll(path, forms[1], str(path))
+
+
+def _sentences_of(inputs: Mapping[str, Any]) -> Sentences | None:
+    if inputs.get("task") != "tags":
+        return None
+    return Sentences(str(as_list(inputs["text"])[0]), None, [str(each) for each in as_list(inputs.get("sentence"))])
+
+
+def _saved_format(path: Path, inputs: Mapping[str, Any]) -> FileFormat:
+    try:
+        return FileFormat(**inputs.get("format", {}))
+    except TypeError as error:
+        raise ConfigError(f"{path}: the saved encoding of the table is damaged ({error_text(error)})") from None
+
+
 def _read_new_file(
     path: Path, inputs: Mapping[str, Any], needed: Sequence[str], verbatim: Sequence[str], texts: Sequence[str]
 ) -> Table:
     if not path.exists():
         raise ConfigError(f"{path}: no such file")
-    try:
-        saved = FileFormat(**inputs.get("format", {}))
-        labels = [str(each) for each in inputs.get("label", ())]
-        unlabelled = None if saved.columns is None else [each for each in saved.columns if each not in labels]
-    except TypeError as error:
-        raise ConfigError(f"{path}: the saved encoding of the table is damaged ({error_text(error)})") from None
+    if (conll := new_conll(path, inputs)) is not None:
+        return conll
+    saved, labels = _saved_format(path, inputs), [str(each) for each in as_list(inputs.get("label"))]
+    unlabelled = None if saved.columns is None else [each for each in as_list(saved.columns) if each not in labels]
+    read = read_file if (sentences := _sentences_of(inputs)) is None else sentences.read
     forms = [FileFormat(decimal=saved.decimal, charset=saved.charset), FileFormat(decimal=saved.decimal), saved]
     forms += [replace(saved, columns=list(each)) for each in (unlabelled, needed) if each and saved.header is False]
     if saved.header is False and all(each.isdecimal() for each in needed):
@@ -138,7 +166,7 @@ def _read_new_file(
     outcomes: list[Table | ConfigError] = []
     for form in [each for at, each in enumerate(forms) if each not in forms[:at]]:
         try:
-            table = read_file(path, form, verbatim, texts, where=str(path), expected=needed)
+            table = read(path, form, verbatim, texts, where=str(path), expected=needed)
         except ConfigError as error:
             outcomes.append(error)
             continue

@@ -55,7 +55,9 @@ def read_file(
     where, form, kind = where or f"data.path={path}", form or FileFormat(), table_kind(path)
     verbatim, texts = list(verbatim), list(texts)
     if not kind:
-        raise ConfigError(f"{where}: must end in .csv, .tsv, .txt, .data, .xlsx, .jsonl, .json or .parquet")
+        raise ConfigError(f"{where}: must end in .csv, .tsv, .txt, .data, .xlsx, .jsonl, .json, .conll or .parquet")
+    if kind == "conll":
+        raise ConfigError(f"{where}: is a CoNLL file; name its columns of words and tags by data.text and data.tags")
     try:
         if kind == "parquet":
             table = Table(where, _read_parquet(where, path), [path.name])

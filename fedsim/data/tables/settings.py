@@ -28,6 +28,10 @@ AS_IN_0_3: ContextVar[bool] = ContextVar("AS_IN_0_3", default=False)
 """Whether tables are split as by fedsim 0.3, for the runs that it began: ``06.2015`` is a number, and a group of any
 size may be held out."""
 
+TEXTS_AS_IN_0_3: ContextVar[bool] = ContextVar("TEXTS_AS_IN_0_3", default=False)
+"""Whether texts are read as by fedsim 0.3, for the runs that it began: each row of words with tags is an example, and
+messages in a column of prompts are a text."""
+
 UNIFIED = "codes such as "
 """The beginning of the note that ``1`` and ``1.0`` are one category."""
 
@@ -36,6 +40,10 @@ RANGES = "ranges"
 
 READING = "reading"
 """The key that ``Encoding.inputs`` of tables and texts has, unless they were read as by fedsim 0.2."""
+
+
+CONTEXT = ("system", "history", "tools")
+"""The settings with further columns for a chat. They are keys of ``Encoding.inputs``, too."""
 
 
 @dataclass(frozen=True)

@@ -86,6 +86,8 @@ class _Store:
 
 def _block(backbone: Backbone, module: nn.Module, call: ModuleCall, inputs: Any, targets: Tensor) -> _Block:
     features = backbone.features(module, partial(call, module, inputs, targets))
+    if features and len(features[0]) != len(targets):  # as for a chat of several sequences, which a trial may miss
+        features = None
     return _Block(features and tuple(each.cpu() for each in features), _shapes(inputs))
 
 

@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from fedsim.core.errors import ConfigError, error_text, warn_once
+from fedsim.core.errors import ConfigError, FedsimError, error_text, warn_once
 
 
 def check_installed(*packages: str) -> None:
@@ -38,6 +38,17 @@ def quietly() -> Iterator[None]:
             each.setLevel(level)
         if has_bars:
             reports.enable_progress_bar()
+
+
+@contextmanager
+def in_one_line(subject: str, remedy: str) -> Iterator[None]:
+    """A context that turns any error of transformers or peft into a :class:`ConfigError` about ``subject``."""
+    try:
+        yield
+    except (FedsimError, MemoryError):
+        raise
+    except Exception as error:  # the libraries raise many types of errors
+        raise ConfigError(f"{subject} ({error_text(error)}); {remedy}") from error
 
 
 def load(auto_class: str, name: str, **options: Any) -> Any:

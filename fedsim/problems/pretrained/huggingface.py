@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import copy
 import gc
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -21,16 +21,19 @@ from torch import nn
 from typing_extensions import override
 
 from fedsim.core.checks import check_bool, check_choice, check_optional_int, check_optional_number
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.batches import map_tensors
 from fedsim.data.dataset import Dataset
 from fedsim.data.examples import Examples
 from fedsim.data.scaling import Moments
+from fedsim.data.tables.settings import TEXTS_AS_IN_0_3
 from fedsim.problems.models import Model
+from fedsim.problems.pretrained.chats import TEMPLATE_DATE, fix_date
 from fedsim.problems.pretrained.hub import (
     check_installed,
     commit_of,
     image_settings,
+    in_one_line,
     is_commit,
     load,
     optional_file,
@@ -45,6 +48,7 @@ from fedsim.problems.pretrained.huggingface_tasks import (
     find_task,
 )
 from fedsim.problems.pretrained.named_code import reject_named_code
+from fedsim.problems.pretrained.packed_chats import accept_packed_rows
 from fedsim.problems.pretrained.pretrained_start import (
     ADAPTER_CONFIG,
     LONGEST,
@@ -56,6 +60,8 @@ from fedsim.problems.pretrained.pretrained_start import (
     reorder_outputs,
     saved_length,
 )
+from fedsim.problems.pretrained.trained_head import fit_head
+from fedsim.problems.scoring.model_interface import ModelInterface
 from fedsim.problems.scoring.output_kinds import output_kind
 from fedsim.problems.torch_modules.frozen import align_weights
 
@@ -69,6 +75,17 @@ SEQ2SEQ, TAGS = "AutoModelForSeq2SeqLM", "AutoModelForTokenClassification"
 
 LANGUAGE = (CAUSAL, SEQ2SEQ)
 """The models that predict tokens, and keep their head."""
+
+STATE_SPACE = ("falcon_h1", "falcon_mamba", "mamba", "mamba2", "nemotron_h")
+"""The architectures whose kernels bypass adapters on ``out_proj``, so that peft rejects these."""
+
+
+class Rules(NamedTuple):
+    """What a run records so that it goes on as it began; see :class:`ModelInterface` for the attributes."""
+
+    matches_head: bool = True
+    matches_prompts: bool = True
+    template_date: str = TEMPLATE_DATE
 
 
 class HuggingFace(Model):
@@ -112,6 +129,10 @@ class HuggingFace(Model):
     """The task of a resumed run, if a new run on its data would get another."""
     _image_size: tuple[int, ...] = ()
     _target_moments: Moments | None = None
+    _recorded_rules: Rules | None = None
+    _matches_head, _matches_prompts, _template_date = Rules()
+    _is_first_start = True
+    _has_packed_rows = False
 
     def __init__(
         self,
@@ -187,6 +208,11 @@ class HuggingFace(Model):
         """``answers``, ``chat`` or ``tags``, after :meth:`configure`; empty for other data."""
         return self._purpose
 
+    @property
+    def rules(self) -> Rules:
+        """The rules for the head and for chats, after :meth:`configure`."""
+        return Rules(self._matches_head, self._matches_prompts, self._template_date)
+
     def adapt(self, data: Dataset) -> Dataset:
         """Determine the task, and return the data with a ``collate`` that tokenizes texts."""
         kind = input_kind(data)
@@ -209,13 +235,27 @@ class HuggingFace(Model):
             return self._scaled(data) if kind == "images" else data
         classes = len(self._tokenizer) if self._task in LANGUAGE else data.classes
         if isinstance(collate := self.collate_for(data.train_x), TokenizeTask):
-            collate.check(data.train_x, data.test_x)
+            self._check_template(data)
+            self._has_packed_rows = collate.check(data.train_x, data.test_x)
         train, test = (self.tokenized(each, classes) for each in (data.train_x, data.test_x))
         return replace(data, train_x=train, test_x=test, classes=classes)
+
+    def _check_template(self, data: Dataset) -> None:
+        """Reject chats for a model that cannot join their messages."""
+        examples: Any = data.train_x
+        if "messages" in examples.items(examples.rows[:1])[0] and (
+            not self._tokenizer.chat_template or self._task == SEQ2SEQ
+        ):
+            raise ConfigError(
+                f"model.name={self.name}: has no chat template for messages; take a causal model that was tuned on "
+                "instructions, or give columns of texts by data.prompt and data.answer"
+            )
 
     def configure(self, kind: str, targets: str, label_names: tuple[Any, ...] | None, task: str = "") -> None:
         """Load the configuration and the tokenizer for inputs of one ``kind``: texts, tokens or images."""
         self._targets, self._label_names, self._purpose = targets, label_names, task
+        self._matches_head, self._matches_prompts, self._template_date = self._recorded_rules or Rules()
+        self._is_first_start, self._has_packed_rows = self._recorded_rules is None, False
         # Resolved once, so that all files are of one commit even if the branch moves.
         self._commit = commit_of(self.name, self._pinned or self.revision)
         if not self.trust_remote_code:
@@ -240,7 +280,8 @@ class HuggingFace(Model):
 
     def collate_for(self, examples: Any) -> Tokenize:
         """Return the object that tokenizes batches of lazy examples; after :meth:`configure`."""
-        kinds = {CAUSAL: TokenizeAnswers, SEQ2SEQ: TokenizePairs, TAGS: TokenizeWords}
+        answers = partial(TokenizeAnswers, matches_prompts=self._matches_prompts)
+        kinds: dict[str, Callable[..., Tokenize]] = {CAUSAL: answers, SEQ2SEQ: TokenizePairs, TAGS: TokenizeWords}
         return (kinds[self._task] if self._purpose else Tokenize)(examples, self._tokenizer, self._length())
 
     def _length(self) -> int:
@@ -275,11 +316,7 @@ class HuggingFace(Model):
             raise ConfigError(f"model.name={self.name}: has no tokenizer; save it there by its save_pretrained")
         if type(longest := tokenizer.init_kwargs.get(LONGEST)) is int:
             tokenizer.model_max_length = longest
-        if self._purpose == "chat" and (not tokenizer.chat_template or self._task == SEQ2SEQ):
-            raise ConfigError(
-                f"model.name={self.name}: has no chat template for data.messages; take a causal model that was tuned "
-                "on instructions, or give data.prompt and data.answer"
-            )
+        fix_date(tokenizer, self._template_date)
         if tokenizer.pad_token is None:
             tokenizer.pad_token = tokenizer.eos_token
         if self._task == TEXTS:
@@ -288,15 +325,23 @@ class HuggingFace(Model):
 
     @override
     def build(self, shape: tuple[int, ...], outputs: int) -> nn.Module:
+        with in_one_line(f"model.name={self.name}: cannot be built", "check the settings, or take another model"):
+            return self._build(outputs)
+
+    def _weights(self, config: Any) -> tuple[Any, Any]:
+        """Return the model for a configuration, and the report of transformers about its weights."""
+        options: dict[str, Any] = {"ignore_mismatched_sizes": True, "output_loading_info": True}
+        options["dtype"] = self.dtype or "float32"
+        return load_merged(self.name, partial(self._load, self._task, config=config, **options))
+
+    def _build(self, outputs: int) -> nn.Module:
         config = self._config
         if self._task not in LANGUAGE:
             names = self._label_names if len(self._label_names or ()) == outputs else None
             config.id2label = {at: str(name) for at, name in enumerate(names or range(outputs))}
             config.label2id = {name: at for at, name in config.id2label.items()}
             config.problem_type = output_kind(self._targets).problem_type
-        options: dict[str, Any] = {"ignore_mismatched_sizes": True, "output_loading_info": True}
-        options["dtype"] = self.dtype or "float32"
-        model, report = load_merged(self.name, partial(self._load, self._task, config=config, **options))
+        model, report = self._weights(config)
         if model.num_parameters() >= LARGE_MODEL:
             gc.collect()  # a reference cycle in a user's classes may still hold the model of an earlier run
         if self._task == CAUSAL and getattr(model, "loss_type", "") is None:
@@ -318,14 +363,25 @@ class HuggingFace(Model):
         if self._task == IMAGES:
             hook = FitImages(getattr(config, "num_channels", 3), self._image_size or None)
             module.register_forward_pre_hook(hook, with_kwargs=True)
+        if self._has_packed_rows:
+            accept_packed_rows(module)
         align_weights(module)
         return module
 
     def _fit(self, model: Any, new: set[str]) -> None:
         """Adapt a loaded model to the run's images and labels, given the names of the weights that were not loaded."""
         self._image_size = fit_image_size(model, *self._sizes) if self._task == IMAGES else ()
-        if self._task not in LANGUAGE and not new:
-            names, problem_type = self._loaded_head
+        if self._task in LANGUAGE:
+            return
+        names, problem_type = self._loaded_head
+        if self._matches_head and output_kind(self._targets).problem == "classification":
+            suffix = self._task.removeprefix("AutoModel")
+            if not new or any(suffix in each for each in self._config.architectures or ()):
+                classes = [str(each) for each in self._label_names or range(max(2, self._config.num_labels))]
+                warning = fit_head(model, new, names, classes, lambda: self._weights(self._load("AutoConfig"))[0])
+                if warning and self._is_first_start:
+                    warn_once(f"model.name={self.name}: {warning}")
+        elif not new:
             reorder_outputs(model, names, self._config.id2label)
             if self._target_moments and problem_type == "regression":
                 change_unit(model, self._target_moments, to_standardised=True)
@@ -346,7 +402,8 @@ class HuggingFace(Model):
                 task_type=tasks.get(self._task),
                 revision=self._commit or self.revision,
             )
-            return peft.get_peft_model(model, config)
+            with in_one_line(f"model.lora={self.lora}: peft cannot adapt {self.name}", "choose others by model.layers"):
+                return peft.get_peft_model(model, config)
         if self.train in ("head", "layers"):
             layers = self._chosen_layers(model, head) if self.train == "layers" else []
             model.requires_grad_(False)
@@ -367,6 +424,8 @@ class HuggingFace(Model):
                 kinds = ", ".join(dict.fromkeys(name.rpartition(".")[2] for name in names))
                 raise ConfigError(f"model.layers={pattern}: matches no layer of {self.name}; there are {kinds}")
         patterns = self.layers or TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING.get(model.config.model_type, ())
+        if self.lora and not self.layers and model.config.model_type in STATE_SPACE:
+            names = [name for name in names if not matches(name, ["out_proj"])]
         return [name for name in names if matches(name, patterns)] or names
 
     def save_preprocessor(self, folder: Path) -> None:
@@ -423,6 +482,25 @@ def at_task(model: Any, task: str | None) -> Iterator[None]:
         yield
     finally:
         model._recorded_task = None  # the object may be used for another run
+
+
+@contextmanager
+def at_rules(model: Any, rules: Rules | None) -> Iterator[None]:
+    """A context in which ``model`` and its data follow the rules that a run has recorded. None changes nothing."""
+    if not isinstance(model, HuggingFace) or rules is None:
+        yield
+        return
+    model._recorded_rules, token = rules, TEXTS_AS_IN_0_3.set(not rules.matches_prompts)
+    try:
+        yield
+    finally:
+        model._recorded_rules = None  # the object may be used for another run
+        TEXTS_AS_IN_0_3.reset(token)
+
+
+def rules_of(interface: ModelInterface) -> Rules:
+    """Return the rules that a run has recorded."""
+    return Rules(interface.matches_head, interface.matches_prompts, interface.template_date or TEMPLATE_DATE)
 
 
 def _train_in_float32(module: nn.Module) -> None:

@@ -18,6 +18,8 @@ from fedsim.data.examples import Examples
 from fedsim.data.labels import IGNORED
 from fedsim.data.scaling import Moments
 from fedsim.data.summary import listed
+from fedsim.data.tables.settings import TEXTS_AS_IN_0_3
+from fedsim.problems.scoring.entities import ENTITY_F1, entity_f1, entity_measure, marks_entities
 from fedsim.problems.scoring.losses import loss_of
 from fedsim.problems.scoring.measures import Measure, MeasureFunction, label_counts
 from fedsim.problems.scoring.metrics import OF_POSITIVE_CLASS, with_kind
@@ -46,6 +48,8 @@ class LabelFit:
         moments: mean and deviation of each number to predict, if the model learns them standardised.
         intervals: the end of each interval of the discrete hazard.
         has_public_intervals: whether the user has given these ends.
+        tags: the names of the tags, if they mark entities.
+        adds_entity_f1: whether this metric is computed beside the default one.
     """
 
     positive: int | None = None
@@ -53,6 +57,8 @@ class LabelFit:
     moments: Moments | None = None
     intervals: tuple[float, ...] | None = None
     has_public_intervals: bool = False
+    tags: tuple[str, ...] = ()
+    adds_entity_f1: bool = False
 
     @classmethod
     def of_classes(cls, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
@@ -64,9 +70,17 @@ class LabelFit:
         return cls(positive, _balanced(counts, of_server) if isinstance(problem.class_weights, str) else None)
 
     @classmethod
-    def of_tags(cls, data: Dataset, of_server: Encoding | None) -> LabelFit:
-        """Balance the tags of words."""
-        return cls(weights=_balanced(np.bincount(_tags(data), minlength=data.outputs), of_server))
+    def of_tags(cls, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
+        """Find out whether the labels of positions mark entities, and balance them if the problem says so."""
+        names = tuple(map(str, data.label_names or ()))
+        tags = names if marks_entities(names) else ()
+        if not tags and not of_server and any(each.function is entity_f1 for each in problem.measures().values()):
+            found = listed(names) if names else "none with names"
+            raise ConfigError(f"problem.metrics={ENTITY_F1}: needs tags such as B-PER, I-PER and O, not {found}")
+        counts = np.bincount(_tags(data), minlength=data.outputs) if problem.class_weights == BALANCED else None
+        # A stopped run keeps the columns of its table.
+        is_added = bool(tags) and data.encoding.inputs.get("task") == "tags" and not TEXTS_AS_IN_0_3.get()
+        return cls(weights=None if counts is None else _balanced(counts, of_server), tags=tags, adds_entity_f1=is_added)
 
     @classmethod
     def of_numbers(cls, are_scaled: bool, data: Dataset, given: Encoding | None) -> LabelFit:
@@ -106,6 +120,8 @@ class LabelFit:
 
     def metric(self, measure: Measure) -> Measure:
         """Return a metric for the positive class, or in the unit of the data."""
+        if measure.function is entity_f1:
+            return entity_measure(self.tags)
         if self.moments is not None:
             function: MeasureFunction = partial(_in_own_unit, measure.function, self.moments)
         elif self.positive is not None and measure.function in OF_POSITIVE_CLASS:

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.log import METRIC_COLUMNS
+from fedsim.problems.scoring.entities import ENTITY_F1, entity_measure
 from fedsim.problems.scoring.losses import CrossEntropy, binary
 from fedsim.problems.scoring.measures import (
     Measure,
@@ -206,6 +207,7 @@ METRICS = {
         each.__name__: Measure(each.__name__, each, ("classes", "sequence", "multilabel"), by_example=False)
         for each in (sensitivity, specificity, average_precision, brier_score)
     },
+    ENTITY_F1: entity_measure(),
     "perplexity": Measure("perplexity", perplexity, ("classes", "sequence"), False, _losses_and_counts, _perplexity_of),
     "mean_absolute_error": Measure("mean_absolute_error", mean_absolute_error, ("numbers",)),
     "r2": Measure("r2", r2, ("numbers",), by_example=False),

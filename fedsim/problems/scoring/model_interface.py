@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, fields
+from datetime import date
 from typing import Any
 
 from fedsim.core.errors import ConfigError
@@ -32,6 +33,9 @@ class ModelInterface:
         image_size: height and width to which a model of ``model=huggingface`` resizes images; empty if it does not, and
             in runs up to release 0.2.0.
         task: ``answers``, ``chat`` or ``tags`` for a model of ``model=huggingface``; empty for other data.
+        matches_head: whether such a model keeps a trained head by the names of the classes; false up to release 0.3.0.
+        matches_prompts: whether each answer of a chat is trained after its own prompt; false up to release 0.3.0.
+        template_date: the day that its chat template gets for today, such as ``2024-07-26``; empty for other models.
     """
 
     outputs: int = 1
@@ -55,6 +59,9 @@ class ModelInterface:
     absent_clients: tuple[int, ...] | None = None
     image_size: tuple[int, ...] = ()
     task: str = ""
+    matches_head: bool = False
+    matches_prompts: bool = False
+    template_date: str = ""
 
     def _hashed(self) -> dict[str, Any]:
         """The attributes that :func:`~fedsim.content_sha256` takes with other values."""
@@ -77,4 +84,8 @@ class ModelInterface:
             if type(value) not in allowed or (each.name in ("outputs", "batch") and value < 1):
                 raise ConfigError(f"{where}: is damaged, {each.name} is {value!r}")
             values[each.name] = value
+        try:
+            date.fromisoformat(values["template_date"] or "2000-01-01")
+        except ValueError:
+            raise ConfigError(f"{where}: is damaged, template_date is {values['template_date']!r}") from None
         return cls(**values)

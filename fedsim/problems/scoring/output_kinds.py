@@ -143,7 +143,7 @@ class PositionOutputs(ClassChoices, OutputKind):
 
     @override
     def fit(self, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
-        return LabelFit.of_tags(data, of_server) if problem.class_weights == BALANCED else LabelFit()
+        return LabelFit.of_tags(problem, data, of_server)
 
     @override
     def outputs(self, data: Dataset, loss: Any) -> int:

@@ -106,6 +106,25 @@ def _had_wrong_flops(run: Run) -> bool:
     return "flops" in run.manifest and (_uses(run, *parts) or is_repeated or has_full_gradient or is_miscounted)
 
 
+def _had_other_prompts(run: Run) -> bool:
+    """Return whether answers were trained with a chat template that writes reasoning blocks or the date."""
+    file = run.path and run.path / "pretrained/chat_template.jinja"
+    if not (file and file.is_file() and (_values(run, "answer") or _values(run, "messages"))):
+        return False
+    return re.search(rb"think|channel|strftime_now", file.read_bytes()) is not None
+
+
+def _may_have_had_head(run: Run) -> bool:
+    """Return whether a pretrained model names other classes than the data. True if unknown, as for the hub."""
+    if not _uses(run, "HuggingFace") or run.path is None or not run.manifest.get("label_names"):
+        return False
+    if not (folder := read_json(run.path / "encoding.json").get("model_folder")):
+        return True
+    names = read_json(run.path / folder / "config.json").get("id2label", {}).values()
+    own, given = ({str(name).casefold() for name in each} for each in (names, run.manifest["label_names"]))
+    return own != given and not all(each.removeprefix("label_").isdecimal() for each in own)
+
+
 CORRECTIONS = (
     CorrectedResult("0.2.0", _is_private, "epsilon was computed differently, and a round without updates had no noise"),
     CorrectedResult(
@@ -192,6 +211,12 @@ CORRECTIONS = (
         lambda run: _uses(run, "TableFile") and bool(_values(run, "time")),
         "dates such as 06.2015, if data.time has them, were ordered as numbers",
     ),
+    CorrectedResult("0.4.0", _had_other_prompts, "answers were trained after other tokens than the model's prompts"),
+    CorrectedResult(
+        "0.4.0",
+        _may_have_had_head,
+        "a pretrained model's head, if it has one, was kept by the number of its classes and not by their names",
+    ),
 )  # fmt: skip
 
 
@@ -214,7 +239,7 @@ def correction_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
 def _touches(correction: CorrectedResult, run: Run) -> bool:
     try:
         return correction.touches(run)
-    except (FedsimError, LookupError, TypeError, ValueError):  # a table is missing or damaged
+    except (FedsimError, OSError, LookupError, TypeError, ValueError):  # a table is missing or damaged
         return False
 
 

@@ -19,6 +19,7 @@ from fedsim.problems.pretrained.hub import quietly
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH, frozen_parameters, is_huggingface
 from fedsim.problems.torch_modules.modules import copy_module
 from fedsim.runs.trained.pretrained_folder import describe_outputs, write_base, write_preprocessor
+from fedsim.runs.trained.shared_weights import WEIGHTS
 
 logger = logging.getLogger("fedsim")
 
@@ -93,7 +94,7 @@ def final_tensors(problem: Problem, model: Tensor, file: Path | None) -> dict[st
 def write_pretrained(folder: Path, problem: Problem, model: Tensor, twin: Path | None = None) -> None:
     """Write a model ``[d]`` of transformers or peft as a folder that stands alone; do nothing for other models.
 
-    ``twin`` is such a folder of the same run, with which this one shares the weights below adapters.
+    ``twin`` is such a folder that the run has written before, with its warnings.
 
     Raises:
         OSError: if the folder cannot be written.
@@ -110,6 +111,8 @@ def write_pretrained(folder: Path, problem: Problem, model: Tensor, twin: Path |
         saved = saved.merge_and_unload()
     has_adapters = hasattr(type(saved), "get_base_model")
     base = saved.get_base_model() if has_adapters else saved
+    for file in folder.glob(WEIGHTS):
+        file.unlink()  # it may be a link, which other folders share
     try:
         with quietly():
             describe_outputs(base, problem, folder)
@@ -117,10 +120,12 @@ def write_pretrained(folder: Path, problem: Problem, model: Tensor, twin: Path |
             saved.save_pretrained(folder, **({"save_embedding_layers": False} if has_adapters else {}))
             # transformers cannot load methods such as prompt tuning, which have no layers within the model.
             if any(hasattr(part, "base_layer") for part in base.modules()):
-                write_base(base, problem, folder, twin)
+                write_base(base, problem, folder)
             write_preprocessor(base, problem, folder)
     except SafetensorError as error:
         raise OSError(error_text(error)) from error
+    except ValueError as error:  # transformers loads settings that it refuses to save
+        logger.warning("%s is incomplete (%s); model.safetensors has the model", folder.name, error_text(error))
     save_preprocessor = getattr(getattr(problem, "model", None), "save_preprocessor", None)
     if save_preprocessor is not None:
         save_preprocessor(folder)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import json
 import logging
-import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import partial
@@ -13,17 +12,17 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.data.batches import tensors_in
 from fedsim.data.encoding import Encoding
 from fedsim.data.examples import Examples
-from fedsim.data.tables.settings import as_list
-from fedsim.problems.pretrained.chats import end_tokens
+from fedsim.problems.pretrained.generation import make_greedy
 from fedsim.problems.pretrained.hub import image_settings, load
 from fedsim.problems.pretrained.pretrained_start import change_unit
 from fedsim.problems.scoring.output_kinds import output_kind
+from fedsim.runs.trained.shared_weights import share_weights, sweeps_of
 
 __all__: list[str] = []
 
@@ -39,7 +38,7 @@ def describe_outputs(model: Any, problem: Any, folder: Path) -> None:
         return
     if model.can_generate():
         if problem.interface.pretrained_on == "texts":
-            _end_answers(model, problem)
+            make_greedy(model, problem.model.collate_for(None).tokenizer, bool(problem.interface.task))
         return
     encoding: Encoding = problem.encoding
     config, outputs, names = model.config, problem.interface.outputs, encoding.label_names or ()
@@ -58,23 +57,11 @@ def describe_outputs(model: Any, problem: Any, folder: Path) -> None:
         )  # fmt: skip
 
 
-def _end_answers(model: Any, problem: Any) -> None:
-    """Let a language model stop at the tokens with which the run's texts ended."""
-    settings, tokenizer = model.generation_config, problem.model.collate_for(None).tokenizer
-    ends = end_tokens(model, tokenizer, bool(problem.interface.task))
-    if len(ends) > len(as_list(settings.eos_token_id)):
-        settings.eos_token_id = ends
-    if settings.pad_token_id is None:
-        settings.pad_token_id = tokenizer.pad_token_id
-    settings._from_model_config = False  # or transformers would take the tokens of config.json again
-
-
-def write_base(base: Any, problem: Any, folder: Path, twin: Path | None) -> None:
+def write_base(base: Any, problem: Any, folder: Path) -> None:
     """Write a model of transformers without its adapters, which are removed from it.
 
     transformers takes the names of the classes only from a folder that also has these weights. They are not merged,
     because ``PeftModel.from_pretrained`` must find the adapters in the same folder, and transformers then adds them.
-    ``twin`` is another folder of this run, whose files are shared if no weight in them is trained.
     """
     for config in getattr(base, "peft_config", {}).values():
         # transformers does not find DoRA's magnitudes, and methods such as PiSSA would change the weights twice.
@@ -82,21 +69,25 @@ def write_base(base: Any, problem: Any, folder: Path, twin: Path | None) -> None
         if getattr(config, "use_dora", False) or start not in (True, False, "gaussian"):
             logger.warning("%s has only the adapters; load them by PeftModel.from_pretrained", folder.name)
             return
+    if getattr(getattr(problem, "model", None), "lora", None) and sweeps_of(folder.parent):
+        _clear_replaced_heads(base)
     _remove_adapters(base)
     base._hf_peft_config_loaded = False  # with transformers' own add_adapter, it would save the adapters again
-    for file in folder.glob("model*.safetensors"):
-        file.unlink()  # it may be a link of an earlier end of this run
     try:
         base.save_pretrained(folder)
     except (RuntimeError, ValueError) as error:  # such as for quantized weights; the adapters are saved
         (folder / "config.json").unlink(missing_ok=True)
         logger.warning("%s has only the adapters (%s)", folder.name, error_text(error).partition("\n")[0])
         return
-    if twin is not None and all(".lora_" in name or ".modules_to_save." in name for name in problem.layout.names):
-        for file in folder.glob("model*.safetensors"):
-            with suppress(OSError):  # not every file system has links
-                os.link(twin / file.name, link := file.with_suffix(".link"))
-                link.replace(file)
+    share_weights(folder)
+
+
+def _clear_replaced_heads(model: Any) -> None:
+    """Set the head below peft's trained copy to zero. It is random, and would give each seed another file."""
+    for head in (part.original_module for part in model.modules() if hasattr(part, "original_module")):
+        for part in head.modules():
+            for name, each in list(part.named_parameters(recurse=False)):
+                setattr(part, name, nn.Parameter(torch.zeros_like(each), requires_grad=False))
 
 
 def _remove_adapters(module: Any) -> None:

@@ -6,19 +6,28 @@ import inspect
 import json
 import os
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import asdict
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from dataclasses import asdict, replace
+from datetime import date
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedsim.core.errors import ConfigError, error_text, warn_once
-from fedsim.core.files import read_json, read_yaml
+from fedsim.core.files import open_plain, read_json, read_yaml
 from fedsim.core.randomness import Randomness
 from fedsim.data.encoding import EARLIER, Encoding
 from fedsim.data.tables.settings import READING
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.convex import LogisticRegression
-from fedsim.problems.pretrained.huggingface import HuggingFace, at_commit, at_image_size, at_task
+from fedsim.problems.pretrained.huggingface import (
+    HuggingFace,
+    Rules,
+    at_commit,
+    at_image_size,
+    at_rules,
+    at_task,
+    rules_of,
+)
 from fedsim.problems.scoring.model_interface import ModelInterface
 from fedsim.problems.torch_modules.causality import going_on
 from fedsim.runs.trained.stored_parts import model_signature, section_of
@@ -84,6 +93,9 @@ def read_saved(directory: Path) -> Saved | None:
     except (OSError, TypeError, ValueError) as error:
         raise ConfigError(f"{path}: cannot be read ({error_text(error)})") from None
     interface = None if content.get("model") is None else ModelInterface.from_json(content["model"], str(path))
+    if interface is not None and interface.pretrained_on and not interface.template_date:
+        with suppress(OSError, ValueError), open_plain(directory / "run.log") as log:  # its first day, before 0.4.0
+            interface = replace(interface, template_date=str(date.fromisoformat(log.read(10).decode())))
     texts = (str(content.get(key, "")) for key in ("signature", "model_folder"))
     return Saved(Encoding.from_json(content.get("data"), str(path)), interface, *texts)
 
@@ -160,8 +172,21 @@ def recorded_model(problem: Problem, initial: Any = None, resumed: Any = None) -
     if isinstance(model, HuggingFace) and isinstance(resumed, Path) and (saved := read_saved(resumed)):
         interface = saved.interface or ModelInterface()
         task = interface.task if interface.pretrained_on == "tokens" else None  # for texts, the settings name it
-    with _recorded_commit(problem, initial, resumed), _recorded_size(problem, initial, resumed), at_task(model, task):
+    with (
+        _recorded_commit(problem, initial, resumed),
+        _recorded_size(problem, initial, resumed),
+        at_task(model, task),
+        at_rules(model, _recorded_rules(initial, resumed) if isinstance(model, HuggingFace) else None),
+    ):
         yield
+
+
+def _recorded_rules(initial: Any, resumed: Any) -> Rules | None:
+    """Return the rules of the resumed run. Of the run of ``initial``, take what its weights depend on."""
+    if isinstance(resumed, Path) and (resumed / "config.yaml").exists():
+        return rules_of(((saved := read_saved(resumed)) and saved.interface) or ModelInterface())
+    interface = (directory := _run_of(initial)) and (saved := read_saved(directory)) and saved.interface
+    return Rules(matches_head=interface.matches_head) if interface and interface.pretrained_on else None
 
 
 def _recorded_commit(problem: Problem, initial: Any, resumed: Any) -> AbstractContextManager[None]:

@@ -8,16 +8,20 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pandas as pd
 import torch
 
 from fedsim.core.errors import ConfigError, error_text, warn_once
+from fedsim.data.chat_columns import ChatColumns, are_chats
 from fedsim.data.encoding import Encoding
-from fedsim.data.tables.parts import read_new_rows
-from fedsim.data.tables.settings import as_list
+from fedsim.data.summary import listed
+from fedsim.data.tables.parts import new_conll, read_new_rows
+from fedsim.data.tables.settings import CONTEXT, as_list
+from fedsim.data.tables.table import Table
 from fedsim.data.text_tasks import as_messages, as_words, task_inputs
-from fedsim.problems.pretrained.chats import end_tokens
-from fedsim.problems.pretrained.hub import quietly
+from fedsim.problems.pretrained.generation import make_greedy
+from fedsim.problems.pretrained.hub import in_one_line, quietly
 from fedsim.problems.pretrained.huggingface_tasks import TokenizeWords, without_first
 from fedsim.problems.scoring.model_interface import ModelInterface
 from fedsim.runs.trained.new_inputs import TEXTS_AT_ONCE, _lines_or_given, _of_each_table, _table, _texts
@@ -51,34 +55,63 @@ def predict_texts(
             prompts = [collate.prompt(each) if task else collate.tokenizer(each)["input_ids"] for each in examples]
         except Exception as error:  # a template may raise anything
             raise ConfigError(f"inputs: the model's template rejects a chat ({error_text(error)})") from error
-        return pd.DataFrame({"prediction": _answers(module, collate, prompts, task)}), files
+        with in_one_line("model: transformers cannot generate with it", "check the saved folder's config.json"):
+            return pd.DataFrame({"prediction": _answers(module, collate, prompts, task)}), files
 
 
 def _examples(given: Any, encoding: Encoding, task: str, count: int) -> list[Any]:
     """Return prompts, chats that await an answer, or lists of words."""
     if not task:
         return ["\n".join(each.values()) for each in _texts(given, encoding, count)]
-    given, names = _lines_or_given(given, encoding), [str(each) for each in as_list(encoding.inputs.get("text"))]
+    inputs, names = encoding.inputs, [str(each) for each in as_list(encoding.inputs.get("text"))]
+    is_file = isinstance(given, (str, os.PathLike)) and os.path.isfile(given)
+    given = Path(given) if is_file and new_conll(Path(given), inputs) is not None else _lines_or_given(given, encoding)
     if not isinstance(given, (os.PathLike, pd.DataFrame, Mapping)):
         given = list(given)
-        if task == "chat" and given and isinstance(given[0], Mapping) and "role" in given[0]:
+        if (
+            task != "tags"
+            and given
+            and isinstance(given[0], Mapping)
+            and "role" in given[0]
+            and names[0] not in given[0]
+        ):
             given = [given]
+    table, context = None, {key: str(inputs[key]) for key in CONTEXT if key in inputs}
     if isinstance(given, list) and not (given and isinstance(given[0], Mapping)):
         examples = [_example(each, task) for each in given]
     else:
-        rows = Path(given) if isinstance(given, os.PathLike) else _table(given)
-        examples = task_inputs(read_new_rows(rows, encoding.inputs, names, names, []), task, names)
-    if task == "chat":  # a chat of the training data ends with the answer
-        return [each[:-1] if len(each) > 1 and each[-1]["role"] == "assistant" else each for each in examples]
+        rows = Path(given) if isinstance(given, os.PathLike) else _rows(given, names)
+        table = read_new_rows(rows, inputs, names, [*names, *context.values()], [])
+        examples = _of_table(table, task, names, {key: each for key, each in context.items() if table.find(each)})
+    if lacking := [each for each in context.values() if table is None or table.find(each) is None]:
+        warn_once(f"inputs: the model was trained with the columns {listed(lacking)}, and answers without them now")
+    for chat in (each["messages"] for each in examples if task == "chat"):
+        if len(chat) > 1 and chat[-1]["role"] == "assistant":  # a chat of the training data ends with the answer
+            chat.pop()
     return examples
+
+
+def _rows(given: Any, names: list[str]) -> Any:
+    """As ``_table``; a mapping whose prompt is a text or one chat is one row, although it has lists."""
+    cell = given.get(names[0]) if isinstance(given, Mapping) else None
+    is_chat = isinstance(cell, list) and bool(cell) and isinstance(cell[0], Mapping)
+    return _table([given] if is_chat or isinstance(cell, str) else given)
+
+
+def _of_table(table: Table, task: str, names: list[str], context: dict[str, str]) -> list[Any]:
+    if task == "tags" or (task == "answers" and not are_chats([table], names, [], context)):
+        return task_inputs(table, task, names)
+    return ChatColumns(names, None if task == "chat" else "", **context).examples(table, has_answers=False)
 
 
 def _example(given: Any, task: str) -> Any:
     try:
         if task == "tags":
             return as_words(given)
-        if task == "chat":
-            return [{"role": "user", "content": given}] if isinstance(given, str) else as_messages(given)
+        if task == "chat" or (
+            isinstance(given, (list, tuple, np.ndarray)) and any(isinstance(e, Mapping) for e in given)
+        ):
+            return {"messages": [{"role": "user", "content": given}] if isinstance(given, str) else as_messages(given)}
     except ValueError as error:
         raise ConfigError(f"inputs: an example is {error}") from None
     texts = list(given) if isinstance(given, (list, tuple)) else [given]
@@ -110,21 +143,18 @@ def _answers(module: Any, collate: Any, prompts: list[list[int]], task: str) -> 
             without_first(tokenizer, each, len(each) - kept) if len(each) > longest else each for each in prompts
         ]
     prompts = [each or [tokenizer.pad_token_id] for each in prompts]
-    ends = end_tokens(module, tokenizer, bool(task))
+    make_greedy(getattr(module, "get_base_model", lambda: module)(), tokenizer, bool(task))
+    opening = collate.answers.opening if task and tokenizer.chat_template and not has_encoder else []
 
     def room(at: int) -> int:
         return int(min(length, positions - (1 if has_encoder else len(prompts[at]))))
 
     answers = [""] * len(prompts)
     for rows, batch in _batches(module, tokenizer, prompts, "right" if has_encoder else "left", room):
-        options = {
-            "max_new_tokens": room(rows[0]),
-            "eos_token_id": ends or None,
-            "pad_token_id": tokenizer.pad_token_id,
-        }
-        generated = module.generate(**batch, do_sample=False, num_beams=1, **options)
+        generated = module.generate(**batch, max_new_tokens=room(rows[0]), pad_token_id=tokenizer.pad_token_id)
         for at, tokens in zip(rows, generated[:, 1 if has_encoder else batch["input_ids"].shape[1] :], strict=True):
-            text = tokenizer.decode(tokens, skip_special_tokens=True)
+            start = len(opening) if tokens[: len(opening)].tolist() == opening else 0
+            text = tokenizer.decode(tokens[start:], skip_special_tokens=True)
             answers[at] = text.strip() if task else text
     return answers
 

@@ -20,7 +20,7 @@ from fedsim.problems import Problem
 from fedsim.problems.classification import Classification, Regression
 from fedsim.problems.convex import LogisticRegression
 from fedsim.problems.models import Model
-from fedsim.problems.pretrained.huggingface import HuggingFace, at_commit, at_image_size
+from fedsim.problems.pretrained.huggingface import HuggingFace, at_commit, at_image_size, at_rules, rules_of
 from fedsim.problems.scoring.model_interface import ModelInterface
 from fedsim.problems.torch_modules.frozen import (
     FROZEN_HASH,
@@ -143,7 +143,7 @@ def saved_from_data(
         loss = "binary" if settings.get("loss") == "binary" else None
         problem = kind(source, model, partition, targets, loss, validation=0)
     problem.given_encoding = EARLIER
-    with at_image_size(model, ()):
+    with at_image_size(model, ()), at_rules(model, rules_of(ModelInterface())):
         problem.prepare(1, Randomness(_seed(config)))
     if manifest.get("data_sha256") not in (None, problem.data_sha256()):
         raise ConfigError(f"{where}: has saved no encoding, and was trained on other data than these; {remedy}")
@@ -176,7 +176,11 @@ def build_module(model: Any, encoding: Encoding, interface: ModelInterface, conf
     if isinstance(model, nn.Module):
         return copy_module(in_main_memory(model), share_frozen=True)
     if isinstance(model, HuggingFace):
-        with at_commit(model, interface.hub_name, interface.hub_commit), at_image_size(model, interface.image_size):
+        with (
+            at_commit(model, interface.hub_name, interface.hub_commit),
+            at_image_size(model, interface.image_size),
+            at_rules(model, rules_of(interface)),
+        ):
             model.configure(interface.pretrained_on, encoding.targets, encoding.label_names, interface.task)
     # With the run's seed, because weights and buffers that are not saved may be random.
     with seeded(randomness("global generators: prepare").torch_seed()), torch_seeded(randomness("model").torch_seed()):
