@@ -83,10 +83,11 @@ def _stable_rate(data: Dataset) -> float:
     x, sites = data.train_x, data.train_ids
     if not (isinstance(x, Tensor) and x.ndim == 2 and sites is not None):
         return math.inf
-    of_sites = (x[sites == site].float() for site in sites.unique())
+    of_sites = (x[sites == site].float() for site in set(sites.tolist()))
     largest = 1 + max(float(torch.linalg.matrix_norm(rows, 2)) ** 2 / len(rows) for rows in of_sites)  # 1 for the bias
-    # The second derivative of the squared error is 2, and that of the cross-entropy at most 0.5.
-    return float(f"{1 / (largest * (2 if data.targets == 'numbers' else 0.5)):.1g}")
+    # The second derivative of the squared error is 2, of Cox's loss about 1, and of the cross-entropy at most 0.5.
+    curvature = {"numbers": 2, "survival": 1}.get(data.targets, 0.5)
+    return float(f"{1 / (largest * curvature):.1g}")
 
 
 def _count(data: Dataset) -> int:

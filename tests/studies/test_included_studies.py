@@ -71,6 +71,11 @@ def test_correlated_columns_get_a_rate_that_converges(clinics: pd.DataFrame) -> 
     given = {"data.path": "w.csv", "data.label": "b", "problem": "regression"}
     rate = for_the_data(read_study(read_settings(SITES), given), given, trust=False)[0].settings["local.lr"]
     assert 0.25 < rate * 2 * 31 < 2  # the curvature of 31 equal columns; gradient descent diverges above 2
+    pd.read_csv("w.csv").assign(b=range(180)).to_csv("w.csv", index=False)
+    given = {"data.path": "w.csv", "data.duration": "b", "data.event": "ill"}
+    study = for_the_data(read_study(read_settings(SITES), given), given, trust=False)[0]
+    assert study.metric == "c_index"
+    assert 0.25 < study.settings["local.lr"] * 31 < 1.5
 
 
 @pytest.mark.parametrize(
