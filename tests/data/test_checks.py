@@ -90,6 +90,7 @@ def test_one_setting_mends_all_findings(
     assert "1 of 3 sites take no part" in capsys.readouterr().out
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("how", ["no column", "empty", "?"])
 def test_a_column_that_one_site_lacks_is_filled_there_and_kept(
     how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

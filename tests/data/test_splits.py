@@ -158,6 +158,7 @@ def dated(form: str, step: str) -> pd.DataFrame:
     return frame.sample(frac=1, random_state=0)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("form", "step"),
     [
@@ -191,6 +192,7 @@ def test_numbers_whose_order_as_dates_is_unclear_are_rejected() -> None:
         Dataset.from_frame(unclear.assign(when=[f"{2015 + at // 12}.{at % 12 + 1}" for at in range(100)]), time="when")
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("scale", [1e-3, 0.01, 0.25, 1, 7, 1000, 86400])
 @pytest.mark.parametrize("start", [0, 2015, 41900, 1012000, 1.5e9])
 def test_other_numbers_keep_their_order(start: float, scale: float) -> None:

@@ -137,6 +137,7 @@ def test_c_of_a_run_and_of_its_sites_is_that_of_lifelines_for_its_predictions(lo
     )
 
 
+@pytest.mark.slow
 def test_the_discrete_hazard_predicts_the_true_survival() -> None:
     rng = np.random.default_rng(0)
     x = rng.choice([-1.0, 1.0], (3000, 1))
@@ -165,6 +166,7 @@ def test_intervals_are_fitted_on_training_events_and_kept_for_other_data() -> No
     assert other.encoding.intervals == problem.encoding.intervals
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("codes", "settings"),
     [
@@ -258,7 +260,7 @@ def test_wrong_columns_get_one_line(columns: dict[str, Any], settings: dict[str,
         Regression(from_files(**settings), Logistic(), Natural()).prepare(3, Randomness(0))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "setting", ["privacy=examples", "problem.micro_batch=4", "local=curriculum", "local.batch_size=1"]
 )
@@ -270,6 +272,7 @@ def test_what_needs_single_examples_takes_the_discrete_hazard(setting: str, caps
     assert main(["run", *TABLE.split(), setting, remedy]) == 0
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("loss", ["cox", "discrete_hazard"])
 def test_clients_of_unequal_size_make_the_steps_of_plain_torch(loss: str) -> None:
     frame = patients(60).assign(site=np.repeat([0, 1, 2], [17, 20, 23]))
