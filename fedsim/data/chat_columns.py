@@ -93,6 +93,9 @@ class ChatColumns:
         else:
             columns = [_read(table, each, _prompt) for each in self.prompts]
             prompts = [_joined(row) for row in zip(*columns, strict=True)]
+            if (is_whole := np.array([bool(each) and each[-1]["role"] == "assistant" for each in prompts])).any():
+                found = f"ends with an answer in {table.place(is_whole)}"
+                raise table.error(self.prompts[-1], f"{found}; name whole chats by data.messages")
         answers = _read(table, self.answer if has_answers else None, _answer)
         chats = []
         for first, earlier, prompt, answer in zip(system, history, prompts, answers, strict=True):

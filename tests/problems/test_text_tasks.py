@@ -224,7 +224,7 @@ def test_adapters_of_a_model_in_half_precision_are_float32(task):
         ("answers", "model.name=bert", "BertLMHeadModel is not causal"),
         ("chat", "model.name=gpt2", "model.name=gpt2: has no chat template"),
         ("chat", "data.messages=prompt", "column prompt has in row 1 no list of messages"),
-        ("answers", "data.prompt=messages", "column messages has lists; name chats by data.messages"),
+        ("answers", "data.prompt=messages", "column messages ends with an answer in row 1; name whole chats"),
         ("answers", "problem.class_weights=balanced", "needs targets=classes or data.tags"),
         ("tags", "data.tags=answer", "column answer has 1 tag for 4 words in row 1"),
     ],
