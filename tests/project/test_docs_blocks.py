@@ -133,11 +133,15 @@ def deploy_in_process(launch: dict, run_config: dict, out: Path, resume: bool = 
 
 
 def short_study(content: Any, changes: Mapping[str, Any]) -> Study:
-    """Return a study with a small budget, one seed, two folds, and two values of each setting that is tuned."""
+    """Return a study with a small budget, one seed, and two values of each setting that is tuned.
+
+    A cross-validation gets two folds, and tunes only its first method.
+    """
     study = read_study(content, changes)
+    counts = [1 if at and "data.folds" in study.settings else 2 for at in range(len(study.methods))]
     methods = [
-        replace(each, grid={key: values[:2] for key, values in each.grid.items()}, epochs=each.epochs and 1)
-        for each in study.methods
+        replace(each, grid={key: values[:count] for key, values in each.grid.items()}, epochs=each.epochs and 1)
+        for each, count in zip(study.methods, counts, strict=True)
     ]
     seeds = {"seeds": study.seeds[:1], "tuning_seeds": study.tuning_seeds[:1]}
     settings = {key: 2 if key == "data.folds" else value for key, value in study.settings.items()}
