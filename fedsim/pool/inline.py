@@ -92,6 +92,9 @@ class InlinePool(Pool):
         )  # fmt: skip
         self._opened, self._spared_seconds = time.monotonic(), 0.0
         self.how_trained = self._trainer.how_trained
+        if isinstance(self._trainer, ThreadedTrainer) and (count := self._threads.count) > 1:
+            reason = self._trainer.why_one_thread
+            self.how_trained += f"; on one thread, because {reason}" if reason else f"; up to {count} threads at once"
 
     @override
     def tasks_at_once(self, model_bytes: int) -> int | None:

@@ -259,6 +259,8 @@ class Run:
             if name is not None and name in summary["metrics"]:
                 value = summary["metrics"][name]
                 parts.append(metric_title(name, [self], f"{name} {'not finite' if value is None else f'{value:.4g}'}"))
+        if main != "entity_f1" and (entities := summary["metrics"].get("entity_f1")) is not None:
+            parts.append(f"entity_f1 {entities:.4g}")  # most words are no entities, so the accuracy says little
         if "positive_class" in summary:
             parts.append(f"positive class {one_line(str(summary['positive_class']))}")
         if missed := summary.get("never_predicted"):

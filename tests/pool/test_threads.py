@@ -303,3 +303,12 @@ def test_workers_evaluate_with_the_same_bits(model: Any, shares: int, monkeypatc
     ]  # fmt: skip
     assert_same(*runs)
     assert counts == [shares] * 3
+
+
+def test_the_log_says_whether_clients_are_trained_in_threads(caplog: Any) -> None:
+    plain, hooked = (nn.Sequential(nn.Flatten(), nn.Linear(64, 3)) for _ in range(2))
+    hooked.register_forward_hook(lambda *_: None)
+    for module, said in ((plain, "; up to 2 threads at once"), (hooked, "; on one thread, because")):
+        with caplog.at_level(logging.INFO, "fedsim"):
+            run(InlinePool(threads=2), module, rounds=1)
+        assert said in caplog.text

@@ -98,6 +98,7 @@ def test_a_tagger_reports_the_f1_of_the_entities_that_it_predicts(capfd):
     expected = f1_score(rows().tags.tolist(), run.predict("rows/test.jsonl").prediction.tolist())
     assert run.metrics.entity_f1.iloc[-1] == pytest.approx(expected)
     assert 0 < expected < 1
+    assert f"entity_f1 {expected:.4g}" in run.describe()
     assert main(["run", *TAGS.split(), "data.tags=prompt", "problem.metrics=entity_f1", "out=other"]) == 2
     assert "needs tags such as B-PER" in capfd.readouterr().err
 

@@ -141,6 +141,9 @@ def test_the_best_model_has_its_own_folder_which_shares_the_frozen_weights():
     assembly = assembled(f"{TEXTS} model.name=bert model.lora=2 rounds=4 problem.validation=0.3 local.lr=0.3")
     metrics, rows = assembly.run().metrics, rows_for_testing(assembly)
     assert Path("run/pretrained/model.safetensors").samefile("run/best_pretrained/model.safetensors")
+    assert {file.stat().st_mode for file in Path("run/pretrained").iterdir()} == {
+        Path("run/config.yaml").stat().st_mode
+    }
     best = metrics.loss[metrics.val_accuracy.idxmax()]
     table = scores("text-classification", alone("best_pretrained"), rows.text)
     assert cross_entropy(table, rows.label) == pytest.approx(best, rel=1e-5) != metrics.loss.iloc[-1]
