@@ -83,10 +83,12 @@ def _describe(calibration: Calibration, replayed: pd.DataFrame) -> list[str]:
     )
     server = (f"{way} {mbps:.3g} Mbit/s" for way, mbps in calibration.server.items() if mbps is not None)
     end, replay_end = replayed["arrived"].max(), replayed["replay_arrived"].max()
+    in_steps = (replayed["gradients"] * replayed["client"].map(devices["seconds_per_step"])).sum() / real.sum()
     terms = calibration.steps.mean(numeric_only=True)
     added = [f"{term} {1000 * terms[name]:.2g}" for term, name in TERMS.items() if name in terms]
     return [
         *text.splitlines(),
+        f"Steps take {in_steps:.1%} of the tasks' time; the rest is startup and transfers.",
         *([f"Local rules add to a step of plain SGD, in ms: {', '.join(added)}."] if added else []),
         f"The server's link: {', '.join(server) or 'no limit measured'}. Jitter of tasks: {calibration.jitter:.1%}.",
         f"Replay: {len(replayed):,} updates in {replay_end:.4g} s instead of {end:.4g} s "

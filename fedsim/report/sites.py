@@ -161,6 +161,8 @@ class SiteReport:
             for site in results.clients
             if site.scores
         }
+        if results.folds > 1:
+            notes.append("test rows are those of all folds together, training rows those of one fold")
         if short := [f"{name} ({count})" for name, count in counted.items() if count < results.folds]:
             notes.append(f"fewer than {results.folds} folds have a {results.metric} at {_names(short)}")
         hashes = {(fold_of(runs[0]), str(runs[0].manifest.get("data_sha256"))) for runs in results.groups.values()}

@@ -133,8 +133,11 @@ def main(study: str, overrides: Sequence[str], format: str | None = None, **opti
     result.report.print(format)
     figures = [name for name in (*FIGURE_FILES, "report_sites.png") if name.endswith(".png")]
     figures = [name for name in figures if (result.path / name).exists()]
+    first = "report.png"
+    if study == "sites" and "report_sites.png" in figures:  # it has the answer, and the curves do not
+        first, figures = "report_sites.png", [first, *figures[:-1]]
     others = ", ".join([*figures, "report.pdf", "report.csv", "report.md", "report.tex", TABLE_FILE, CHOSEN_FILE])
-    files = f"figure: {result.path / 'report.png'} (also {others})"
+    files = f"figure: {result.path / first} (also {others})"
     page = [f"page: {result.path / 'report.html'}"] if options.get("html") else []
     notes = result.report.notes if format or options.get("verbose") else ()
     print(printable("\n".join([*notes, *page, files])), file=messages)
