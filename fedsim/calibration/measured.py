@@ -7,7 +7,7 @@ import pandas as pd
 
 from fedsim.core.checks import LONGEST_SECONDS
 from fedsim.core.errors import ConfigError, error_text
-from fedsim.devices.step_terms import TERMS
+from fedsim.devices.step_terms import STEP_TIMES, TERMS
 from fedsim.runs import Run
 
 _TIMES = ("dispatched", "started", "computed", "upload_started", "arrived")
@@ -35,8 +35,10 @@ def step_terms(run: Run) -> list[str]:
 
 def term_seconds(run: Run) -> pd.DataFrame:
     """Return the seconds that terms add to a step of each client, as far as any node has timed them; others are NaN."""
-    times: pd.DataFrame = (run.clients if run.finished else pd.DataFrame()).filter(list(TERMS.values()))
-    times = times.apply(pd.to_numeric, errors="coerce").astype(float)
+    try:
+        times = pd.DataFrame(run.manifest["pool"][STEP_TIMES]).filter(list(TERMS.values())).astype(float)
+    except (LookupError, TypeError, ValueError, OverflowError):  # they are missing or damaged
+        return pd.DataFrame()
     return times.where((times >= 0) & (times <= LONGEST_SECONDS)).dropna(axis=1, how="all")
 
 

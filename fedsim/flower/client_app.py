@@ -35,6 +35,7 @@ from fedsim.core.checks import check_int, check_seconds
 from fedsim.core.errors import FedsimError
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import all_finite
+from fedsim.devices.step_terms import STEP_TIMES
 from fedsim.flower.client_store import ClientStore, store_for
 from fedsim.flower.internals import ErrorCode
 from fedsim.flower.learner import Learner, has_local_data, learner_for, seconds_per_gradient
@@ -50,7 +51,7 @@ from fedsim.flower.messages import (
     pack_tensors,
     unpack_tensors,
 )
-from fedsim.flower.step_times import STEP_TIMES, time_terms
+from fedsim.flower.step_times import time_terms
 from fedsim.simulation.starting import untrained_payload
 from fedsim.simulation.waiting import is_mirrored
 from fedsim.training import TaskInput

@@ -37,7 +37,6 @@ from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import NS, EventQueue, Phase, to_ns
 from fedsim.core.randomness import Randomness
 from fedsim.devices import Faults, System
-from fedsim.devices.step_terms import TERMS
 from fedsim.federation import Reply
 from fedsim.flower.measured_devices import ConnectedClients, MeasuredSpeeds, UnknownNetwork
 from fedsim.flower.messages import DeploymentConfig
@@ -268,9 +267,7 @@ class Deployment(RemoteRun):
     @override
     def client_data(self) -> dict[str, NDArray[Any]]:
         # The server's problem describes the configured data, not the local data of the nodes.
-        columns = {"samples": self.samples} if self._has_local_data else super().client_data()
-        times = [self.pool.step_times.get(client, {}) for client in range(self.clients)]
-        return columns | {name: np.array([each.get(name, np.nan) for each in times]) for name in TERMS.values()}
+        return {"samples": self.samples} if self._has_local_data else super().client_data()
 
 
 class WallClockQueue(EventQueue):

@@ -54,6 +54,7 @@ from fedsim.core import __version__
 from fedsim.core.checks import LONGEST_SECONDS
 from fedsim.core.errors import SimulationError, one_line
 from fedsim.core.randomness import Randomness
+from fedsim.devices.step_terms import STEP_TIMES
 from fedsim.flower.backlog import Backlog
 from fedsim.flower.internals import ErrorCode
 from fedsim.flower.messages import (
@@ -195,7 +196,7 @@ class NodePool(Pool):
         """The connected node of each client, by client id."""
         self.rejected: dict[int, str] = {}
         """The reason for each rejected node, by node id. These nodes get a new offer when a client id becomes free."""
-        self.step_times: dict[int, dict[str, float]] = {}
+        self._step_times: dict[int, dict[str, float]] = {}
         """What the terms of local rules add to a step at the newest node of each client (s), by client and column."""
         self._former: dict[int, ClientNode] = {}
         """The last node of each client that has none now, by client id. The client's next node continues its lists."""
@@ -258,7 +259,8 @@ class NodePool(Pool):
     @override
     def description(self) -> dict[str, Any]:
         lost = {"clients_with_lost_state": sorted(self._lost_states)} if self._lost_states else {}
-        return super().description() | lost
+        times = [self._step_times.get(client, {}) for client in range(self._clients)]
+        return super().description() | lost | ({STEP_TIMES: times} if any(times) else {})
 
     @override
     def submit(self, tasks: Sequence[TaskInput]) -> None:
@@ -489,7 +491,7 @@ class NodePool(Pool):
             logger.warning("client %d now runs on a different node", client)
         node.id, node.next_steps = node_id, description.next_steps
         self.nodes[client], self._samples[client] = node, description.samples
-        self.step_times[client] = received_times(reply.content)
+        self._step_times[client] = received_times(reply.content)
         logger.info("client %d is node %d, with %d examples", client, node_id, description.samples)
         return description
 

@@ -14,15 +14,12 @@ from typing_extensions import override
 
 from fedsim.client import Context, Correction, LocalSGD
 from fedsim.core.checks import LONGEST_SECONDS
-from fedsim.devices.step_terms import TERMS
+from fedsim.devices.step_terms import STEP_TIMES, TERMS
 from fedsim.flower.learner import Learner
 from fedsim.local_rules import SAM
 from fedsim.optimizers import AdamW
 from fedsim.training import TaskInput
 from fedsim.training.backend import trainer_for
-
-STEP_TIMES = "step_times"
-"""The name of the record in a node's description. Servers of other releases ignore it, and their nodes lack it."""
 
 BATCH_SIZE = 2
 """The terms take as long with any batch, and a short gradient hides them least. BatchNorm needs two examples."""

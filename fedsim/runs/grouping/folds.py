@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import TypeVar
 
+from fedsim.core.errors import FedsimError
 from fedsim.runs.results import Run
 
 __all__: list[str] = []
@@ -15,7 +16,10 @@ Item = TypeVar("Item")
 
 def fold_of(run: Run) -> tuple[int, int] | None:
     """Return the fold on which a run is tested, and the number of folds; None without cross-validation."""
-    fold, folds = run.summary.get("fold"), run.summary.get("folds")
+    try:
+        fold, folds = run.summary.get("fold"), run.summary.get("folds")
+    except FedsimError:  # a run without tables can still be grouped by its settings
+        return None
     return (fold, folds) if type(fold) is int and type(folds) is int else None
 
 

@@ -68,7 +68,6 @@ def client_table(sim: Simulation) -> pa.Table:
     - ``test_samples``, ``validation_samples``: the examples that it holds out, if clients do
     - ``natural_client``: its id in the data, with ``partition=natural``
     - ``class_0``, ``class_1``: its training examples of each class, unless clients draw their examples on each use
-    - ``prox_seconds``, ``adam_seconds``: in a deployment, what these and other terms add to a step of its node
     - ``device``: its class with ``compute=devices``, or the name of its row with ``compute.match``
     - ``seconds_per_step``: the time of a local step on its device
     - ``down_bytes_per_second``, ``up_bytes_per_second``: its bandwidths; inf for unlimited

@@ -101,8 +101,8 @@ def test_a_node_finds_the_time_of_each_term_beside_those_of_gradients_and_of_the
 
     monkeypatch.setattr(step_times, "trainer_for", lambda *_: Timed())
     monkeypatch.setattr(step_times, "time", type("Clock", (), {"perf_counter": lambda: now[0]}))
-    clients = deployed(grid_of(tmp_path, "rounds=1")).clients
-    assert clients[list(TERMS.values())].iloc[2].tolist() == pytest.approx(list(EXTRA.values()))
+    times = deployed(grid_of(tmp_path, "rounds=1")).manifest["pool"]["step_times"]
+    assert times[2] == pytest.approx({TERMS[term]: seconds for term, seconds in EXTRA.items()})
 
 
 def test_a_calibration_on_momentum_gives_the_plain_step_and_replaces_invalid_times(tmp_path):
