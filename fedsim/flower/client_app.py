@@ -22,6 +22,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
 from flwr.app import ConfigRecord, Context, Error, Message, RecordDict
@@ -108,7 +109,8 @@ def _describe_node(content: RecordDict, context: Context) -> RecordDict:
         samples, parameters = int(learner.problem.samples[client]), learner.problem.layout.size
         if samples:
             seconds = seconds_per_gradient(learner, client)
-            step_times.update(time_terms(learner, client))
+            with suppress(Exception):  # the run does not need these rules, which a problem or a device may fail on
+                step_times.update(time_terms(learner, client))
     pause, next_steps = _pause_and_steps(config)
     description = NodeDescription(
         client=client,
