@@ -83,6 +83,7 @@ def test_without_control_variates_the_sampling_shows(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [*METHODS, "fedavg"])
+@pytest.mark.long
 def test_in_the_long_run_only_control_variates_are_exact(name: str) -> None:
     """20 bowls in ten dimensions, 5 a round, eta = 0.05, 5 steps, beta = 0.2, gamma = eta K; FedAvg-M and its VR keep
     the floor that FedAvg has."""

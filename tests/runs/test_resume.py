@@ -75,6 +75,7 @@ def test_killed_at_random_moments(strategy: str, undisturbed: dict[str, Path], t
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "renames"), [("fedavg", "1 2 3 5 7 30"), ("fedbuff", "4 6 11 61")])
+@pytest.mark.long
 def test_killed_in_the_middle_of_writes(
     strategy: str, renames: str, undisturbed: dict[str, Path], tmp_path: Path
 ) -> None:

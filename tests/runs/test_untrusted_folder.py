@@ -128,6 +128,7 @@ def test_deploy_imports_nothing_from_the_folder_or_the_initial_run() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_script_continues_a_sweep_and_runs_a_study(tmp_path_factory: pytest.TempPathFactory) -> None:
     """The processes that it starts would search the current folder for modules first."""
     copied("stopped/fedadam", "sweep/theirs", strategy={"_target_": "theirs.Thing"})

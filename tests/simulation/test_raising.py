@@ -57,6 +57,7 @@ def test_dropped_failures_are_lost_before_the_upload_and_change_nothing_else(rul
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_run_in_which_everybody_fails_ends():
     class Hopeless(fedsim.LocalSGD):
         def direction(self, ctx, x, batch):

@@ -76,6 +76,7 @@ needs_proc = pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="
 
 @pytest.mark.slow
 @needs_proc
+@pytest.mark.long
 def test_memory_of_a_client_that_nobody_touched() -> None:
     few, many = 10_000, 1_000_000
     peaks = []

@@ -111,6 +111,7 @@ def distance(x: Bowls, pace: Bowls) -> float:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("size", "server_lr"), [(1, 0.1), (3, 0.3)])
+@pytest.mark.long
 def test_the_squared_error_of_afa_cs_vanishes_with_the_local_rate_a_hundredfold_per_tenth(
     size: int, server_lr: float
 ) -> None:
@@ -125,6 +126,7 @@ def test_the_squared_error_of_afa_cs_vanishes_with_the_local_rate_a_hundredfold_
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_afa_cd_keeps_the_bias_of_the_arrivals_however_small_the_local_rate() -> None:
     # Its models swing about the optimum of the objective in which a client counts by its share of arrivals.
     models: list[Bowls] = []
@@ -136,6 +138,7 @@ def test_afa_cd_keeps_the_bias_of_the_arrivals_however_small_the_local_rate() ->
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_every_client_weighs_alike_in_afa_cs_and_by_its_arrivals_in_afa_cd() -> None:
     # Server rate 1: the model is the sum of all weights so far.
     rule, stop = OneHot(steps=10), fedsim.Stop(time_limit=100.0)
@@ -196,6 +199,7 @@ def test_with_everybody_in_every_step_it_is_fedavg_of_server_rate_eta_over_local
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_every_number_of_steps_up_to_the_most_is_equally_likely_and_the_clients_own() -> None:
     few = run(AfaCd(), stop=fedsim.Stop(updates=2000), problem=Untrained(4)).events
     counts = np.bincount(few.steps, minlength=21)
@@ -217,6 +221,7 @@ def test_a_setting_takes_the_place_of_the_draws() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_pauses_are_exponential_and_end_when_the_client_says() -> None:
     rule = fedsim.LocalSGD(lr=0.01, steps=1)
     done = run(AfaCd(rule, pause=2.0), stop=fedsim.Stop(updates=2000), problem=Untrained(4))

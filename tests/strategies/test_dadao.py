@@ -103,6 +103,7 @@ class Star(Topology):
         (Full(), 0.25, 25, 1e3, np.inf),
     ],
 )
+@pytest.mark.long
 def test_it_converges_linearly_unless_it_communicates_too_little(
     graph: Topology, communication: float, rounds: int, low: float, high: float
 ) -> None:

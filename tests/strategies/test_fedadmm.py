@@ -144,6 +144,7 @@ def test_in_the_limit_each_dual_is_minus_its_clients_gradient_at_the_optimum() -
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_proximal_term_of_the_local_rule_slows_it_down_and_keeps_the_optimum() -> None:
     plain, near = (
         errors(simulate(FedADMM(LocalSGD(lr=0.2, steps=5, prox=mu), 1.0), 400, eval_every=50)) for mu in (0.0, 0.5)
@@ -170,6 +171,7 @@ def test_clients_without_data_hold_nobody_back(warm: bool) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_paper_rule_reaches_the_optimum_under_sampling_at_the_server_step_of_the_mean() -> None:
     """20 unlike bowls, 4 per round, 5 local steps, rho = 1: known to come to 1.6e-6 or better in 400 rounds."""
     for lr, warm in ((0.1, False), (0.2, True)):
@@ -178,6 +180,7 @@ def test_the_paper_rule_reaches_the_optimum_under_sampling_at_the_server_step_of
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_server_step_of_one_diverges_from_a_cold_start_and_is_slow_with_a_warm_one_and_a_small_rho() -> None:
     rule = LocalSGD(lr=0.1, steps=5)
     for rho in (0.1, 1.0):
@@ -188,6 +191,7 @@ def test_a_server_step_of_one_diverges_from_a_cold_start_and_is_slow_with_a_warm
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_released_rule_stalls_away_from_the_optimum() -> None:
     for eta in (0.5, 1.0):
         run = simulate(released(LocalSGD(lr=0.1, steps=5), 1.0, eta, later_server_lr=eta), 240, eval_every=60)

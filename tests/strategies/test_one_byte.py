@@ -84,6 +84,7 @@ def test_one_byte_rejects_a_batch_size_without_effect(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_one_byte_learns_pictures(tmp_path: Path) -> None:
     small = ["model=logistic", "clients=5", "rounds=20", "eval_every=20", "strategy.lr=0.03"]
     assert run_strategy("one_byte", *small, out=tmp_path / "run").metrics.accuracy.iloc[-1] > 0.5

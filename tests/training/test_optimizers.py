@@ -239,6 +239,7 @@ class Centres(fedsim.Quadratic):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("keep", "rounds"), [(False, 400), (True, 1000)])
+@pytest.mark.long
 def test_adam_with_single_local_steps_finds_the_median_of_the_clients(keep: bool, rounds: int) -> None:
     """A first step has the length of the rate, however large the gradient is."""
 
