@@ -69,7 +69,7 @@ TRIAL = Plan(rounds=3, updates=3, methods=("fedavg",))
 
 COMPUTING = Plan(
     rounds=5, updates=6, methods=("fedbuff", "fedasync", "scaffold_m", "adam"), clients=2, repeats=3,
-    workload="model=cnn local.batch_size=10 local.lr=0.01 local.steps=[500,800]",
+    workload="model=cnn local.batch_size=10 local.lr=0.01 local.steps=[500,700]",
 )  # fmt: skip
 COMPUTING_TRIAL = COMPUTING._replace(
     rounds=2, updates=2, methods=("scaffold_m",), repeats=1, workload="model=cnn local.steps=5"
