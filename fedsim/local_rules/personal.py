@@ -114,7 +114,7 @@ def _personal_sgd(rule: LocalSGD, prox: float) -> LocalSGD:
 
 
 def _personal_work(rule: LocalSGD, task: PlannedTask) -> list[Work]:
-    """Return the work for a personal model: one plain gradient in each step, whatever the strategy adds."""
+    """Return the work for a personal model: one plain gradient in each step, without a strategy's additions."""
     return LocalSGD.planned_work(rule, task._replace(gradients_per_step=1, extra_gradients=0, directions=1))
 
 

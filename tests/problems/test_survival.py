@@ -77,7 +77,7 @@ def test_the_cox_loss_is_the_formula_with_ties_and_without_events() -> None:
 
 def test_the_best_constant_hazards_are_those_of_the_life_table() -> None:
     targets = torch.tensor([[0.0, 1], [2, 1], [2, 0], [3, 1], [4, 0], [5, 1], [6, 0], [9, 1]])
-    logits = torch.tensor([2 / 8, 2 / 5, 0.5]).logit().requires_grad_()  # events of those who entered
+    logits = torch.tensor([2 / 8, 2 / 5, 0.5]).logit().requires_grad_()  # events / patients at risk
     losses = discrete_hazard(logits.expand(8, 3), targets, ends=(2, 5, 9))
     assert torch.autograd.grad(losses.sum(), logits)[0].abs().max() < 1e-6
     after_the_end = discrete_hazard(logits[None, :2], targets[-1:], ends=(2, 5))

@@ -127,7 +127,7 @@ def write_pretrained(folder: Path, problem: Problem, model: Tensor, twin: Path |
         raise OSError(error_text(error)) from error
     except ValueError as error:  # transformers loads settings that it refuses to save
         logger.warning("%s is incomplete (%s); model.safetensors has the model", folder.name, error_text(error))
-    for file in folder.glob("*.safetensors"):  # safetensors lets only the owner read them, whatever the umask
+    for file in folder.glob("*.safetensors"):  # safetensors writes them with mode 600, and ignores the umask
         with suppress(OSError):
             file.chmod(folder.stat().st_mode & 0o666)
     save_preprocessor = getattr(getattr(problem, "model", None), "save_preprocessor", None)
