@@ -45,7 +45,8 @@ from fedsim.flower.messages import (
 from fedsim.flower.node_data import read_node_data
 from fedsim.problems import Problem
 from fedsim.problems.labelled import LabelledProblem
-from fedsim.problems.pretrained.huggingface import Rules, at_commit, at_image_size, at_rules, at_task
+from fedsim.problems.pretrained.huggingface import Rules
+from fedsim.problems.pretrained.recorded import at_commit, at_image_size, at_rules, at_task
 from fedsim.problems.supervised import Supervised, use_encoding_of_server
 from fedsim.runs.parts import owned_by
 from fedsim.runs.preparation.noise_level import choose_noise

@@ -400,6 +400,7 @@ _FOURTH = (
     ("simulation.evaluation", "simulation.personal_measure", "PREFIXES personal_models"),
     ("data.labels", "data.target_kinds", "TARGETS as_labels"),
     ("problems.huggingface", "problems.scoring.output_kinds", "PROBLEM_TYPES"),
+    ("problems.huggingface", "problems.pretrained.recorded", "at_commit at_image_size"),
     ("problems.interface", "problems.scoring.model_interface", "ModelInterface"),
     ("problems.losses", "problems.scoring.output_kinds", "DEFAULTS"),
     ("problems.modules", "problems.gradients.stackable", "StackableModule"),

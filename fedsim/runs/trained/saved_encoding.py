@@ -19,15 +19,8 @@ from fedsim.data.encoding import EARLIER, Encoding
 from fedsim.data.tables.settings import READING
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.convex import LogisticRegression
-from fedsim.problems.pretrained.huggingface import (
-    HuggingFace,
-    Rules,
-    at_commit,
-    at_image_size,
-    at_rules,
-    at_task,
-    rules_of,
-)
+from fedsim.problems.pretrained.huggingface import HuggingFace, Rules
+from fedsim.problems.pretrained.recorded import at_commit, at_image_size, at_rules, at_task, rules_of
 from fedsim.problems.scoring.model_interface import ModelInterface
 from fedsim.problems.torch_modules.causality import going_on
 from fedsim.runs.trained.stored_parts import model_signature, section_of

@@ -20,7 +20,8 @@ from fedsim.problems import Problem
 from fedsim.problems.classification import Classification, Regression
 from fedsim.problems.convex import LogisticRegression
 from fedsim.problems.models import Model
-from fedsim.problems.pretrained.huggingface import HuggingFace, at_commit, at_image_size, at_rules, rules_of
+from fedsim.problems.pretrained.huggingface import HuggingFace
+from fedsim.problems.pretrained.recorded import at_commit, at_image_size, at_rules, rules_of
 from fedsim.problems.scoring.model_interface import ModelInterface
 from fedsim.problems.torch_modules.frozen import (
     FROZEN_HASH,
