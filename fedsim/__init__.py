@@ -1,4 +1,4 @@
-"""fedsim: federated learning in virtual time, asynchronous, parallel and reproducible to the bit.
+"""fedsim: a federated learning simulator with heterogeneous clients, virtual time and deterministic results.
 
 All public names are here, such as ``fedsim.simulate`` and ``fedsim.Strategy``; ``__init__.pyi`` lists them. Each is
 imported from its module when it is first used, because importing torch takes seconds, and commands such as

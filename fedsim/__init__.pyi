@@ -52,6 +52,7 @@ from .devices import System as System
 from .federation import SERVER as SERVER
 from .federation import Federation as Federation
 from .federation import Reply as Reply
+from .federation import ServerExamples as ServerExamples
 from .federation import Task as Task
 from .federation import Timer as Timer
 from .local_rules import SAM as SAM

@@ -25,6 +25,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Draw
 from fedsim.core.vectors import Layout
 
@@ -89,6 +90,37 @@ class Timer:
     """Time at which it is due."""
     tag: Any
     """The argument ``tag`` of :meth:`Federation.timer`."""
+
+
+Rows = Sequence[int] | NDArray[np.int64] | Tensor
+"""Positions of some examples."""
+
+
+class ServerExamples(ABC):
+    """The examples that belong to the server, ``problem.server_examples``; ``len()`` is their number.
+
+    Each method takes a model ``x [d]``, and ``rows``, which default to all examples. With several architectures, it
+    takes ``x[fed.architectures[number]]`` and this number. Models are in evaluation mode. Outputs and loss are
+    differentiable with respect to ``x``. Each pass takes time if ``compute.server_gflops`` is set.
+    """
+
+    has_class_scores: bool
+    """Whether the outputs are a logit for each class, ``[n, classes]``."""
+
+    @abstractmethod
+    def __len__(self) -> int: ...
+
+    @abstractmethod
+    def outputs(self, x: Tensor, rows: Rows | None = None, architecture: int = 0) -> Tensor:
+        """Return the model's outputs, ``[n, ...]``."""
+
+    @abstractmethod
+    def loss(self, x: Tensor, rows: Rows | None = None, architecture: int = 0) -> Tensor:
+        """Return the problem's mean loss, one number. The examples must have labels."""
+
+    @abstractmethod
+    def gradient(self, x: Tensor, rows: Rows | None = None, architecture: int = 0) -> Tensor:
+        """Return the gradient ``[d]`` of :meth:`loss`."""
 
 
 class Federation(ABC):
@@ -164,6 +196,28 @@ class Federation(ABC):
         Like an evaluation, this takes no virtual time and no bytes.
         """
         return self.model
+
+    @property
+    def server_examples(self) -> ServerExamples:
+        """The examples of the server, on which a strategy can try any model.
+
+        Raises:
+            ConfigError: if the run has none. Read this in ``check_federation``, so that no run starts without them.
+        """
+        raise ConfigError(
+            "problem.server_examples=null: this strategy needs examples at the server; give a share of the training "
+            "examples, such as 0.1, or a file"
+        )
+
+    @property
+    def architectures(self) -> Sequence[Tensor | slice]:
+        """For each architecture, the index of its numbers in a vector ``[d]``. A run with one model has one entry."""
+        return (slice(None),)
+
+    @property
+    def architecture_of(self) -> NDArray[np.int64]:
+        """``[clients]``: the position of each client's architecture in :attr:`architectures` (read only)."""
+        return np.zeros(self.clients, dtype=np.int64)
 
     # ---- choosing clients --------------------------------------------------------------------------
 
@@ -321,7 +375,8 @@ class Federation(ABC):
     def client_states(self, name: str) -> dict[int, Tensor]:
         """Return copies of the tensor ``name`` in the clients' states, by client id in ascending order.
 
-        Clients without this tensor are left out. A client has no state before one of its updates was used.
+        Clients without this tensor are left out. A client has no state before one of its updates was used. In a
+        deployment, the result is empty, because the states are at the nodes.
         """
 
     # ---- messages between clients --------------------------------------------------------------------

@@ -33,6 +33,7 @@ from torch import Tensor, nn
 from fedsim.core.checks import check_choice, check_int, check_number
 from fedsim.core.errors import ConfigError
 from fedsim.problems.classification import Classification
+from fedsim.problems.narrowing import trains_part
 from fedsim.simulation.engine import Simulation
 
 
@@ -124,8 +125,8 @@ class Inversion:
             raise ConfigError("inversion: needs classification with a model without running statistics")
         if not isinstance(sim.problem.train_x, Tensor):
             raise ConfigError("inversion: needs examples in one tensor, not data that are read in batches")
-        if any(rule._narrowing is not None for rule in sim.strategy.jobs.values()):
-            raise ConfigError("inversion: needs updates of the whole model; take a strategy without narrow models")
+        if any(trains_part(rule) or rule.keeps_all_layers for rule in sim.strategy.jobs.values()):
+            raise ConfigError("inversion: needs updates of the whole model; take a strategy whose clients send these")
         self.problem, self._sim = sim.problem, sim
         sim.channel.listener = self._store
 

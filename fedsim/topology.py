@@ -255,9 +255,10 @@ class RisingPull(Pull):
 
     Args:
         rate: mean number of models that a peer takes in the first round.
-        final_rate: the same after ``rounds`` rounds; None for the models of all other peers.
+        final_rate: mean number of models that a peer takes after ``rounds`` rounds; None for the models of all other
+            peers.
         shape: ``linear``, or ``cosine`` for half a cosine.
-        rounds: number of rounds after which the rate is ``final_rate``.
+        rounds: number of rounds after which ``final_rate`` is reached.
     """
 
     def __init__(self, rounds: int, rate: float = 0.2, final_rate: float | None = None, shape: str = "linear") -> None:

@@ -52,7 +52,8 @@ class AfaCd(Strategy):
 
     Args:
         local: the local rule; clients send its mean gradient.
-        server_lr: eta, the server's rate on the mean gradient; with eta_g eta_l K steps are as long as in FedAvg.
+        server_lr: eta, the server learning rate on the mean gradient; with eta_g eta_l K steps are as long as in
+            FedAvg.
         buffer_size: m, updates per server step; None for the run's cohort.
         max_steps: a task runs 1 to this many local steps, drawn uniformly, unless ``local.steps`` is set.
         pause: mean seconds that a client pauses before each task, exponentially distributed; 0 for no pauses.
@@ -61,6 +62,7 @@ class AfaCd(Strategy):
     """
 
     clients_choose_steps = True  # in a deployment; in a simulation max_steps sets their number
+    _rate_times_staleness = 1.0  # of a good server_lr, measured with 50 and 100 clients on the default problem
 
     def __init__(
         self,
@@ -147,9 +149,23 @@ class AfaCd(Strategy):
         """Return G = sum_{i in M} w_i G_i."""
         return mean_update(self.arrived, self.weighting, "gradient")
 
+    @override
+    def hint_after_run(self, fed: Federation) -> str | None:
+        staleness = round(fed.in_flight / (self.buffer_size or fed.cohort))
+        reasons, changes = [], []
+        if staleness >= 5 and self.server_lr == 0.3 and type(self.server) is PlainStep:
+            reasons.append(f"updates are about {staleness} versions old, too old for the default server learning rate")
+            changes.append(f"strategy.server_lr={self._rate_times_staleness / staleness:.1g}")
+        if budget := self._time_in_place_of_rounds(fed):
+            reasons.append(f"{fed.updates} updates took only {fed.now:.2g} virtual seconds")
+            changes.append(budget)
+        return f"all clients train at once, so {', and '.join(reasons)}; try {' '.join(changes)}" if changes else None
+
 
 class AfaCs(AfaCd):
     """AFA-CS: as AFA-CD, but the server descends along the mean of all clients' latest mean gradients."""
+
+    _rate_times_staleness = 0.5
 
     @override
     def vectors_per_client(self, fed: Federation) -> float:

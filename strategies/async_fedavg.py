@@ -40,8 +40,8 @@ class AsyncFedAvg(Strategy):
     """All available clients train all the time, and the server makes a step for each update.
 
     Args:
-        weighting: p_i of the objective: samples or uniform.
-        server_lr: eta_g, the server's rate on each weighted update.
+        weighting: weights p_i of the clients in the objective: samples or uniform.
+        server_lr: eta_g, the server learning rate on each weighted update.
     """
 
     def __init__(

@@ -76,7 +76,7 @@ class DADAO(Peers):
     Args:
         strong_convexity: mu, smallest curvature of the loss of any peer.
         smoothness: L, largest curvature of the loss of any peer.
-        communication: c, the rate of exchanges in relation to the one that the theory demands.
+        communication: c, the frequency of gossip, relative to the one that the theory requires.
         interval: mean number of seconds between two gradients of a peer.
 
     Attributes:

@@ -33,7 +33,7 @@ class DyLU(Asynchronous):
     The other arguments are those of :class:`fedsim.Asynchronous`.
 
     Args:
-        server_lr: eta_g, the server's rate on each update.
+        server_lr: eta_g, the server learning rate on each update.
         weighting: always uniform, because the server makes a step for one update at a time.
     """
 

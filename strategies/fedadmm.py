@@ -149,8 +149,9 @@ class FedADMM(Synchronous):
 
     Args:
         rho: penalty of the constraint w_i = theta.
-        server_lr: eta; None keeps theta the mean of all w_i + y_i / rho; 1 is faster and may diverge.
-        warm_start: True to start clients from their own last models instead of the server's.
+        server_lr: eta, the server learning rate; None keeps theta the mean of all w_i + y_i / rho; 1 is faster and may
+            diverge.
+        warm_start: True to start clients from their own last models instead of the global model.
         random_epochs: E: each client makes 1 to E passes over its data, drawn at random, instead of local.epochs.
         grid: models and updates are rounded at random to multiples of this before they are sent; None does not round.
         bits: size of each rounded number: 8, 16 or 32.

@@ -42,7 +42,7 @@ class FedAsync(Asynchronous):
     Args:
         alpha: mixing weight of a fresh update, in (0, 1].
         rho: proximal coefficient of the local objective.
-        staleness: law of the staleness weight: constant, polynomial or hinge.
+        staleness: function that weights stale updates: constant, polynomial or hinge.
         staleness_a: a of the polynomial (u+1)^-a, or of the hinge 1/(a(u-b)+1).
         staleness_b: b of the hinge: updates that are up to b versions old are not discounted.
         max_staleness: reject updates that are more versions old than this; None uses all.

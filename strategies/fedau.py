@@ -94,7 +94,8 @@ class FedAU(FedAvg):
     """FedAvg with larger weights for clients that take part less often.
 
     Args:
-        cutoff: K, most rounds that an interval between two updates counts for; 1 is average_all, None sets no limit.
+        cutoff: K, the cap on the interval between two updates of a client, in rounds; 1 is average_all, None sets no
+            limit.
     """
 
     default_sampling = "online"

@@ -44,7 +44,7 @@ class FedAvg(Synchronous):
 
     Args:
         weighting: weights of updates: samples or uniform.
-        server_lr: eta_g, the server's rate on the mean update.
+        server_lr: eta_g, the server learning rate on the mean update.
     """
 
     calls_aggregator = True  # allows robust rules, such as the median, in place of the mean

@@ -52,8 +52,8 @@ class FedBuff(Asynchronous):
     Args:
         buffer_size: K, updates per server step; None for the run's cohort.
         weighting: weights of updates: samples or uniform.
-        server_lr: eta_g, the server's rate on the buffer's mean.
-        staleness: law of the staleness weight: constant, polynomial or hinge.
+        server_lr: eta_g, the server learning rate on the buffer's mean.
+        staleness: function that weights stale updates: constant, polynomial or hinge.
         staleness_a: a of the polynomial (u+1)^-a, or of the hinge 1/(a(u-b)+1).
         staleness_b: b of the hinge: updates that are up to b versions old are not discounted.
         max_staleness: reject updates that are more versions old than this; None uses all.

@@ -283,9 +283,9 @@ class FedCompass(Strategy):
         latest_factor: time from a group's start to its deadline, divided by its expected duration (lambda).
         speed_momentum: weight of a new measurement in the estimate of a client's seconds per step, in (0, 1].
         join_factor: to join a group, a client may make up to this times max_steps.
-        weighting: p_i of the objective: samples or uniform.
-        server_lr: alpha, the server's rate on every weighted update.
-        staleness: law of the staleness weight: constant, polynomial or hinge.
+        weighting: weights p_i of the clients in the objective: samples or uniform.
+        server_lr: alpha, the server learning rate on every weighted update.
+        staleness: function that weights stale updates: constant, polynomial or hinge.
         staleness_a: a of the polynomial (u+1)^-a, or of the hinge 1/(a(u-b)+1).
         staleness_b: b of the hinge: updates that are up to b versions old are not discounted.
         stale_updates: discount multiplies updates by the staleness weight; amplify divides by it, as in APPFL.
@@ -379,6 +379,16 @@ class FedCompass(Strategy):
         if complete_group is not None:
             self._aggregate(fed, complete_group)
         self._assign(fed, [task.client])
+
+    @override
+    def hint_after_run(self, fed: Federation) -> str | None:
+        is_default = self.alpha == 0.9 and self.stale_updates == "discount" and self.staleness_weight.law != "constant"
+        if not is_default or (budget := self._time_in_place_of_rounds(fed)) is None:
+            return None
+        return (
+            f"all clients train at once, so {fed.updates} updates took only {fed.now:.2g} virtual seconds, and "
+            f"FedCompass learns slowly at first, while updates are very stale; compare it by time: {budget}"
+        )
 
     def _aggregate(self, fed: Federation, group: int) -> None:
         """Publish x <- x + B_g + B, and give the clients of the group their next tasks."""

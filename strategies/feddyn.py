@@ -84,8 +84,9 @@ class FedDyn(Synchronous):
     """Synchronous rounds; clients and server correct their steps by the sums of all earlier updates.
 
     Args:
-        alpha: how strongly clients are pulled towards the server's model, and corrected.
-        correction: whose sums the server averages: all, or only those sampled in this round, as in FedSpeed's paper.
+        alpha: how strongly clients are pulled towards the global model, and corrected.
+        correction: the clients whose correction terms the server averages: all, or only those sampled in this round, as
+            in FedSpeed's paper.
         weighting: weights of updates: samples or uniform.
     """
 

@@ -34,7 +34,7 @@ class FedExP(FedAvg):
     """FedAvg whose server rate grows with the differences between the clients' updates.
 
     Args:
-        epsilon: limits the rate when the mean update is short; the larger, the smaller are the rates.
+        epsilon: limits the server learning rate when the mean update is small; larger values lower it.
     """
 
     def __init__(self, local: LocalSGD | None = None, epsilon: float = 1e-3, **settings: Any) -> None:

@@ -44,8 +44,8 @@ class FedFix(Strategy):
 
     Args:
         period: seconds between server steps; None for half the expected duration of the slowest client's task.
-        weighting: p_i of the objective: samples or uniform.
-        server_lr: eta_g, the server's rate on the weighted sum.
+        weighting: weights p_i of the clients in the objective: samples or uniform.
+        server_lr: eta_g, the server learning rate on the weighted sum.
     """
 
     def __init__(

@@ -101,11 +101,11 @@ class FedHyper(FedAvg):
     """FedAvg whose learning rates grow while updates agree, and shrink when they oppose each other.
 
     Args:
-        server_bound: largest factor by which the server's rate changes during the run (G); 1 keeps it constant.
-        round_bound: largest factor by which the clients' rate changes during the run (SL); 1 keeps it constant. Others
-            need a small local.lr, such as 0.01.
-        step_bound: largest factor between the rate of a local step and local.lr (CL); 1 keeps the rate constant during
-            a task. Others need a small local.lr, such as 0.01.
+        server_bound: largest factor by which the server learning rate changes during the run (G); 1 keeps it constant.
+        round_bound: largest factor by which the clients' learning rate changes during the run (SL); 1 keeps it
+            constant. Other values need a small local.lr, such as 0.01.
+        step_bound: largest factor between the learning rate of a local step and local.lr (CL); 1 keeps it constant
+            during a task. Other values need a small local.lr, such as 0.01.
     """
 
     calls_aggregator = True

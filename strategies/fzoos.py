@@ -260,7 +260,7 @@ class FZooS(Strategy):
         history: number of the newest points that a client keeps.
         noise: standard deviation of the noise that is added to all values.
         weighting: weights of updates: samples or uniform.
-        server_lr: eta_g.
+        server_lr: eta_g, the server learning rate.
     """
 
     def __init__(

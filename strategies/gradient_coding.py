@@ -19,7 +19,7 @@ Server      ends round r when the first worker's time has passed ``patience`` mo
             sum_j g_jb = sum_{i in R} a_i sum_j C_ij g_jb, with a C_R = (1, .., 1).  Then x_m <- x_m - eta_m grad F(x_m)
 Load        L = (lambda + 1)(W - 1 + B) / (n (B + (W - 1)(lambda + 1))), or (W - 1 + B) / (n (W - 1)) for lambda = n
 State       none on workers; M d on the server, and the results of T + 1 jobs
-Traffic     W - 1 + B d down and up per worker and round for M-SGC, 1 d down and up for GC and SR-SGC
+Traffic     1 d down, 1 d up per worker and round; for M-SGC W - 1 + B times as much
 Defaults    patience = 1, as in the released code. C is the repetition code if lambda + 1 divides n, and else the random
             cyclic code of Tandon et al. (2017), whose rounding errors grow with lambda.
 Departures  Workers get the models of all their jobs in each round, because they may have missed earlier ones. Workers
@@ -164,9 +164,10 @@ class GradientCoding(Strategy):
     """Gradient descent with exact gradients, in rounds that end before the slowest workers are ready.
 
     Args:
-        lr: learning rate eta_m of each model, a list. One number is the rate of the first model, which is the model of
-            the run; each further model, if the method needs any, then has half the rate of the one before.
-        late: largest number of workers that may be late in a round.
+        lr: learning rate eta_m of each model, a list. One number is the learning rate of the first model, which is the
+            model of the run; each further model, if the method needs any, then has half the learning rate of the one
+            before.
+        late: largest number of stragglers in a round.
         patience: a round takes at least ``1 + patience`` times as long as its first worker.
         server: the server's optimizer; each model has its own.
     """
@@ -342,10 +343,12 @@ class GradientCoding(Strategy):
 class MultiplexedCoding(GradientCoding):
     """M-SGC: gradient coding over several rounds and jobs, with little more load than without coding.
 
+    Traffic     window - 1 + burst times d down and up per worker and round
+
     Args:
         window: W, the number of rounds for which ``late`` and ``burst`` hold.
         burst: B, most rounds from a worker's first late one to its last.
-        late: lambda, largest number of workers that may be late in a window.
+        late: lambda, largest number of stragglers in a window.
     """
 
     def __init__(self, window: int = 2, burst: int = 1, late: int = 4, **settings: Any) -> None:
@@ -379,7 +382,7 @@ class SelectiveRepeat(GradientCoding):
     Args:
         window: W, the number of rounds for which ``late`` and ``burst`` hold; W - 1 is a multiple of B.
         burst: B, most rounds from a worker's first late one to its last.
-        late: lambda, largest number of workers that may be late in a window.
+        late: lambda, largest number of stragglers in a window.
     """
 
     def __init__(self, window: int = 2, burst: int = 1, late: int = 4, **settings: Any) -> None:

@@ -12,7 +12,7 @@ Client i    K steps x_{k+1} = x_k - eta_l g_i(x_k) from x_0 = M_i x^t, with the 
 Server      x^{t+1} = x^t + eta_g sum_{i in S} w_i M_i Delta_i / sum_{i in S} w_i M_i, S the clients whose updates have
             arrived; a number that no client holds stays. w_i = n_i (``samples``) or 1 (``uniform``)
 State       none on clients, d on the server
-Traffic     d_i down, d_i up per client and round, the size of its narrow model; the units are not sent
+Traffic     d_i down, d_i up per client and round, the size of its submodel; the units are not sent
 Defaults    r = 1, 1/2, 1/4, 1/8, 1/16 for a fifth of the clients each, equal weights, the scaler, and gradients clipped
             to the norm 1, as in Flower's baseline of HeteroFL. The other two methods have the same defaults.
 Departures  The baseline masks the classes that a client lacks; here this is ``mask_classes``, which is off. It clips
@@ -68,11 +68,11 @@ class HeteroFL(FedAvg):
     """FedAvg whose clients train the first k units of each hidden layer, the default of ``kept_units``.
 
     Args:
-        rates: shares of the units, in (0, 1]; default [1, 0.5, 0.25, 0.125, 0.0625]. Each entry goes to equally many
-            clients; repeat one to give it to more.
-        assign: which clients get the small rates: speed, those that need longest for the same task; or random.
-        scaler: whether clients divide the output of each hidden layer by their rate.
-        scaler_clip: largest norm of a gradient with the scaler and a rate below 1; without it, deep models diverge.
+        rates: widths of the submodels, as shares of the hidden units, in (0, 1]; default [1, 0.5, 0.25, 0.125, 0.0625].
+            Each entry goes to equally many clients; repeat one to give it to more.
+        assign: which clients get the small submodels: speed for the slowest ones, or random.
+        scaler: whether clients divide the output of each hidden layer by their submodel's entry in ``rates``.
+        scaler_clip: largest norm of a gradient of a submodel with the scaler; without it, deep models diverge.
         mask_classes: whether clients leave out the outputs of classes of which they have no example.
     """
 
@@ -129,7 +129,7 @@ class HeteroFL(FedAvg):
             if not self.measures_statistics:
                 logging.getLogger("fedsim").warning(
                     "strategy.rates=%s: no client trains the whole width, so the global model has untrained units and "
-                    "the BatchNorm statistics of narrow models; add the rate 1, or take strategy=fedrolex", self.rates,
+                    "the BatchNorm statistics of submodels; add the rate 1, or take strategy=fedrolex", self.rates,
                 )  # fmt: skip
 
     @override

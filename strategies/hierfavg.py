@@ -85,7 +85,7 @@ class HierFAVG(Strategy):
         cloud: synchronous waits for all edges; buffered makes a step for every ``buffer_size`` of them.
         buffer_size: K, updates of edges per step of a buffered cloud; None for half of the edges.
         weighting: weights of clients and edges: samples or uniform.
-        server_lr: eta_g, the cloud's rate.
+        server_lr: eta_g, the cloud's learning rate.
     """
 
     works_at_edges = True

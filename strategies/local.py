@@ -4,7 +4,7 @@ Symbols     F_i: mean loss of client i; g_i: its gradient over a mini-batch; eta
             d: number of parameters
 Objective   min_{x_i} F_i(x_i) for each client i
 Round       every client makes one task of the local rule, by default an epoch: x_i <- x_i - eta_l g_i(x_i) for each of
-            its mini-batches. All clients begin with the same model.
+            its mini-batches. Clients of one architecture begin with the same model.
 State       d on every client, and its optimizer's state
 Traffic     none
 Defaults    those of the local rule
@@ -27,6 +27,8 @@ from fedsim import Federation, Reference, Reply
 class Local(Reference):
     """Every client trains a personal model, and nothing is sent."""
 
+    takes_architectures = True
+
     @override
     def vectors_per_client(self, fed: Federation) -> float:
         return 3  # x_i, its copy in the task, and the trained model
@@ -40,10 +42,14 @@ class Local(Reference):
         return self.x[clients]
 
     def finish_round(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
-        """Store the new x_i, and return their mean."""
+        """Store the new x_i, and return their mean for each architecture."""
         for reply in replies:
             self.x[reply.client] = reply["model"]
-        return self.x[fed.samples > 0].mean(dim=0)
+        mean = fed.model
+        for number, part in enumerate(fed.architectures):
+            if (is_own := (fed.architecture_of == number) & (fed.samples > 0)).any():
+                mean[part] = self.x[is_own].mean(dim=0)[part]
+        return mean
 
     @override
     def own_models(self, fed: Federation) -> Mapping[int, Tensor]:

@@ -29,8 +29,8 @@ Departures  All clients have the initial model, which is not counted. The adapte
             other trainable parameters. Otherwise new adapters with peft's layers, rank and alpha change the weights
             below them.
 
-FedIT is arXiv 2305.05644, FFA-LoRA 2403.12313, FLoRA 2409.05976 and FedEx-LoRA 2410.09432. HLoRA is that of NVFlare.
-The clients' steps are in ``lora_steps.py``.
+FedIT is arXiv 2305.05644, FFA-LoRA 2403.12313, FLoRA 2409.05976 and FedEx-LoRA 2410.09432. HLoRA is 2503.00813, as
+NVFlare implements it. The clients' steps are in ``lora_steps.py``.
 """
 
 from __future__ import annotations
@@ -125,8 +125,8 @@ class LoRA(Synchronous):
             ``[h.5.*.c_attn]``; None for all linear layers that are not frozen, including those of attention.
         head: names of the layers that are trained in full and averaged; None for the head of a Hugging Face model for
             classification, and no layer of other models.
-        ranks: unlike ranks in place of ``rank``, such as ``[4, 8, 16]``. Equal shares of the clients get them, and
-            faster clients get larger ones.
+        ranks: heterogeneous ranks in place of ``rank``, such as ``[4, 8, 16]``. Equal shares of the clients get them,
+            and faster clients get larger ones.
     """
 
     ranks: list[int] | None = None

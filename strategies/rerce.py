@@ -194,11 +194,11 @@ class RERCE(Strategy):
     """A server that sends an extrapolated model to a cohort in each step, and takes the mean of the cohort's models.
 
     Args:
-        rho: penalty on the distance between the clients' models and the server's.
+        rho: penalty on the distance between the clients' models and the global model.
         solver: how clients minimise: steps of the local rule, or exact, for problems whose gradient is linear.
         uplink_noise: standard deviation of the noise on every number sent up.
         downlink_noise: standard deviation of the noise on every number sent down.
-        weighting: always uniform: the server's model is the plain mean of the clients'.
+        weighting: always uniform: the global model is the plain mean of the clients'.
 
     Attributes:
         joined: ``[clients]``: True for clients that have an x_k.

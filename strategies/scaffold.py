@@ -118,7 +118,7 @@ class Scaffold(FedAvg):
     """FedAvg whose clients correct each local step by the difference between all clients' mean gradient and their own.
 
     Args:
-        option: a client's control variate: I, its full gradient at the server's model, or II, its steps' mean gradient.
+        option: a client's control variate: I, its full gradient at the global model, or II, its steps' mean gradient.
     """
 
     def __init__(

@@ -82,7 +82,8 @@ class SpiderBoost(Synchronous):
         smoothness: differences of gradients are clipped to L1 = ``smoothness`` times the distance of the two models, or
             to twice the bound if this is less.
         delta: the delta of the privacy guarantee.
-        neighbours: the runs that epsilon compares, add_remove or zero_out, see :class:`fedsim.GaussianNoise`.
+        neighbours: the neighbouring relation of the guarantee, add_remove or zero_out, see
+            :class:`fedsim.GaussianNoise`.
     """
 
     adds_noise = True  # a run then rejects `privacy`, which would add noise a second time

@@ -1,3 +1,3 @@
-# The mean of the updates closest to their neighbours (Blanchard et al. 2017)
+# Multi-Krum: the mean of the updates that are closest to their neighbours (Blanchard et al. 2017)
 _target_: fedsim.aggregation.robust.Krum
 selected: null

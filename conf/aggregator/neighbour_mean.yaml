@@ -1,2 +1,2 @@
-# Updates averaged with their neighbours, then another rule (Allouah et al. 2023)
+# Averages each update with its nearest neighbours, then applies another robust rule (Allouah et al. 2023)
 _target_: fedsim.aggregation.robust.NeighbourMean

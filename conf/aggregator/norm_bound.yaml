@@ -1,2 +1,2 @@
-# The mean of the updates, after long ones are shortened to a largest norm
+# The mean of the updates, each clipped to a maximum norm
 _target_: fedsim.aggregation.robust.NormBound

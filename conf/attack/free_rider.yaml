@@ -1,2 +1,2 @@
-# Sends the last change of the server's model instead of training
+# Free riders send the last change of the global model instead of training
 _target_: fedsim.communication.attacks.FreeRider

@@ -1,2 +1,2 @@
-# Sends the opposite of the honest updates' mean (Xie et al. 2019)
+# Byzantine clients send the negative mean of the honest updates (Xie et al. 2019)
 _target_: fedsim.communication.attacks.InnerProduct

@@ -1,2 +1,2 @@
-# Trains on wrong classes
+# Data poisoning: attackers train on wrong labels
 _target_: fedsim.communication.attacks.LabelFlip

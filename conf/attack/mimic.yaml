@@ -1,2 +1,2 @@
-# Sends a copy of an unusual honest update (Karimireddy et al. 2022)
+# Byzantine clients send a copy of an unusual honest update (Karimireddy et al. 2022)
 _target_: fedsim.communication.attacks.Mimic

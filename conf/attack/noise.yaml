@@ -1,2 +1,2 @@
-# Sends random numbers
+# Byzantine clients send random numbers
 _target_: fedsim.communication.attacks.Noise

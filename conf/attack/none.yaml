@@ -1,2 +1,2 @@
-# No client attacks
+# All clients are honest
 _target_: fedsim.communication.attacks.Attack

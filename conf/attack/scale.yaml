@@ -1,2 +1,2 @@
-# Sends the update times a factor
+# Byzantine clients multiply their update by a factor
 _target_: fedsim.communication.attacks.Scale

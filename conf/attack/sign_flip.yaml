@@ -1,2 +1,2 @@
-# Sends the opposite of the update
+# Byzantine clients flip the sign of their update
 _target_: fedsim.communication.attacks.SignFlip

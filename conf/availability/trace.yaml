@@ -1,2 +1,2 @@
-# Clients are online when real devices were, from a trace; each client is one of its devices.
+# Each client is online at the times of one real device in a trace.
 _target_: fedsim.devices.traces.TraceAvailability

@@ -1,2 +1,2 @@
-# 16 bits per number
+# Half precision: 16 bits per number
 _target_: fedsim.communication.compression.Half

@@ -1,2 +1,2 @@
-# 8 bits per number
+# Quantization to 8 bits per number
 _target_: fedsim.communication.compression.Int8

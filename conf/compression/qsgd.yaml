@@ -1,2 +1,2 @@
-# Few bits per number, rounded at random
+# QSGD: stochastic quantization to a few bits per number
 _target_: fedsim.communication.compression.QSGD

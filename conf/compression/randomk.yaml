@@ -1,2 +1,2 @@
-# Randomly chosen numbers of each update
+# Random-k sparsification: sends randomly chosen entries of each update
 _target_: fedsim.communication.compression.RandomK

@@ -1,2 +1,2 @@
-# One bit per number, and the mean absolute value
+# Sends the sign of each entry, and the mean absolute value
 _target_: fedsim.communication.compression.Sign

@@ -1,2 +1,2 @@
-# Seconds per step are exponential over clients.
+# Seconds per step are exponentially distributed over clients.
 _target_: fedsim.devices.compute.ExponentialCompute

@@ -1,2 +1,2 @@
-# Seconds per step are lognormal over clients: a few clients are very slow.
+# Seconds per step are lognormally distributed over clients, so a few clients are stragglers.
 _target_: fedsim.devices.compute.LognormalCompute

@@ -1,2 +1,2 @@
-# Seconds per step are normal over clients and over the tasks of each client, as in FedCompass.
+# Seconds per step are normally distributed over clients and over the tasks of each client, as in FedCompass.
 _target_: fedsim.devices.compute.NormalCompute

@@ -1,2 +1,2 @@
-# Seconds per step are uniform over clients between two bounds.
+# Seconds per step are uniformly distributed over clients, between two bounds.
 _target_: fedsim.devices.compute.UniformCompute

@@ -1,5 +1,5 @@
 # @package _global_
-# Gradient coding against slow workers: the virtual time of 60 exact gradients
+# Gradient coding against stragglers: the virtual time of 60 exact gradients
 defaults:
   - override /problem: none  # gradients are exact with every method, so only their time is of interest
   - override /strategy: gc

@@ -1,5 +1,5 @@
 # @package _global_
-# Which aggregation rule holds when a fifth of the clients attack: a logistic model, 60 rounds
+# Robust aggregation when a fifth of the clients are Byzantine: a logistic model, 60 rounds
 defaults:
   - override /problem: classification
   - override /data: embedded  # 6,000 + 1,000 images of Fashion-MNIST, included in fedsim
@@ -9,7 +9,7 @@ defaults:
   - override /attack: sign_flip
 
 clients: 50
-cohort: 15  # updates of a round or buffer; about three of them are malicious
+cohort: 15  # updates of a round or buffer; about three of them are Byzantine
 rounds: 60
 eval_every: 5
 partition:

@@ -1,5 +1,5 @@
 # @package _global_
-# Drift corrections against FedAvg: the clients' labels differ more and more; 100 rounds of an MLP
+# Drift corrections against FedAvg on increasingly non-IID data; 100 rounds of an MLP
 defaults:
   - override /problem: classification  # a tenth of the training examples is for validation, to choose learning rates
   - override /data: embedded  # 6,000 + 1,000 images of Fashion-MNIST, included in fedsim

@@ -1,5 +1,5 @@
 # @package _global_
-# One merge at the end against gossip with the same bytes: 16 peers without a server that rarely take a model
+# One merge at the end against gossip with the same traffic: 16 peers that rarely exchange models
 defaults:
   - override /problem: classification  # a tenth of the training examples is for validation, to choose the learning rate
   - override /data: embedded  # 6,000 + 1,000 images of Fashion-MNIST, included in fedsim

@@ -1,2 +1,2 @@
-# Trains on examples changed to raise the loss (federated adversarial learning, Li et al. 2022)
+# Federated adversarial training (Li et al. 2022): examples are perturbed to raise the loss
 _target_: fedsim.local_rules.Adversarial

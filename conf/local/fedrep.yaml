@@ -1,2 +1,2 @@
-# Head first, then body (FedRep): trains the private parameters with the others fixed, then the others
+# FedRep: trains the private parameters (the head) first, then the shared ones (the body)
 _target_: fedsim.local_rules.FedRep

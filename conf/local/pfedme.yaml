@@ -1,2 +1,2 @@
-# pFedMe (Dinh et al. 2020): the shared model follows personal models that are pulled towards it
+# pFedMe (Dinh et al. 2020): the global model follows personalized models that are pulled towards it
 _target_: fedsim.local_rules.PFedMe

@@ -1,2 +1,2 @@
-# Client sizes and class mixes both drawn from Dirichlet laws: the second partition of FedCompass and APPFL
+# Non-IID: client sizes and class mixes are both Dirichlet-distributed, as in FedCompass and APPFL
 _target_: fedsim.data.partitions.DualDirichlet

@@ -1,2 +1,2 @@
-# Examples dealt at random, equally many to every client
+# IID: examples are distributed at random, equally many to every client
 _target_: fedsim.data.partitions.Iid

@@ -1,2 +1,2 @@
-# Every client is a writer, role or subject of the data; if there are more of them than clients, a random choice
+# Each client is a writer, site or user of the data; a random subset if there are more of them than clients
 _target_: fedsim.data.partitions.Natural

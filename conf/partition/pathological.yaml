@@ -1,2 +1,2 @@
-# The same number of classes per client, each cut equally among the clients that hold it (Li et al. 2022)
+# Non-IID: each client has the same number of classes, each split equally among its clients (Li et al. 2022)
 _target_: fedsim.data.partitions.Pathological

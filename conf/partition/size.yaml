@@ -1,2 +1,2 @@
-# Random examples, as many for each client as listed; other examples are not used
+# Quantity skew: each client gets a given number of random examples; other examples are not used
 _target_: fedsim.data.partitions.Size

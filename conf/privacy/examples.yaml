@@ -1,2 +1,2 @@
-# DP-SGD at the clients, which protects single examples
+# Example-level differential privacy: clients train by DP-SGD
 _target_: fedsim.communication.example_privacy.ExampleNoise

@@ -1,2 +1,2 @@
-# Clipped updates with Gaussian noise
+# Client-level differential privacy: clipped updates with Gaussian noise
 _target_: fedsim.communication.privacy.GaussianNoise

@@ -1,2 +1,2 @@
-# Nothing is clipped or hidden
+# No differential privacy
 _target_: fedsim.communication.privacy.Privacy

@@ -1,2 +1,2 @@
-# Rounds of a synchronous server: which clients it asks, and when a round ends
+# Rounds of a synchronous server: how many clients are sampled, and when a round ends
 _target_: fedsim.strategy.Round

@@ -1,3 +1,3 @@
-# First clients with easy examples, later more and more of the others (Vahidian et al. 2022)
+# Clients with easy examples first, then more and more of the others (Vahidian et al. 2022)
 _target_: fedsim.simulation.selection.ClientCurriculum
 rounds: ${rounds}

@@ -1,2 +1,2 @@
-# Clients with large losses and short tasks, and some new ones (Lai et al. 2020)
+# Oort: clients with large losses and short tasks, and some new ones (Lai et al. 2020)
 _target_: fedsim.simulation.selection.Oort

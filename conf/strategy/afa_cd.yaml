@@ -1,2 +1,2 @@
-# AFA-CD: clients take part at any time with any number of steps, mean gradients are averaged (Yang et al. 2022)
+# AFA-CD (anarchic FL, cross-device): clients choose when and how long to train (Yang et al. 2022)
 _target_: fedsim.strategies.afa.AfaCd

@@ -1,2 +1,2 @@
-# AFA-CS: as AFA-CD, but the server averages all clients' latest mean gradients (Yang et al. 2022)
+# AFA-CS (anarchic FL, cross-silo): AFA-CD that averages the latest updates of all clients (Yang et al. 2022)
 _target_: fedsim.strategies.afa.AfaCs

@@ -1,2 +1,2 @@
-# Centralized: one model learns from the examples of all clients; a reference, whose rounds are epochs
+# Centralized: a baseline that trains one model on the pooled data of all clients; rounds are epochs
 _target_: fedsim.strategies.centralized.Centralized

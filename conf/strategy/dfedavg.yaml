@@ -1,2 +1,2 @@
-# DFedAvg: peers train locally, then mix with their neighbours (Sun et al. 2021)
+# DFedAvg: peers train locally, then average with their neighbours (Sun et al. 2021)
 _target_: fedsim.strategies.dfedavg.DFedAvg

@@ -3,4 +3,4 @@
 defaults:
   - /strategy/dfedavg@strategy
 local:
-  momentum: 0.9  # theta of the local steps, in [0, 1)
+  momentum: 0.9  # theta, the momentum of the local steps, in [0, 1)

@@ -7,11 +7,11 @@ defaults:
   - override /schedule: cosine
 strategy:
   weighting: uniform  # weights of updates
-  server_lr: 0.7  # of the mean update
+  server_lr: 0.7  # server learning rate on the mean update
 local:
-  lr: 0.0004  # of a large language model; small models take 0.001 to 0.01
+  lr: 0.0004  # learning rate for a large language model; small models need 0.001 to 0.01
   steps: 500  # H, local steps per round
   clip: 1.0  # largest norm of a gradient
   keep_optimizer: true  # clients keep the state of AdamW
 optimizer:
-  weight_decay: 0.1  # of AdamW
+  weight_decay: 0.1  # weight decay of AdamW

@@ -1,2 +1,2 @@
-# D-PSGD: peers make one gradient step and one gossip step per round, at the same time (Lian et al. 2017)
+# D-PSGD: peers make one gradient step and one gossip step in parallel (Lian et al. 2017)
 _target_: fedsim.strategies.dpsgd.DPSGD

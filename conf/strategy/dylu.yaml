@@ -1,2 +1,2 @@
-# DyLU: an asynchronous server, whose faster clients make more local steps (Liu et al. 2024)
+# DyLU: asynchronous training in which faster clients make more local steps (Liu et al. 2024)
 _target_: fedsim.strategies.dylu.DyLU

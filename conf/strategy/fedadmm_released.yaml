@@ -1,8 +1,8 @@
 # @package _global_
-# FedADMM as its authors' code computes it: clients send 2 (w - theta); biased under sampling, for comparison
+# FedADMM as in its authors' code, which is biased if clients are sampled (Gong et al. 2022, arXiv 2204.03529)
 defaults:
   - /strategy/fedadmm@strategy
 strategy:
-  released: true  # updates count from the server's model, not from the client's last one
-  server_lr: 1.0  # eta of the first rounds
-  later_server_lr: 0.5  # eta of the others
+  released: true  # updates are relative to the global model, not to the client's last one
+  server_lr: 1.0  # eta, the server learning rate up to switch_round
+  later_server_lr: 0.5  # eta in later rounds

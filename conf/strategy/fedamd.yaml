@@ -1,2 +1,2 @@
-# FedAMD: some clients of a round measure full gradients, along which the others train (Wu et al. 2023)
+# FedAMD: some clients of a round compute full gradients, which guide the others (Wu et al. 2023)
 _target_: fedsim.strategies.fedamd.FedAMD

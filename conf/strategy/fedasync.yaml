@@ -1,2 +1,2 @@
-# FedAsync: each client model that arrives is mixed into the server's, stale ones less (Xie et al. 2019)
+# FedAsync: mixes each arriving client model into the global model, with less weight if it is stale (Xie et al. 2019)
 _target_: fedsim.strategies.fedasync.FedAsync

@@ -1,2 +1,2 @@
-# FedAT: tiers of equally fast clients work in rounds of their own (Chai et al. 2020)
+# FedAT: clients of similar speed form tiers, and each tier runs its own rounds (Chai et al. 2020)
 _target_: fedsim.strategies.fedat.FedAT

@@ -1,2 +1,2 @@
-# FedAU: a client's updates weigh more, the more rounds it misses in between (Wang, Ji 2024)
+# FedAU: weights each client's updates by the mean interval between its participations (Wang, Ji 2024)
 _target_: fedsim.strategies.fedau.FedAU

@@ -1,2 +1,2 @@
-# FedAvg: synchronous rounds, weighted mean of updates (McMahan et al. 2017)
+# FedAvg: the server averages the clients' updates in synchronous rounds (McMahan et al. 2017)
 _target_: fedsim.strategies.fedavg.FedAvg

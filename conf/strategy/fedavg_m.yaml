@@ -1,2 +1,2 @@
-# FedAvg-M: the mean of all local steps is mixed into the next ones (Cheng et al. 2024)
+# FedAvg-M: local steps use the last round's mean direction as momentum (Cheng et al. 2024)
 _target_: fedsim.strategies.fedavg_m.FedAvgMomentum

@@ -1,2 +1,2 @@
-# FedExP: the server's steps are longer, the more the clients' updates differ (Jhunjhunwala et al. 2023)
+# FedExP: the server learning rate grows with the disagreement between the clients' updates (Jhunjhunwala et al. 2023)
 _target_: fedsim.strategies.fedexp.FedExP

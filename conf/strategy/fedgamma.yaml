@@ -1,5 +1,5 @@
 # @package _global_
-# FedGAMMA: SCAFFOLD with sharpness-aware local steps (Dai et al. 2023)
+# FedGAMMA: SCAFFOLD with sharpness-aware local steps (Dai et al. 2023, DOI 10.1109/TNNLS.2023.3304453)
 defaults:
   - /strategy/scaffold@strategy
   - override /local: sam

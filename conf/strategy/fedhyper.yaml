@@ -1,2 +1,2 @@
-# FedHyper: the server's rate grows while updates agree, and shrinks when they oppose each other (Wang et al. 2024)
+# FedHyper: the server learning rate grows while successive updates agree, and shrinks otherwise (Wang et al. 2024)
 _target_: fedsim.strategies.fedhyper.FedHyper

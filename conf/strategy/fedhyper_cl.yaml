@@ -1,8 +1,8 @@
 # @package _global_
-# FedHyper, G and CL: the rate of each local step follows the gradients, too (Wang et al. 2024, arXiv 2310.03156)
+# FedHyper that also adapts the learning rate of each local step (Wang et al. 2024, arXiv 2310.03156)
 defaults:
   - /strategy/fedhyper@strategy
 strategy:
-  step_bound: 10.0  # largest factor between the rate of a local step and local.lr
+  step_bound: 10.0  # largest factor between the learning rate of a local step and local.lr
 local:
-  lr: 0.01  # of the first step; with 0.1 the rates soon reach 1
+  lr: 0.01  # learning rate of the first step; from 0.1, it soon grows to 1

@@ -1,5 +1,5 @@
 # @package _global_
-# FedProx: FedAvg whose clients stay near the server's model by a proximal term (Li et al. 2020, arXiv 1812.06127)
+# FedProx: FedAvg with a proximal term that keeps clients near the global model (Li et al. 2020, arXiv 1812.06127)
 defaults:
   - /strategy/fedavg@strategy
 local:

@@ -1,2 +1,2 @@
-# FedZO: FedAvg with gradients from differences along random directions (Fang et al. 2022, arXiv 2201.09531)
+# FedZO: FedAvg with gradients estimated by finite differences along random directions (Fang et al. 2022, arXiv 2201.09531)
 _target_: fedsim.strategies.fzoos.FedZO

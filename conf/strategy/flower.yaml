@@ -1,3 +1,3 @@
-# Flower: an existing Flower app, unchanged, with this run's devices: fedsim run strategy=flower app=DIR
+# Flower: runs an unchanged Flower app on simulated devices: fedsim run strategy=flower app=DIR
 _target_: fedsim.flower.simulated.FlowerApp
 run_config: {}  # changes its [tool.flwr.app.config]: strategy.run_config.NAME=VALUE, or strategy.run_config=FILE.toml

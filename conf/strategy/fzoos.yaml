@@ -1,2 +1,2 @@
-# FZooS: clients without gradients fit surrogates of their losses, for few parameters (Shu et al. 2023)
+# FZooS: zeroth-order optimization with surrogates of the clients' losses, for few parameters (Shu et al. 2023)
 _target_: fedsim.strategies.fzoos.FZooS

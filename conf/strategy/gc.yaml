@@ -1,2 +1,2 @@
-# Gradient coding: exact gradients from the first workers of a round (Tandon et al. 2017, arXiv 1612.03301)
+# Gradient coding: recovers the exact gradient without waiting for stragglers (Tandon et al. 2017, arXiv 1612.03301)
 _target_: fedsim.strategies.gradient_coding.GradientCoding

@@ -1,5 +1,5 @@
-# HLoRA: clients train adapters of unlike ranks, the server keeps the best low-rank approximation of their mean (NVFlare)
+# HLoRA: heterogeneous LoRA ranks, merged by a truncated SVD of the mean update (Liu et al. 2025, arXiv 2503.00813)
 _target_: fedsim.strategies.lora.LoRA
 merge: svd
 ranks: [4, 8, 16]
-alpha: 4.0  # B is orthonormal, so a step on A changes W as a step with the rate lr (alpha / r)^2 would
+alpha: 4.0  # adapters are scaled by alpha / r; B is orthonormal, so W changes with the learning rate lr (alpha / r)^2

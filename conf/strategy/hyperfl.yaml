@@ -1,5 +1,5 @@
 # @package _global_
-# HyperFL: clients share a network that makes their models' first layers, and keep the rest (Guo et al. 2025, arXiv 2412.07187)
+# HyperFL: clients share only a hypernetwork, which generates the first layer of their models (Guo et al. 2025, arXiv 2412.07187)
 defaults:
   - /strategy/fedavg@strategy
   - override /model: hypernetwork

@@ -1,2 +1,2 @@
-# Known probability: weights 1 / p_n from known probabilities p_n, a baseline of FedAU
+# Known probability: weights updates by the inverse of known participation probabilities, a baseline of FedAU (Wang, Ji 2024)
 _target_: fedsim.strategies.fedau.KnownProbability

@@ -1,2 +1,2 @@
-# Local: each client trains a personal model on its own examples; a reference, whose rounds are epochs
+# Local: a baseline in which each client trains a personalized model on its own data alone; rounds are epochs
 _target_: fedsim.strategies.local.Local

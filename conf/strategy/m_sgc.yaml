@@ -1,2 +1,2 @@
-# M-SGC: exact gradients in spite of slow workers, coded over several rounds (Krishnan et al. 2023)
+# M-SGC: gradient coding across several rounds, for stragglers that come in bursts (Krishnan et al. 2023)
 _target_: fedsim.strategies.gradient_coding.MultiplexedCoding

@@ -1,2 +1,2 @@
-# RERCE-Fed: consensus ADMM without duals, few clients per step, noise on the links (Lari et al. 2024)
+# RERCE-Fed: ADMM without dual variables, for noisy links and sampled clients (Lari et al. 2024)
 _target_: fedsim.strategies.rerce.RERCE

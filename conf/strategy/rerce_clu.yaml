@@ -1,2 +1,2 @@
-# RERCE-Fed with continual local updates: all clients train all the time, a few communicate (Lari et al. 2024)
+# RERCE-Fed with continual local updates: all clients train, but only a few communicate (Lari et al. 2024)
 _target_: fedsim.strategies.rerce.RERCECLU

@@ -1,2 +1,2 @@
-# SAPO: peers learn by rewards from their neighbours' answers, too, for problem=questions (Amico et al. 2025)
+# SAPO: reinforcement learning in which peers also train on their neighbours' answers, for problem=questions (Amico et al. 2025)
 _target_: fedsim.strategies.sapo.SAPO

@@ -1,2 +1,2 @@
-# SCAFFOLD: control variates remove the clients' drift from their steps (Karimireddy et al. 2020)
+# SCAFFOLD: control variates correct client drift in the local steps (Karimireddy et al. 2020)
 _target_: fedsim.strategies.scaffold.Scaffold

@@ -1,5 +1,5 @@
 # @package _global_
-# Single global merging: rare gossip, and the mean of all models in the last round (Zhu et al. 2026, arXiv 2507.06542)
+# Single global merging: peers gossip rarely, and average all models in the last round (Zhu et al. 2026, arXiv 2507.06542)
 defaults:
   - /strategy/dfedavg@strategy
   - override /topology: pull

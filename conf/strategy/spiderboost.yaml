@@ -1,2 +1,2 @@
-# Private SpiderBoost: private stationary points of non-convex objectives (Arora et al. 2022)
+# Private SpiderBoost: differentially private, variance-reduced optimization of non-convex objectives (Arora et al. 2022)
 _target_: fedsim.strategies.spiderboost.SpiderBoost

@@ -1,2 +1,2 @@
-# SR-SGC: gradient coding with repeated tasks, for slow workers that recover (Krishnan et al. 2023)
+# SR-SGC: gradient coding with repeated tasks, for stragglers that recover (Krishnan et al. 2023)
 _target_: fedsim.strategies.gradient_coding.SelectiveRepeat

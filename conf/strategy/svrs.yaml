@@ -1,2 +1,2 @@
-# SVRS: convex problems with few exchanges, if clients are similar to data at the server (Lin et al. 2023)
+# SVRS: needs little communication on convex problems if the clients' data are similar to the server's (Lin et al. 2023)
 _target_: fedsim.strategies.svrs.SVRS

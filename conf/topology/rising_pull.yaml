@@ -1,3 +1,3 @@
-# As pull, of more and more peers in the course of the run
+# Like pull, but the number of peers whose models are taken grows during the run
 _target_: fedsim.topology.RisingPull
 rounds: ${rounds}

@@ -77,7 +77,7 @@ class RuleWithAttackers(RobustRule):
     """Base class of the rules whose formula contains ``f``, the number of malicious updates.
 
     Args:
-        attackers: f, how many of the combined updates may be malicious.
+        attackers: f, how many of the combined updates may be Byzantine.
     """
 
     attackers: int = 2
@@ -216,7 +216,7 @@ class Bulyan(RuleWithAttackers):
     Source: El Mhamdi et al. 2018 (arXiv 1802.07927).
 
     Args:
-        attackers: f, how many of the combined updates may be malicious.
+        attackers: f, how many of the combined updates may be Byzantine.
     """
 
     attackers: int = 1

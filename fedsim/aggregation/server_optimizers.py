@@ -68,7 +68,8 @@ class NesterovMomentum(PlainStep):
 
     Args:
         momentum: share of the velocity v that is kept, in [0, 1).
-        window: N, number of steps for one change of v, such as the number of clients at work; 1 for no delay.
+        window: N, number of steps for one change of v, such as the number of concurrently training clients; 1 for no
+            delay.
         spread: share of the momentum in each of the other N - 1 steps (c in the paper), from 0 to 1 / N.
     """
 
@@ -107,9 +108,9 @@ class Adagrad(PlainStep):
     default ``local.lr``.
 
     Args:
-        lr: eta, the server's rate. Tune it together with local.lr. It takes the place of strategy.server_lr.
+        lr: eta, the server learning rate. Tune it together with local.lr. It takes the place of strategy.server_lr.
         beta1: share of the old mean step m that is kept, in [0, 1).
-        tau: added to the root of v. The smaller it is, the more the rates of the parameters differ.
+        tau: added to the root of v. The smaller it is, the more the learning rates of the parameters differ.
     """
 
     def __init__(self, lr: float = 0.03, beta1: float = 0.0, tau: float = 1e-3) -> None:
@@ -143,10 +144,10 @@ class Adam(Adagrad):
     suits the images that come with fedsim and the default ``local.lr``; 0.1 is too large for them.
 
     Args:
-        lr: eta, the server's rate. Tune it together with local.lr. It takes the place of strategy.server_lr.
+        lr: eta, the server learning rate. Tune it together with local.lr. It takes the place of strategy.server_lr.
         beta1: share of the old mean step m that is kept, in [0, 1).
         beta2: share of the old mean square v that is kept, in [0, 1).
-        tau: added to the root of v. The smaller it is, the more the rates of the parameters differ.
+        tau: added to the root of v. The smaller it is, the more the learning rates of the parameters differ.
     """
 
     def __init__(self, lr: float = 0.01, beta1: float = 0.9, beta2: float = 0.99, tau: float = 1e-3) -> None:

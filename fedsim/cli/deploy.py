@@ -65,7 +65,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description, parser.epilog = DESCRIPTION, EPILOG
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     add = parser.add_argument
-    add("overrides", nargs="*", metavar="key=value", help="as for fedsim run")
+    add("overrides", nargs="*", metavar="key=value", help="overrides, as for fedsim run")
     add("--local", type=int, metavar="N", help="run on this machine, with N supernodes; each is a client")
     add("--tls", action="store_true", help="encrypt connections, and accept only nodes with a key from this command")
     add("--app", type=Path, metavar="DIR", help="folder of your Flower app, such as experiments/flower_app")

@@ -41,7 +41,7 @@ def main(device: str | None = None) -> int:
         ("processor", _processor),
         ("native kernel", _native),
         ("embedded images", _data),
-        ("same bits for any group size", _same_bits),
+        ("identical results for any group size", _same_bits),
         *of_device,
     )
     for name, check in checks:

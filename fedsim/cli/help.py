@@ -24,6 +24,7 @@ from fedsim.configuration.choices import (
     settings,
     summary,
 )
+from fedsim.configuration.included_studies import description, included_studies
 from fedsim.configuration.own_defaults import own_default_overrides
 from fedsim.configuration.yaml_files import yaml_source
 from fedsim.core.checks import check_choice, suggest
@@ -55,8 +56,8 @@ def run_help(folder: Path | None = None) -> str:
     lines = [
         "usage: fedsim run [-m] [key=value ...]",
         "",
-        "Runs one federation in virtual time and writes its records. Groups are chosen by name (strategy=fedbuff),",
-        "their settings by dotted key (strategy.buffer_size=20, local.lr=0.05, compute.sigma=1.5).",
+        "Simulates one federated run in virtual time and stores its results. Overrides select a choice in a group",
+        "(strategy=fedbuff), or change a setting (strategy.buffer_size=20, local.lr=0.05, compute.sigma=1.5).",
         "",
         "keys of a run (default)",
         *_setting_lines("", CONFIG_FOLDER / f"{CONFIG_NAME}.yaml"),
@@ -96,7 +97,7 @@ def _setting_lines(group: str, path: Path) -> list[str]:
     if changes is None:
         is_ours = path.parent == CONFIG_FOLDER / "strategy"  # a user's class is not imported here
         own = own_default_overrides({"strategy": path.stem}, Path.cwd()) if is_ours and path.stem != "flower" else []
-        return [f"  brings {' '.join(own)}, unless you choose the problem", *lines] if own else lines
+        return [f"  defaults to {' '.join(own)}, unless you choose the problem", *lines] if own else lines
     choices_of_preset = {"strategy": changes.strategy, **changes.choices}
     overrides = " ".join(f"{each}={choice}" for each, choice in choices_of_preset.items())
     return [f"  is {overrides}{' with' if lines else ''}", *lines]
@@ -106,16 +107,17 @@ def show(group: str | None = None, format: str = "plain") -> int:
     """Print the choices of all groups, the settings of one group, or the runs in a folder; return the exit status.
 
     Args:
-        group: the name of a group, ``all`` for every setting, or the path of a folder; default: all groups.
+        group: the name of a group, ``all`` for every setting, ``studies``, or the path of a folder; default: all groups
+            and the included studies.
         format: ``plain``, or ``markdown`` for a table of the strategies.
 
     Raises:
         ConfigError: if there is no such group or folder, or no table of it.
     """
     folder = Path.cwd()
-    if group == "all" and not (folder / group).is_dir():
+    if group in ("all", "studies") and not (folder / group).is_dir():
         check_choice("format", format, ["plain"])
-        print(all_settings(folder))
+        print(all_settings(folder) if group == "all" else _studies())
         return 0
     if group is not None and group not in GROUPS:
         if not (folder / group).is_dir():
@@ -137,7 +139,18 @@ def show(group: str | None = None, format: str = "plain") -> int:
         width = max(map(len, found), default=0)
         for choice, path in sorted(found.items()):
             print(f"  {choice:<{width}}  {summary(path)}")
+    print(_studies())
     return 0
+
+
+def _studies() -> str:
+    """Return the names and descriptions of the included studies."""
+    found, lines = included_studies(), ["studies (fedsim compare NAME)"]
+    width = max(map(len, found))
+    for name, path in found.items():
+        start = f"  {name:<{width}}  "
+        lines += textwrap.wrap(description(path), 118, initial_indent=start, subsequent_indent=" " * len(start))
+    return "\n".join(lines)
 
 
 def _show_runs(directory: str) -> int:
@@ -201,12 +214,14 @@ def strategy_table(folder: Path) -> str:
     for name, path in sorted(choices("strategy", folder).items()):
         text, changes = summary(path), preset(path)
         # A summary ends with its source, such as "(Nguyen et al. 2022)" or "(Nguyen et al. 2022, arXiv 2106.06639)".
-        what, authors = re.fullmatch(r"(.*?)(?: \(([^()]* \d{4})(?:, arXiv [\d.]+)?\))?", text).groups()  # type: ignore[union-attr]
+        source = r" \(([^()]* \d{4})(?:, arXiv [\d.]+|, DOI ([^()\s]+))?\)"
+        what, authors, doi = re.fullmatch(rf"(.*?)(?:{source})?", text).groups()  # type: ignore[union-attr]
         docstring = _docstring(path if changes is None else choices("strategy", folder)[changes.strategy], folder)
         # A preset with authors of its own is described by another paper than the docstring.
         described = text if changes is not None and authors else text + docstring.partition("\n\n")[0]
         arxiv = re.search(r"arXiv:?\s+(\d{4}\.\d{4,5})", described)
         paper = f"[{authors or arxiv[1]}](https://arxiv.org/abs/{arxiv[1]})" if arxiv else authors or ""
+        paper = f"[{authors}](https://doi.org/{doi})" if doi else paper
         lines.append(f"| `{name}` | {what} | {paper} | {_traffic(docstring)} |")
     return "\n".join(lines) + "\n"
 

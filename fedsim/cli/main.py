@@ -29,7 +29,7 @@ examples:
   fedsim run strategy=fedbuff rounds=60 seed=1      a different strategy and seed
   fedsim run -m strategy=fedavg,fedbuff seed=0,1,2  a sweep
   fedsim compare study.yaml                         tune several methods, and compare them on new seeds
-  fedsim check data=table data.path=visits.csv      find flaws in your data, before you train on them
+  fedsim check data=table data.path=visits.csv      find leakage and other flaws in your data
   fedsim resume runs/2026-01-31_12-00-00            continue a run that was stopped
   fedsim report runs/2026-01-31_12-00-00            table and figure of a sweep
   fedsim plot timeline runs/2026-01-31_12-00-00     one figure: what the clients did when
@@ -50,12 +50,13 @@ a study:
     FedAvg: {strategy: fedavg, grid: {local.lr: [0.03, 0.1, 0.3]}}
     FedBuff: {strategy: fedbuff, local.lr: 0.1}
     Centralized: {strategy: centralized, epochs: 20}
-  scenarios: {IID: {partition: iid}, Skewed: {partition.alpha: 0.1}}  # each is tuned by itself
+  scenarios: {IID: {partition: iid}, Skewed: {partition.alpha: 0.1}}  # each is tuned separately
   vary: {local.steps: [1, 5, 20]}                # one setting and its values, for an ablation
 
 only budget and methods are required; run the same command again to continue
 
-fedsim compare methods runs an included study of eight methods; then copy and change runs/methods/chosen.yaml
+fedsim compare NAME runs an included study, such as methods or fedau; fedsim list studies describes them all
+a study file with base: NAME starts from that study, and only states what differs
 fedsim compare sites data.path=FOLDER data.label=COLUMN says whether each site, a file in FOLDER, gains by joining
 """
 
@@ -83,14 +84,13 @@ figures with a curve for each group of runs that differ only in the seed: mean a
   bytes            a metric against traffic, up plus down
   staleness        staleness of the applied updates
   calibration      observed share against predicted probability
-  calibration      observed share against predicted probability
   client_accuracy  final accuracy on held-out examples of clients (problem.client_test=0.2)
   consensus        distance of the peers' models from their mean
 
-figures of means over seeds with 95 % intervals, and a panel for each scenario of a study
+figures of means over seeds with 95 % confidence intervals, and a panel for each scenario of a study
   ratios           the speed-up of each group over a baseline, the best first
-  cost             the late metric against the traffic of the whole run
-  vary             the late metric against the setting that a study varies
+  cost             the metric's mean over the last fifth of the run, against the total traffic
+  vary             the same mean, against the setting that a study varies
 
 figures with a panel for each group: its run with the lowest seed
   timeline         tasks of each client and versions of the model over time
@@ -257,7 +257,7 @@ def _parser() -> argparse.ArgumentParser:
     """
     parser = _Parser(
         prog="fedsim",
-        description="Federated learning in virtual time: asynchronous, parallel, reproducible to the bit.",
+        description="Federated learning simulator: heterogeneous clients, virtual time, deterministic results.",
         epilog=MAIN_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
@@ -265,9 +265,9 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--version", action="version", version=f"fedsim {__version__}")
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", parser_class=_Parser)
     _add_run_and_resume(commands)
-    check = commands.add_parser("check", help="find flaws in the data of a configuration, without training")
+    check = commands.add_parser("check", help="find leakage and other flaws in the data, without training")
     check.set_defaults(function="fedsim.cli.check:main")
-    check.add_argument("overrides", nargs="+", metavar="key=value", help="the settings, as for fedsim run")
+    check.add_argument("overrides", nargs="+", metavar="key=value", help="overrides, as for fedsim run")
     _add_compare(commands)
     commands.add_parser("deploy", help="run one configuration on Flower, on this machine or on several")
     commands.add_parser("superlink", help="start the server of a deployment; fedsim deploy prints how", add_help=False)
@@ -316,7 +316,7 @@ def _add_compare(commands: argparse._SubParsersAction[_Parser]) -> None:
     compare = commands.add_parser(
         "compare",
         help="tune several methods, and compare them on new seeds with one budget",
-        description="Tune the methods of a study on validation data, run them on new seeds, write tables and figure.",
+        description="Tune each method's hyperparameters, run it on new seeds, and write tables and a figure.",
         epilog=COMPARE_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
@@ -324,7 +324,7 @@ def _add_compare(commands: argparse._SubParsersAction[_Parser]) -> None:
     compare.set_defaults(function="fedsim.studies:main")
     compare.add_argument("study", type=_path, metavar="FILE", help="the study, see below; or methods, or sites")
     compare.add_argument(
-        "overrides", nargs="*", default=[], metavar="key=value", help="replace shared settings, the budget or the seeds"
+        "overrides", nargs="*", default=[], metavar="key=value", help="overrides of shared settings, budget or seeds"
     )
     compare.add_argument("--out", type=_path, metavar="DIR", help="as out=DIR; default: runs/NAME for NAME.yaml")
     compare.add_argument("-j", "--jobs", type=int, metavar="N", help="runs at a time; default: one per core or GPU")
@@ -379,9 +379,11 @@ def _add_report(commands: argparse._SubParsersAction[_Parser]) -> None:
         "--best",
         action="append",
         metavar="KEY,...",
-        help="of groups that differ only in these settings, such as local.lr, keep the best on validation data",
+        help="hyperparameters to tune, such as local.lr: keep only the values that are best on validation data",
     )
-    report.add_argument("--by", help="what --best goes by: final (default), late, best, mean, or time to the target")
+    report.add_argument(
+        "--by", help="criterion of --best: final (default), late (the last fifth), best, mean, or time to target"
+    )
     add_figure_flags(report)
     report.add_argument("--overwrite", action="store_true", help=OVERWRITE)
     report.add_argument("--html", action="store_true", help="also write report.html, a page with tables and figures")
@@ -421,9 +423,10 @@ def _add_predict(commands: argparse._SubParsersAction[_Parser]) -> None:
     predict.add_argument("--overwrite", action="store_true", help=OVERWRITE)
     predict.add_argument("--id", dest="id_column", metavar="COLUMN", help="copy this column of the table to the result")
     predict.add_argument("--best", action="store_true", help="use the best model on validation data, not the final one")
-    predict.add_argument("--client", metavar="ID", help="use the personal model of this client or peer")
+    predict.add_argument("--client", metavar="ID", help="use this client's or peer's personalized model")
+    predict.add_argument("--architecture", type=int, metavar="N", help="which of several architectures to use, from 0")
     predict.add_argument(
-        "--module", metavar="NAME", help="FILE.NAME that makes your own module, or the place of a pretrained model"
+        "--module", metavar="NAME", help="FILE.NAME that builds your own module, or the location of a pretrained model"
     )
     predict.add_argument("--device", metavar="NAME", help="cpu, cuda or cuda:N; default: a GPU if the run has used one")
     predict.add_argument("--data", type=_path, metavar="PATH", help="the training data of a run of an earlier release")
@@ -436,7 +439,7 @@ def _add_list_and_data(commands: argparse._SubParsersAction[_Parser]) -> None:
     listing = commands.add_parser("list", help="list the choices of all groups or of one, or the runs in a folder")
     listing.set_defaults(function="fedsim.cli.help:show")
     listing.add_argument(
-        "group", nargs="?", help="a group, such as strategy or compute; all for every setting; or a folder of runs"
+        "group", nargs="?", help="a group, such as strategy; all for every setting; studies; or a folder of runs"
     )
     listing.add_argument("--format", default="plain", help="plain (default), or markdown: a table of the strategies")
     data = commands.add_parser("data", help="public data sets: where to get them, and their download")

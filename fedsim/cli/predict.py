@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 def main(
     directory: str, inputs: str, out: str | None = None, overwrite: bool = False, best: bool = False,
     client: str | None = None, module: str | None = None, data: str | None = None, trust: bool = False,
-    device: str | None = None, id_column: str | None = None,
+    device: str | None = None, id_column: str | None = None, architecture: int | None = None,
 ) -> int:  # fmt: skip
     """Print the predictions as CSV, or write them to the file ``out``, and return the exit status.
 
@@ -47,6 +47,7 @@ def main(
         trust=trust,
         device=device,
         id_column=id_column,
+        architecture=architecture,
     )
     if target is None:
         sys.stdout.write(_as_csv(table))

@@ -17,13 +17,13 @@ def add_figure_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--band",
         metavar="KIND",
-        help="around a mean: range of the seeds (default), interval (95 %%), stderr, seeds (a line each) or none",
+        help="range of the seeds (default), interval (95 %% confidence interval), stderr, seeds (a line each) or none",
     )
     parser.add_argument(
         "--smooth",
         type=float,
         metavar="SHARE",
-        help="each point of a curve is the mean over this last share of the run so far, such as 0.2",
+        help="moving average: with 0.2, each point is the mean over the last fifth of the run up to it",
     )
     for axis in "xy":
         parser.add_argument(

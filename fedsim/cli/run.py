@@ -74,8 +74,14 @@ def main(options: argparse.Namespace, words: Sequence[str]) -> int:
 def _run(assembly: Assembly) -> int:
     with LiveProgress(assembly.choices.get("strategy", "run")) as progress:
         run = assembly.run(progress)
-    print(run.describe())
+    _print_end(run)
     return 0
+
+
+def _print_end(run: Run) -> None:
+    print(run.describe(), flush=True)
+    if hint := run.summary.get("hint"):
+        print_warning(f"hint: {hint}")  # not on standard output, whose last line scripts may read
 
 
 def resume(directory: str, overrides: Sequence[str], allow_changes: bool, trust: bool = False) -> int:
@@ -197,7 +203,7 @@ def _resume(
             if trusted:
                 raise
             raise FedsimError(f"{path}: its checkpoint does not fit its configuration ({error_text(error)})") from error
-    print(run.describe())
+    _print_end(run)
     return 0
 
 

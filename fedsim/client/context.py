@@ -170,6 +170,20 @@ class Context(ABC):
             ConfigError: if the problem has no loss for each example.
         """
 
+    def features(self, x: Tensor, layer: str | None = None) -> list[tuple[Tensor, Tensor]]:
+        """Return the features ``[samples, F]`` and the targets of each client's examples, at its row of ``x [n, d]``.
+
+        The model is in evaluation mode. A rule must declare this forward pass, as for :meth:`loss`.
+
+        Args:
+            x: parameters, ``[n, d]``.
+            layer: name of a submodule, whose flattened output is returned; None for the input of the head.
+
+        Raises:
+            ConfigError: if the problem has no torch module, or the module no such layer.
+        """
+        raise ConfigError("local: Context.features() needs a problem with a torch module; take classification")
+
     @abstractmethod
     def convex_bound(self, x: Tensor, row: int) -> ConvexBound:
         """Return a convex upper bound of the loss of the client in a row, which equals the loss at ``x [d]``.

@@ -107,6 +107,12 @@ class LocalSGD(Overridable):
     """True if the rule calls :meth:`Context.grad_of_part`, so that updates depend on other clients' examples, too."""
     keeps_previous_model: ClassVar[bool] = False
     """True if :meth:`client_loss` uses ``client.previous``. Each client that has taken part then keeps a model."""
+    keeps_all_layers: ClassVar[bool] = False
+    """True if each client keeps its whole model from task to task. The server's model is then empty, and only the
+    strategy's message and the tensors of :meth:`payload_spec` are sent."""
+    sent_by_class: ClassVar[tuple[str, ...]] = ()
+    """Names of uploaded tensors ``[classes, ...]`` of which a client sends only the rows of its own classes. Its other
+    rows must be zero."""
     write_only_state: ClassVar[tuple[str, ...]] = ("own",)
     """Names in a client's state that the rule writes and never reads. They are not sent to workers, the processes that
     train tasks."""
@@ -122,6 +128,8 @@ class LocalSGD(Overridable):
     """With ``privacy=examples``, the run's :class:`~fedsim.communication.example_privacy.PrivateSteps`."""
     _narrowing = cast(Any, None)
     """The arguments of :meth:`narrowed`; None for a rule that trains the whole model."""
+    _architecture = cast(Any, None)
+    """The number of the architecture that the rule trains; None if the problem has one model."""
 
     def __post_init__(self) -> None:
         # In a subclass, `lr = 0.5` without a type creates a class attribute, but the dataclass still sets `self.lr` to

@@ -155,14 +155,14 @@ class GaussianNoise(Privacy):
         delta: the delta of the guarantee. It should be smaller than 1 / clients.
         budget: largest epsilon. The run ends before a release could exceed it; None for no limit. Like ``epsilon``, it
             limits this run alone, without the run of ``initial``.
-        neighbours: the runs that epsilon compares. ``"add_remove"``: with a client and without it; in a cohort or
-            buffer of fixed size, and with ``noise_by="client"``, another client takes its place. ``"zero_out"``: with a
-            client's updates and with zeros in their place, which is a weaker guarantee.
+        neighbours: the neighbouring relation of the guarantee. ``"add_remove"``: with a client and without it; in a
+            cohort or buffer of fixed size, and with ``noise_by="client"``, another client takes its place.
+            ``"zero_out"``: with a client's updates and with zeros in their place, which is a weaker guarantee.
         epsilon: choose ``noise_multiplier`` so that the run ends with at most this epsilon; needs a synchronous
             strategy and a limit of rounds. None uses the given ``noise_multiplier``.
         correlation: lambda, the share of the last model's noise that the server subtracts again, below 1. At equal
-            epsilon it leaves less noise in the model if clients take part seldom and random sampling does not count, as
-            with asynchronous servers.
+            epsilon it leaves less noise in the model if clients rarely participate and there is no amplification by
+            sampling, as with asynchronous servers.
     """
 
     noise_by: str = "server"
@@ -355,7 +355,7 @@ class Accountant:
     Args:
         privacy: the settings.
         clients: number of clients.
-        neighbours: the runs that epsilon compares, see :meth:`GaussianNoise.neighbours_if`.
+        neighbours: the neighbouring relation of the guarantee, see :meth:`GaussianNoise.neighbours_if`.
 
     Attributes:
         sampling_rate: probability with which each client takes part in a release, if the guarantee may use it; else

@@ -190,7 +190,7 @@ def _is_choice(group: str, path: Path) -> bool:
 
 
 def check_unambiguous(mentioned: set[str], choice_by_group: Mapping[str, str], folder: Path) -> None:
-    """Reject choices for which both fedsim and the user have a file, unless the files are equal.
+    """Reject choices for which both fedsim and the user have a file, unless only their comments differ.
 
     Args:
         mentioned: the groups that the command line mentions. In other groups, the default choice is always fedsim's.
@@ -207,12 +207,18 @@ def check_unambiguous(mentioned: set[str], choice_by_group: Mapping[str, str], f
             _user_choice_file(group, name, folder),
             CONFIG_FOLDER / group / f"{name.removesuffix('.yaml')}.yaml",
         )
-        if theirs is None or not ours.exists() or filecmp.cmp(theirs, ours, shallow=False):
+        if theirs is None or not ours.exists() or _without_comments(theirs) == _without_comments(ours):
             continue
         if _was_always_found(group, name, theirs, folder):
             raise ConfigError(f"{theirs}: fedsim already has a {group}={name}, give yours another name")
         # Earlier releases did not look for this file, and ran the command.
         print_warning(f"{theirs}: is not used, because fedsim has a {group}={name}; to use it, give it another name")
+
+
+def _without_comments(path: Path) -> list[str]:
+    """Return the lines of a yaml file that have an effect. Copies from earlier releases have other descriptions."""
+    lines = (re.sub(r"(^|\s)#(?!\s*@).*", "", line).rstrip() for line in yaml_source(path).splitlines())
+    return [line for line in lines if line]
 
 
 class Preset(NamedTuple):

@@ -51,6 +51,7 @@ from fedsim.configuration.choices import (
 )
 from fedsim.configuration.constructors import convert, parameters
 from fedsim.configuration.experiments import as_command, for_hydra
+from fedsim.configuration.model_lists import with_listed_models
 from fedsim.configuration.own_defaults import adapter_overrides, own_default_overrides, with_experiment
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.checks import MAXIMUM_LISTED, check_path, suggest
@@ -170,6 +171,9 @@ def parse(overrides: Sequence[str]) -> list[Override]:
             allowed = ", ".join(sorted(choices(each.key_or_group, Path.cwd())))
             value: Any = each.value()
             hint = _own_choice(each.key_or_group, value.get("_target_", "CLASS")) if isinstance(value, dict) else ""
+            if each.key_or_group == "model" and isinstance(value, list):
+                listed = str(each.input_line).partition("=")[2]
+                hint = f"; for several in one run write model=architectures model.models={listed}"
             raise ConfigError(f"{each.input_line}: must be the name of one choice, allowed: {allowed}{hint}")
     return parsed
 
@@ -419,6 +423,8 @@ def resolved(config: DictConfig) -> dict[str, Any]:
     for group in ("schedule", "selection"):  # some choices have a setting `rounds`, by default that of the run
         if values.get("rounds") is None and (values.get(group) or {}).get("rounds", 0) is None:
             raise ConfigError(f"{group}.rounds=null: must be a whole number >= 1; with rounds=null, it must be given")
+    if "model" in values:
+        values["model"] = with_listed_models(values["model"], Path.cwd())
     return {**values, "out": out_path(values.get("out"))}
 
 

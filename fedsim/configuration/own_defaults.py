@@ -72,7 +72,7 @@ def own_default_overrides(given: Mapping[str, Any], folder: Path) -> list[str]:
         if "data" in given:
             own = {"problem": own["problem"]}  # the other values suit the strategy's own data
     elif groups - {"partition"}:
-        return []
+        own = {key: value for key, value in own.items() if key.startswith("problem.")}  # these suit any data
     return [f"{key}={value}" for key, value in own.items() if key not in settings]
 
 

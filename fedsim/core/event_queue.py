@@ -84,6 +84,9 @@ class EventQueue:
             it gets, the clock never advances. This limit turns such an endless loop into an error.
     """
 
+    is_in_instant = False
+    """Whether :meth:`run_instant` is at work. It is no part of a snapshot."""
+
     def __init__(self, limit: int = 1_000_000) -> None:
         self.now = 0
         """Current time in nanoseconds. It may be set to any time before the next event."""
@@ -146,7 +149,7 @@ class EventQueue:
         time = heap[0][0] if heap and not cancelled else self.next_time()
         if time is None:
             raise SimulationError(f"nothing left to happen at {self.now / NS:.6g} s of virtual time")
-        self.now = time
+        self.now, self.is_in_instant = time, True
         while True:
             if heap and heap[0][0] == time:
                 entry = heappop(heap)  # the items 4 and 5 are the number and the event
@@ -155,6 +158,7 @@ class EventQueue:
                     continue
                 handle(entry[5])
             elif not conclude():
+                self.is_in_instant = False
                 break
             self.handled += 1
             if self.handled > maximum_handled:
@@ -165,9 +169,9 @@ class EventQueue:
 
     def snapshot(self) -> dict[str, Any]:
         """Return the state for :meth:`restore`. The events in it are shared with this queue, not copied."""
-        return {name: copy(value) for name, value in vars(self).items()}
+        return {name: copy(value) for name, value in vars(self).items() if name != "is_in_instant"}
 
     def restore(self, snapshot: dict[str, Any]) -> None:
         """Load a state returned by :meth:`snapshot`."""
-        for name in vars(self):
+        for name in vars(self).keys() - {"is_in_instant"}:
             setattr(self, name, copy(snapshot[name]))

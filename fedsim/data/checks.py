@@ -100,7 +100,10 @@ def _labels(data: Dataset, rows: NDArray[np.int64]) -> list[tuple[NDArray[Any], 
 
 
 def _gives_away(x: NDArray[Any], kind: str, y: NDArray[Any], are_classes: bool, groups: NDArray[Any] | None) -> bool:
-    """Return whether rows that are neighbours in ``x`` nearly always have the same label. Their order is random."""
+    """Return whether rows that are neighbours in ``x`` nearly always have the same label. Their order is random.
+
+    Classes may differ at most a twentieth as often as by chance. Of numbers, the ranks must agree nearly exactly.
+    """
     order = np.argsort(x, kind="stable")
     x, y = x[order], y[order]
     is_tie = x[1:] == x[:-1]
@@ -130,7 +133,11 @@ def _compared_rows(sites: Sites | None) -> tuple[NDArray[np.int64], NDArray[np.i
 
 
 def _odd_sites(column: _Column, rows: NDArray[np.int64], site: NDArray[np.int64], names: tuple[str, ...]) -> str:
-    """Return a sentence if a column is constant or far off at a few sites, and otherwise the empty text."""
+    """Return a sentence if a column is constant or far off at a few sites, and otherwise the empty text.
+
+    A constant is reported if rows drawn from the other sites would all have it with a probability below one in a
+    million. Among more than 10 sites, all such sites must have the same constant, and most other rows must lack it.
+    """
     sizes, values = np.bincount(site), column.values[rows].astype(np.float64)
     by_site = pd.Series(values).groupby(site)
     if by_site.ngroups < 2:

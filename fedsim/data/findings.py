@@ -23,7 +23,7 @@ class Findings:
         of_files: whether the data were read from files, and not from a data frame.
     """
 
-    ADVICE: ClassVar[str] = "to mend the findings about columns together, set "
+    ADVICE: ClassVar[str] = "to fix all findings about columns, set "
 
     lines: tuple[str, ...] = ()
     excluded: tuple[str, ...] = ()

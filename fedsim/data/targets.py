@@ -45,5 +45,5 @@ def split_rows(name: str, targets: str, labels: Tensor, may_overlap: bool = Fals
     if not len(test) and not may_overlap:
         raise ConfigError(f"{name}: every class has fewer than 5 examples, too few for a test set; give x_test")
     if not len(test):
-        warn_once(f"{name}: has too few examples for a test set, so test metrics are those of the training examples")
+        warn_once(f"{name}: has too few examples to hold out a test set, so all are used for training, and in any test")
     return train, test if len(test) else train

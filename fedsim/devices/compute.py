@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.checks import check_choice, check_number, check_seconds
+from fedsim.core.checks import check_choice, check_number, check_optional_number, check_seconds
 from fedsim.core.errors import ConfigError
 from fedsim.core.event_queue import Nanoseconds, nanoseconds
 from fedsim.core.introspection import Overridable
@@ -36,6 +36,8 @@ class Compute(Overridable, ABC):
         startup: seconds that each task takes besides its steps, for example to load the model and the data.
         server_update: seconds that the server itself needs for each update that arrives.
         server_step: seconds that the server itself needs for each of its steps.
+        server_gflops: speed of the server in 10^9 FLOP/s for its work on ``problem.server_examples``; None takes no
+            time for this work.
     """
 
     seconds_per_step: NDArray[np.float64]
@@ -43,6 +45,7 @@ class Compute(Overridable, ABC):
 
     server_update = 0.0
     server_step = 0.0
+    server_gflops: float | None = None
 
     _startup: float | NDArray[np.float64] = 0.0
     """The fixed seconds of a task, one number or ``[clients]``. A subclass may use the name ``startup`` for a time that
@@ -56,12 +59,14 @@ class Compute(Overridable, ABC):
         startup: float = 0.0,
         server_update: float = 0.0,
         server_step: float = 0.0,
+        server_gflops: float | None = None,
     ) -> None:
         self.jitter_law = check_choice("jitter_law", jitter_law, MAXIMUM_JITTER)
         self.jitter = check_number("jitter", jitter, minimum=0, maximum=MAXIMUM_JITTER[self.jitter_law])
         self.startup = self._startup = check_seconds("startup", startup, minimum=0)
         self.server_update = check_seconds("server_update", server_update, minimum=0)
         self.server_step = check_seconds("server_step", server_step, minimum=0)
+        self.server_gflops = check_optional_number("server_gflops", server_gflops, minimum=1e-6)
 
     @abstractmethod
     def draw_seconds_per_step(self, clients: int, draw: Draw) -> NDArray[np.float64]:
@@ -107,6 +112,10 @@ class Compute(Overridable, ABC):
     def counts_flops(self) -> bool:
         """Whether the duration of a step follows from the FLOPs of the model and the batch."""
         return False
+
+    def slowness(self) -> NDArray[np.float64]:
+        """Return numbers ``[clients]`` that order the processors from fast to slow for any model and batch."""
+        return self.seconds_per_step
 
     def mean_steps(self, client: int, steps: int, examples: float) -> Any:
         """Return how many of a client's mean steps take as long as ``steps`` steps over ``examples`` examples."""

@@ -97,6 +97,10 @@ class FlopCompute(Compute):
         return self.overhead + self._mean_batch * self.counted.training / self._speeds
 
     @override
+    def slowness(self) -> NDArray[np.float64]:
+        return 1 / self._speeds if self.counts_flops else super().slowness()
+
+    @override
     def mean_steps(self, client: int, steps: int, examples: float) -> Any:
         if not (self.counts_flops and examples):  # an evaluation in a Flower app has steps, but no examples
             return steps

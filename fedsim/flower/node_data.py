@@ -2,78 +2,20 @@
 
 from __future__ import annotations
 
-import contextlib
-import zipfile
 from collections.abc import Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-import torch
-
 from fedsim.configuration.constructors import build
 from fedsim.core.errors import ConfigError
-from fedsim.data.dataset import Dataset, load_and_hash
+from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
-from fedsim.data.examples import Examples
-from fedsim.data.tables.folders import find_files
-
-TABLE, IMAGES, ARRAYS = (f"fedsim.data.files.{name}" for name in ("TableFile", "ImageFolder", "NpzFile"))
-
-SERVER_ONLY = ("client", "clients", "group", "time", "hold_out")
-"""Settings of the server's data that divide them among clients and parts. All examples of a node are one client's."""
+from fedsim.runs.preparation.example_files import read_examples
 
 
 def read_node_data(path: str, configured: Mapping[str, Any], encoding: Encoding) -> Dataset:
-    """Return the examples at a path of this machine as training examples, except a test part that the path has.
-
-    Args:
-        path: a table, a folder with one folder of images per class, or an npz file.
-        configured: the settings of the server's ``data``, such as the label column.
-        encoding: the encoding of the server's data.
-
-    Raises:
-        ConfigError: if the examples cannot be read, or do not fit the encoding.
-    """
+    """Return the examples at a path of this machine; other arguments and errors as in :func:`read_examples`."""
     file = Path(path).expanduser()
     if not file.exists():
         raise ConfigError(f"data={path}: this node has no such file or folder")
-    source = build({**_source_settings(file, configured, encoding), "path": str(file)}, "data")
-    data, _ = load_and_hash(source, encoding.targets, encoding)
-    # Readers set a fifth aside for testing, or use the same examples twice if there are too few.
-    if _has_test_part(file) or len(data.test_y) == len(data.train_y):
-        return data
-    train, test = data.train_x, data.test_x
-    inputs: Any
-    if isinstance(train, Examples) and isinstance(test, Examples):
-        inputs = replace(train, rows=np.concatenate([train.rows, test.rows]))
-    else:
-        inputs = torch.cat([train, test])
-    return replace(data, train_x=inputs, train_y=torch.cat([data.train_y, data.test_y]), train_ids=None)
-
-
-def _source_settings(file: Path, configured: Mapping[str, Any], encoding: Encoding) -> dict[str, Any]:
-    """Return the class and the settings of the reader of a file: the server's, if it reads this kind of file."""
-    has_folders = file.is_dir() and any(each.is_dir() and each.name[0] != "." for each in file.iterdir())
-    target = ARRAYS if file.suffix.lower() == ".npz" else IMAGES if has_folders and len(encoding.shape) == 3 else TABLE
-    is_other_reader = "path" in configured and configured["_target_"] not in (TABLE, IMAGES, ARRAYS)
-    if configured["_target_"] == target or (is_other_reader and not configured["_target_"].startswith("fedsim.")):
-        return {key: value for key, value in configured.items() if key not in SERVER_ONLY}
-    augment = configured.get("augment") if target != TABLE else None
-    return {"_target_": target, **({"augment": augment} if augment else {})}
-
-
-def _has_test_part(file: Path) -> bool:
-    """Return whether a folder or an npz file has a part for training and another one."""
-    if file.is_dir():
-        with contextlib.suppress(ConfigError):  # it has no tables
-            if find_files(str(file)).test:
-                return True
-        names = [each.name.lower() for each in file.iterdir()]
-    elif file.suffix.lower() == ".npz":
-        with zipfile.ZipFile(file) as archive:
-            names = [name.lower() for name in archive.namelist()]
-    else:
-        return False
-    return any("train" in name for name in names) and any("test" in name or "val" in name for name in names)
+    return read_examples(file, configured, encoding, build)

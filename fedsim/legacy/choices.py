@@ -30,7 +30,7 @@ ADDED_AFTER: dict[str, dict[str, str]] = {
         "strategy": "federated_dropout fedrolex heterofl hierfavg hlora",
         "topology": "file line star",
     },
-    "0.3.0": {},
+    "0.3.0": {"model": "architectures", "strategy": "feddf fedproto"},
 }
 """Names by group, by the last release that lacked them. A test derives them from ``tests/releases/*/choices.txt``."""
 

@@ -46,7 +46,8 @@ UNHASHED_DEFAULTS: dict[str, Any] = {
 """Top-level settings and groups that were added after 0.2.0, with the defaults at which they change no hash."""
 
 UNHASHED_SETTINGS: dict[str, dict[str, Any]] = {
-    "compute": {"startup": 0, "server_update": 0, "server_step": 0, "match": False, "flops": None, "overhead": 0},
+    "compute": {"startup": 0, "server_update": 0, "server_step": 0, "match": False, "flops": None, "overhead": 0}
+    | {"server_gflops": None},
     "network": {"server_in": None, "server_out": None, "match": False},
     "availability": {"match": False},
     "strategy": {"ranks": None},
@@ -54,7 +55,8 @@ UNHASHED_SETTINGS: dict[str, dict[str, Any]] = {
     | dict.fromkeys(("test_share", "folds", "fold", "duration", "event", "event_value"))
     | dict.fromkeys(("system", "history", "tools", "sentence")),
     "model": {"dtype": None},
-    "problem": {"monitor": "shared", "positive": None, "scale_targets": False, "micro_batch": None, "intervals": None},
+    "problem": {"monitor": "shared", "positive": None, "scale_targets": False, "micro_batch": None, "intervals": None}
+    | {"server_examples": None},
 }
 """The same for the settings that the classes of a group have gained."""
 

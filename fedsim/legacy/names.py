@@ -392,6 +392,7 @@ _THIRD = (
 )
 
 _FOURTH = (
+    ("flower.node_data", "runs.preparation.example_files", "ARRAYS IMAGES SERVER_ONLY TABLE"),
     ("report.result", "report.base", "FORMATS file_names"),
     ("strategies.lora", "strategies.lora_steps", "Factors HEADS LowRankSteps"),
     ("problems.classification", "problems.module_preparation", "*"),

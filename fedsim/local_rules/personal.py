@@ -131,7 +131,9 @@ class PersonalModel(LocalSGD):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.keep_model:
-            raise ConfigError("local.keep_model=true: has no effect, this rule keeps a personal model; leave it out")
+            raise ConfigError(
+                "local.keep_model=true: has no effect, this rule keeps a personalized model; leave it out"
+            )
 
 
 @dataclass

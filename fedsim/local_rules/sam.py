@@ -30,7 +30,7 @@ class SAM(LocalSGD):
     (arXiv 2206.02618).
 
     Args:
-        rho: length of the step uphill.
+        rho: length of the ascent step.
     """
 
     rho: float = 0.05

@@ -67,7 +67,7 @@ class LinearDecay(Schedule):
     """Decreases the learning rate to 0 in ``rounds`` rounds: the factor is ``1 - z`` with ``z = round / rounds``.
 
     Args:
-        rounds: number of rounds after which the rate is 0.
+        rounds: number of rounds after which the learning rate is 0.
     """
 
     rounds: int
@@ -100,7 +100,8 @@ class RexDecay(LinearDecay):
     The factor is ``(1 - z) / (bend + (1 - bend) (1 - z))``.
 
     Args:
-        bend: the smaller, the longer the rate stays high; 1 is linear decay. The paper has 0.5, much public code 0.1.
+        bend: smaller values keep the learning rate high for longer; 1 is linear decay. The paper has 0.5, much public
+            code 0.1.
     """
 
     bend: float = 0.5

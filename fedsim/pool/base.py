@@ -34,7 +34,7 @@ class Pool(ABC):
         device: ``cpu``, ``cuda``, or one GPU such as ``cuda:1``. Tensors of tasks and results are in main memory.
         kernel: the code for linear layers on a CPU: ``native``, ``torch``, or ``auto`` for native where it is built.
         fused_attention: whether a GPU may train attention by fused kernels. They need far less memory for long texts,
-            but the run cannot be repeated to the bit.
+            but the run is then not deterministic.
 
     Raises:
         ConfigError: if a setting is wrong, or the kernel is not built.

@@ -20,7 +20,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.process import cores
 
 CONNECT_SECONDS = 5.0
@@ -90,6 +90,11 @@ def connect(ray: Any, address: str | None, workers: int | None) -> ExitStack:
             machine.
     """
     if ray.is_initialized():  # by the user, for example in a notebook, who must also disconnect
+        if address not in (None, "auto", connected := ray.get_runtime_context().gcs_address):
+            warn_once(
+                f"pool.address={address}: not used, because this program is already connected to the Ray at "
+                f"{connected}; call ray.shutdown() first to join another"
+            )
         return ExitStack()
     with ExitStack() as stack:  # after an error, this undoes the steps that were done
         settings: dict[str, Any] = {"include_dashboard": False, "log_to_driver": False, "logging_level": logging.ERROR}

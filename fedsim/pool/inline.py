@@ -44,7 +44,7 @@ class InlinePool(Pool):
         threads: largest number of threads that train and evaluate; None for the cores that this process may use, at
             most ``OMP_NUM_THREADS``. It never changes results.
         fused_attention: whether a GPU may train attention by fused kernels. They need far less memory for long texts,
-            but the run cannot be repeated to the bit.
+            but the run is then not deterministic.
         thread_safe: states that several threads may run your module, loss and local rule at once, each with a copy of
             the module and the rule. Without it, your code runs in threads only if a check finds no side effects.
 

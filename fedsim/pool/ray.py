@@ -162,7 +162,7 @@ class RayPool(Pool):
             have another processor, GPU or other libraries. Results then depend on which worker trains which task.
             The manifest lists all kinds of workers.
         fused_attention: whether a GPU may train attention by fused kernels. They need far less memory for long texts,
-            but the run cannot be repeated to the bit.
+            but the run is then not deterministic.
 
     Raises:
         ConfigError: if a setting is wrong, or the kernel is not built.

@@ -15,7 +15,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.problems.base import Problem
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.head import head_names
-from fedsim.problems.supervised import Supervised, gradients_of
+from fedsim.problems.supervised import Supervised, client_batch, evaluator_of, gradients_of
 from fedsim.problems.torch_modules.modules import evaluation_mode
 
 
@@ -111,7 +111,28 @@ def reading(module: nn.Module, layers: set[FeatureLayer]) -> Iterator[dict[Featu
         yield found
 
 
-def check_features(problem: Problem, layer: str | None, setting: str) -> None:
+def features_of(problem: Problem, x: Tensor, client: int, layer: str | None) -> tuple[Tensor, Tensor]:
+    """Return the result of :meth:`Context.features` for one client with the model ``x``."""
+    if not isinstance(problem, Supervised):
+        raise ConfigError(f"problem: {type(problem).__name__} has no torch module with features; take classification")
+    module, flat = problem.loaded_module(x), gradients_of(problem).flat
+    place, positions, parts = feature_layer(problem, layer), torch.arange(int(problem.samples[client])), []
+    with evaluation_mode(module):
+        # A client without examples gets tensors without rows, whose other sizes another client's batch shows.
+        batches = (
+            client_batch(problem, client, each) for each in torch.split(positions, evaluator_of(problem).at_once)
+        )
+        for batch in (flat.batch(*each) for each in batches) if len(positions) else [_trial_batch(problem)]:
+            with reading(module, {place}) as found:
+                batch.outputs(module)
+            if place not in found:
+                raise ConfigError(f"layer={layer}: the model does not call this layer, or it returns no tensor")
+            parts.append((found[place].reshape(len(batch), -1), batch.targets))
+    features, targets = (torch.cat(each)[: len(positions)] for each in zip(*parts, strict=True))
+    return features, targets
+
+
+def check_features(problem: Problem, layer: str | None, setting: str) -> int:
     """Check that a loss of the features of a layer can train the model; for :meth:`LocalSGD.prepare`.
 
     Args:
@@ -119,11 +140,14 @@ def check_features(problem: Problem, layer: str | None, setting: str) -> None:
         layer: the argument of :meth:`ModelOnBatch.features`.
         setting: name of the setting with ``layer``, for error messages.
 
+    Returns:
+        The number of features of an example; 0 for a problem that trains nothing.
+
     Raises:
         ConfigError: if the model has no such features, or no trained parameters before them.
     """
     if not problem.trains:
-        return
+        return 0
     if not isinstance(problem, Supervised):
         raise ConfigError(f"problem: {type(problem).__name__} has no torch module with features; take classification")
     module, place = gradients_of(problem).flat.module, feature_layer(problem, layer, setting)
@@ -137,3 +161,4 @@ def check_features(problem: Problem, layer: str | None, setting: str) -> None:
             f"{given}: no trained parameter comes before these features, so their loss has no effect; take a later "
             "layer, or a model that trains hidden layers, such as model=mlp"
         )
+    return found[place][0].numel()

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import prod
-from typing import Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import gelu, relu
 from typing_extensions import override
 
-from fedsim.core.checks import check_bool, check_int, check_number
+from fedsim.core.checks import check_bool, check_choice, check_int, check_number
 from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset
 
@@ -34,6 +34,40 @@ class Model(Protocol):
             ConfigError: if the model cannot take examples of this shape.
         """
         ...
+
+
+class Architectures(Model):
+    """Several models in one run, of which each client trains one. They are numbered from 0.
+
+    Args:
+        models: the list of models. On the command line an entry is a name, such as ``lenet``, or has settings, as in
+            ``{model:mlp,hidden:32}``.
+        assign: ``speed`` gives each model to equally many clients, and larger models to faster devices. A list has the
+            number of each client's model, and is repeated if it is shorter than the clients.
+    """
+
+    def __init__(self, models: Sequence[Any] | None = None, assign: list[int] | str = "speed") -> None:
+        if not isinstance(models, (list, tuple)) or not models:
+            raise ConfigError(f"models={'null' if models is None else models}: must be a list, such as [mlp,lenet]")
+        for each in models:
+            if isinstance(each, Architectures) or hasattr(each, "tokenized"):
+                raise ConfigError(f"models: {type(each).__name__} cannot be one of several; give modules or classes")
+            if not (isinstance(each, Model) or callable(each)):
+                raise ConfigError(
+                    f"models: {each!r} must be a torch module, a function that makes one, or have build()"
+                )
+        self.models = list(models)
+        self.assign: list[int] | str = "speed"
+        if isinstance(assign, str):
+            check_choice("assign", assign, ("speed",))
+        elif not (numbers := [check_int("assign", each, maximum=len(models) - 1) for each in assign]):
+            raise ConfigError("assign=[]: must be speed, or the number of each client's model, such as [0,1]")
+        else:
+            self.assign = numbers
+
+    @override
+    def build(self, shape: tuple[int, ...], outputs: int) -> nn.Module:
+        raise ConfigError("model=architectures: this problem needs one model; take classification or regression")
 
 
 MAXIMUM_UNITS = 10**6

@@ -11,7 +11,7 @@ from weakref import WeakSet
 import torch
 from torch import Tensor, nn
 
-from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.randomness import Randomness, torch_seeded
 from fedsim.data.dataset import Dataset
 from fedsim.data.examples import Examples
@@ -211,9 +211,11 @@ def setting_against_layers(problem: Any) -> str:
 
 
 def divide_model(
-    problem: Any, prepared: PreparedModule, initial: Tensor
+    problem: Any, prepared: PreparedModule, initial: Tensor, keeps_all: bool = False
 ) -> tuple[Sharing | None, tuple[str, ...], tuple[str, ...]]:
     """Determine which part of the model clients send, and return the problem's ``sharing, counters, remarks``.
+
+    With ``keeps_all``, the strategy has clients keep their whole models.
 
     Raises:
         ConfigError: if the settings do not fit the module's parameters or running statistics.
@@ -230,11 +232,15 @@ def divide_model(
         raise ConfigError(
             f"problem.compile=true: needs a model without running statistics, this one has {statistics[0]}"
         )
+    if keeps_all:
+        private_names = set(layout.names)
+    elif private_names >= set(layout.names) - set(statistics):
+        warn_once("problem.private: all parameters are private, so clients share none; take a model with more layers")
     if problem.buffers == "local":
         if not statistics:
             raise ConfigError("problem.buffers=local: has no effect, the model has no running statistics")
         private_names |= set(statistics)
-    elif statistics:
+    elif statistics and not keeps_all:
         remarks.append(f"the server averages the model's running statistics: {_first_names(statistics)}")
     if counters:
         remarks.append(f"reset in each task: {_first_names(counters)}")

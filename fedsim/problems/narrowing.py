@@ -17,8 +17,10 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor, fx, nn
 
+from fedsim.client import LocalSGD
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.vectors import Layout
+from fedsim.problems.architectures import Architecture, architectures_of, with_architecture
 from fedsim.problems.base import Problem
 from fedsim.problems.gradients.gradients import Gradients
 from fedsim.problems.gradients.layers import (
@@ -203,7 +205,7 @@ class Narrowing:
         """Give two layers the same hidden layer, because their outputs are added."""
         kept, gone = sorted((self._units(one), self._units(other)))
         if self.widths[kept] != self.widths[gone]:
-            _refuse(f"the outputs of {one} and {other} are added, and have unlike widths")
+            _refuse(f"the outputs of {one} and {other} are added, and have different widths")
         if kept != gone:
             self._replace(gone, kept)
 
@@ -255,6 +257,26 @@ def narrow_problem(problem: Problem, rate: float, scaled: bool) -> Supervised:
     narrowing = narrowing_of(problem, rate, scaled)
     assert isinstance(problem, Supervised)
     return with_other_model(problem, narrowing.gradients.for_thread())
+
+
+def trains_part(rule: LocalSGD) -> bool:
+    """Return whether a job trains only a part of the server's vector: a narrow model, or one of some architectures."""
+    return rule._narrowing is not None or rule._architecture is not None
+
+
+def part_of_job(problem: Problem, rule: LocalSGD) -> Narrowing | Architecture:
+    """Return the part that a job trains, if :func:`trains_part`."""
+    if rule._architecture is None:
+        return narrowing_of(problem, *rule._narrowing)
+    architecture: Architecture = architectures_of(problem)[rule._architecture]
+    return architecture
+
+
+def problem_of_job(problem: Problem, rule: LocalSGD) -> Problem:
+    """Return a copy of a problem that trains :func:`part_of_job`, with a module of its own; it shares the data."""
+    if rule._architecture is None:
+        return narrow_problem(problem, *rule._narrowing)
+    return with_architecture(problem, rule._architecture)._for_thread()
 
 
 def _is_own(module: nn.Module) -> bool:

@@ -94,10 +94,6 @@ class Sharing:
         """The places of the shared and of the private items in the whole vector, ``[d]`` and ``[q]``."""
         self.is_private = is_private[: self.parameter_count]
         """``[p]``: whether each trained parameter is private. Private running statistics are not included."""
-        if self.parameter_count and self.is_private.all():
-            warn_once(
-                "problem.private: all parameters are private, so clients share none; take a model with more layers"
-            )
         starts = accumulate((prod(shape) for shape in whole_layout.shapes), initial=0)
         trained = [name for name, at in zip(whole_layout.names, starts, strict=False) if at < self.parameter_count]
         self.private_parameters = tuple(name for name in trained if name in private_names)
@@ -119,6 +115,11 @@ class Sharing:
         statistics = len(self._shared_statistics)
         self.layout = Layout(tuple(shapes), tuple(shapes.values()), whole_layout.dtype, statistics=statistics)
         """Names and shapes of the shared tensors."""
+
+    @property
+    def whole_layout(self) -> Layout:
+        """Names and shapes of all tensors."""
+        return self._whole_layout
 
     def join(self, state: Mapping[str, Tensor]) -> Tensor:
         """Return a new whole vector from the values of all tensors by name."""

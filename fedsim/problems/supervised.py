@@ -36,6 +36,7 @@ from fedsim.data.examples import Examples
 from fedsim.data.files import TableFile
 from fedsim.data.labels import IGNORED
 from fedsim.data.partitions import Partition
+from fedsim.problems.architectures import Architecture, each_model, mean_over_clients, prepare_architectures
 from fedsim.problems.base import ModelMetric, Poison
 from fedsim.problems.class_weights import cancelling_weights
 from fedsim.problems.client_split import ClientSplit, TiedClientSplit
@@ -61,7 +62,7 @@ from fedsim.problems.gradients.stackable import StackableModule
 from fedsim.problems.gradients.thread_copies import is_outdated
 from fedsim.problems.interface import interface_of
 from fedsim.problems.labelled import CLIENTS_AT_ONCE, LabelledProblem
-from fedsim.problems.models import Mlp, Model
+from fedsim.problems.models import Architectures, Mlp, Model
 from fedsim.problems.module_preparation import (
     PreparedModule,
     divide_model,
@@ -83,6 +84,7 @@ from fedsim.problems.scoring.model_interface import ModelInterface
 from fedsim.problems.scoring.output_kinds import PredictionsOfKind, checked_measures, output_kind
 from fedsim.problems.scoring.predictors import Choices
 from fedsim.problems.scoring.survival import INSTEAD_OF_COX, check_intervals, hazard_loss
+from fedsim.problems.server_rows import checked_source, split_off_server
 from fedsim.problems.sharing import Sharing
 from fedsim.problems.thread_use import ThreadUse, with_autograd
 from fedsim.problems.torch_modules.calls import ModuleCall
@@ -143,7 +145,7 @@ class Supervised(LabelledProblem):
             Default: the embedded images.
         model: a :class:`~fedsim.problems.models.Model`, which builds a module for the shape of the data; a
             ``torch.nn.Module``, whose weights are the initial model; or a function without arguments that returns a new
-            module. Default: :class:`Mlp`.
+            module; or a list of these, for :class:`~fedsim.problems.models.Architectures`. Default: :class:`Mlp`.
         partition: how to distribute the training examples. Default: :class:`~fedsim.data.partitions.Dirichlet` for
             classes, else :class:`~fedsim.data.partitions.Iid`.
         targets: kind of the labels: ``classes``, a ``sequence`` of classes, ``multilabel`` (yes or no for each of
@@ -160,20 +162,21 @@ class Supervised(LabelledProblem):
             functions, or a mapping from columns to names and functions. The run key ``target`` refers to the first
             metric. Default: ``accuracy`` of classes, ``macro_f1`` of labels, ``mean_absolute_error`` of numbers,
             ``c_index`` of survival.
-        class_weights: weights of the classes; None for equal weights. ``cross_entropy`` takes the weighted mean of each
-            batch, as torch does, so the weights cancel in batches of one class. With ``weighted_cross_entropy`` they do
-            not. ``balanced`` gives each class of the training set the same total weight, and does not cancel.
+        class_weights: weights of the classes, against class imbalance; None for equal weights. ``cross_entropy`` takes
+            the weighted mean of each batch, as torch does, so the weights cancel in batches of one class. With
+            ``weighted_cross_entropy`` they do not. ``balanced`` gives each class of the training set the same total
+            weight, and does not cancel.
         label_smoothing: share of probability that cross-entropy spreads over all classes.
-        validation: share of the training examples for validation of the server's model, 0 to 0.5. If clients have
-            personal models (``private`` or ``buffers=local``), each client holds out this share of its examples,
+        validation: share of the training examples for validation of the global model, 0 to 0.5. If clients have
+            personalized models (``private`` or ``buffers=local``), each client holds out this share of its examples,
             unless ``client_validation`` is set.
         client_validation: share of its examples that each client holds out for validation, 0 to 0.5.
         client_test: share of its examples that each client holds out for test, 0 to 0.5.
         private: parameters that clients do not send to the server: ``none``; ``head``, the layer that makes the output;
             ``norms``, all normalisation layers; or a pattern for names of parameters, such as ``body.*``. Each client
-            then has a personal model, and metrics are means over the clients, so ``client_test`` must be set.
+            then has a personalized model, and metrics are means over the clients, so ``client_test`` must be set.
         buffers: what happens to running statistics, such as those of BatchNorm: with ``average`` the server averages
-            them, so that its model is complete; with ``local`` they stay at the clients, which then have personal
+            them, so that its model is complete; with ``local`` they stay at the clients, which then have personalized
             models; ``reject`` rejects models with running statistics.
         precision: precision of forward passes in training: ``float32`` computes in the dtype of the parameters,
             ``bfloat16`` uses torch's autocast. Parameters, gradients and evaluation do not change.
@@ -182,16 +185,18 @@ class Supervised(LabelledProblem):
         better: which values of a metric are better, if its name does not tell: ``larger`` or ``smaller`` for the first
             metric, or a mapping from metrics to these words.
         monitor: what ``target``, ``patience``, the best model and searches follow: ``shared``, the first metric of the
-            server's model on the validation set, or ``personal``, its mean over the clients, each with its own model
-            on its validation examples (``client_validation``).
+            global model on the validation set, or ``personal``, its mean over the clients, each with its own model on
+            its validation examples (``client_validation``).
         positive: label of the class to which ``sensitivity``, ``specificity`` and ``average_precision`` refer. Default:
             of two classes the larger number, the one that says yes, or else the rarer one; of more, the mean over all.
         scale_targets: whether the model learns standardised numbers. Metrics and predictions keep the unit of the
             data; the loss is that of the standardised numbers.
-        micro_batch: gradient accumulation: at most so many examples of a batch are computed at once, which saves
+        micro_batch: gradient accumulation: at most this many examples of a batch are computed at once, which saves
             memory. A step still has the gradient of the whole batch. None computes whole batches.
         intervals: for ``discrete_hazard``, the ends of the intervals of time, such as ``[365, 730, 1825]``, or the
             number of intervals with about equal numbers of events in the training set. Default: 10.
+        server_examples: examples that belong to the server, for strategies such as FedDF: a share of the training
+            examples, which no client gets, or the path of a file, which needs no labels for distillation.
 
     Raises:
         ConfigError: from the constructor for wrong arguments, from :meth:`prepare` if the model cannot take the data.
@@ -232,6 +237,17 @@ class Supervised(LabelledProblem):
     _server_encoding: Encoding | None = None
     """On a node with its own data, what the server has fitted."""
 
+    _architectures: tuple[Architecture, ...] | None = None
+    _architecture_of: NDArray[np.int64] | None = None
+    """See :mod:`fedsim.problems.architectures`; both are None with a single model."""
+    _keeps_all_layers = False
+    """Whether the clients of the run's strategy keep their whole models."""
+    _server_source: float | str | None = None
+    """The argument ``server_examples``. A user's subclass may have an attribute of that name for something else."""
+    _server_rows: NDArray[np.int64] | None = None
+    """The rows of ``train_x`` that belong to the server."""
+
+    server_examples: Any = None
     positive: Any = None
     scale_targets = False
     micro_batch: int | None = None
@@ -246,7 +262,7 @@ class Supervised(LabelledProblem):
     def __init__(
         self,
         data: Any = None,
-        model: Model | nn.Module | Callable[[], nn.Module] | None = None,
+        model: Model | nn.Module | Callable[[], nn.Module] | Sequence[Any] | None = None,
         partition: Partition | None = None,
         targets: str | None = None,
         loss: str | MeasureFunction | None = None,
@@ -268,6 +284,7 @@ class Supervised(LabelledProblem):
         scale_targets: bool = False,
         micro_batch: int | None = None,
         intervals: list[float] | int | None = None,
+        server_examples: float | str | None = None,
     ) -> None:
         if not targets and isinstance(data, TableFile) and data.default_targets in self.allowed_targets:
             targets = data.default_targets
@@ -277,7 +294,11 @@ class Supervised(LabelledProblem):
         self.micro_batch = check_optional_int("micro_batch", micro_batch, minimum=1)
         self.targets = check_choice("targets", targets or self.allowed_targets[0], self.allowed_targets)
         super().__init__(data, partition, self.targets)
-        self.model = Mlp() if model is None else model
+        self.model: Any = Mlp() if model is None else model
+        if isinstance(model, (list, tuple)):
+            self.model = Architectures(model)
+        if server_examples is not None:
+            self.server_examples = self._server_source = checked_source(server_examples)
         kind = output_kind(self.targets)
         self.loss: str | MeasureFunction = next(iter(kind.losses)) if loss is None else loss
         self.metrics = next(iter(kind.metrics)) if metrics is None else metrics
@@ -336,7 +357,7 @@ class Supervised(LabelledProblem):
         """Reject shares of held-out examples that do not fit personal models, which ``setting`` has turned on."""
         if not self.client_test:
             raise ConfigError(
-                f"{setting}: personal models are tested on examples of their clients, set problem.client_test=0.2"
+                f"{setting}: personalized models are tested on their clients' examples, set problem.client_test=0.2"
             )
 
     def _client_shares(self) -> dict[str, float]:
@@ -363,6 +384,13 @@ class Supervised(LabelledProblem):
 
     @override
     def prepare_data(self, data: Dataset, randomness: Randomness) -> None:
+        self._architectures = self._architecture_of = None
+        if isinstance(self.model, Architectures):
+            prepare_architectures(self, lambda own: own._prepare_one_model(data, randomness))
+        else:
+            self._prepare_one_model(data, randomness)
+
+    def _prepare_one_model(self, data: Dataset, randomness: Randomness) -> None:
         self._augment, self._relabelling = data.augment, None
         self._assistance = Assistance()  # that of an earlier run may have its module
         as_read = data
@@ -389,7 +417,8 @@ class Supervised(LabelledProblem):
         self._prepare_examples(data, randomness)
         self._choose_gradients()
         evaluator = evaluator_of(self)
-        interface = interface_of(self, as_read, output_count(self, data), evaluator.at_once, self._has_personal_models)
+        is_personal = self._has_personal_models or self._keeps_all_layers
+        interface = interface_of(self, as_read, output_count(self, data), evaluator.at_once, is_personal)
         self._interface = replace(interface, absent_clients=self._absent_clients)
         evaluator.try_metrics(self._metrics)
         self._find_backbone()
@@ -416,7 +445,7 @@ class Supervised(LabelledProblem):
             self.to_predictions = prepared.predictions
         self.draws_random_numbers = prepared.draws_random_numbers
         self._limit, self._cost, self._initial = prepared.limit, prepared.cost, flat.values.clone()
-        self.sharing, self.counters, self.remarks = divide_model(self, prepared, self._initial)
+        self.sharing, self.counters, self.remarks = divide_model(self, prepared, self._initial, self._keeps_all_layers)
         self.layout = flat.layout if self.sharing is None else self.sharing.layout
         # Without manual layers so far. A subclass may use the module when the examples are distributed.
         self._module_gradients = Gradients(
@@ -446,6 +475,11 @@ class Supervised(LabelledProblem):
         self.val_rows, self.distributed_rows = np.sort(order[:val_count]), np.sort(order[val_count:])
         if data.ties is not None and val_count:
             self.distributed_rows, self.val_rows = self._tied_validation(data, self.validation, randomness)
+        self._server_rows = None
+        if isinstance(self._server_source, float):
+            self.distributed_rows, self._server_rows = split_off_server(
+                data, self.distributed_rows, self._strata(data), self._server_source, randomness
+            )
         self.spread = self.distribute(data, self.distributed_rows, randomness)
         if data.ties is not None and self.client_parts:
             classes = None if (strata := self._strata(data)) is None else strata[self.distributed_rows]
@@ -592,7 +626,7 @@ class Supervised(LabelledProblem):
         other = copy.copy(self)
         other.data, other.partition = data, partition
         other.validation = other.client_validation = other.client_test = 0.0
-        other.target_metric, other.client_parts = None, ()
+        other.target_metric, other.client_parts, other._server_source = None, (), None
         return other
 
     def rows(self, client: int) -> Tensor:
@@ -740,7 +774,10 @@ class Supervised(LabelledProblem):
     @override
     def evaluate(self, x: Tensor) -> dict[str, float]:
         """``loss`` and all metrics on the test set, and on the validation examples with the prefix ``val_``."""
-        return evaluator_of(self).evaluate(x, self._model_metrics)
+        if self._architectures is None:
+            return evaluator_of(self).evaluate(x, self._model_metrics)
+        each = [evaluator_of(own).evaluate(x[part], self._model_metrics) for own, part in each_model(self)]
+        return mean_over_clients(self, each)
 
     @override
     def _evaluate_with(self, assistance: Assistance) -> None:
@@ -768,7 +805,7 @@ class Supervised(LabelledProblem):
     def evaluate_clients(self, x: Tensor, clients: NDArray[np.int64], part: str) -> dict[str, NDArray[np.float64]]:
         evaluator, sizes = evaluator_of(self), self._split.held_out[part][clients]
         # Without personal models, evaluate() computes the added metrics.
-        added = self._model_metrics if self._has_personal_models and part == "test" else {}
+        added = self._model_metrics if (self._has_personal_models or self._keeps_all_layers) and part == "test" else {}
         columns = {name: np.full(len(clients), np.nan) for name in (*evaluator.measures, *added)}
         with_examples = np.flatnonzero(sizes)
         with evaluator.evaluating(x) as forwards:
@@ -805,7 +842,8 @@ class Supervised(LabelledProblem):
     def client_table(self) -> dict[str, NDArray[Any]]:
         """The columns of all labelled problems, and ``test_samples`` and ``validation_samples`` if there are any."""
         part_sizes = {f"{part}_samples": self._split.held_out[part] for part in self.client_parts}
-        return {"samples": self.samples} | part_sizes | super().client_table()
+        assigned = {} if self._architecture_of is None else {"architecture": self._architecture_of}
+        return {"samples": self.samples} | part_sizes | assigned | super().client_table()
 
 
 # Other files of fedsim use these functions. They are no methods, so that a user's subclass can have any names.
@@ -819,6 +857,17 @@ def examples_of(problem: Supervised) -> ExampleSet:
 def client_batch(problem: Supervised, client: int, batch: Tensor) -> tuple[Any, Tensor]:
     """Return the inputs and targets at some positions among a client's training examples, without augmentation."""
     return problem._batch(client, batch)
+
+
+def server_source(problem: object) -> float | str | None:
+    """Return the share or the path that a problem got as ``server_examples``; None if it has none."""
+    return problem._server_source if isinstance(problem, Supervised) else None
+
+
+def server_share(problem: Supervised) -> ExampleSet:
+    """Return the training examples that a prepared problem has set aside for the server."""
+    assert problem._server_rows is not None
+    return example_set(problem.train_x, problem.train_y).subset(torch.from_numpy(problem._server_rows))
 
 
 def _held_out(problem: Supervised) -> ExampleSet:
@@ -868,3 +917,16 @@ def use_encoding_of_server(problem: Supervised, encoding: Encoding) -> None:
 def choose_trained_weights(problem: Supervised, wanted: bool) -> None:
     """Say whether the next preparation of a model of peft trains the weights below its adapters."""
     problem._trains_below_adapters = wanted
+
+
+def keep_all_layers(problem: Supervised, wanted: bool) -> None:
+    """Say whether clients keep their whole models after the next preparation. This never changes their examples.
+
+    Raises:
+        ConfigError: if they would have no examples on which their models are tested.
+    """
+    if wanted:
+        problem._check_client_shares("strategy: its clients keep all layers")
+    if wanted != problem._keeps_all_layers and "validation" not in problem.client_parts and problem._derived_target:
+        problem.target_metric = None if wanted else problem._derived_target  # the validation set needs a global model
+    problem._keeps_all_layers = wanted

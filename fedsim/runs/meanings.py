@@ -65,4 +65,6 @@ def examples_of(metric: str, runs: Iterable[_Run]) -> str | None:
 def metric_title(metric: str, runs: Iterable[_Run], name: str | None = None) -> str:
     """Return a text such as ``accuracy on the test set``; ``name`` replaces the name of the column in it."""
     examples = examples_of(metric, runs)
-    return (name or metric) + ("" if examples is None else f" on {examples}")
+    # The prefix would be read as Flower's nodes. A name that quotes the column keeps it.
+    title = re.sub("^nodes_", "peers' ", metric) if name is None else re.sub("^nodes ", "peers' ", name)
+    return title + ("" if examples is None else f" on {examples}")

@@ -47,7 +47,8 @@ class Run:
 
     def __repr__(self) -> str:
         try:
-            return f"<Run {self.manifest.get('strategy')}, seed {self.seed}: {self.describe()}>"
+            hint = f"; hint: {one_line(str(self.summary['hint']))}" if "hint" in self.summary else ""
+            return f"<Run {self.manifest.get('strategy')}, seed {self.seed}: {self.describe()}{hint}>"
         except (FedsimError, LookupError, TypeError, ValueError, AttributeError):  # no summary yet, or a damaged one
             return f"<Run {self.path}>"
 
@@ -121,6 +122,7 @@ class Run:
     def predict(
         self, inputs: Any, *, best: bool = False, client: int | str | None = None, module: Any = None,
         data: Any = None, trust: bool = False, device: str | None = None, id_column: str | None = None,
+        architecture: int | None = None,
     ) -> pd.DataFrame:  # fmt: skip
         """Apply the model to new examples, which are encoded as the training examples were.
 
@@ -135,6 +137,7 @@ class Run:
             trust: run the code that the run's configuration names, even if another user has written it.
             device: ``cpu``, ``cuda`` or ``cuda:N``. Default: the run's device if this machine has it, else the CPU.
             id_column: a column of the table that is copied to the result as it is written, such as the patient's id.
+            architecture: the number of the model in a run with several architectures.
 
         Returns:
             A row for each example. Classes have the columns ``prediction`` and ``probability_CLASS``; several labels
@@ -147,7 +150,7 @@ class Run:
         """
         from fedsim.runs.trained.prediction import predict
 
-        return predict(self, inputs, best, client, module, data, trust, device, id_column)
+        return predict(self, inputs, best, client, module, data, trust, device, id_column, architecture)
 
     @cached_property
     def metrics(self) -> pd.DataFrame:

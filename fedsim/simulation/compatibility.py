@@ -2,7 +2,6 @@
 
 A rule concerns two parts of a run, such as a strategy and a codec. Parts state what they need in attributes such as
 ``Strategy.sends_to_peers``, and ``RULES`` judges them. What only one method needs is in its ``check_federation``.
-``docs/reference/compatibility.md`` is generated from this list.
 """
 
 from __future__ import annotations
@@ -26,6 +25,8 @@ from fedsim.devices import System
 from fedsim.local_rules import FedRep, PersonalModel
 from fedsim.optimizers import Schedule
 from fedsim.problems import Problem, ScheduleOnly
+from fedsim.problems.architectures import architectures_of, with_architecture
+from fedsim.problems.narrowing import trains_part
 from fedsim.problems.scoring.survival import INSTEAD_OF_COX
 from fedsim.problems.sharing import Sharing
 from fedsim.problems.supervised import Supervised, gradients_of
@@ -90,6 +91,11 @@ class Combination:
     def is_narrow(self) -> bool:
         """Whether the local rule trains a narrower model than the server's."""
         return self.local._narrowing is not None
+
+    @property
+    def has_architectures(self) -> bool:
+        """Whether clients train different architectures."""
+        return self.local._architecture is not None or bool(architectures_of(self.problem))
 
     @property
     def gossips(self) -> bool:
@@ -162,6 +168,20 @@ class Combination:
         """
         return TensorSpec((layout.size,), layout.dtype) in self.local.payload_spec(layout).values()
 
+    def sends_statistics(self) -> bool:
+        """Return whether the local rule uploads statistics of its examples or layers, and no encoding of the model."""
+        sharing, rule = self.problem.sharing, self.local
+        if rule.keeps_all_layers or rule.sent_by_class:
+            return True
+        if sharing is None or self.strategy.clients_compute_model:
+            return False
+        # An encoding of weights or biases would grow with a further layer. The rule may read the others' shapes.
+        layout, units = sharing.layout, sharing.whole_layout.size + 64
+        larger = replace(
+            layout, names=(*layout.names, ".weight", ".bias"), shapes=(*layout.shapes, (units, 1), (units,))
+        )
+        return rule.payload_spec(layout) == rule.payload_spec(larger)
+
     def sends_only_floats(self) -> bool:
         """Return whether the local rule sends something, and nothing but floating-point numbers."""
         specs = self.local.payload_spec(self.problem.layout).values()
@@ -201,7 +221,7 @@ class Conflict(NamedTuple):
 _NO_SHARING = "; use private=none, and a model without running statistics"
 _ALL_MESSAGES = "peers that compress their models need all earlier messages of their neighbours"
 _OWN_CLIENT = ", but a ClientApp trains in its own way and returns a model; use fedsim's client: fedsim deploy"
-_NO_OWN_MODEL = "the clients of {strategy} train parts of the model, and cannot have a whole personal one; "
+_NO_OWN_MODEL = "the clients of {strategy} train parts of the model, and cannot have a whole personalized one; "
 _EVERY_ROUND = "the clients of {strategy} compute the model themselves and cannot miss a round"
 
 
@@ -228,8 +248,19 @@ RULES: dict[str, tuple[Conflict, ...]] = {
             "local: {local} needs private parameters, set problem.private=head",
         ),
         Conflict(
-            lambda run: run.problem.sharing is not None and not run.sends_vector(run.problem.sharing.layout),
-            "problem: {local} sends no vector like the model's" + _NO_SHARING,
+            lambda run: isinstance(run.local, (FedRep, PersonalModel)) and run.local.keeps_all_layers,
+            "local: {local} trains shared layers, and the clients of {strategy} keep all; take local=sgd",
+        ),
+        Conflict(
+            lambda run: (
+                run.local.sent_by_class
+                and not (isinstance(run.problem, Supervised) and run.problem.targets == "classes")
+            ),
+            "problem: {local} sends a row for each class; take classification with one class for each example",
+        ),
+        Conflict(
+            lambda run: run.local.keeps_all_layers and not isinstance(run.problem, Supervised),
+            "problem: {problem} has no torch module, which the clients of {strategy} keep; take classification",
         ),
         Conflict(
             lambda run: run.problem.sharing is not None and isinstance(run.local, PersonalModel),
@@ -313,18 +344,48 @@ RULES: dict[str, tuple[Conflict, ...]] = {
             "local.keep_optimizer=true: must be false, this optimizer's memory cannot follow the units of {strategy}",
         ),
         Conflict(
-            lambda run: run.is_narrow and run.compression.active and run.compression.direction != "up",
+            lambda run: trains_part(run.local) and run.compression.active and run.compression.direction != "up",
             "compression.direction={direction}: must be up, the clients of {strategy} download parts of the model",
         ),
         Conflict(
-            lambda run: run.is_narrow and run.has_attackers and run.attack.colludes,
-            "attack={attack}: needs the whole updates of honest clients, and those of {strategy} are narrower; take "
-            "another attack",
+            lambda run: trains_part(run.local) and run.has_attackers and run.attack.colludes,
+            "attack={attack}: needs the whole updates of honest clients, and those of {strategy} are parts of the "
+            "model; take another attack",
+        ),
+    ),
+    "architectures": (
+        Conflict(
+            lambda run: run.has_architectures and not (run.strategy.takes_architectures or run.local.keeps_all_layers),
+            "model=architectures: {strategy} needs one model for all clients; take strategy=feddf, fedproto or local",
+        ),
+        Conflict(
+            lambda run: run.has_architectures and run.selection.reads_losses,
+            "selection={selection}: reads the losses of one model, and clients have several; take another selection",
+        ),
+    ),
+    "shared layers": (
+        Conflict(
+            lambda run: (
+                run.problem.sharing is not None
+                and not (run.sends_vector(run.problem.sharing.layout) or run.sends_statistics())
+            ),
+            "problem: {local} sends no vector like the model's" + _NO_SHARING,
+        ),
+    ),
+    "uploads": (
+        Conflict(
+            lambda run: run.problem.layout.statistics and not run.sends_vector(run.problem.layout),
+            "problem.buffers=average: the clients of {strategy} send no weights, and so no running statistics; take "
+            "local",
+        ),
+        Conflict(
+            lambda run: run.privacy.active and (run.local.keeps_all_layers or run.local.sent_by_class),
+            "privacy: must be none with {strategy}, whose clients send statistics of their examples",
         ),
     ),
     "attacks": (
         Conflict(
-            lambda run: run.has_attackers and not run.problem.layout.size,
+            lambda run: run.has_attackers and not run.problem.layout.size and not run.has_private_items,
             "attack: must be none, {problem} trains nothing",
         ),
         Conflict(
@@ -400,7 +461,7 @@ RULES: dict[str, tuple[Conflict, ...]] = {
     "edges": (
         Conflict(
             lambda run: run.strategy.works_at_edges and run.selection.reads_losses,
-            "selection={selection}: reads losses at the server's model, but the clients of {strategy} only get their "
+            "selection={selection}: reads losses at the global model, but the clients of {strategy} only get their "
             "edge's; take another selection",
         ),
     ),
@@ -442,7 +503,7 @@ RULES: dict[str, tuple[Conflict, ...]] = {
     "personal models": (
         Conflict(
             lambda run: run.saves_personal_models and not run.has_personal_models,
-            "checkpoint.own_models=true: clients have no personal models; set problem.private, local=ditto or "
+            "checkpoint.own_models=true: clients have no personalized models; set problem.private, local=ditto or "
             "local.keep_model=true",
         ),
     ),
@@ -472,6 +533,14 @@ RULES: dict[str, tuple[Conflict, ...]] = {
             lambda run: run.strategy.adds_noise,
             "strategy: {strategy} needs a simulation, its noise follows from the run's seed, which all nodes know; or "
             "deploy another strategy with privacy=gaussian",
+        ),
+        Conflict(
+            lambda run: run.has_architectures,
+            "model=architectures: needs a simulation, all nodes train one model: fedsim run",
+        ),
+        Conflict(
+            lambda run: run.local.keeps_all_layers,
+            "strategy: the clients of {strategy} keep their models, whose evaluation needs a simulation: fedsim run",
         ),
         Conflict(
             lambda run: run.has_private_parameters,
@@ -573,7 +642,10 @@ def check(run: Combination, *topics: str) -> None:
     Raises:
         ConfigError: with the message of the first rule that applies.
     """
-    with_rules = [replace(run, local=rule) for rule in run.strategy.jobs.values()] or [run]
+    with_rules = [
+        replace(run, local=rule, problem=with_architecture(run.problem, rule._architecture))
+        for rule in run.strategy.jobs.values()
+    ] or [run]
     for topic in topics:
         for each in with_rules:
             for conflict in RULES[topic]:
@@ -588,4 +660,4 @@ def check_rules(jobs: Mapping[str, LocalSGD], sharing: Sharing | None) -> None:
     """Reject local rules, given by job, that do not work with a problem's ``sharing``; raises :class:`ConfigError`."""
     run = Combination(Strategy())
     run.strategy.jobs, run.problem.sharing = dict(jobs), sharing
-    check(run, "local rules")
+    check(run, "local rules", "shared layers")

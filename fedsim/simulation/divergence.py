@@ -30,5 +30,5 @@ def remedy(strategy: Strategy, channel: Channel) -> str:
     noise = "the noise by a smaller privacy.clip, or " if channel.privacy.active else ""
     advice = f"lower {noise}{' or '.join(settings) or 'the step size of the strategy'}"
     if channel.attackers:
-        advice += "; against attackers, use a robust rule such as aggregator=median"
+        advice += "; against attackers, use robust aggregation, such as aggregator=median"
     return advice

@@ -46,6 +46,7 @@ from fedsim.devices import System
 from fedsim.federation import SERVER, Clients, Reply, Timer
 from fedsim.pool import Pool
 from fedsim.problems import Problem
+from fedsim.problems.architectures import architectures_of, prepare_rule
 from fedsim.problems.sharing import PRIVATE, private_parameters
 from fedsim.simulation.accounts import Account, AccountedRun, Accounts
 from fedsim.simulation.compatibility import Combination, check
@@ -125,11 +126,12 @@ class Simulation(AccountedRun):
         self.warnings = Counter()
         self.queue = EventQueue(limit=100_000 + 20 * self.clients)  # an instant may have several events for each client
         self.channel = channel or Channel(self.layout, self.clients, randomness)
-        check(Combination.of(self), "local rules", "optimizers", "running statistics", "narrow models")
+        parts = replace(Combination.of(self), selection=selection or Selection())
+        check(parts, "local rules", "optimizers", "running statistics", "narrow models", "architectures")
         for rule in strategy.jobs.values():
-            rule.prepare(problem)
-        check(Combination.of(self), "attacks", "noise", "compression")  # a prepared rule states what it sends
-        check(replace(Combination.of(self), selection=selection or Selection()), "edges")
+            prepare_rule(rule, problem)
+        # Only a prepared rule can state what it sends.
+        check(parts, "shared layers", "uploads", "attacks", "noise", "compression", "edges")
         self.edge_of = self._assign_edges()
         problem._evaluate_with(pool._assistance())
         self.evaluation = Evaluation(self, eval_every, client_eval_every, eval_seconds)
@@ -152,8 +154,8 @@ class Simulation(AccountedRun):
         self.trains_from = {}
         self._candidates = Candidates(self.clients, randomness)
         of_problem = problem.computing_objects()
-        parts = [strategy, *vars(strategy).values(), *strategy.jobs.values(), *vars(system).values(), *of_problem]
-        self._needs_seeds = needs_seeding(*parts, self.selection)
+        code = [strategy, *vars(strategy).values(), *strategy.jobs.values(), *vars(system).values(), *of_problem]
+        self._needs_seeds = needs_seeding(*code, self.selection)
         """Whether user code that runs in this process may draw from the global generators."""
 
     def add_account(self, account: Account) -> None:
@@ -400,6 +402,10 @@ class Simulation(AccountedRun):
     @override
     def expected_seconds(self, clients: NDArray[np.int64], gradients: int | NDArray[np.int64]) -> NDArray[np.float64]:
         network, (down, up) = self.system.network, self.channel.expected_bytes
+        if several := architectures_of(self.problem):
+            shares = np.array([(each.layout.size / (self.layout.size or 1), each.work) for each in several])
+            size, work = shares[self.architecture_of[clients]].T
+            down, up, gradients = down * size, up * size, gradients * work
         total = network.down(clients, down) + network.up(clients, up)
         if self.tasks.server_link.carries_tasks:
             total = total + 2 * self.tasks.server_link.backhaul_latency
@@ -409,6 +415,11 @@ class Simulation(AccountedRun):
     @override
     def rng(self, purpose: str, *ids: Any) -> Draw:
         return self.randomness(f"strategy: {purpose}", *ids)
+
+    def occupy_server(self, seconds: float) -> None:
+        """Let the server work for some time, unless the run has not begun or is being evaluated."""
+        if self.queue.is_in_instant:
+            self.tasks.server_queue.occupy(to_ns(seconds), self.queue)
 
     # ---- what accounts and results read ----------------------------------------------------------------
 
@@ -520,8 +531,8 @@ class Simulation(AccountedRun):
             self.tasks.sums = {}
         if isinstance(aggregator, RobustRule) and getattr(self.strategy, "weighting", None) == "samples":
             self.announce(
-                f"aggregator={type(aggregator).__name__}: robust rules are made for equal weights; with sample "
-                "weights, one client that has or claims many examples can outweigh all others; "
+                f"aggregator={type(aggregator).__name__}: robust aggregation is made for equal weights; with "
+                "sample weights, one client that has or claims many examples can outweigh all others; "
                 "set strategy.weighting=uniform",
                 "robust rules with sample weights",
             )

@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.communication.privacy import Privacy
@@ -26,6 +27,7 @@ from fedsim.core.event_queue import to_ns
 from fedsim.core.log import METRIC_COLUMNS, PERSONAL, Log
 from fedsim.core.randomness import needs_seeding, seeded
 from fedsim.problems import Problem
+from fedsim.problems.architectures import architectures_of, each_model
 from fedsim.simulation import divergence
 from fedsim.simulation.accounts import AccountedRun
 from fedsim.simulation.best import BestModel, validation_metric
@@ -39,6 +41,7 @@ from fedsim.simulation.personal_measure import (
     is_evaluated,
     personal_measure,
     personal_summary,
+    summary_of_clients,
 )
 from fedsim.simulation.state import RunState, logger, weakly
 from fedsim.strategy import Reference, Strategy
@@ -428,19 +431,47 @@ def _view_metrics(sim: RunState, views: Mapping[str, Tensor], of_clients: Callab
                 columns = {name: column for name, column in of_clients().items() if not name.startswith("own_")}
             else:
                 columns = evaluate_clients(sim, vectors)
-            columns = {name: column[is_evaluated(columns, name)] for name, column in columns.items()}
-            view_metrics = column_summary(columns, problem)
+            view_metrics = summary_of_clients(columns, {name: is_evaluated(columns, name) for name in columns}, problem)
         elif vectors.ndim == 1:
             view_metrics = _model_metrics(problem, vectors)
+        elif architectures_of(problem):
+            view_metrics = _own_architecture_metrics(sim, view, vectors)
         else:
             rows = [_model_metrics(problem, each) for each in vectors]
             view_metrics = column_summary({name: np.array([row[name] for row in rows]) for name in rows[0]}, problem)
         if view != "global":
             view_metrics = {f"{view}_{name}": value for name, value in view_metrics.items()}
         if vectors.ndim == 2:
-            view_metrics["consensus" if view == "nodes" else f"{view}_consensus"] = consensus(vectors)
+            view_metrics["consensus" if view == "nodes" else f"{view}_consensus"] = _consensus_of(sim, vectors)
         _add_metrics(metrics, view_metrics, f"the view '{view}'")
     return metrics
+
+
+def _rows_of_clients(sim: RunState, vectors: Tensor) -> NDArray[np.int64]:
+    """Return the client of each row of a stack. It has one for each client, or for each client with examples."""
+    return np.arange(sim.clients) if len(vectors) == sim.clients else np.flatnonzero(sim.samples)
+
+
+def _own_architecture_metrics(sim: RunState, view: str, vectors: Tensor) -> dict[str, float]:
+    """Return the metrics of a stack, of whose rows only the architecture of their client counts."""
+    clients, models = _rows_of_clients(sim, vectors), list(each_model(sim.problem))
+    if len(clients) != len(vectors):
+        raise SimulationError(f"the view '{view}' has {len(vectors)} models: it must have one, or one for each client")
+    columns = Columns()
+    for client, vector in zip(clients.tolist(), vectors, strict=True):
+        problem, part = models[sim.architecture_of[client]]
+        for name, value in _model_metrics(problem, vector[part]).items():
+            columns.setdefault(name, np.full(sim.clients, np.nan))[client] = value
+    return summary_of_clients(columns, dict.fromkeys(columns, np.isin(np.arange(sim.clients), clients)), sim.problem)
+
+
+def _consensus_of(sim: RunState, vectors: Tensor) -> float:
+    """Return :func:`consensus` of a stack; with several architectures, each row's distance from the mean of its own."""
+    if not architectures_of(sim.problem):
+        return consensus(vectors)
+    of_rows = sim.architecture_of[_rows_of_clients(sim, vectors)]
+    stacks = (vectors[of_rows == number][:, sim.architectures[number]] for number in np.unique(of_rows))
+    return sum(len(each) * consensus(each) for each in stacks) / len(vectors)
 
 
 def _model_metrics(problem: Problem, vector: Tensor) -> dict[str, float]:

@@ -69,7 +69,7 @@ from fedsim.simulation.large_models import large_bytes
 from fedsim.simulation.server_queue import ServerQueue
 from fedsim.simulation.starting import Preparation, plan_times, untrained_payload
 from fedsim.simulation.state import ClientStates, weakly
-from fedsim.simulation.submodels import HELD, Submodel
+from fedsim.simulation.submodels import HELD, Submodel, job_of
 from fedsim.simulation.tasks import (
     ARRIVED,
     CLOSED,
@@ -148,8 +148,9 @@ class Lifecycle:
         self._on_offline = sim.system.faults.on_offline or ("finish" if slotted else "lose")
         """What happens to the task of a client that goes offline: ``finish``, ``lose`` or ``pause``."""
         self.server_link = ServerLink(sim.system.network, sim.system.edges, sim.edge_of, sim.strategy.works_at_edges)
-        own_times = sim.system.compute.server_update, sim.system.compute.server_step
-        self.server_queue = ServerQueue(*(own_times if sim.strategy.has_server else (0, 0)))
+        compute = sim.system.compute
+        own_times = compute.server_update, compute.server_step, compute.server_gflops is not None
+        self.server_queue = ServerQueue(*(own_times if sim.strategy.has_server else (0, 0, False)))
         self._while_training = while_training
         self._large_bytes = large_bytes(sim.layout)
         self.sums: dict[str, RunningSum] | None = None
@@ -186,6 +187,9 @@ class Lifecycle:
             self.dispatched.append(task)
             task_ids.append(task.id)
             self._next_id += 1
+        if (architecture_of := self.preparation.architecture_of) is not None:
+            for task in map(self._open.__getitem__, task_ids):
+                task.arguments = arguments._replace(job=job_of(job, architecture_of.item(task.client)))
         return task_ids
 
     def _check_idle(self, ids: list[int]) -> None:
@@ -651,8 +655,7 @@ class Lifecycle:
         if reply.task.id in self.client_states.waiting.revoked:
             return self.sim.current[-self.sim.layout.statistics :]
         statistics = self._arrived_task(reply).statistics
-        assert statistics is not None
-        return statistics
+        return self.sim.current[:0] if statistics is None else statistics  # its architecture may have none
 
     def reject(self, reply: Reply, why: str) -> None:
         """Close the task of an update that the strategy does not use; see :meth:`fedsim.Federation.reject`."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterator, Mapping
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,6 +21,7 @@ from fedsim.core.directions import assume_direction, direction, has_known_word, 
 from fedsim.core.errors import warn_once
 from fedsim.core.log import PERSONAL
 from fedsim.problems import Problem
+from fedsim.problems.architectures import PREFIX, architecture_of, architectures_of, each_model
 from fedsim.problems.sharing import PRIVATE
 from fedsim.simulation.state import RunState
 from fedsim.strategy import Reference, Strategy
@@ -55,8 +57,8 @@ def evaluate_clients(sim: RunState, models: Tensor | Mapping[int, Tensor], prefi
             clients, by client. If clients have private parameters, the models are completed with these.
         prefix: prefix of the metrics' names.
     """
-    problem, columns = sim.problem, Columns()
-    for clients, model in clients_and_models(sim, models):
+    columns = Columns()
+    for problem, clients, model in clients_and_models(sim, models):
         for part in problem.client_parts:
             for name, values in problem.evaluate_clients(model, clients, part).items():
                 columns.setdefault(prefix + PREFIXES[part] + name, np.full(sim.clients, np.nan))[clients] = values
@@ -82,28 +84,29 @@ def personal_models(sim: RunState) -> Iterator[tuple[int, Tensor]]:
     model, completed with the private parameters of each client that has trained such parameters.
     """
     models = own_models(sim) or dict.fromkeys(sim.states_on_demand(PRIVATE), sim.current)
-    for clients, model in clients_and_models(sim, models):
+    for _, clients, model in clients_and_models(sim, models):
         yield int(clients[0]), model
 
 
 def clients_and_models(
     sim: RunState, models: Tensor | Mapping[int, Tensor]
-) -> Iterator[tuple[NDArray[np.int64], Tensor]]:
-    """Yield groups of clients ``[k]`` that have the same model, and the model of each group.
+) -> Iterator[tuple[Problem, NDArray[np.int64], Tensor]]:
+    """Yield the problem of an architecture, some of its clients ``[k]`` that have the same model, and this model.
 
     The arguments are those of :func:`evaluate_clients`.
     """
-    sharing = sim.problem.sharing
-    private = {} if sharing is None else sim.states_on_demand(PRIVATE)
-    if isinstance(models, Tensor) and models.ndim == 1:
+    private = {} if sim.problem.sharing is None else sim.states_on_demand(PRIVATE)
+    is_one = isinstance(models, Tensor) and models.ndim == 1
+    listed = sorted(private) if is_one else range(len(models)) if isinstance(models, Tensor) else sorted(models)
+    of_clients = sim.architecture_of
+    for number, (problem, part) in enumerate(each_model(sim.problem)):
         # Clients that have not trained private parameters all have the initial ones, so their models are equal.
-        same_model = np.setdiff1d(np.arange(sim.clients), list(private))
-        if len(same_model):
-            yield same_model, models
-        models = dict.fromkeys(private, models)
-    for client in range(len(models)) if isinstance(models, Tensor) else sorted(models):
-        model = models[client]
-        yield np.array([client]), model if sharing is None else sharing.whole(model, private.get(client))
+        if is_one and len(same_model := np.setdiff1d(np.flatnonzero(of_clients == number), listed)):
+            yield problem, same_model, models[part]  # type: ignore[index]
+        for client in (each for each in listed if of_clients[each] == number):
+            model: Tensor = (models if is_one else models[client])[part]  # type: ignore[index]
+            whole = model if problem.sharing is None else problem.sharing.whole(model, private.get(client))
+            yield problem, np.array([client]), whole
 
 
 def client_summary(columns: Columns, problem: Problem) -> dict[str, float]:
@@ -135,9 +138,18 @@ def personal_measure(columns: Columns) -> Columns:
 def personal_summary(columns: Columns, problem: Problem) -> dict[str, float]:
     """Summarise :func:`personal_measure` over all clients with held-out examples."""
     personal = personal_measure(columns)
-    return column_summary(
-        {PERSONAL + name: each[is_evaluated(columns, name)] for name, each in personal.items()}, problem
-    )
+    is_known = {PERSONAL + name: is_evaluated(columns, name) for name in personal}
+    return summary_of_clients({PERSONAL + name: each for name, each in personal.items()}, is_known, problem)
+
+
+def summary_of_clients(columns: Columns, is_known: Mapping[str, Any], problem: Problem) -> dict[str, float]:
+    """Return :func:`column_summary` of the clients that ``is_known`` marks, and the means of each architecture."""
+    metrics = column_summary({name: each[is_known[name]] for name, each in columns.items()}, problem)
+    for number in range(len(architectures_of(problem))):
+        is_own = architecture_of(problem) == number
+        own = column_summary({name: each[is_known[name] & is_own] for name, each in columns.items()}, problem)
+        metrics |= {f"{PREFIX}{number}_{name}": own[name] for name in columns}
+    return metrics
 
 
 def is_evaluated(columns: Columns, name: str) -> NDArray[np.bool_]:

@@ -142,7 +142,7 @@ class Oort(Selection):
     counted.
 
     Args:
-        penalty: alpha, the exponent for slow clients.
+        penalty: alpha, the exponent of the penalty for stragglers.
         exploration: share of new clients in the first round.
         exploration_decay: factor of this share from round to round.
         least_exploration: the share does not fall below this.

@@ -1,4 +1,4 @@
-"""The time that the server itself needs: ``compute.server_update`` and ``compute.server_step``."""
+"""The time that the server itself needs: ``compute.server_update``, ``server_step`` and ``server_gflops``."""
 
 from __future__ import annotations
 
@@ -20,11 +20,12 @@ class ServerQueue:
     Args:
         update_seconds: time for each update.
         step_seconds: time for each step.
+        has_other_work: whether :meth:`occupy` may be called.
     """
 
-    def __init__(self, update_seconds: float, step_seconds: float) -> None:
+    def __init__(self, update_seconds: float, step_seconds: float, has_other_work: bool = False) -> None:
         self._update, self._step = to_ns(update_seconds), to_ns(step_seconds)
-        self.takes_time = bool(self._update or self._step)
+        self.takes_time = bool(self._update or self._step or has_other_work)
         self.waiting: deque[LiveTask | Transfer | Timer] = deque()
         self.step_ends_at = 0
         """When the server has finished its last step (ns). It sends nothing before."""
@@ -51,10 +52,14 @@ class ServerQueue:
 
     def step(self, queue: EventQueue) -> None:
         """Occupy the server with a step."""
-        self.step_ends_at = max(queue.now, self.step_ends_at) + self._step
+        self.occupy(self._step, queue)
+
+    def occupy(self, duration: int, queue: EventQueue) -> None:
+        """Occupy the server for some time (ns), before all waiting updates."""
+        self.step_ends_at = max(queue.now, self.step_ends_at) + duration
         if self.waiting:
             queue.cancel(self._event)
-            self._schedule(self._done_at + self._step, queue)
+            self._schedule(self._done_at + duration, queue)
 
     def _begin_next(self, queue: EventQueue) -> None:
         waiting = self.waiting

@@ -7,6 +7,7 @@ device models when the task will end.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -21,7 +22,9 @@ from fedsim.core.checks import check_number
 from fedsim.core.errors import SimulationError
 from fedsim.core.randomness import Randomness
 from fedsim.devices import System
-from fedsim.problems.narrowing import narrowing_of
+from fedsim.problems.architectures import architectures_of
+from fedsim.problems.narrowing import part_of_job, trains_part
+from fedsim.problems.supervised import Supervised
 from fedsim.simulation.accounts import AccountedRun
 from fedsim.simulation.state import ClientStates, weakly
 from fedsim.simulation.submodels import Submodel
@@ -52,12 +55,9 @@ class Preparation:
     def __init__(self, sim: AccountedRun, client_states: ClientStates) -> None:
         self.sim, self.client_states = weakly(sim), client_states
         layout, jobs = sim.layout, sim.strategy.jobs
-        self.narrowings = {
-            job: narrowing_of(sim.problem, *rule._narrowing)
-            for job, rule in jobs.items()
-            if rule._narrowing is not None
-        }
+        self.narrowings = {job: part_of_job(sim.problem, rule) for job, rule in jobs.items() if trains_part(rule)}
         """The models of the jobs that do not train the whole one."""
+        self.architecture_of = sim.architecture_of if architectures_of(sim.problem) else None
         self.work = dict.fromkeys(jobs, 1.0) | {job: each.work for job, each in self.narrowings.items()}
         """``LiveTask.work`` by job."""
         self.flops: TaskFlops | None = None
@@ -107,8 +107,20 @@ class Preparation:
             if rule.trains_at_dispatch:
                 for task in of_job:
                     train_now(task)
+            if rule.sent_by_class:
+                self._leave_out_absent_classes(of_job, job, rule)
             if self.flops is not None:
                 self._set_timed_examples(of_job, job, rule, self.flops)
+
+    def _leave_out_absent_classes(self, tasks: Sequence[LiveTask], job: str, rule: LocalSGD) -> None:
+        """Take the rows of the classes that a client lacks out of the size of its upload."""
+        problem, specs = self.sim.problem, [self.specs[job][name] for name in rule.sent_by_class]
+        assert isinstance(problem, Supervised)
+        row_bytes = sum(math.prod(shape[1:]) * dtype.itemsize for shape, dtype in specs)
+        for task in tasks:
+            if task.arguments.transfer:
+                own = len(torch.unique(problem.train_y[problem.rows(task.client)]))
+                task.up_bytes -= (problem.outputs - own) * row_bytes
 
     def _set_timed_examples(self, tasks: Sequence[LiveTask], job: str, rule: LocalSGD, flops: TaskFlops) -> None:
         states, unit = self.client_states, flops.unit.training

@@ -7,7 +7,7 @@ import sys
 import weakref
 from abc import abstractmethod
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any, TypeVar
 
@@ -19,14 +19,15 @@ from typing_extensions import override
 from fedsim.client import LocalSGD
 from fedsim.communication import Channel
 from fedsim.core.budget import MemoryBudget, OnDemand, loaded, tensor_of
-from fedsim.core.errors import SimulationError
+from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.core.event_queue import NS, EventQueue
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import Layout
 from fedsim.devices import System
-from fedsim.federation import Federation
+from fedsim.federation import Federation, ServerExamples
 from fedsim.pool import Pool
 from fedsim.problems import Problem
+from fedsim.problems.architectures import architecture_of, architectures_of
 from fedsim.problems.supervised import Supervised
 from fedsim.simulation.measured_statistics import MeasuredStatistics
 from fedsim.simulation.stop import Stop
@@ -75,6 +76,8 @@ class RunState(Federation):
     last report for clients that were chosen by :meth:`report_losses`."""
     accepted = 0
     """Number of updates that the strategy has passed to :meth:`accept`."""
+    examples_at_server: ServerExamples | None = None
+    """:attr:`server_examples`; None if the run has none."""
     _version = 0
 
     @property
@@ -106,6 +109,26 @@ class RunState(Federation):
     @override
     def measured_model(self) -> Tensor:
         return self._measured().clone()
+
+    @property
+    @override
+    def server_examples(self) -> ServerExamples:
+        if (sharing := self.problem.sharing) is not None and sharing.private_names:
+            raise ConfigError(
+                "problem: this strategy computes with whole models at the server; set problem.private=none and "
+                "problem.buffers=average"
+            )
+        return super().server_examples if self.examples_at_server is None else self.examples_at_server
+
+    @property
+    @override
+    def architectures(self) -> Sequence[Tensor | slice]:
+        return [each.shared for each in architectures_of(self.problem)] or super().architectures
+
+    @property
+    @override
+    def architecture_of(self) -> NDArray[np.int64]:
+        return architecture_of(self.problem)
 
     @property
     def saved_model(self) -> Tensor:

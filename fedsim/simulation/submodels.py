@@ -1,4 +1,4 @@
-"""Converts between the whole model and the narrow model of a task.
+"""Converts between the whole model and the narrow model of a task, or its one architecture of several.
 
 A narrow task is small from its download to its upload: attacks, noise and codecs act on the small vectors. What
 outlasts the task has the size of the whole model, because the client's next task may have other units: the update that
@@ -18,13 +18,20 @@ from fedsim.communication import Channel
 from fedsim.core.budget import loaded, tensor_of
 from fedsim.core.errors import SimulationError
 from fedsim.federation import Task
+from fedsim.problems.architectures import Architecture
 from fedsim.problems.narrowing import Narrowing
+from fedsim.problems.sharing import PRIVATE
 from fedsim.simulation.state import RunState
 
 __all__: list[str] = []
 
 HELD = "held"
 """Name of the mask ``[d]`` in the update of a narrow task."""
+
+
+def job_of(job: str, architecture: int) -> str:
+    """Return the name of the job that trains a strategy's job in one of several architectures."""
+    return f"{job}.{architecture}" if architecture else job
 
 
 class Submodel:
@@ -36,12 +43,12 @@ class Submodel:
         units: the task's units of each hidden layer.
     """
 
-    def __init__(self, sim: RunState, narrowing: Narrowing, units: tuple[Tensor, ...]) -> None:
+    def __init__(self, sim: RunState, narrowing: Narrowing | Architecture, units: tuple[Tensor, ...]) -> None:
         self._sim, self.layout, self.units = sim, narrowing.layout, units
         self.positions = narrowing.positions(units)
 
     @classmethod
-    def chosen_for(cls, sim: RunState, narrowing: Narrowing, task: Task) -> Submodel:
+    def chosen_for(cls, sim: RunState, narrowing: Narrowing | Architecture, task: Task) -> Submodel:
         """Return the submodel with the units that the strategy chooses for a task that starts.
 
         Raises:
@@ -61,7 +68,7 @@ class Submodel:
         """Return named tensors in which those of shape ``[..., d]`` only have the task's numbers."""
         size = (self._sim.layout.size,)
         return {
-            name: x.index_select(-1, self.positions) if x.shape[-1:] == size else x
+            name: x.index_select(-1, self.positions) if x.shape[-1:] == size and name != PRIVATE else x
             for name, x in loaded(tensors).items()
         }
 
@@ -69,7 +76,7 @@ class Submodel:
         """Undo :meth:`cut`. The other numbers are those of the tensor with the same name in ``old``, or else 0."""
         whole = loaded(tensors)
         for name, x in whole.items():
-            if x.shape[-1:] == (self.layout.size,):
+            if x.shape[-1:] == (self.layout.size,) and name != PRIVATE:
                 others = tensor_of(old[name]) if name in old else x.new_zeros(*x.shape[:-1], self._sim.layout.size)
                 whole[name] = others.to(x.dtype).index_copy(-1, self.positions, x)
         return whole

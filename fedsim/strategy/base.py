@@ -74,6 +74,9 @@ class Strategy(Overridable):
     measures_statistics: bool = False
     """True if the running statistics that clients send do not fit the global model, as when all train narrow models.
     It is then saved as :attr:`fedsim.Federation.measured_model`, which :meth:`views` should return, too."""
+    takes_architectures: ClassVar[bool] = False
+    """True if clients may have different architectures, see :attr:`fedsim.Federation.architectures`. Strategies whose
+    local rules set ``keeps_all_layers`` take them in any case."""
     not_private: ClassVar[tuple[str, ...]] = ()
     """Data that reach the model without the noise of ``privacy``, for the message "epsilon does not cover ..."."""
     has_server: ClassVar[bool] = True
@@ -131,7 +134,7 @@ class Strategy(Overridable):
         """Return the settings with which the strategy learns in a run for which the user has chosen no problem.
 
         The keys are those of the command line: ``problem`` and ``data`` (names of fedsim's choices), ``clients``, and
-        settings of the local rule such as ``local.lr``. Settings that the user gives take precedence.
+        settings such as ``local.lr`` or ``problem.client_test``. Settings that the user gives take precedence.
 
         Args:
             given: the settings that the user has given, by key. Another optimizer than SGD counts as ``local.lr``.
@@ -186,7 +189,7 @@ class Strategy(Overridable):
         if not self.has_server:
             of_server = "network.server_in", "network.server_out", "compute.server_update", "compute.server_step"
             of_edges = "edges.count", "edges.by", "edges.bandwidth", "edges.latency"
-            found |= dict.fromkeys((*of_server, *of_edges), "without a server")
+            found |= dict.fromkeys((*of_server, "compute.server_gflops", *of_edges), "without a server")
         for rule in self.jobs.values():
             found |= rule.unused_settings()
         return found | self.server.unused_settings()
@@ -289,6 +292,22 @@ class Strategy(Overridable):
     def metrics(self, fed: Federation) -> Mapping[str, float]:
         """Return further metrics, by name. Each becomes a column of the evaluations."""
         return {}
+
+    def hint_after_run(self, fed: Federation) -> str | None:
+        """Return one sentence with the settings to change, if the run was in a regime in which the method does poorly.
+
+        This is called when a run has ended without reaching a target. ``fedsim run`` prints the hint after its last
+        line, and the summary has it as ``hint``.
+        """
+        return None
+
+    def _time_in_place_of_rounds(self, fed: Federation) -> str | None:
+        """Return overrides for a budget of time, if a limit of rounds has left few updates to each of many clients."""
+        at_work = fed.in_flight
+        if fed.round != fed.round_limit or round(at_work / fed.cohort) < 5 or not 0 < fed.updates < 5 * at_work:
+            return None
+        seconds = fed.now * 10 * at_work / fed.updates  # for about ten updates of each client
+        return f"rounds=null time_limit={float(f'{seconds:.1g}'):g}"
 
     def own_models(self, fed: Federation) -> Mapping[int, Tensor]:
         """Return the personal model ``[d]`` of each client that has one, by client id, for evaluations.

@@ -80,7 +80,8 @@ class Reference(Strategy, ABC):
         self.has_private_items = sharing is not None and len(sharing.private_positions) > 0
         has_private_parameters = sharing is not None and bool(sharing.is_private.any())
         if not rule.uses_sgd and not has_private_parameters:  # a client's state has no place for their moments
-            rule.keep_optimizer = True
+            for each in self.jobs.values():
+                each.keep_optimizer = True
         if not self.pools_examples:
             return problem
         if self.has_private_items:

@@ -16,7 +16,7 @@ from typing_extensions import override
 from fedsim.aggregation import Mean, PlainStep
 from fedsim.client import LocalSGD
 from fedsim.core.checks import check_choice, check_number, check_optional_seconds
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.federation import Federation, Reply, Task, Timer
 from fedsim.strategy.base import Integers, Strategy, Workload
 
@@ -29,13 +29,13 @@ class Round:
     ``clients`` below.
 
     Args:
-        over_selection: ask ``ceil(over_selection * cohort)`` clients, and end the round after the first ``cohort``
+        over_selection: sample ``ceil(over_selection * cohort)`` clients, and end the round after the first ``cohort``
             updates.
         deadline: seconds after which a round ends with the updates it has, from the time at which its model is ready;
             None waits for every client.
-        sampling: ``"fixed"`` asks ``cohort`` random clients; ``"binomial"`` asks each available client with probability
-            ``cohort / clients``; ``"online"`` asks all available clients; None uses the strategy's default,
-            which is ``"fixed"`` for most.
+        sampling: ``"fixed"`` samples ``cohort`` random clients; ``"binomial"`` samples each available client with
+            probability ``cohort / clients``; ``"online"`` takes all available clients; None uses the strategy's
+            default, which is ``"fixed"`` for most.
         stragglers: what happens to clients that are still training when a round ends: ``"cancel"`` stops them,
             ``"late"`` lets them finish and rejects their updates.
         partial_work: probability that a client makes only some of its local steps, a random number from 1 to all.
@@ -65,7 +65,7 @@ class Synchronous(Strategy, ABC):
 
     Args:
         local: the local rule: what clients compute when they train.
-        round: which clients a round asks, and when it ends.
+        round: how many clients are sampled, and when a round ends.
         server: the server's optimizer.
         aggregator: the rule that combines updates.
 
@@ -248,7 +248,10 @@ class Synchronous(Strategy, ABC):
 
     def _begin_round(self, fed: Federation) -> None:
         """Draw the clients of the next round and give them their tasks. Without available clients no round begins."""
-        self.rate = self.jobs["train"].rate(fed.round)
+        rate = self.jobs["train"].rate(fed.round)
+        if not self.draws and "rate" in vars(self):
+            warn_once(f"{type(self).__name__}.rate: each round sets it to the clients' learning rate; use another name")
+        self.rate = rate
         self._asked = clients = self._draw_clients(fed)
         self.draws += 1
         self._needed_updates = min(fed.cohort, len(clients)) if self.sampling == "fixed" else len(clients)

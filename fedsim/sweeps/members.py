@@ -85,7 +85,8 @@ def data_key(assembly: Assembly) -> str:
     """
     settings = [assembly.config[key] for key in DATA_KEYS]
     reading = [getattr(assembly.problem, each, None) for each in ("given_encoding", "reads_as_0_2", "splits_as_0_3")]
-    return repr([*settings, *reading])
+    keeps_layers = any(rule.keeps_all_layers for rule in assembly.strategy.jobs.values())
+    return repr([*settings, *reading, keeps_layers])
 
 
 class Action(Enum):

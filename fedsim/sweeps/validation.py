@@ -130,7 +130,7 @@ def warn_of_own_defaults(overrides: Sequence[str], varied: Mapping[str, Sequence
     for name, defaults in brought.items():
         # Those of a model are the same for all strategies.
         if own := [each for each in defaults if not all(each in other for other in brought.values())]:
-            warn_once(f"strategy={name}: brings {' '.join(own)}; for equal settings in all runs, give problem=")
+            warn_once(f"strategy={name}: also sets {' '.join(own)}; for equal settings in all runs, give problem=")
 
 
 def _check_names(configs: Sequence[DictConfig], launcher: str) -> None:

@@ -13,6 +13,7 @@ from fedsim.client import LocalSGD
 from fedsim.core.process import keep_freed_memory
 from fedsim.core.randomness import Randomness
 from fedsim.problems import Problem
+from fedsim.problems.narrowing import trains_part
 from fedsim.training.batches import padded_size
 from fedsim.training.by_job import TrainerByJob
 from fedsim.training.engines import ClosedForm, Vmapped, ZeroGradient
@@ -32,7 +33,7 @@ def trainer_for(
     problem                       device  how gradients are computed, and why
     ============================  ======  =================================================================
     defines a trainer             any     by this trainer
-    narrow models                 any     for each job as this table says, see :mod:`fedsim.training.by_job`
+    submodels, architectures      any     for each job as this table says, see :mod:`fedsim.training.by_job`
     private steps (DP-SGD)        any     for each example, see :mod:`fedsim.training.private`
     rules that change examples    any     task by task, by the problem itself
     rules with their own loss     any     task by task, by autograd
@@ -65,7 +66,7 @@ def trainer_for(
     keep_freed_memory()  # getting memory from the system again would take as long as the training of small models
     if isinstance(problem, ProblemWithTrainer):
         return problem.trainer(randomness, device)
-    if any(rule._narrowing is not None for rule in jobs.values()):
+    if any(map(trains_part, jobs.values())):
         for_job = partial(
             trainer_for, randomness=randomness, device=device, kernel=kernel, fused_attention=fused_attention
         )

@@ -1,4 +1,4 @@
-"""Trains jobs whose models have different widths, each by a trainer of its own."""
+"""Trains jobs whose models have different widths or architectures, each by a trainer of its own."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing_extensions import override
 
 from fedsim.client import LocalSGD
 from fedsim.problems import Problem
-from fedsim.problems.narrowing import narrow_problem
+from fedsim.problems.narrowing import problem_of_job, trains_part
 from fedsim.training.interfaces import Trainer
 from fedsim.training.tasks import TaskInput, TaskResult
 
@@ -32,8 +32,8 @@ class TrainerByJob(Trainer):
         self._trainers: dict[str, Trainer] = {}
         for job, given in jobs.items():
             own, rule = problem, copy.copy(given)
-            if rule._narrowing is not None:
-                own, rule._narrowing = narrow_problem(problem, *rule._narrowing), None
+            if trains_part(rule):
+                own, rule._narrowing, rule._architecture = problem_of_job(problem, rule), None, None
                 rule.prepare(own)
             self._trainers[job] = make(own, {job: rule})
         first: Any = next(iter(self._trainers.values()))

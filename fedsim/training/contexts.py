@@ -55,6 +55,8 @@ class StackContext(Context):
     """``[n, b]``: the statistics after the first gradient over all examples. They count if the rule makes no steps."""
     losses_of: Callable[[Tensor, int, Tensor | None], Tensor]
     """:meth:`Problem.example_losses`."""
+    features_of: Callable[[Tensor, int, str | None], tuple[Tensor, Tensor]]
+    """:func:`~fedsim.problems.features.features_of` for the problem."""
     bound_of: Callable[[Tensor, int], ConvexBound]
     """:meth:`Problem.convex_bound`."""
 
@@ -126,6 +128,12 @@ class StackContext(Context):
             if self.samples[row] if examples is None else len(examples):
                 means[row] = self._losses_in_row(x, row, examples).mean()
         return torch.from_numpy(means).to(x.device)
+
+    @override
+    def features(self, x: Tensor, layer: str | None = None) -> list[tuple[Tensor, Tensor]]:
+        return [
+            self.features_of(self._whole(x, row), client, layer) for row, client in enumerate(self.clients.tolist())
+        ]
 
     def _losses_in_row(self, x: Tensor, row: int, examples: Tensor | None) -> NDArray[np.float64]:
         """Return the losses of a client's examples, given as positions among them; None stands for all.

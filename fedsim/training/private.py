@@ -184,6 +184,10 @@ class _PrivateContext(StackContext):
         PrivateSteps.refuse("the losses of examples")
 
     @override
+    def features(self, *arguments: Any, **named: Any) -> NoReturn:
+        PrivateSteps.refuse("the features of examples")
+
+    @override
     def convex_bound(self, *arguments: Any, **named: Any) -> NoReturn:
         PrivateSteps.refuse("the losses of examples")
 

@@ -40,6 +40,7 @@ from fedsim.core.process import keep_freed_vectors, return_freed_memory
 from fedsim.core.randomness import Randomness, has_drawn, needs_seeding, seeded
 from fedsim.core.step_losses import collecting
 from fedsim.problems import Problem
+from fedsim.problems.features import features_of
 from fedsim.problems.sharing import PRIVATE
 from fedsim.problems.supervised import Supervised
 from fedsim.training.batches import StackBatches, padded_size
@@ -302,17 +303,26 @@ class GroupTrainer(Trainer):
         """Return the context for tasks whose inputs have all parameters of the model."""
         context = self._context_for_engine(tasks, batches)
         context.losses_of, context.bound_of = self._losses_of, self.problem.convex_bound
+        context.features_of = self._features_of
         return context
 
     def _losses_of(self, x: Tensor, client: int, batch: Tensor | None) -> Tensor:
-        """Return :meth:`Problem.example_losses`. The first call copies the data to a GPU in use."""
+        problem, x = self._scoring(x)
+        return problem.example_losses(x, client, batch)
+
+    def _features_of(self, x: Tensor, client: int, layer: str | None) -> tuple[Tensor, Tensor]:
+        features, targets = features_of(*self._scoring(x), client, layer)
+        return features.to(x.device), targets.to(x.device)
+
+    def _scoring(self, x: Tensor) -> tuple[Problem, Tensor]:
+        """Return the problem for forward passes, and ``x`` on its device. The first call copies the data to a GPU."""
         if self._scoring_problem is None:
             self._scoring_problem = self.problem
             if self.engines and self.device.type != "cpu":
                 with suppress(ConfigError):  # some problems are in main memory only
                     self._scoring_problem = self.problem.to_device(self.device)
         is_moved = self._scoring_problem is not self.problem or not self.engines
-        return self._scoring_problem.example_losses(x if is_moved else x.cpu(), client, batch)
+        return self._scoring_problem, x if is_moved else x.cpu()
 
     def _context_for_engine(self, tasks: Sequence[TaskInput], batches: StackBatches) -> StackContext:
         """Return the context whose gradients the engine for these batches computes, or the problem if there is none."""

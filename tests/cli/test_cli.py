@@ -147,7 +147,7 @@ def test_doctor_finds_this_installation_sound(capsys: pytest.CaptureFixture[str]
     assert main(["doctor"]) == 0
     text = capsys.readouterr().out
     assert "6000 training and 1000 test examples" in text
-    assert "same bits for any group size: yes" in text
+    assert "identical results for any group size: yes" in text
 
 
 def test_doctor_says_which_package_is_missing_or_too_old(

@@ -164,6 +164,11 @@ def test_a_hydra_project_in_the_folder_does_not_disturb(capsys: pytest.CaptureFi
             compose_run([override], folder)
 
 
+def test_a_copy_of_a_choice_runs_after_its_description_has_changed(folder: Path) -> None:
+    write("conf/faults/dropout.yaml", "# Old words\n_target_: fedsim.devices.Faults\ndropout: 0.1  # old words\n")
+    assert compose_run(["faults=dropout"], folder)[0]["faults"]["dropout"] == 0.1
+
+
 def test_what_is_chosen_reaches_constructors_that_hand_it_on_and_is_refused_by_others(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

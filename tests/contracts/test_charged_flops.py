@@ -64,7 +64,7 @@ OPTIONS = [
 RULES = sorted(choices("local", TESTS).keys() - {"sgd", "prox"})
 OWN_STEPS = [
     "fedavg", "centralized", "dfedavg", "fedadmm", "fedamd", "fedavg_m", "fedavg_m_vr", "feddyn", "fedhyper_cl",
-    "fedit", "fedlc", "fedpg", "fedzo", "heterofl", "hidenseek", "moon", "rerce", "scaffold", "scaffold_m",
+    "fedit", "fedlc", "fedpg", "fedproto", "fedzo", "heterofl", "hidenseek", "moon", "rerce", "scaffold", "scaffold_m",
     "scaffold_m_vr",
 ]  # fmt: skip
 """A strategy for each class of local steps that is combined with a rule. The other strategies share these classes."""

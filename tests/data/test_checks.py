@@ -102,7 +102,7 @@ def test_a_column_that_one_site_lacks_is_filled_there_and_kept(
         rows.to_csv(f"{site}.csv", index=False)
     assert main(["check", *TABLE, "data.path=*.csv"]) == 2
     printed = capsys.readouterr().out
-    assert printed.endswith("together, set data.fill=median\n")
+    assert printed.endswith("about columns, set data.fill=median\n")
     assert main(["check", *TABLE, "data.path=*.csv", "data.fill=median"]) == 0
     printed += capsys.readouterr().out
     assert "numbers (a, b)" in printed

@@ -152,7 +152,11 @@ SPEEDS = (0.25, 0.625, 1.125)
 
 STRATEGIES = sorted(choices("strategy", TESTS).keys() - {"flower"})
 
-REJECTED = re.findall(r"^\| `(\w+)` \|.* no \|$", (ROOT / "docs/reference/compatibility.md").read_text(), re.M)
+REJECTED = [
+    name
+    for row in re.findall(r"^\| `.* no \|$", (ROOT / "docs/reference/compatibility.md").read_text(), re.M)
+    for name in re.findall(r"`(\w+)`", row)
+]
 """The strategies that cannot be deployed, from the generated table. All others, new ones too, are tested here."""
 
 DIGITS = ["problem=classification", "data=digits", "model=logistic", "partition=iid"]
@@ -164,6 +168,7 @@ NEEDED = {
     **dict.fromkeys(("diloco", "async_diloco", "dylu"), ("local.steps=9",)),
     "fedat": ["strategy.tiers=2"],
     "fedcompass": ["strategy.min_steps=4", "strategy.max_steps=20"],
+    "feddf": [*DIGITS, "problem.server_examples=0.1", "strategy.steps=5"],
     "fedfix": ["strategy.period=0.7071"],
     "fzoos": [*DEFAULT_RULE, "local.steps=2", "strategy.history=20", "strategy.features=20"],
     "hidenseek": [*DIGITS, "local.lr=1", "strategy.iterations=2"],

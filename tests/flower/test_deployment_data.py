@@ -14,8 +14,10 @@ from support.grids import deployed, grid_of
 from torch.nn import functional
 
 from fedsim.core.errors import ConfigError, SimulationError
+from fedsim.data.files import ImageFolder, NpzFile, TableFile
 from fedsim.devices.traces import write_trace
 from fedsim.flower.messages import TRAIN, unpack_tensors
+from fedsim.flower.node_data import read_node_data
 
 ONE_STEP = ("problem=classification", "model=logistic", "partition=iid", "rounds=1", "local.steps=1", "local.lr=0.5")
 
@@ -130,3 +132,46 @@ def test_running_statistics_that_stay_at_the_clients_are_rejected(tmp_path):
     with pytest.raises(ConfigError, match=r"problem\.buffers=local.*needs a simulation"):
         deployed(grid_of(tmp_path, *model, "problem.buffers=local", "problem.client_test=0.2"))
     assert not (tmp_path / "out").exists()
+
+
+def write_files(folder, counts):
+    """Write tables, arrays or images, by the ends of their paths, with the given numbers of examples."""
+    for name, count in counts.items():
+        (path := folder / name).parent.mkdir(parents=True, exist_ok=True)
+        if name.endswith(".csv"):
+            table(count, count).to_csv(path, index=False)
+        elif name.endswith(".npz"):
+            np.savez(path, **{key: np.arange(2 * n).reshape(n, 2) if "x" in key else np.arange(n) % 2
+                              for key, n in count.items()})  # fmt: skip
+        else:
+            path.mkdir()
+            for number in range(count):
+                Image.new("L", (4, 4), number).save(path / f"{number}.png")
+
+
+TRAIN_ARRAYS = {"x_train": 20, "y_train": 20}
+
+
+@pytest.mark.parametrize(
+    ("settings", "path", "files"),
+    [
+        ({"test_share": 0.5}, "a.csv", {"a.csv": 20}),
+        ({"folds": 2, "fold": 1}, "a.csv", {"a.csv": 20}),
+        ({"test_share": 0.3}, "", {"train.csv": 20, "test.csv": 7}),
+        ({}, "", {"train.csv": 20, "val.csv": 7}),
+        ({}, "a.npz", {"a.npz": {**TRAIN_ARRAYS, "values": 3}}),
+        ({}, "a.npz", {"a.npz": {**TRAIN_ARRAYS, "x_val": 7, "y_val": 7}}),
+        ({}, "a.npz", {"a.npz": {"x": 20, "y": 20, "x_test": 7, "y_test": 7}}),
+        ({}, "", {"cat/train": 10, "cat/test": 3, "dog/train": 10, "dog/test": 4}),
+        ({}, "", {"train/cat": 10, "test/cat": 3, "train/dog": 10, "test/dog": 4}),
+        ({}, "", {"train": 10, "oval": 10}),  # two classes
+    ],
+)
+def test_a_node_trains_on_all_its_examples_but_those_that_it_marks_for_testing(tmp_path, settings, path, files):
+    first = next(iter(files))
+    reader = TableFile if first.endswith(".csv") else NpzFile if first.endswith(".npz") else ImageFolder
+    write_files(tmp_path / "node", files)
+    own = {"label": "sick"} if reader is TableFile else {}
+    encoding = reader(str(tmp_path / "node" / path), **own).load().encoding
+    configured = {"_target_": f"fedsim.data.files.{reader.__name__}", "path": "of the server", **own, **settings}
+    assert len(read_node_data(str(tmp_path / "node" / path), configured, encoding).train_y) == 20

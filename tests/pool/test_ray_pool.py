@@ -19,7 +19,7 @@ from fedsim.devices import Faults
 from fedsim.devices.compute import LognormalCompute
 from fedsim.devices.network import ConstantNetwork
 from fedsim.pool import InlinePool, Pool
-from fedsim.pool.connection import find_head
+from fedsim.pool.connection import connect, find_head
 from fedsim.pool.ray import RayPool
 from fedsim.strategies.fedasync import FedAsync
 from fedsim.strategies.fedavg import FedAvg
@@ -329,6 +329,16 @@ def test_the_head_of_a_ray_that_runs_is_taken_and_another_port_of_its_is_not(clo
     assert find_head(head) == head
     with pytest.raises(fedsim.ConfigError, match=f"no Ray at {closed_address} "):
         find_head(closed_address)
+
+
+@pytest.mark.usefixtures("cluster")
+def test_an_address_beside_a_connected_ray_gets_a_warning(closed_address, caplog):
+    head = ray.get_runtime_context().gcs_address
+    for address in (None, "auto", head, closed_address):
+        connect(ray, address, None).close()
+    (warning,) = caplog.messages
+    assert warning.startswith(f"pool.address={closed_address}: not used")
+    assert head in warning
 
 
 @pytest.mark.usefixtures("cluster")

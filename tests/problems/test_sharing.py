@@ -303,7 +303,7 @@ def test_a_trained_torch_model_is_a_start_whatever_its_counters_say(tmp_path: Pa
 
 
 def test_clients_without_models_of_their_own_have_none_to_save(tmp_path: Path) -> None:
-    for more, words in (({"out": tmp_path / "run"}, "clients have no personal models"), ({}, "needs a folder")):
+    for more, words in (({"out": tmp_path / "run"}, "clients have no personalized models"), ({}, "needs a folder")):
         local = fedsim.LocalSGD(keep_model="out" not in more)
         with pytest.raises(ConfigError, match=f"^checkpoint.own_models=true: {words}"):
             simulate(FedAvg(local), problem_of(), checkpoint=fedsim.CheckpointSchedule(own_models=True), **more)

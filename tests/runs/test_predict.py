@@ -135,7 +135,7 @@ def test_the_command_keeps_text_as_text_and_files_of_the_user(capsys: pytest.Cap
 def test_personal_models_are_chosen_by_client() -> None:
     personal = "problem.private=head problem.client_test=0.2 checkpoint.own_models=true"
     run = trained(f"{TABLE} data.client=site partition=natural model.hidden=4 {personal}")
-    with pytest.raises(ConfigError, match="each client has a personal model"):
+    with pytest.raises(ConfigError, match="each client has a personalized model"):
         run.predict(TEST)
     with pytest.raises(ConfigError, match="--client=north: must be one of"):
         run.predict(TEST, client="north")

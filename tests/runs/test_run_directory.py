@@ -265,6 +265,22 @@ def test_a_tilde_is_the_home_directory(tmp_path: Path, monkeypatch: pytest.Monke
     assert [path.name for path in tmp_path.iterdir()] == ["run"]
 
 
+@pytest.mark.parametrize("opens", [record.RunDirectory.reopen, lambda path: simulate(path, overwrite=True)])
+def test_a_run_is_in_use_while_it_renames_a_draft(tmp_path, monkeypatch, opens):
+    path, walk = tmp_path / "run", os.walk
+    simulate(path, rounds=1)
+    writer = record.RunDirectory.reopen(path)
+
+    def with_renamed_draft(top):
+        return ((folder, folders, [*names, ".manifest.json.1.draft"]) for folder, folders, names in walk(top))
+
+    monkeypatch.setattr(os, "walk", with_renamed_draft)
+    with pytest.raises(fedsim.ConfigError, match="another"):
+        opens(path)
+    monkeypatch.undo()
+    writer.close()
+
+
 @pytest.mark.slow
 def test_damaged_rows_are_noticed(tmp_path: Path) -> None:
     """Each flipped bit is noticed, or changes no row."""

@@ -49,6 +49,15 @@ def test_scores_are_conserved_from_layer_to_layer_and_iterations_empty_none() ->
         simulate(HideNseek(density=0.01, iterations=1), classes(4, 100, 100, 2, bias=False), 1)
 
 
+@pytest.mark.parametrize("sizes", [(4, 2), (4, 30, 2)], ids=["no shared weights", "some"])
+def test_private_layers_are_rejected(sizes):
+    data = fedsim.Dataset.from_arrays(torch.randn(200, 4), torch.arange(200) % 2)
+    model = nn.Sequential(*map(nn.Linear, sizes, sizes[1:]))
+    problem = fedsim.Classification(data, model, private="head", client_test=0.2)
+    with pytest.raises(fedsim.ConfigError, match=r"^problem: SignSteps sends no vector .*use private=none"):
+        fedsim.simulate(HideNseek(), problem, stop=fedsim.Stop(1), clients=2, cohort=2)
+
+
 def test_rounds_of_hidenseek_are_those_of_its_file() -> None:
     """Two rounds with all examples in each step, computed with numpy."""
     problem, strategy = classes(6, 5, 3), HideNseek(LocalSGD(lr=0.5, steps=4, batch_size=None), 0.4, 7)

@@ -183,6 +183,7 @@ def test_adapters_learn_with_other_rules_and_resume_to_the_same_bits(name: str, 
         (["compression=topk"], "compression: must be none, clients of LoRA encode their updates themselves"),
         (["local=ditto", "problem.client_test=0.2"], "local"),
         (["model.batch_norm=true"], "problem: LowRankSteps sends no vector like the model's"),
+        (["model.batch_norm=true", "problem.buffers=local", "problem.client_test=0.2"], "problem: LowRankSteps sends"),
     ],
 )
 def test_what_does_not_fit_adapters_is_rejected(settings: list[str], line: str, tmp_path: Any) -> None:

@@ -26,6 +26,8 @@ SMALLEST = {
     **{name: ["problem=pca", "data=breast_cancer", "clients=4", *_FEW_STEPS] for name in ("fedpe", "fedpg")},
     **dict.fromkeys(("centralized", "local"), (*_DIGITS, "local.momentum=0.5")),
     "fedlc": ["data=digits", "model=logistic", "clients=4", *_FEW_STEPS],
+    "feddf": ["data=digits", "model=logistic", "clients=4", *_FEW_STEPS, "strategy.steps=3"],
+    "fedproto": ["data=digits", "model.hidden=16", "partition=iid", "clients=4", *_FEW_STEPS],
     "fedzo": _QUADRATIC,
     "fzoos": [*_QUADRATIC, "local.steps=2", "strategy.history=20", "strategy.features=20"],
     **dict.fromkeys(("heterofl", "fedrolex", "federated_dropout"), (*_NARROW, *_FEW_STEPS)),

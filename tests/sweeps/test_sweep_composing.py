@@ -317,8 +317,8 @@ def test_a_glob_is_every_choice_that_it_matches(folder: Path) -> None:
 
 
 def test_a_sweep_over_a_glob_has_a_member_for_each_choice(launched: list[tuple[str, str]]) -> None:
-    assert main(["run", "-m", "problem=none", "strategy=glob([fedpr*,fedy*])", "seed=0,1", "out=sweep"]) == 0
-    names = [name for name in sorted(choices("strategy", Path.cwd())) if name.startswith(("fedpr", "fedy"))]
+    assert main(["run", "-m", "problem=none", "strategy=glob([fedprox*,fedy*])", "seed=0,1", "out=sweep"]) == 0
+    names = [name for name in sorted(choices("strategy", Path.cwd())) if name.startswith(("fedprox", "fedy"))]
     assert launched == [(f"{name}_seed{seed}", name) for name in names for seed in (0, 1)]
 
 

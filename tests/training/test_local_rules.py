@@ -168,7 +168,7 @@ def test_personal_models_are_evaluated_on_the_clients_examples_and_cost_their_gr
 
 
 def test_a_second_personal_model_is_rejected() -> None:
-    with pytest.raises(ConfigError, match=r"^local\.keep_model=true: has no effect, this rule keeps a personal model"):
+    with pytest.raises(ConfigError, match=r"^local\.keep_model=true: has no effect, this rule keeps a personalized"):
         Ditto(keep_model=True)
 
 

@@ -78,6 +78,12 @@ class NpzFile(ImageSource):
         return self._from_arrays(*arrays.values(), **options, encoding=encoding).described(*notes)
 
 
+def has_test_arrays(path: Path) -> bool:
+    """Return whether :class:`NpzFile` finds test examples in a file, and so does not split its training examples."""
+    with opened_arrays(path) as archive:
+        return "x_test" in _chosen(f"data.path={path}", archive.files, as_earlier=False)[0]
+
+
 def _has_several_labels(y: NDArray[Any]) -> bool:
     return y.shape[1] > 1 and y.dtype.kind in "fiub" and bool(np.isin(y, (0, 1)).all() and (y.sum(1) != 1).any())
 

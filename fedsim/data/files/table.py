@@ -52,11 +52,11 @@ class TableFile:
         shape: shape of one example, such as ``[28, 28]``, if the features are pixels; None keeps the rows.
         text: column with texts, or two columns with pairs of texts, for ``model=huggingface``. They are the only
             inputs. With ``problem.targets=sequence`` and no label, the model learns to continue them.
-        exclude: columns that are no features.
+        exclude: columns that are not used as features.
         categories: columns whose values are categories, although they look like numbers or dates, or have more than
             100 values (up to 10,000).
-        fill: what replaces a missing number: the ``median`` or ``mean`` of the training rows, or ``zero``; None
-            rejects missing numbers.
+        fill: imputation of missing numbers: the ``median`` or ``mean`` of the training rows, or ``zero``; None rejects
+            missing numbers.
         missing: values that stand for a missing one, such as ``-999``, in addition to empty cells, ``NA`` and ``?``.
         skip_unlabelled: whether rows without a label, group or time are left out. Otherwise they are rejected.
         day_first: whether ``01/02/2024`` is in February; None if the dates show it.
@@ -67,8 +67,8 @@ class TableFile:
         decimal: the decimal mark, ``point`` or ``comma``; None detects it.
         charset: character set of the files, such as ``cp1250``; None detects it.
         sheet: name of the sheet in a workbook; None for the first one that has the label.
-        group: column, or several, whose rows with equal values stay on one side of every split, such as the patient.
-            It is no feature.
+        group: column, or several, whose rows with equal values stay on one side of every split, such as the patient, to
+            prevent leakage. It is not a feature.
         time: column of dates or numbers; every split holds the latest rows out, and equal values stay together.
         hold_out: natural clients whose rows are all for testing, in place of a fifth of each class.
         prompt: column with the prompts for a language model, or several that are joined by line breaks.

@@ -48,7 +48,10 @@ def _known_ranges(features: Sequence[Feature], encoding: Encoding) -> dict[str, 
 def warn_of_far_values(
     table: Table, features: Sequence[Feature], values: Sequence[NDArray[Any]], encoding: Encoding
 ) -> None:
-    """Warn of each column with a value that is far outside its range in the training rows, or with most outside."""
+    """Warn of each column with a value that is far outside its range in the training rows, or with most outside.
+
+    A single value is far if its distance from the range is more than twice the width of the range.
+    """
     ranges, lines = _known_ranges(features, encoding), {}
     for feature, column in zip(features, values, strict=True):
         if feature.kind != "number" or feature.name not in ranges:

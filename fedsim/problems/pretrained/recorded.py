@@ -21,11 +21,8 @@ def at_commit(model: Any, name: str, commit: str) -> Iterator[None]:
     if not (isinstance(model, HuggingFace) and model.name == name and is_commit(commit)):
         yield
         return
-    model._pinned = commit
-    try:
+    with _set_for_one_run(model, "_pinned", commit):
         yield
-    finally:
-        model._pinned = None  # the object may be used for another run
 
 
 @contextmanager
@@ -37,11 +34,8 @@ def at_image_size(model: Any, size: Sequence[int] | None) -> Iterator[None]:
     if not isinstance(model, HuggingFace) or size is None:
         yield
         return
-    model._recorded_size = tuple(size)
-    try:
+    with _set_for_one_run(model, "_recorded_size", tuple(size)):
         yield
-    finally:
-        model._recorded_size = None  # the object may be used for another run
 
 
 @contextmanager
@@ -53,11 +47,8 @@ def at_task(model: Any, task: str | None) -> Iterator[None]:
     if not isinstance(model, HuggingFace) or task is None:
         yield
         return
-    model._recorded_task = task
-    try:
+    with _set_for_one_run(model, "_recorded_task", task):
         yield
-    finally:
-        model._recorded_task = None  # the object may be used for another run
 
 
 @contextmanager
@@ -77,3 +68,12 @@ def at_rules(model: Any, rules: Rules | None) -> Iterator[None]:
 def rules_of(interface: ModelInterface) -> Rules:
     """Return the rules that a run has recorded."""
     return Rules(interface.matches_head, interface.matches_prompts, interface.template_date or TEMPLATE_DATE)
+
+
+@contextmanager
+def _set_for_one_run(model: HuggingFace, attribute: str, value: Any) -> Iterator[None]:
+    setattr(model, attribute, value)
+    try:
+        yield
+    finally:
+        setattr(model, attribute, None)  # the object may be used for another run

@@ -20,6 +20,7 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import needs_seeding
 from fedsim.data.partitions import Sampled
 from fedsim.devices.availability import LabelCorrelated
+from fedsim.problems.architectures import each_model, with_architecture
 from fedsim.problems.scoring.measures import has_ignored
 from fedsim.problems.supervised import Supervised, evaluator_of, examples_of, gradients_of
 from fedsim.problems.torch_modules.modules import evaluation_mode
@@ -61,9 +62,9 @@ def prepare_examples(sim: Simulation, privacy: ExampleNoise, resumed: Any = None
     check(parts, "privacy of examples")
     # Nodes are told with the encoding. Without one they plan as today, and the server must count the same noise.
     is_of_0_3 = began_before_0_4(resumed) and (not is_deployed or getattr(sim.problem, "encoding", None) is not None)
-    if isinstance(sim.problem, Supervised):
-        _check_separable(sim.problem)
-        if may_change_weights(sim.problem) and not is_of_0_3 and (name := changed_by_examples(sim.problem)):
+    for problem, _ in each_model(sim.problem) if isinstance(sim.problem, Supervised) else ():
+        _check_separable(problem)
+        if may_change_weights(problem) and not is_of_0_3 and (name := changed_by_examples(problem)):
             raise ConfigError(
                 f"model: a forward pass changes {name} depending on the examples, which the noise of privacy=examples "
                 "does not cover; constrain all of it by its own values, and give an Embedding no max_norm"
@@ -71,7 +72,7 @@ def prepare_examples(sim: Simulation, privacy: ExampleNoise, resumed: Any = None
     planned = sim.limits, sim.cohort, training_clients(sim), sim.edge_of
     strategy.jobs = private_jobs(strategy, privacy, *planned, is_secret=is_deployed, is_of_0_3=is_of_0_3)
     for rule in strategy.jobs.values():
-        if reason := other_reads(sim.problem, rule):
+        if reason := other_reads(with_architecture(sim.problem, rule._architecture), rule):
             raise ConfigError(
                 f"privacy=examples: the local rule {type(rule).__name__} of {type(strategy).__name__} {reason}; take a "
                 "method whose steps need one gradient each, such as strategy=fedavg local=sgd"

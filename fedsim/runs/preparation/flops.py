@@ -16,10 +16,11 @@ from fedsim.core.checks import check_number
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.devices.flop_compute import FlopCompute, Flops
 from fedsim.problems import Problem
+from fedsim.problems.architectures import architectures_of, with_architecture
 from fedsim.problems.flops.counter import FlopCounter, PassFlops
 from fedsim.problems.flops.earlier import flops_of_0_3
 from fedsim.problems.flops.lengths import Lengths
-from fedsim.problems.narrowing import narrow_problem
+from fedsim.problems.narrowing import problem_of_job, trains_part
 from fedsim.problems.supervised import Supervised, gradients_of
 from fedsim.runs.loading import load
 from fedsim.simulation.engine import Simulation
@@ -98,12 +99,13 @@ def _counted(sim: Simulation, main: LocalSGD) -> _Counts:
         kinds.append("input_gradient")
     if problem.sharing is not None and problem.sharing.private_parameters:
         kinds += ["private_gradient", "shared_gradient"]
-    counter, of_jobs = FlopCounter(problem, _adapters(problem, main)), {}
+    largest = next((number for number, each in enumerate(architectures_of(problem)) if each.work == 1), None)
+    counter, of_jobs = FlopCounter(with_architecture(problem, largest), _adapters(problem, main)), {}
     try:
         model = {kind: counter.count(kind) for kind in kinds}
         for job, rule in jobs.items():
-            if rule._narrowing is not None or (rule is not main and _adapters(problem, rule)):
-                trained = problem if rule._narrowing is None else narrow_problem(problem, *rule._narrowing)
+            if trains_part(rule) or (rule is not main and _adapters(problem, rule)):
+                trained = problem_of_job(problem, rule) if trains_part(rule) else problem
                 other = FlopCounter(trained, _adapters(problem, rule), like=counter)
                 of_jobs[job] = {kind: other.count(kind) for kind in kinds}
     except Exception as error:  # user code may raise anything

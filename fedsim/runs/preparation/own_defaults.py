@@ -34,7 +34,9 @@ def apply_own_defaults(strategy: Strategy, clients: int) -> tuple[Problem | None
     if of_rules:
         strategy.jobs = {job: rule.replace(**of_rules) for job, rule in strategy.jobs.items()}
     data = {"data": choice_class("data", own["data"])()} if "data" in own else {}
-    problem = choice_class("problem", own["problem"])(**data) if "problem" in own else None
+    settings = {key.removeprefix("problem."): value for key, value in own.items() if key.startswith("problem.")}
+    name = own.get("problem", "classification" if settings else None)
+    problem = None if name is None else choice_class("problem", name)(**data, **settings)
     return problem, own.get("clients", clients) if clients is DEFAULT_CLIENTS else clients
 
 

@@ -25,11 +25,14 @@ from fedsim.core.randomness import Randomness, seeded
 from fedsim.devices import System
 from fedsim.pool import Pool
 from fedsim.problems import Problem
-from fedsim.problems.supervised import Supervised, choose_trained_weights
+from fedsim.problems.architectures import architectures_of
+from fedsim.problems.supervised import Supervised, choose_trained_weights, keep_all_layers
+from fedsim.runs.preparation.architectures import assign_architectures
 from fedsim.runs.preparation.devices import name_clients
 from fedsim.runs.preparation.earlier import began_before_0_4
 from fedsim.runs.preparation.flops import prepare_flops
 from fedsim.runs.preparation.privacy import inherit_privacy, prepare_privacy
+from fedsim.runs.preparation.server_examples import prepare_server_examples
 from fedsim.runs.preparation.step_times import time_local_rule
 from fedsim.runs.preparation.target import check_patience, check_target
 from fedsim.runs.trained.saved_encoding import prepare_encoded
@@ -103,6 +106,7 @@ def connect(setup: Setup) -> dict[str, Any]:
             prepare_encoded(problem, clients, randomness, setup.initial, setup.resumed)
         name_clients(problem, setup.system, strategy)
         setup.system.prepare(clients, randomness, problem.class_counts)
+        assign_architectures(problem, setup.system, strategy, randomness)
         strategy.check(clients)
     check_stop(problem, setup.stop, setup.eval_every)
     with_data = clients if setup.nodes_have_data else int(np.count_nonzero(problem.samples))
@@ -120,6 +124,7 @@ def connect(setup: Setup) -> dict[str, Any]:
 
 def complete(sim: Simulation, resumed: Any = None) -> None:
     """Check and prepare the parts that depend on the whole simulation; ``resumed`` as in :class:`Setup`."""
+    prepare_server_examples(sim)
     sim.strategy.check_federation(sim)
     sim.selection.prepare(sim)
     if type(sim) is Simulation:  # subclasses measure their devices, and have rules of their own for real nodes
@@ -128,10 +133,11 @@ def complete(sim: Simulation, resumed: Any = None) -> None:
 
 
 def _choose_trained(problem: Problem, strategy: Strategy) -> None:
-    """Let the problem train the weights below peft's adapters, if a local rule brings adapters in place of these."""
+    """Tell the problem whether clients keep all layers, and whether a rule brings adapters in place of peft's."""
     if isinstance(problem, Supervised):
         rules = strategy.jobs.values()
         choose_trained_weights(problem, any(getattr(rule, "replaces_adapters", False) for rule in rules))
+        keep_all_layers(problem, any(rule.keeps_all_layers for rule in rules))
 
 
 def _seeded_for_preparation(randomness: Randomness) -> AbstractContextManager[None]:
@@ -155,6 +161,9 @@ def starting_model(initial: str | Path | None, problem: Problem) -> Tensor:
     if problem.sharing is None:
         return model
     problem.sharing.initial.copy_(model)  # also sets the private parameters, which the returned vector lacks
+    for each in architectures_of(problem):
+        if (sharing := each.attributes["sharing"]) is not None:
+            sharing.initial.copy_(model[each.whole])
     return model[problem.sharing.shared_positions]
 
 

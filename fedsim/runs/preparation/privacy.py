@@ -36,6 +36,7 @@ REMEDIES = examples.REMEDIES | {
     "pooled target scaling": "it uses the targets of all clients; scale them by public constants",
     "pooled intervals": "they are quantiles of all clients' events; give problem.intervals as a list of public times",
     "the losses that select clients": "they are sent without noise; set selection=random",
+    "the server's examples": "the server uses them without noise; give it public data as problem.server_examples",
     "colluding attackers": "they see honest updates without noise; set privacy.noise_by=client",
     "early stopping": "it reads validation examples without noise; leave out patience and target",
     "the teacher's model": "it orders every client's examples; train it on public data, or set local.teacher=global",
@@ -141,6 +142,7 @@ def guarantee_so_far(sim: Simulation) -> Guarantee | None:
         **{f"pooled {name}": not has_own_data for name in sim.problem.pooled_statistics},
         **dict.fromkeys(sim.strategy.not_private, True),
         "the losses that select clients": sim.selection.reads_losses,
+        "the server's examples": sim.examples_at_server is not None,
         "colluding attackers": accountant
         and channel.attackers
         and channel.attack.colludes

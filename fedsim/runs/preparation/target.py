@@ -38,6 +38,8 @@ def check_patience(problem: Problem, patience: int, eval_every: int) -> None:
     metric = validation_metric(problem)
     if metric is None:
         remedy = "set problem.validation=0.1" if hasattr(problem, "validation") else "leave it out"
+        if getattr(problem, "validation", 0):  # there is no global model to validate
+            remedy = "set problem.client_validation=0.1"
         raise ConfigError(f"patience={patience}: this problem has no validation metric; {remedy}")
     if not eval_every:
         raise ConfigError(f"patience={patience}: needs evaluations, but eval_every=0 turns them off")

@@ -32,6 +32,7 @@ from fedsim.data.dataset import Dataset
 from fedsim.legacy.migrations import FORMAT, UNHASHED_DEFAULTS, UNHASHED_SETTINGS
 from fedsim.legacy.names import stored_name
 from fedsim.problems import LabelledProblem, Problem
+from fedsim.problems.supervised import server_source
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH, frozen_sha256, huggingface_packages
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, find, named_code, objects_of, with_nested
 from fedsim.runs.provenance.added_settings import changed_settings, implied_settings
@@ -89,6 +90,8 @@ def identify(
     # files, called traces, and have the hash of these files as `sha256`.
     packages = {str(each.package) for each in parts if isinstance(getattr(each, "package", None), str)}
     traces = {type(each).__name__: each.sha256 for each in parts if isinstance(getattr(each, "sha256", None), str)}
+    if isinstance(path := next(filter(None, map(server_source, parts)), None), str):
+        traces["problem.server_examples"] = _path_sha256(Path(path))
     module = None if problem is None else problem.loaded_module(problem.initial())
     if module is not None and (of_model := huggingface_packages(module)):
         packages |= {*of_model, "tokenizers"}
@@ -315,6 +318,11 @@ def config_of(sim: Simulation, seed: int) -> dict[str, Any]:
     }
 
 
+def settings_of(part: Any) -> dict[str, Any]:
+    """Return the class and the settings of an object as a section of a configuration."""
+    return dict(_as_yaml(part))
+
+
 def _as_yaml(value: Any) -> Any:
     """Return a value, or the class and settings of an object, in a form that YAML can represent.
 
@@ -418,6 +426,12 @@ def _fedsim_code() -> dict[str, str]:
 
 def _file_sha256(path: Path) -> str:
     return hashlib.sha256(path.read_bytes()).hexdigest()
+
+
+def _path_sha256(path: Path) -> str:
+    """Return the hash of a file, or of all files in a folder."""
+    files = [path] if path.is_file() else sorted(each for each in path.rglob("*") if each.is_file())
+    return _sha256_of({str(each.relative_to(path)): _file_sha256(each) for each in files})
 
 
 def vector_sha256(model: Tensor) -> str:

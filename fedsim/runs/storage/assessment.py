@@ -11,6 +11,8 @@ from torch import Tensor
 
 from fedsim.core.arrow import from_numpy, from_values
 from fedsim.data.summary import WARNING, listed
+from fedsim.problems import Problem
+from fedsim.problems.architectures import architectures_of, with_architecture
 from fedsim.problems.labelled import LabelledProblem
 from fedsim.problems.row_groups import class_predictions, constant_answer, jackknife, jackknife_parts, measure_rows
 from fedsim.problems.scoring.metrics import METRICS, OF_POSITIVE_CLASS, brier_score
@@ -78,14 +80,14 @@ def site_table(sim: Simulation) -> pa.Table | None:
     order = np.argsort(sites.of_test, kind="stable")
     _, *rows = np.split(order, np.searchsorted(sites.of_test[order], np.arange(count)))
     sizes = np.array(list(map(len, rows)))
-    evaluator = evaluator_of(problem)
-    metrics = {name: np.full(count, np.nan) for name in evaluator.measures}
+    metrics = {name: np.full(count, np.nan) for name in problem.measures()}
     partial: dict[str, list[list[float]]] = {name: [[] for _ in rows] for name in metrics}
     groups, is_detailed = problem.tested.groups, sim.clients <= JACKKNIFE_SITES or problem.tested.fold is not None
     detailed = (sizes > 0) & (client >= 0) & is_detailed
     with sim.evaluation._seeded():
-        for users, model in _site_models(sim, client):
-            tested = users[sizes[users] > 0]
+        for own, users, model in _site_models(sim, client):
+            assert isinstance(own, Supervised)
+            tested, evaluator = users[sizes[users] > 0], evaluator_of(own)
             if len(tested):
                 for name, values in measure_rows(evaluator, model, [rows[each] for each in tested]).items():
                     metrics[name][tested] = values
@@ -98,7 +100,9 @@ def site_table(sim: Simulation) -> pa.Table | None:
     numbers: dict[str, Any] = {"client": client, "samples": samples, "test_samples": sizes}
     if groups is not None:
         numbers["test_groups"] = np.array([len(np.unique(groups[each])) for each in rows])
-    numbers = numbers | metrics | _constant_answers(problem, rows, np.flatnonzero(detailed)) | numbers
+    numbers = (
+        numbers | metrics | _constant_answers(with_architecture(problem, 0), rows, np.flatnonzero(detailed)) | numbers
+    )
     columns = {"natural_client": from_values(sites.names, pa.string())}
     columns |= {name: from_numpy(values) for name, values in numbers.items()}
     columns |= {f"jackknife_{name}": pa.array(each, pa.list_(pa.float64())) for name, each in partial.items()}
@@ -120,18 +124,18 @@ def _constant_answers(problem: Supervised, rows: list[NDArray[np.int64]], wanted
     return columns
 
 
-def _site_models(sim: Simulation, client: NDArray[np.int64]) -> Iterator[tuple[NDArray[np.int64], Tensor]]:
-    """Yield the sites that use one model, and this model, given the client of each site."""
+def _site_models(sim: Simulation, client: NDArray[np.int64]) -> Iterator[tuple[Problem, NDArray[np.int64], Tensor]]:
+    """Yield groups of sites as :func:`clients_and_models` yields groups of clients, given the client of each site."""
     shared, own = _server_model(sim), own_models(sim)
-    if shared is not None and not has_private_parameters(sim.problem):
-        yield np.flatnonzero(client < 0), shared
+    if shared is not None and not has_private_parameters(sim.problem) and not architectures_of(sim.problem):
+        yield sim.problem, np.flatnonzero(client < 0), shared
     if (client < 0).all():
         return
     site = np.argsort(client)[-sim.clients :]
-    for clients, model in () if shared is None else clients_and_models(sim, shared):
-        yield site[[each for each in clients.tolist() if each not in own]], model
-    for clients, model in clients_and_models(sim, own):
-        yield site[clients], model
+    for problem, clients, model in () if shared is None else clients_and_models(sim, shared):
+        yield problem, site[[each for each in clients.tolist() if each not in own]], model
+    for problem, clients, model in clients_and_models(sim, own):
+        yield problem, site[clients], model
 
 
 def data_entries(sim: Simulation) -> dict[str, Any]:
@@ -163,7 +167,8 @@ def class_summary(sim: Simulation) -> dict[str, Any]:
     is_rare = (shares > 0) & (shares < RARE / len(names))
     # This costs one more evaluation, which fedsim's balanced sets of images do not need.
     is_wanted = positive is not None or is_rare.any() or problem.data_summary or brier_score in functions
-    model = _server_model(sim) if is_wanted and not has_private_parameters(problem) else None
+    has_one_model = not has_private_parameters(problem) and not architectures_of(problem)
+    model = _server_model(sim) if is_wanted and has_one_model else None
     if model is None or not any(each in functions for each in _OF_CLASSES):  # other outputs may be no scores of classes
         return entries
     with sim.evaluation._seeded():

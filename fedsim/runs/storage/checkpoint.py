@@ -68,7 +68,7 @@ class CheckpointSchedule:
     Args:
         seconds: real seconds between checkpoints; None for no limit.
         events: handled events (arrived updates, lost tasks, timers, ...) between checkpoints; None for no limit.
-        own_models: whether to write the personal model of each client to the folder ``own_models`` at the end.
+        own_models: whether to write the personalized model of each client to the folder ``own_models`` at the end.
         client_gigabytes: memory for the state of all clients, in GB; the rest is kept on the disk, with the same
             results. None for no limit.
         keep_final: whether to keep the state at the end, so that the run can be continued with a larger budget.

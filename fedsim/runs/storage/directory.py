@@ -48,14 +48,14 @@ LAST_FILES = ("model.safetensors", "summary.json", "manifest.json")
 
 RUN_FOLDERS = ("metrics.parquet", "events.parquet", "clients.parquet", "links.parquet", "checkpoint", "logs", "figures",
            "tensorboard", "own_models", "pretrained", "best_own_models", "best_pretrained",
-           "sites.parquet")  # fmt: skip
+           "sites.parquet", "architectures", "best_architectures")  # fmt: skip
 """Names of all folders in a run directory."""
 
 RUN_FILES = re.compile(
     rf"{re.escape(MARKER)}|config\.yaml|encoding\.json|run\.log|{'|'.join(map(re.escape, LAST_FILES))}"
     rf"|(metrics|events|clients|links|sites)\.parquet/{PART.pattern}"
     r"|checkpoint/(identity\.json|signature|reserve|tracked|checkpoint-\d{6,}|state-[0-9a-f]{32})"
-    r"|logs/[^/]+\.log|tensorboard/events\.out\.tfevents\.[^/]+|(best_)?own_models/\d+\.safetensors"
+    r"|logs/[^/]+\.log|tensorboard/events\.out\.tfevents\.[^/]+|(best_)?(own_models|architectures)/\d+\.safetensors"
     r"|checkpoint/(deployment\.json|releases\.json|secret_noise|node-[0-9a-f]{32}-\d+\.safetensors)"
     r"|best_model\.safetensors"
     # The files that transformers and peft write for a model and its tokenizer.
@@ -299,7 +299,10 @@ def _list_content(path: Path, subfolder: str = "") -> _Content:
     for folder, folder_names, file_names in os.walk(path / subfolder):
         for name in (*folder_names, *file_names):
             entry = Path(folder, name)
-            relative, mode = entry.relative_to(path).as_posix(), entry.lstat().st_mode
+            try:
+                relative, mode = entry.relative_to(path).as_posix(), entry.lstat().st_mode
+            except FileNotFoundError:  # a run that is still at work has renamed a draft
+                continue
             if stat.S_ISREG(mode) and (_is_run_name(relative) or is_output(path, relative)):
                 content.run_files.append(entry)
             elif not (stat.S_ISDIR(mode) and relative in RUN_FOLDERS):

@@ -41,7 +41,7 @@ from fedsim.runs.storage.checkpoint import RESERVE, CheckpointFolder, Checkpoint
 from fedsim.runs.storage.directory import RunDirectory
 from fedsim.runs.storage.saved_models import SavedModels
 from fedsim.runs.storage.serialization import CheckpointError
-from fedsim.runs.storage.summary import client_table, summarise
+from fedsim.runs.storage.summary import client_table, hint_entry, summarise
 from fedsim.runs.trained.saved_encoding import encoding_files
 from fedsim.runs.trained.trained_model import remember
 from fedsim.runs.trust import SIGNATURE_FILE, is_trusted, sign
@@ -406,7 +406,7 @@ class Recorder:
             pool: the pool's description of its workers and kernel, for the manifest.
         """
         sites = site_table(sim)
-        self._final_summary = class_summary(sim) | data_entries(sim)
+        self._final_summary = class_summary(sim) | data_entries(sim) | hint_entry(sim)
         self._final_tables = {} if sites is None else {"sites": sites}
         summary, manifest, clients = self._summary(sim), self._manifest(sim, pool), client_table(sim)
         if "cut_short" in summary:
@@ -499,6 +499,8 @@ def _checkpoint_folder(directory: RunDirectory, sim: Simulation) -> CheckpointFo
     # Checkpoints contain only the names of these objects. A resumed run builds them from its configuration.
     shared = {"federation": sim, "strategy": strategy, "problem": sim.problem, "system": system, "pool": sim.pool}
     shared |= {f"job {name}": rule for name, rule in strategy.jobs.items()}
+    if sim.examples_at_server is not None:
+        shared["server examples"] = sim.examples_at_server
     # The state of these components may contain objects of other classes that are defined in the same modules.
     # Of fedsim's objects within them, only those of `STATE_MODULES` may be saved.
     parts = objects_of(sim, saved=True)

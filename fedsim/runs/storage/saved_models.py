@@ -11,6 +11,7 @@ from typing import Any
 from torch import Tensor
 
 from fedsim.core.budget import tensor_of
+from fedsim.problems.architectures import architectures_of, each_model, problem_of_client
 from fedsim.runs.storage.directory import BEST
 from fedsim.runs.trained.model_files import COPIED_BYTES, final_tensors, write_model, write_pretrained
 from fedsim.simulation.engine import Simulation
@@ -57,12 +58,15 @@ class SavedModels:
             write_pretrained(self.folder / f"{BEST}pretrained", sim.problem, best.model, self.folder / "pretrained")
         elif best.row:
             logger.warning("the best model is not saved: an earlier fedsim trained it, in round %d", best.row["round"])
+        self._write_architectures("", sim.saved_model)
+        if best.model is not None:
+            self._write_architectures(BEST, best.model)
         if self.own_models:
             self._write_own(self.folder / "own_models", personal_models(sim))
         if best.own_models is not None:
             self._write_own(self.folder / f"{BEST}own_models", best.own_models.items())
         elif self.own_models and best.model is not None:
-            logger.warning("the best personal models are not saved: checkpoint.own_models was false at their time")
+            logger.warning("the best personalized models are not saved: checkpoint.own_models was false then")
 
     def in_memory(self) -> dict[str, dict[str, Tensor]]:
         """Return the state dicts ``model`` and ``best_model``, unless the latter is large and in a file."""
@@ -82,11 +86,21 @@ class SavedModels:
             write_model(self.folder / f"{prefix}model.safetensors", self.sim.problem, model, self.frozen_sha256)
             self.written[prefix] = weakref.ref(model)
 
+    def _write_architectures(self, prefix: str, model: Tensor) -> None:
+        """Write a file for each of several architectures, which its own module can load."""
+        assert self.folder is not None
+        if architectures_of(self.sim.problem) and len(model):
+            (folder := self.folder / f"{prefix}architectures").mkdir(exist_ok=True)
+            for number, (problem, part) in enumerate(each_model(self.sim.problem)):
+                write_model(folder / f"{number}.safetensors", problem, model[part])
+
     def _write_own(self, folder: Path, models: Iterable[tuple[int, Any]]) -> None:
         folder.mkdir(exist_ok=True)
         for client, model in models:
             name = f"{int(client)}.safetensors"  # a checkpoint from another person may have a path as a client
-            write_model(folder / name, self.sim.problem, tensor_of(model), self.frozen_sha256)
+            write_model(
+                folder / name, problem_of_client(self.sim.problem, client), tensor_of(model), self.frozen_sha256
+            )
 
 
 def _copy_own_models(sim: Simulation) -> dict[int, Any]:

@@ -46,6 +46,13 @@ def summarise(sim: Simulation) -> dict[str, Any]:
     }
 
 
+def hint_entry(sim: Simulation) -> dict[str, str]:
+    """Return the entry ``hint`` of the summary of a run that has ended, if its strategy has one."""
+    is_cut_short = sim.stopped == "rounds" and sim.limits.time_limit is not None  # which has a warning of its own
+    hint = None if sim.stopped == "target" or is_cut_short else sim.strategy.hint_after_run(sim)
+    return {"hint": hint} if hint else {}
+
+
 def _best(sim: Simulation) -> dict[str, Any] | None:
     """Return the evaluation of the best model; None if the run has no such model."""
     best = sim.evaluation.best
@@ -66,6 +73,7 @@ def client_table(sim: Simulation) -> pa.Table:
     - ``client``: its id in the run
     - ``samples``: its training examples
     - ``test_samples``, ``validation_samples``: the examples that it holds out, if clients do
+    - ``architecture``: with ``model=architectures``, the number of its model
     - ``natural_client``: its id in the data, with ``partition=natural``
     - ``class_0``, ``class_1``: its training examples of each class, unless clients draw their examples on each use
     - ``device``: its class with ``compute=devices``, or the name of its row with ``compute.match``

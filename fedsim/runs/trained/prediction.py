@@ -13,6 +13,7 @@ import pandas as pd
 import torch
 from torch import Tensor, nn
 
+from fedsim.core.checks import check_int
 from fedsim.core.errors import ConfigError, FedsimError, error_text, warn_once
 from fedsim.core.files import shown
 from fedsim.core.gpu import available_device, reproducible
@@ -64,7 +65,7 @@ class TrainedRun(Protocol):
 
 def predict(
     run: TrainedRun, inputs: Any, best: bool, client: Any, module: Any, data: Any, trust: bool, device: Any = None,
-    id_column: str | None = None,
+    id_column: str | None = None, architecture: int | None = None,
 ) -> pd.DataFrame:  # fmt: skip
     """Return the table of :meth:`fedsim.Run.predict`, which describes the arguments."""
     place = torch.device(_device_of(run) if device is None else available_device("device", device))
@@ -72,11 +73,15 @@ def predict(
     saved = remembered.saved or (None if run.path is None else read_saved(run.path))
     _check_predicts(run, saved, data)
     given, trust = remembered.model if module is None else module, trust or remembered.saved is not None
-    model = None if is_parity(run.config) else model_of(run.config, saved, given, trust, run.path)
+    architecture = _architecture(run, saved, client, architecture)
+    model = None if is_parity(run.config) else model_of(run.config, saved, given, trust, run.path, architecture)
     saved = saved or saved_from_data(run.config, run.manifest, model, data, trust, _name(run))
-    encoding, interface = saved.encoding, saved.interface
+    encoding, interface = saved.encoding, saved.interface if architecture is None else saved.architectures[architecture]
     assert interface is not None
     tensors = _tensors(run, interface, best, client)
+    if architecture is not None and client is None:
+        prefix = f"{architecture}."
+        tensors = {name.removeprefix(prefix): each for name, each in tensors.items() if name.startswith(prefix)}
     built = without_hub_kernels(build_module(model, encoding, interface, run.config))
     is_trained = isinstance(model, HuggingFace) and run.path is not None and Path(model.name) == run.path / "pretrained"
     load_weights(built, tensors, run.manifest, _name(run), is_trained)
@@ -138,6 +143,24 @@ def _check_predicts(run: TrainedRun, saved: Saved | None, data: Any) -> None:
         raise ConfigError(f"--data: has no effect, {_name(run)} has saved the encoding of its data; leave it out")
 
 
+def _architecture(run: TrainedRun, saved: Saved | None, client: Any, given: Any) -> int | None:
+    """Return the number of the model that predicts in a run with several architectures; None in other runs."""
+    several = () if saved is None else saved.architectures
+    if given is not None and (not several or client is not None):
+        why = "--client chooses the model" if several else f"{_name(run)} has one model"
+        raise ConfigError(f"--architecture={given}: has no effect, {why}; leave it out")
+    if not several:
+        return None
+    if client is not None:
+        given = int(run.clients["architecture"][_client_number(run.clients, client, several[0].absent_clients)])
+    elif given is None and len(several) > 1 and not several[0].is_personal:
+        raise ConfigError(
+            f"{_name(run)}: has {len(several)} architectures; choose one by --architecture 0 to {len(several) - 1} (in "
+            "Python: architecture=)"
+        )
+    return check_int("--architecture", given or 0, maximum=len(several) - 1)
+
+
 def _tensors(run: TrainedRun, interface: ModelInterface, best: bool, client: Any) -> Mapping[str, Tensor]:
     """Return the state dict of the chosen model."""
     where = _name(run)
@@ -146,7 +169,7 @@ def _tensors(run: TrainedRun, interface: ModelInterface, best: bool, client: Any
     if client is None and interface.is_personal:
         remedy = "choose one by --client (in Python: client=)"
         raise ConfigError(
-            f"{where}: each client has a personal model, and the server's is incomplete; "
+            f"{where}: each client has a personalized model, and the global model is incomplete; "
             + (remedy if has_own_models else f"run it with checkpoint.own_models=true, and {remedy}")
         )
     try:
@@ -159,8 +182,8 @@ def _tensors(run: TrainedRun, interface: ModelInterface, best: bool, client: Any
             return run.best_model if best else run.model
         if not has_own_models:
             raise ConfigError(
-                f"--client={client}: {where} has no folder {folder.name}; runs with personal models or peers write it "
-                "with checkpoint.own_models=true"
+                f"--client={client}: {where} has no folder {folder.name}; runs with personalized models or peers write "
+                "it with checkpoint.own_models=true"
             )
         number = _client_number(run.clients, client, interface.absent_clients)
         if not (path := folder / f"{number}.safetensors").exists():

@@ -18,6 +18,7 @@ from fedsim.core.randomness import Randomness
 from fedsim.data.encoding import EARLIER, Encoding
 from fedsim.data.tables.settings import READING
 from fedsim.problems import LabelledProblem, Problem
+from fedsim.problems.architectures import architectures_of
 from fedsim.problems.convex import LogisticRegression
 from fedsim.problems.pretrained.huggingface import HuggingFace, Rules
 from fedsim.problems.pretrained.recorded import at_commit, at_image_size, at_rules, at_task, rules_of
@@ -42,6 +43,8 @@ class Saved(NamedTuple):
     """Shows which user has chosen the model, if it is not one of fedsim."""
     model_folder: str = ""
     """The folder of a pretrained model, relative to the run directory."""
+    architectures: tuple[ModelInterface, ...] = ()
+    """The interface of each of several architectures."""
 
 
 def saved_of(problem: Problem) -> Saved | None:
@@ -51,7 +54,8 @@ def saved_of(problem: Problem) -> Saved | None:
     interface = getattr(problem, "interface", None)
     if isinstance(problem, LogisticRegression):
         interface = ModelInterface(is_parity=True)
-    return Saved(problem.encoding, interface if isinstance(interface, ModelInterface) else None)
+    several = tuple(each.attributes["_interface"] for each in architectures_of(problem))
+    return Saved(problem.encoding, interface if isinstance(interface, ModelInterface) else None, architectures=several)
 
 
 def encoding_files(problem: Problem, config: Mapping[str, Any], directory: Path) -> dict[str, str]:
@@ -62,6 +66,8 @@ def encoding_files(problem: Problem, config: Mapping[str, Any], directory: Path)
     if (saved := saved_of(problem)) is None or getattr(problem, "given_encoding", None) is EARLIER:
         return {}
     content: dict[str, Any] = {"data": saved.encoding.to_json(), "model": saved.interface and asdict(saved.interface)}
+    if saved.architectures:
+        content["architectures"] = list(map(asdict, saved.architectures))
     model = section_of(config, "model")
     if is_foreign(model):
         content["signature"] = model_signature(model)
@@ -89,8 +95,10 @@ def read_saved(directory: Path) -> Saved | None:
     if interface is not None and interface.pretrained_on and not interface.template_date:
         with suppress(OSError, ValueError), open_plain(directory / "run.log") as log:  # its first day, before 0.4.0
             interface = replace(interface, template_date=str(date.fromisoformat(log.read(10).decode())))
-    texts = (str(content.get(key, "")) for key in ("signature", "model_folder"))
-    return Saved(Encoding.from_json(content.get("data"), str(path)), interface, *texts)
+    signature, folder = (str(content.get(key, "")) for key in ("signature", "model_folder"))
+    listed = content.get("architectures", [])
+    several = tuple(ModelInterface.from_json(each, str(path)) for each in (listed if type(listed) is list else [None]))
+    return Saved(Encoding.from_json(content.get("data"), str(path)), interface, signature, folder, several)
 
 
 def prepare_encoded(
@@ -219,7 +227,7 @@ def _run_of(initial: Any) -> Path | None:
     if not isinstance(initial, (str, os.PathLike)):
         return None
     folder = Path(os.path.realpath(os.path.expanduser(initial))).parent
-    folder = folder.parent if folder.name in ("own_models", "best_own_models") else folder
+    folder = folder.parent if folder.name.removeprefix("best_") in ("own_models", "architectures") else folder
     return folder if os.path.lexists(folder / ENCODING_FILE) else None
 
 

@@ -19,7 +19,7 @@ from fedsim.data.partitions import Iid
 from fedsim.problems import Problem
 from fedsim.problems.classification import Classification, Regression
 from fedsim.problems.convex import LogisticRegression
-from fedsim.problems.models import Model
+from fedsim.problems.models import Architectures, Model
 from fedsim.problems.pretrained.huggingface import HuggingFace
 from fedsim.problems.pretrained.recorded import at_commit, at_image_size, at_rules, rules_of
 from fedsim.problems.scoring.model_interface import ModelInterface
@@ -63,7 +63,10 @@ def remember(problem: Problem) -> Remembered:
     return Remembered(saved, None if isinstance(model, HuggingFace) else model, collate)
 
 
-def model_of(config: Mapping[str, Any], saved: Saved | None, given: Any, trust: bool, path: Path | None) -> Any:
+def model_of(
+    config: Mapping[str, Any], saved: Saved | None, given: Any, trust: bool, path: Path | None,
+    architecture: int | None = None,
+) -> Any:  # fmt: skip
     """Return the problem's argument ``model`` for a run.
 
     Args:
@@ -73,11 +76,18 @@ def model_of(config: Mapping[str, Any], saved: Saved | None, given: Any, trust: 
             for the model that the configuration names.
         trust: whether to run any code that the configuration names.
         path: the run directory.
+        architecture: the number of the model in a run with several.
 
     Raises:
         ConfigError: if the model cannot be built, or may not be.
     """
-    section = dict(section_of(config, "model"))
+    section = signed = dict(section_of(config, "model"))
+    if architecture is not None:
+        given = given.models[architecture] if isinstance(given, Architectures) else given
+        try:
+            section = dict(section["models"][architecture])
+        except (LookupError, TypeError, ValueError):
+            raise ConfigError(f"{path or 'run'}: its config.yaml is damaged, and lacks the models") from None
     dotted = str(section.get("_target_"))
     is_pretrained = dotted == "fedsim.problems.huggingface.HuggingFace"
     if given is not None and not isinstance(given, (str, Path)):
@@ -89,7 +99,7 @@ def model_of(config: Mapping[str, Any], saved: Saved | None, given: Any, trust: 
             f"{path or 'run'}: was started in Python with a model of the user ({dotted}); pass such a module again: "
             "run.predict(inputs, module=MODULE), or --module FILE.NAME for a class or function without arguments"
         )
-    if is_foreign(section) and not (trust or (saved is not None and is_signed(section, saved.signature))):
+    if is_foreign(section) and not (trust or (saved is not None and is_signed(signed, saved.signature))):
         code = f"runs the code of {section.get('name')}" if is_pretrained else f"is not part of fedsim ({dotted})"
         raise ConfigError(
             f"{path or 'run'}: was started by another user or in another folder, and its model {code}; if you trust "

@@ -1,0 +1,104 @@
+"""Computes outputs, losses and gradients of models on the examples of the server."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.func import functional_call
+from typing_extensions import override
+
+from fedsim.core.errors import ConfigError
+from fedsim.federation import Rows, ServerExamples
+from fedsim.problems.architectures import each_model
+from fedsim.problems.evaluating.example_sets import ExampleSet
+from fedsim.problems.gradients.batch import Batch
+from fedsim.problems.supervised import Supervised, evaluator_of, gradients_of
+from fedsim.problems.torch_modules.calls import Forward
+
+__all__: list[str] = []
+
+Charge = Callable[[int, str, int], None]
+"""Is called for each pass with the number of the architecture, ``forward`` or ``backward``, and the examples."""
+
+
+class ExamplesAtServer(ServerExamples):
+    """The examples of the server for a supervised problem.
+
+    Args:
+        problem: the prepared problem.
+        examples: the examples, encoded as those of the problem.
+        charge: counts the server's work; None if it takes no time.
+        why_unlabelled: why the targets of ``examples`` are not the real ones; empty if they are.
+    """
+
+    def __init__(
+        self, problem: Supervised, examples: ExampleSet, charge: Charge | None = None, why_unlabelled: str = ""
+    ) -> None:
+        self._problems = [own for own, _ in each_model(problem)]
+        self._examples, self._charge, self._why_unlabelled = examples, charge, why_unlabelled
+        self.has_class_scores = problem.targets == "classes" and problem.interface.outputs > 1
+        self._modules: dict[int, nn.Module] = {}
+        """Copies in evaluation mode, from their first use."""
+
+    @override
+    def __len__(self) -> int:
+        return len(self._examples)
+
+    @override
+    def outputs(self, x: Tensor, rows: Rows | None = None, architecture: int = 0) -> Tensor:
+        return torch.cat([forward.outputs for _, forward in self._passes(x, rows, architecture)])
+
+    @override
+    def loss(self, x: Tensor, rows: Rows | None = None, architecture: int = 0) -> Tensor:
+        return torch.stack(list(self._parts_of_loss(x, rows, architecture))).sum()
+
+    @override
+    def gradient(self, x: Tensor, rows: Rows | None = None, architecture: int = 0) -> Tensor:
+        x, total = x.detach().requires_grad_(), torch.zeros_like(x.detach())
+        with torch.enable_grad():
+            for part in self._parts_of_loss(x, rows, architecture):  # one at a time, so that memory holds one batch
+                total += torch.autograd.grad(part, x)[0]
+        return total
+
+    def _parts_of_loss(self, x: Tensor, rows: Rows | None, architecture: int) -> Iterator[Tensor]:
+        if self._why_unlabelled:
+            raise ConfigError(f"problem.server_examples: the loss needs labels, but {self._why_unlabelled}")
+        count = len(self if rows is None else rows)
+        for batch, forward in self._passes(x, rows, architecture):
+            yield batch.loss_of(forward) * (len(batch) / count)
+
+    def _passes(self, x: Tensor, rows: Rows | None, architecture: int) -> Iterator[tuple[Batch, Forward]]:
+        """Yield the batches of some rows, each with the forward pass of the model ``x``."""
+        problem = self._problems[architecture]
+        flat, chosen = gradients_of(problem).flat, torch.arange(len(self)) if rows is None else torch.as_tensor(rows)
+        if x.shape != (flat.layout.size,):
+            remedy = "; pass x[fed.architectures[number]] and architecture=number" * (len(self._problems) > 1)
+            raise ValueError(f"the model must be a vector {[flat.layout.size]}, got {list(x.shape)}{remedy}")
+        if architecture not in self._modules:
+            self._modules[architecture] = problem.module_at(problem.initial()).requires_grad_(False)
+        for pair in self._examples.batches_of(chosen.long(), evaluator_of(problem).batching):
+            # BatchNorm has no gradient for its statistics. The module gets copies, which it may change in place.
+            tensors = {
+                name: (each.detach() if name in flat.changed_buffers else each).clone()
+                for name, each in flat.layout.split(x.to(flat.layout.dtype)).items()
+            }
+            batch, module = flat.batch(*pair), self._modules[architecture]
+            forward = batch.forward(partial(_call, module, tensors))  # type: ignore[arg-type]
+            if self._charge is not None:
+                self._charge(architecture, "forward", len(batch))
+                result: Any = forward.loss if forward.outputs is None else forward.outputs
+                if result.requires_grad:
+                    result.register_hook(partial(self._on_backward, architecture, len(batch)))
+            yield batch, forward
+
+    def _on_backward(self, architecture: int, examples: int, _: Tensor) -> None:
+        assert self._charge is not None
+        self._charge(architecture, "backward", examples)
+
+
+def _call(module: nn.Module, tensors: dict[str, Tensor], *args: Any, **kwargs: Any) -> Any:
+    return functional_call(module, tensors, args, kwargs)
