@@ -18,7 +18,7 @@ Band = Literal["range", "interval", "stderr", "seeds", "none"]
 
 BAND_NAMES = {
     "range": "mean and range of {} seeds",
-    "interval": "mean and 95 % t-interval of {} seeds",
+    "interval": "mean and 95 % confidence interval of {} seeds",
     "stderr": "mean ± standard error of {} seeds",
     "seeds": "mean of {} seeds; thin lines: single seeds",
     "none": "mean of {} seeds",

@@ -26,6 +26,8 @@ LABEL_INCHES = 1.2
 
 _SIGNS = {"": "", ">": "> ", "<": "< ", "~": "≈ "}
 
+_FONTS: dict[str, dict[str, Any]] = {"best": {"fontweight": "bold"}, "tied": {"fontstyle": "italic"}, "": {}}
+
 Point = tuple[float, Estimate]
 """A position on the x axis, and the estimate there."""
 
@@ -48,7 +50,6 @@ def draw_ratios(ax: Axes, ranking: Ranking, baseline: str, groups: Groups, scale
         scale: factor for differences, such as 100 for points of accuracy.
     """
     lines, neutral, ends = group_lines(groups), float(ranking.relative), []
-    bold = ranking.marked
     if ranking.relative:
         ax.set_xscale("log")
     for row, label in enumerate(ranking.order):
@@ -63,7 +64,7 @@ def draw_ratios(ax: Axes, ranking: Ranking, baseline: str, groups: Groups, scale
             _draw_row(ax, lines[label], row, neutral, Estimate(value, low, high, bound))
         ax.annotate(
             text, (1, row), (4, 0), xycoords=ax.get_yaxis_transform(), textcoords="offset points", va="center",
-            fontsize=FONT - 1, fontweight="bold" if label in bold else "normal",
+            fontsize=FONT - 1, **_FONTS[ranking.mark(label)],
         )  # fmt: skip
     ax.axvline(neutral, color=GREY, linewidth=0.6, zorder=2)
     ax.set_yticks(range(len(ranking.order)), [literal(row_label(label, groups)) for label in ranking.order])
@@ -73,7 +74,7 @@ def draw_ratios(ax: Axes, ranking: Ranking, baseline: str, groups: Groups, scale
     format_frame(ax)
     ax.tick_params(axis="y", length=0)
     for tick, label in zip(ax.get_yticklabels(), ranking.order, strict=True):
-        tick.set_fontweight("bold" if label in bold else "normal")
+        tick.set(**_FONTS[ranking.mark(label)])
     if ranking.relative:
         _ratio_ticks(ax)
     else:
@@ -109,13 +110,18 @@ def _digits(value: float, sign: str = "") -> str:
     return f"{value:{sign}.{max(0, 1 - math.floor(math.log10(abs(value))))}f}".replace("-", "\N{MINUS SIGN}")
 
 
-def _limits(rows: np.typing.NDArray[np.float64], logarithmic: bool) -> tuple[float, float]:
-    """Return limits for rows of a lower end, a value and an upper end. One wide interval does not squeeze the rest."""
+def _limits(rows: np.typing.NDArray[np.float64], logarithmic: bool, whole: bool = False) -> tuple[float, float]:
+    """Return limits for rows of a lower end, a value and an upper end.
+
+    Unless all intervals are to be shown ``whole``, a wide one is cut off, so that it does not squeeze the rest.
+    """
     with np.errstate(all="ignore"):
         rows = np.log(rows) if logarithmic else rows
     low, high, ends = rows[:, 1].min(), rows[:, 1].max(), rows[np.isfinite(rows)]
     span = max(high - low, 0.3 if logarithmic else 0.0) or np.ptp(ends) or 1.0
     low, high = min(low - 0.2 * span, max(ends.min(), low - span)), max(high + 0.2 * span, min(ends.max(), high + span))
+    if whole and np.ptp(ends):
+        low, high, span = ends.min(), ends.max(), 2 * np.ptp(ends)
     low, high = low - 0.03 * span, high + 0.03 * span
     return (math.exp(max(low, -700)), math.exp(min(high, 700))) if logarithmic else (low, high)
 
@@ -156,20 +162,21 @@ def draw_points(
     for label, own in points.items():
         line, xs = lines[label], [x for x, _ in own]
         lows, values, highs = np.array([(each.low, each.value, each.high) for _, each in own]).T
-        rows += zip(lows, values, highs, strict=True)
         if is_reference(groups[label][0]) and len(set(values)) == 1:
+            rows.append((values[0],) * 3)
             line.set_data([0, 1], [values[0]] * 2)
             line.set_transform(ax.get_yaxis_transform())
             ax.add_artist(line)
             continue
+        rows += zip(lows, values, highs, strict=True)
         ax.vlines(xs, lows, highs, color=line.get_color(), linewidth=0.6, alpha=0.8, zorder=2)
+        ax.scatter([*xs, *xs], [*lows, *highs], s=12, color=line.get_color(), marker="_", linewidths=0.6, zorder=2)
         line.set(data=(xs, values), **_marker(line), **({} if is_joined else {"linestyle": "none"}))
         ax.add_line(line)
     ax.margins(x=0.08)
     ax.autoscale_view()
     if rows:
-        low, high = _limits(np.array(rows), logarithmic)
-        ax.set_ylim(low, high)
+        ax.set_ylim(_limits(np.array(rows), logarithmic, whole=True))
     format_axes(ax, from_zero=False)
     format_logarithmic_ticks(ax)
 

@@ -29,7 +29,7 @@ METHOD_NAMES = {
     "sapo": "SAPO", "scaffold": "SCAFFOLD", "scaffold_m": "SCAFFOLD-M", "scaffold_m_vr": "SCAFFOLD-M-VR",
     "single_merge": "Single global merging", "slim_kl": "SLIM-KL", "spiderboost": "Private SpiderBoost",
     "heterofl": "HeteroFL", "fedrolex": "FedRolex", "federated_dropout": "Federated dropout",
-    "sr_sgc": "SR-SGC", "svrs": "SVRS",
+    "feddf": "FedDF", "fedproto": "FedProto", "sr_sgc": "SR-SGC", "svrs": "SVRS",
 }  # fmt: skip
 """The name of each method, by its choice in the group ``strategy``."""
 

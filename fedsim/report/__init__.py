@@ -6,7 +6,7 @@ group needs to reach a *target*, such as an accuracy of 0.8.
 ``command`` is the command, ``making`` makes a report, ``result`` is one, and ``comparison`` has the numbers. ``tables``
 turns them into readable tables, which ``terminal``, ``formats`` (Markdown, CSV), ``latex`` and ``page`` (HTML) write.
 ``paper`` and ``figures`` make what a paper prints, and ``scenarios`` joins the reports of the cases of a study.
-``base`` prints and writes both kinds of reports.
+``ablation`` tests the values of a varied setting. ``base`` prints and writes both kinds of reports.
 ``measures`` ranks the groups, ``verdict`` says the result in sentences, and ``overview`` shows it in one short table.
 The report by site has its numbers in ``site_results`` and ``site_statistics``, and its texts in ``site_verdict`` and
 ``sites``.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import stat
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
@@ -17,11 +18,12 @@ from fedsim.core.errors import one_line
 from fedsim.core.outputs import check_outputs, output
 from fedsim.plots.options import CurveOptions
 from fedsim.report.figures import Panel, save_both
-from fedsim.report.latex import as_paper_latex
+from fedsim.report.latex import PaperTable, as_paper_latex
 from fedsim.report.paper import Outcome, paper_tables
 from fedsim.report.sites import SITE_FILES
 from fedsim.report.tables import TextTable
 from fedsim.report.terminal import print_rich, printable
+from fedsim.runs.grouping.cases import study_name
 
 FORMATS = ("rich", "markdown", "csv", "latex")
 
@@ -85,6 +87,17 @@ class BaseReport(ABC):
         """Return the content of ``report.html``."""
 
     @property
+    def _study(self) -> str:
+        return study_name(each.comparison.groups for each in self._outcomes)
+
+    def _paper_tables(self) -> list[PaperTable]:
+        return paper_tables(self._outcomes)
+
+    def _paper_latex(self) -> str:
+        """Return the content of ``TABLE_FILE``."""
+        return as_paper_latex(self._paper_tables(), self.warnings, self._study)
+
+    @property
     def tables_with_warnings(self) -> list[TextTable]:
         """The tables, with the warnings below the first one."""
         first, *others = self.tables
@@ -96,10 +109,10 @@ class BaseReport(ABC):
     def print(self, format: str | None = None) -> None:
         """Print the verdict and one table; or all tables, in one of the formats of :meth:`text`."""
         if format is None:
-            table = self.overview if sys.stdout.isatty() else self._with_warnings(self.overview)
+            table = self._with_warnings(self.overview) if _prints_to_own_file() else self.overview
             self._print_short(table, sys.stdout)
         elif format == "rich":
-            print_rich(self.tables if sys.stdout.isatty() else self.tables_with_warnings)  # a terminal has shown them
+            print_rich(self.tables_with_warnings if _prints_to_own_file() else self.tables)
         else:
             sys.stdout.write(printable(self.text(format)))
 
@@ -132,7 +145,7 @@ class BaseReport(ABC):
         texts = {"report.csv": self.text("csv"), "report.md": self._markdown(), RANKING_FILE: self._ranking_csv()}
         if latex:
             texts["report.tex"] = self.text("latex")
-            texts[TABLE_FILE] = as_paper_latex(paper_tables(self._outcomes), self.warnings)
+            texts[TABLE_FILE] = self._paper_latex()
         if html:
             texts["report.html"] = self._page(curves, others, options)
         for name, text in texts.items():
@@ -143,6 +156,15 @@ class BaseReport(ABC):
         stream = io.StringIO()
         self._print_short(self._with_warnings(self.overview), stream)
         return "\n".join([stream.getvalue().rstrip(), *self.notes])
+
+
+def _prints_to_own_file() -> bool:
+    """Return whether standard output goes to a file that lacks the warnings, which standard error has shown already."""
+    try:
+        out, error = os.fstat(sys.stdout.fileno()), os.fstat(sys.stderr.fileno())
+    except (OSError, ValueError, AttributeError):  # a program collects the text
+        return True
+    return stat.S_ISREG(out.st_mode) and not os.path.samestat(out, error)
 
 
 def file_names(html: bool, latex: bool) -> list[str]:

@@ -209,7 +209,7 @@ def choose(label: str, candidates: Sequence[Candidate], criterion: Criterion, wa
             warn(f"{label}: {line}")
     best = min((each for each in candidates if not each.failed), key=rank, default=None)
     if best is not None and rank(best)[0]:
-        warn(f"{label}: all tried settings have diverged; try smaller rates")
+        warn(f"{label}: all tried settings have diverged; try smaller learning rates")
     elif best is not None:
         if criterion.by == "time" and math.isinf(criterion.loss(best.runs)):
             warn(f"{label}: no setting has reached the target with all seeds, so the final value decides")
@@ -246,4 +246,6 @@ def choice_table(choices: Mapping[str, Choice]) -> TextTable:
         for label, choice in choices.items()
         for values, score, remark in choice.rows()
     ]
-    return TextTable("tried settings, mean over seeds", ["method", "settings", "score", "criterion", "remark"], rows)
+    return TextTable(
+        "hyperparameters tried, mean over seeds", ["method", "settings", "score", "criterion", "remark"], rows
+    )

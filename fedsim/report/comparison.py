@@ -437,6 +437,9 @@ def totals(runs: Sequence[Run]) -> Totals:
 SIMILAR_WORK = 1.1
 """If groups differ by more than this factor in examples per update, there is a warning about unequal local work."""
 
+PAID_WORK = ("time_limit", "joules")
+"""The budgets from which every local step is paid, so that more work per update gives a group no advantage."""
+
 METHOD_SETTINGS = (*METHOD_PARTS, "cohort")
 """Settings and parts that are chosen for each method. All others are conditions, such as the partition."""
 
@@ -444,7 +447,8 @@ METHOD_SETTINGS = (*METHOD_PARTS, "cohort")
 def unequal_conditions(groups: Groups) -> list[str]:
     """Return warnings if groups differ in their problem, weighting, batch size or local work.
 
-    Such a difference may be the true reason for a result that is attributed to the method.
+    Such a difference may be the true reason for a result that is attributed to the method. Local work only counts if
+    it is free, as with a budget of rounds or bytes.
     """
     groups = without_references(groups)
     firsts = [runs[0] for runs in groups.values()]  # the runs of a group have the same settings
@@ -472,12 +476,14 @@ def unequal_conditions(groups: Groups) -> list[str]:
         samples, updates = (sum(run.totals.get(name, 0) for run in runs) for name in ("samples", "updates"))
         examples_per_update[label] = samples / updates if updates else 0.0
     known = [examples for examples in examples_per_update.values() if examples > 0]
-    if known and max(known) > SIMILAR_WORK * min(known):
+    stops = {run.summary.get("stopped") for runs in groups.values() for run in runs}
+    is_paid = bool(stops & set(PAID_WORK)) and stops <= {*PAID_WORK, "target", "patience"}
+    if known and max(known) > SIMILAR_WORK * min(known) and not is_paid:
         if len(examples_per_update) > 10:
             extremes = (choose(examples_per_update.items(), key=lambda each: each[1]) for choose in (min, max))
             examples_per_update = dict(extremes)
         texts = "; ".join(f"{label}: {examples:.0f}" for label, examples in examples_per_update.items())
-        lines.append(f"groups differ in local work (examples per update: {texts})")
+        lines.append(f"groups differ in local work (examples per update: {texts}); compare them by time_limit")
     return lines
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -29,6 +30,7 @@ from fedsim.plots.style import (
     wrapped,
 )
 from fedsim.report.measures import COSTS, WORDS
+from fedsim.report.overview import LAST_FIFTH
 from fedsim.report.paper import Outcome, _over_seeds, _period
 from fedsim.runs.grouping.groups import Groups, prefer_evaluated
 from fedsim.runs.grouping.paired import Estimate
@@ -126,25 +128,31 @@ def _ratio_panel(ax: Axes, outcome: Outcome, methods: Groups, inches: float) -> 
     ranking, name = outcome.rankings[measure], shown_label(baseline, methods[baseline])
     is_points = outcome.in_per_cent and measure not in COSTS
     draw_ratios(ax, ranking, baseline, methods, 100 if is_points else 1)
-    metric = f"late {outcome.comparison.target.metric.replace('_', ' ')}"
+    metric = ranking.name.replace("_", " ")
+    if measure == "late":
+        metric = f"mean {metric.removeprefix('late ')} over the last fifth"
     if not ranking.relative:
         unit = "points" if is_points else ranking.unit
-        lines = [f"difference from {name}", f"in {ranking.name.replace('_', ' ')}{f' ({unit})' * bool(unit)}"]
+        lines = [f"difference from {name}", f"in {metric}{f' ({unit})' * bool(unit)}"]
     elif measure == "time":
         lines = [f"speed-up over {name}", f"to {outcome.goal}"]
     elif measure in COSTS:
         lines = [f"saving over {name} in {WORDS[measure].word}", f"to {outcome.goal}"]
     else:
-        lines = [f"gain over {name}", f"as a factor of {metric}"]
+        lines = [f"improvement factor over {name}", f"in {metric}"]
     ax.set_xlabel(literal("\n".join(wrapped(line, 0.88 * inches) for line in lines)), fontsize=FONT)
 
 
 def _ratio_key(outcomes: Sequence[Outcome]) -> str:
     rankings = [each.rankings[str(each.measure)] for each in outcomes]
-    parts = [_over_seeds(outcomes, "95 % t-intervals over")]
-    parts.append("bold: first or tied for first" if any(each.is_tested for each in rankings) else "nothing is tested")
+    parts = [_over_seeds(outcomes, "95 % confidence intervals over")]
+    parts.append("bold: best")
+    if any(each.tied for each in rankings):
+        parts.append("italic: not significantly worse")
+    if not any(each.is_tested for each in rankings):
+        parts.append("no difference is tested")
     if any(each.estimates[label].bound for each in rankings for label in each.order):
-        parts.append("arrow: a bound, as runs miss the target")
+        parts.append("arrow: a bound, because runs miss the target")
     return "; ".join(parts)
 
 
@@ -209,7 +217,7 @@ def cost_figure(outcomes: Sequence[Outcome], width: float | None = None) -> Figu
         for each in row if varied else ():
             for x, y in _points([each], cost).get(str(varied), ()):
                 text = literal(wrapped(each.case.value, 1.0))
-                ax.annotate(text, (x, y.value), (4, 3), textcoords="offset points", fontsize=FONT - 2, color=GREY)
+                ax.annotate(text, (x, y.value), (4, -8), textcoords="offset points", fontsize=FONT - 2, color=GREY)
         name = f"time ({row[0].comparison.time_unit})" if is_time else "traffic, up + down (MB)"
         ax.set_xlabel(f"total {name}", fontsize=FONT)
         return len(row) > 1
@@ -223,7 +231,10 @@ def _points(outcomes: Sequence[Outcome], x_of: Callable[[Outcome, str], float]) 
     for each in outcomes:
         estimates: dict[str, Estimate] = each.rankings[each.metric_key].estimates
         for label in (label for label in estimates if each.shows(label)):
-            points.setdefault(label, []).append((x_of(each, label), estimates[label]))
+            own = estimates[label]
+            if each.in_per_cent and not math.isnan(own.low):  # the intervals of few seeds reach beyond what is possible
+                own = own._replace(low=max(0.0, own.low), high=min(1.0, own.high))
+            points.setdefault(label, []).append((x_of(each, label), own))
     return points
 
 
@@ -247,11 +258,10 @@ def _metric_figure(
     for panel, scenario in zip(panels, scenarios, strict=True):
         row = [each for each in outcomes if each.case.scenario == scenario]
         is_joined |= draw(panel, row, methods)
-        if all(each.in_per_cent for each in row):  # the intervals of few seeds reach beyond what is possible
-            panel.set_ylim(max(-0.02, panel.get_ylim()[0]), min(1.02, panel.get_ylim()[1]))
         panel.set_ylabel(literal(wrapped(row[0].metric_name, 1.7)), fontsize=FONT)
     label_edges(panels)
-    key = f"{_period(outcomes, 'last fifth of each run')}; {_over_seeds(outcomes, 'mean and 95 % t-interval of')}"
+    over = _over_seeds(outcomes, "mean and 95 % confidence interval of")
+    key = f"{_period(outcomes, f'averaged {LAST_FIFTH}')}; {over}"
     key += remark + _divergences(outcomes)
     add_legend(figure, point_legend(methods, is_joined) if len(methods) <= MAXIMUM_LEGEND else [], key)
     return figure
@@ -260,7 +270,10 @@ def _metric_figure(
 FIGURES = {RATIOS: ratio_figure, "cost": cost_figure, "vary": vary_figure}
 """The figures of this module, by their names in ``fedsim plot``."""
 
-FIGURE_FILES = [f"report_{name}.{kind}" for name in FIGURES for kind in ("png", "pdf")]
+VARY_FILE = "report_vary.csv"
+"""The tests that belong to the figure of the varied setting."""
+
+FIGURE_FILES = [*(f"report_{name}.{kind}" for name in FIGURES for kind in ("png", "pdf")), VARY_FILE]
 
 
 def write_figures(outcomes: Sequence[Outcome], folder: Path, with_ratios: bool = True) -> dict[str, Figure]:
@@ -275,7 +288,7 @@ def write_figures(outcomes: Sequence[Outcome], folder: Path, with_ratios: bool =
     for name in FIGURES:
         if wanted[name]:
             save_both(figures[name], folder, f"report_{name}")
-        for stale in () if wanted[name] else (f"report_{name}.png", f"report_{name}.pdf"):
+        for stale in () if wanted[name] else (f"report_{name}.{kind}" for kind in ("png", "pdf", "csv")):
             if is_output(folder, stale):
                 (folder / stale).unlink()
     return figures

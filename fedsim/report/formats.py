@@ -9,6 +9,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from fedsim.core.checks import parse_scalar
 from fedsim.core.errors import one_line
 from fedsim.report.comparison import (
     Comparison,
@@ -192,6 +193,11 @@ def ranking_csv(comparison: Comparison, first: Mapping[str, Ranking]) -> str:
 def _inert(text: str) -> str:
     """Return a text with an apostrophe in front if a spreadsheet would read it as a formula."""
     return f"'{text}" if text.lstrip(" ").startswith(FORMULA_STARTS) else text
+
+
+def _inert_value(text: str) -> str:
+    """Return :func:`_inert` of a setting's value, unless that is a number."""
+    return _inert(text) if isinstance(parse_scalar(text), str) else text
 
 
 def _raw(value: float) -> str:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from fedsim.core.errors import one_line
 from fedsim.report.tables import NONE, TextTable
 from fedsim.report.terminal import fitted, lines_of
+from fedsim.runs.grouping.ranking import Mark
 
 WIDTH = 118
 """Number of characters that fit across a page of a paper, 6.75 inches, in the size ``footnotesize``."""
@@ -28,6 +29,19 @@ _LINES, _WIDE_LINES = 32, 52
 """Number of lines of a table that fit on a narrow page below a long caption, and on the page of ``WIDTH``."""
 
 _WAITING_TABLES = 16
+
+_MARKS = {"best": r"\textbf{%s}", "tied": r"\underline{%s}", "": "%s"}
+
+# Only when LaTeX has read the whole .aux file is it known whether the document has a label, before or after the table.
+# The file is read again at the end of the document, where \AtBeginDocument is an error. @cref is for cleveref.
+_ALIAS = r"""% \fedsimalias{A}{B} makes A a second name of the label B, unless the document has a label A.
+\begingroup\makeatletter
+\gdef\fedsim@let#1#2{\unexpanded{\global\expandafter\let\csname r@\detokenize{#1}\expandafter\endcsname
+  \csname r@\detokenize{#2}\endcsname}}
+\gdef\fedsimalias#1#2{\if@filesw\immediate\write\@auxout{\unexpanded{\ifx\@onlypreamble\@notprerr\else
+  \AtBeginDocument}{\unexpanded{\ifcsname r@\detokenize{#1}\endcsname\else}%
+  \fedsim@let{#1}{#2}\fedsim@let{#1@cref}{#2@cref}\noexpand\fi}\noexpand\fi}\fi}
+\endgroup"""
 
 _EMS = {
     **dict.fromkeys("ijl.,:;!'|[] ", 0.32), **dict.fromkeys("frst()-I", 0.42), **dict.fromkeys("0123456789ace", 0.5),
@@ -65,7 +79,7 @@ class Cell(NamedTuple):
     """A text in a :class:`PaperTable`."""
 
     text: str
-    is_bold: bool = False
+    mark: Mark = ""
 
 
 class PaperTable(NamedTuple):
@@ -81,26 +95,48 @@ class PaperTable(NamedTuple):
     """A heading above all columns but the first."""
 
 
-def as_paper_latex(tables: Sequence[PaperTable], warnings: Sequence[str] = ()) -> str:
-    """Return a ``table*`` for each table. What does not fit a narrow page continues below, or in a further table."""
-    lines = _preamble(warnings)
+def as_paper_latex(tables: Sequence[PaperTable], warnings: Sequence[str] = (), study: str = "") -> str:
+    """Return a ``table*`` for each table. What does not fit a narrow page continues below, or in a further table.
+
+    A table has a label such as ``tab:STUDY:time``, and also ``tab:time`` unless the document has that label.
+    """
+    lines, aliases = list[str](), []
     for table in tables:
         pages: list[list[list[str]]] = [[]]
         used = 0
-        for tabular, height in _tabulars(table):
+        for tabular, height in _tabulars(_with_dashes(table)):
             if pages[-1] and used + height > _LINES:
                 pages, used = [*pages, []], 0
             pages[-1].append(tabular)
             used += height + 1
         for number, page in enumerate(pages):
-            label = f"tab:{table.name}"
+            label, end = _label(study, table.name), f"-{number + 1}" if number else ""
             caption = rf"Table~\ref{{{label}}}, continued." if number else _breakable(table.caption.strip(), _LABEL)
             lines += [r"\begin{table*}", r"\centering", rf"\caption{{{caption}}}"]
-            lines += [rf"\label{{{label}{f'-{number + 1}' if number else ''}}}"]
+            lines += [rf"\label{{{label}{end}}}"]
+            aliases += [rf"\fedsimalias{{tab:{table.name}{end}}}{{{label}{end}}}"] if study else []
             lines += [r"\footnotesize", r"\setlength{\tabcolsep}{0.5em}"]
             lines += [line for tabular in page for line in (r"\par\medskip", *tabular)]
             lines.append(r"\end{table*}")
-    return _document(lines)
+    # The aliases come last and outside the tables, so that a table can be copied without them.
+    return _document([*_preamble(warnings), *lines, *([_ALIAS, *aliases] if aliases else ())])
+
+
+def _with_dashes(table: PaperTable) -> PaperTable:
+    """Return a table whose intervals of positive numbers have a dash for the word "to", so that more columns fit."""
+
+    def short(cell: Cell) -> Cell:
+        return cell._replace(text=re.sub(r"^([\d.]+ \([\d.]+) to ([\d.]+\))$", "\\1\N{EN DASH}\\2", cell.text))
+
+    sections = {title: [[row[0], *map(short, row[1:])] for row in rows] for title, rows in table.sections.items()}
+    return table._replace(sections=sections)
+
+
+def _label(study: str, name: str) -> str:
+    """Return a label with only such characters as are safe in any document. Other letters become their numbers."""
+    safe = re.sub(r"[^\w.-]+|_", "-", unicodedata.normalize("NFC", study))
+    safe = "".join(each if each.isascii() else f"u{ord(each):04x}" for each in safe)
+    return f"tab:{safe}:{name}" if study else f"tab:{name}"
 
 
 def _tabulars(table: PaperTable) -> Iterator[tuple[list[str], int]]:
@@ -108,7 +144,7 @@ def _tabulars(table: PaperTable) -> Iterator[tuple[list[str], int]]:
     rows = [row for rows in table.sections.values() for row in rows]
     widths = []
     for index, name in enumerate(table.columns):
-        cells = max(_ems(row[index].text) * (1.15 if row[index].is_bold else 1) for row in rows)
+        cells = max(_ems(row[index].text) * (1.15 if row[index].mark == "best" else 1) for row in rows)
         words = max((each for each in map(_ems, name.split()) if each <= _LABEL), default=0.0)  # longer ones break
         widths.append(min(_LABEL, max(cells, words, min(_ems(name), _HEADING if index else _LABEL))))
     for count in range(1, len(widths)):  # as few pieces as fit, with about equally many columns
@@ -146,7 +182,7 @@ def _paper_row(cells: Sequence[Cell], widths: Sequence[float], alignment: str) -
     codes, heights = [], []
     for index, (cell, width) in enumerate(zip(cells, widths, strict=True)):
         code, height = _box(cell.text, width, r"\raggedleft" if index else r"\raggedright", alignment)
-        codes.append(rf"\textbf{{{code}}}" if cell.is_bold else "--" if cell.text == NONE and index else code)
+        codes.append(_MARKS[cell.mark] % ("--" if cell.text == NONE and index else code))
         heights.append(height)
     return " & ".join(codes) + r" \\", max(heights)
 
@@ -190,13 +226,17 @@ def _preamble(warnings: Sequence[str]) -> list[str]:
     return [r"% Needs \usepackage{booktabs}.", *comments]
 
 
-def as_latex(tables: Sequence[TextTable], warnings: Sequence[str] = ()) -> str:
-    """Return a ``table*`` for each table, with its heading and notes as the caption. Warnings are comments."""
+def as_latex(tables: Sequence[TextTable], warnings: Sequence[str] = (), study: str = "", name: str = "report") -> str:
+    """Return a ``table*`` for each table, with its heading and notes as the caption. Warnings are comments.
+
+    With the name of a ``study``, the tables have the labels ``tab:STUDY:NAME-1`` and so on.
+    """
     lines = _preamble(warnings)
-    for table in tables:
-        caption = ". ".join(_caption_text(text) for text in (table.heading, *table.notes))
+    for place, table in enumerate(tables, 1):
+        label = [rf"\label{{{_label(study, f'{name}-{place}')}}}"] if study else []
+        caption = ". ".join(_caption_text(text.removesuffix(".")) for text in (table.heading, *table.notes))
         style = [r"\footnotesize", r"\setlength{\tabcolsep}{4pt}"]
-        lines += [r"\begin{table*}", r"\centering", rf"\caption{{{caption}.}}", *style]
+        lines += [r"\begin{table*}", r"\centering", rf"\caption{{{caption}.}}", *label, *style]
         further = [r"\end{table*}", r"\begin{table*}", r"\centering", r"\caption{Continued.}", *style]
         used = len(caption) // 80
         for number, (piece, widths) in enumerate(fitted(table, WIDTH, gap=2)):
@@ -240,7 +280,7 @@ def _row(texts: Sequence[str], widths: Sequence[int], alignment: str) -> tuple[s
 
 def latex_text(text: str) -> str:
     """Return code in ASCII that prints a text. A character without a command is printed as its number, like U+4E2D."""
-    text = re.sub(r"(?<!\S)-(?=\d)", "\N{MINUS SIGN}", unicodedata.normalize("NFC", one_line(text)))
+    text = re.sub(r"(?<![^\s(])-(?=\d)", "\N{MINUS SIGN}", unicodedata.normalize("NFC", one_line(text)))
     # Two hyphens or apostrophes would become one dash or quotation mark.
     return "".join(
         _character(each) + ("{}" if each in "-'" and text[index + 1 : index + 2] == each else "")

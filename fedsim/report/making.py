@@ -12,6 +12,8 @@ from typing import Any, cast
 from fedsim.core.checks import check_int
 from fedsim.report.caveats import divergence_warnings, run_warnings, spacing_warnings
 from fedsim.report.comparison import check_level, choose_target, compare, find_baselines, unequal_conditions
+from fedsim.report.measures import COSTS, WORDS
+from fedsim.report.overview import LAST_FIFTH
 from fedsim.report.result import Report
 from fedsim.report.scenarios import ScenarioReport
 from fedsim.report.tables import TextTable
@@ -21,6 +23,15 @@ from fedsim.runs.grouping.origins import origin_warnings
 from fedsim.runs.loading import Warn, print_warning
 
 __all__ = ["make_report"]
+
+_CRITERIA = {
+    "final": "final {}",
+    "late": f"mean {{}} {LAST_FIFTH}",
+    "best": "best {}",
+    "mean": "mean {} over the whole run",
+    "time": "time to the target {}",
+}
+"""The criteria of tuning in words, with a place for the column."""
 
 
 def make_report(
@@ -121,7 +132,8 @@ def report_of_cases(
         return make_report(case.groups, **own | given, **more)
 
     if not cases[0].label:
-        return report(cases[0], warn=warn, warnings=warnings, notes=notes)
+        only = report(cases[0], warn=warn, warnings=warnings, notes=notes)
+        return replace(only, remarks=remarks) if (remarks := _tuning_remarks(cases[0], only)) else only
     reports = {case.label: _without_automatic_target(report(case, warn=_ignore)) for case in cases}
     if all(each.comparison.target.level is None for each in reports.values()):
         for label, each in reports.items():
@@ -135,7 +147,22 @@ def report_of_cases(
     lines = [line for line in lines if line not in warnings]
     for line in lines:
         warn(line)
-    return ScenarioReport(cases, reports, [*warnings, *lines], notes)
+    remarks = [line for case in cases for line in _tuning_remarks(case, reports[case.label])]
+    return ScenarioReport(cases, reports, [*warnings, *lines], notes, list(dict.fromkeys(remarks)))
+
+
+def _tuning_remarks(case: Case, report: Report) -> list[str]:
+    """Return a line if the hyperparameters of a case were chosen by another measure than the one that ranks it."""
+    by, _, column = case.tuned_by.partition(" ")
+    target, measure = report.comparison.target, report.measure
+    if by not in _CRITERIA or measure is None or not report._ranking_verdict:
+        return []
+    if by == measure and target.metric in (column, column.replace("val_", "", 1)):
+        return []
+    ranked = f"{WORDS[measure].word} to the target" if measure in COSTS else _CRITERIA["late"].format(target.metric)
+    tuned = _CRITERIA[by].format(column)
+    line = f"Note: hyperparameters were tuned for the {tuned}, but methods are ranked by the {ranked}."
+    return [line + f" To tune for that, write 'tuning: {{by: {measure}}}' in the study." * (measure in _CRITERIA)]
 
 
 def _no_streak(in_a_row: int) -> str:
@@ -152,4 +179,6 @@ def _without_automatic_target(report: Report) -> Report:
     if not target.is_automatic or target.metric == "round":
         return report
     targets = [replace(target, level=None, is_automatic=False)]
-    return replace(report, comparison=compare(comparison.groups, targets, comparison.baselines))
+    of_target = spacing_warnings(comparison)
+    warnings = [line for line in report.warnings if line not in of_target]
+    return replace(report, comparison=compare(comparison.groups, targets, comparison.baselines), warnings=warnings)

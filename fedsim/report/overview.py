@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from fedsim.plots.style import MEGABYTE
 from fedsim.report.comparison import Comparison, Target
-from fedsim.report.measures import COSTS, cost_ranking
+from fedsim.report.measures import COSTS, WORDS, cost_ranking
 from fedsim.report.tables import NONE, TextTable, _decimals, _metric, _with_caveats
 from fedsim.runs.grouping.groups import Interval
 from fedsim.runs.grouping.paired import Estimate
@@ -16,6 +16,13 @@ from fedsim.runs.meanings import metric_title
 from fedsim.runs.reference import is_reference
 
 __all__: list[str] = []
+
+LAST_FIFTH = "over the last fifth of the run"
+
+MISSES = (
+    "A run that misses the target counts with its whole budget, which makes the mean a lower bound; (3/5) means that 3 "
+    "of 5 seeds reached the target"
+)
 
 
 def overview_table(comparison: Comparison, ranked: Mapping[str, Ranking], measure: str | None) -> TextTable | None:
@@ -57,41 +64,47 @@ def compared_with(comparison: Comparison, ranking: Ranking, label: str) -> str |
 
 
 def place_text(comparison: Comparison, ranking: Ranking, label: str) -> str:
-    """Return whether a group is first, or why it does not compete."""
+    """Return whether a group is best or tied, or why it does not compete."""
     runs = comparison.groups[label]
     if label in comparison.diverged:
         return f"diverged {len(comparison.diverged[label])}/{len(runs)}"
     if label not in ranking.order:
         return "reference" if is_reference(runs[0]) else "" if all(run.finished for run in runs) else "unfinished"
-    if not ranking.is_tested or label not in ranking.first:
-        return ""
-    return "first" if len(ranking.first) == 1 else "tied first"
+    return ranking.mark(label) if ranking.is_tested else ""
 
 
 def _heading(comparison: Comparison, ranking: Ranking, measure: str, has_tests: bool) -> str:
-    target, parts = comparison.target, [f"{'geometric ' * ranking.relative}means over seeds, 95 % t-intervals"]
+    target = comparison.target
+    parts = [f"{'Geometric means' if ranking.relative else 'Means'} over seeds, with 95 % confidence intervals"]
     if measure in COSTS:
-        streak = f"{target.in_a_row} evaluations in a row" if target.in_a_row > 1 else "evaluation"
-        parts.append(f"costs up to the first {streak} at the target{' (chosen from the data)' * target.is_automatic}")
+        streak = f"of {target.in_a_row} evaluations in a row" if target.in_a_row > 1 else "evaluation"
+        chosen = " (chosen from the data)" * target.is_automatic
+        parts.append(f"{WORDS[measure].word.capitalize()}: up to the first {streak} at the target{chosen}")
         if any(ranking.reached(label) < len(sample) for label, sample in ranking.samples.items()):
-            parts.append("a miss counts as its budget, (3/5): seeds without a miss")
+            parts.append(MISSES)
     if target.metric != "round":
         runs = [run for runs in comparison.groups.values() for run in runs]
-        parts.append(f"late: {metric_title(target.metric, runs)} in the last fifth of a run")
-    return "; ".join([*parts, *["p has Holm's correction for all pairs"] * has_tests])
+        parts.append(f"Late: mean {metric_title(target.metric, runs)} {LAST_FIFTH}")
+    if ranking.is_tested and ranking.tied:
+        parts.append("Tied: not significantly worse than the best")
+    return ". ".join([*parts, *["The p-values have Holm's correction for all pairs"] * has_tests]) + "."
 
 
 def cost_text(ranking: Ranking, label: str) -> str:
-    """Return the mean cost of a group; with misses also the seeds that have reached the target: ``> 103 (5/10)``."""
+    """Return a mean with its interval, ``12.4 (10.1 to 15.2)``; with misses the seeds without: ``> 103 (5/10)``."""
     if label not in ranking.samples:
         return NONE
     reached, seeds = ranking.reached(label), len(ranking.samples[label])
-    return estimate_text(ranking, label) + (f" ({reached}/{seeds})" if reached < seeds else "")
+    text, (_, low, high, _) = estimate_text(ranking, label), ranking.estimates[label]
+    if reached < seeds:
+        return f"{text} ({reached}/{seeds})"
+    unit = MEGABYTE if ranking.unit == "bytes" else 1
+    return text if math.isnan(low) else f"{text} ({number_text(low / unit)} to {number_text(high / unit)})"
 
 
 def _metric_text(ranking: Ranking, label: str, target: Target) -> str:
     if label not in ranking.samples or ranking.relative:
-        return estimate_text(ranking, label)
+        return cost_text(ranking, label)
     mean, _, high, _ = ranking.estimates[label]
     return _metric(Interval(mean, high - mean, len(ranking.samples[label])), target)
 

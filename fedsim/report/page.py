@@ -91,6 +91,7 @@ def as_page(
 
 def cases_page(
     groups: Groups,
+    cases: int,
     verdicts: Sequence[str],
     summaries: Sequence[TextTable],
     figures: Mapping[str, Figure],
@@ -99,7 +100,7 @@ def cases_page(
     notes: Sequence[str],
 ) -> str:
     """Return the page of a study with several cases: their verdicts, the tables and figures of all, and details."""
-    title = f"methods in {len(verdicts)} case{'s' * (len(verdicts) > 1)}"
+    title = f"methods in {cases} case{'s' * (cases > 1)}"
     body = [f"<h1>{title}</h1>", f'<p class="quiet">fedsim {escape(__version__)}</p>']
     body += [*(f"<p>{escape(each)}</p>" for each in verdicts), *_html_tables(summaries)]
     body += [_html_figure(figure, name) for name, figure in figures.items()]

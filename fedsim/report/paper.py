@@ -1,4 +1,4 @@
-"""The tables that a paper prints: of one comparison, or of methods by scenarios. The first methods are marked."""
+"""The tables that a paper prints: of one comparison, or of methods by scenarios. The best methods are marked."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fedsim.plots.panels import all_methods
 from fedsim.report.comparison import Comparison
 from fedsim.report.latex import Cell, PaperTable
 from fedsim.report.measures import COSTS, OWN, WORDS
-from fedsim.report.overview import estimate_text, number_text, pair_text
+from fedsim.report.overview import LAST_FIFTH, MISSES, cost_text, number_text, pair_text
 from fedsim.report.tables import NONE, TextTable, _decimals
 from fedsim.runs.grouping.cases import Case, label_in
 from fedsim.runs.grouping.folds import seed_count
@@ -22,7 +22,11 @@ from fedsim.runs.own_rows import OWN_ROWS
 
 __all__: list[str] = []
 
-_BOLD = "Bold: the best method"
+_BOLD, _UNDERLINED = "Bold: the best", "Underlined: runners-up"
+
+TIES = f"{_UNDERLINED} that are not significantly worse, up to the first that is"
+
+_SIGNS = {"best": "*", "tied": "†", "": ""}
 
 
 class Outcome(NamedTuple):
@@ -79,25 +83,28 @@ def paper_tables(outcomes: Sequence[Outcome]) -> list[PaperTable]:
         return [_single(outcomes[0])] if outcomes[0].measure else []
     tables = []
     if measured := [each for each in outcomes if "late" in each.rankings]:
-        caption = f"{_metric_sentence(measured)} {_bold_sentence(measured, 'late')}"
+        caption = f"{_metric_sentence(measured)} {_marks_sentence(measured, 'late')}"
         tables.append(_by_cases(outcomes, "late", caption, _metric_cell))
     for cost in COSTS:
         if any(each.measure == cost for each in outcomes):
             measured = [each for each in outcomes if cost in each.rankings]
-            caption = f"{_cost_sentence(measured, cost)} {_bold_sentence(measured, cost)}"
+            caption = f"{_cost_sentence(measured, cost)} {_marks_sentence(measured, cost)}"
             tables.append(_by_cases(outcomes, cost, caption, _cost_cell))
     return tables
 
 
 def as_text_table(table: PaperTable) -> TextTable:
-    """Return a table for formats without bold type, in which a star marks the same cells."""
+    """Return a table for formats without bold type, in which a star and a dagger mark the same cells."""
     rows = [
-        [label_in(first.text, section), *("*" * cell.is_bold + cell.text for cell in others)]
+        [label_in(first.text, section), *(_SIGNS[cell.mark] + cell.text for cell in others)]
         for section, rows in table.sections.items()
         for first, *others in rows
     ]
     first, *others = table.columns
-    heading = table.caption.replace(_BOLD, f"A star marks{_BOLD.removeprefix('Bold:')}").strip()
+    heading = table.caption.replace(_BOLD, "A star marks the best").replace(
+        _UNDERLINED, "A dagger (†) marks runners-up"
+    )
+    heading = heading.strip()
     return TextTable(f"Columns: {table.setting}. " * bool(table.setting) + heading, [first.lower(), *others], rows)
 
 
@@ -118,7 +125,7 @@ def _single(outcome: Outcome) -> PaperTable:
                 columns["Wins"][row] = Cell(f"{pair.wins}/{pair.seeds}" if pair.seeds and label != baseline else NONE)
             sentences.append(
                 f"{name}: the ratio of {shown_label(baseline, groups[baseline])} to the method, with its 95 % "
-                "t-interval. Wins: seeds with which the method is ahead."
+                "confidence interval. Wins: the number of seeds with which the method is ahead."
             )
     if "late" in outcome.rankings:
         name = _capital(outcome.comparison.target.metric.replace("_", " ")) + " (%)" * outcome.in_per_cent
@@ -130,7 +137,7 @@ def _single(outcome: Outcome) -> PaperTable:
         deltas = " or ".join(sorted({f"{each.delta:g}" for each in guarantees.values()}))
         sentences.append(f"ε: the largest privacy loss of a run, for δ = {deltas}.")
         sentences += [f"†: {each}." for each in sorted({each.caveat for each in guarantees.values() if each.caveat})]
-    caption = " ".join([*sentences, _bold_sentence([outcome], measure)])
+    caption = " ".join([*sentences, _marks_sentence([outcome], measure)])
     return PaperTable("methods", caption, list(columns), {"": list(zip(*columns.values(), strict=True))})
 
 
@@ -158,16 +165,9 @@ def _by_cases(
     return PaperTable(name, caption, ["Method", *columns], sections, setting)
 
 
-def _is_bold(ranking: Ranking, label: str) -> bool:
-    return len(ranking.order) > 1 and label in ranking.marked
-
-
 def _cost_cell(outcome: Outcome, cost: str, label: str) -> Cell:
     ranking = outcome.rankings[cost]
-    if label not in ranking.samples:
-        return Cell(NONE)
-    reached, seeds = ranking.reached(label), len(ranking.samples[label])
-    return Cell(estimate_text(ranking, label) + f" ({reached}/{seeds})" * (reached < seeds), _is_bold(ranking, label))
+    return Cell(cost_text(ranking, label), ranking.mark(label))
 
 
 def _metric_cell(outcome: Outcome, _measure: str, label: str) -> Cell:
@@ -182,14 +182,14 @@ def _metric_cell(outcome: Outcome, _measure: str, label: str) -> Cell:
     halves = sorted(each.high - each.value for each in ranking.estimates.values() if each.high > each.value)
     typical = scale * halves[len(halves) // 2] if halves else math.nan
     if ranking.relative:
-        text = number_text(mean)
+        text = cost_text(ranking, label)
     elif outcome.in_per_cent or 1e-3 <= abs(mean) < 1e6:
         decimals = 1 + (typical < 0.1) if outcome.in_per_cent else min(_decimals(mean, 4), 6)
         decimals = min(decimals, _decimals(typical, 2)) if halves and not outcome.in_per_cent else decimals
         text = f"{scale * mean:.{decimals}f}" + f" ± {scale * (high - mean):.{decimals}f}" * (not math.isnan(high))
     else:
         text = number_text(mean) + f" ± {high - mean:.2g}" * (not math.isnan(high))
-    return Cell(text + " (diverged)" * has_diverged, _is_bold(ranking, label))
+    return Cell(text + " (diverged)" * has_diverged, ranking.mark(label))
 
 
 def _seed_counts(outcomes: Sequence[Outcome]) -> list[int]:
@@ -201,16 +201,20 @@ def _over_seeds(outcomes: Sequence[Outcome], what: str) -> str:
     return "one seed" if counts == [1] else f"{what} {f'{counts[0]} to ' * (len(counts) > 1)}{counts[-1]} seeds"
 
 
+def _kind(ranking: Ranking) -> str:
+    return f"{'geometric ' * ranking.relative}mean (95 % confidence interval) over"
+
+
 def _metric_sentence(outcomes: Sequence[Outcome]) -> str:
     names = " or ".join(dict.fromkeys(each.metric_name + " in per cent" * each.in_per_cent for each in outcomes))
     kinds = {
-        "geometric mean over"
+        _kind(each.rankings[each.metric_key])
         if each.rankings[each.metric_key].relative
-        else "mean ± half-width of the 95 % t-interval over"
+        else "mean ± half-width of the 95 % confidence interval over"
         for each in outcomes
     }
     over = _over_seeds(outcomes, " or ".join(sorted(kinds)))
-    return f"{_capital(names)}, {_period(outcomes, 'averaged over the last fifth of each run')}; {over}."
+    return f"{_capital(names)}, {_period(outcomes, f'averaged {LAST_FIFTH}')}; {over}."
 
 
 def _period(outcomes: Sequence[Outcome], late: str) -> str:
@@ -232,19 +236,23 @@ def _cost_sentence(outcomes: Sequence[Outcome], cost: str) -> str:
     goal += ", a level chosen from the results" * target.is_automatic
     rankings = [each.rankings[cost] for each in outcomes]
     name = f"Simulated {_cost_name(cost).lower()}" if rankings[0].unit == "virtual s" else _cost_name(cost)
-    text = f"{name} to reach {goal}; {_over_seeds(outcomes, 'geometric ' * rankings[0].relative + 'mean over')}."
+    text = f"{name} to reach {goal}; {_over_seeds(outcomes, _kind(rankings[0]))}."
     if any(each.reached(label) < len(sample) for each in rankings for label, sample in each.samples.items()):
-        text += " A miss counts as its budget, which makes the number a bound (seeds that reach the target)."
+        text += f" {MISSES}."
     return text
 
 
-def _bold_sentence(outcomes: Sequence[Outcome], measure: str) -> str:
+def _marks_sentence(outcomes: Sequence[Outcome], measure: str) -> str:
     rankings = [each.rankings[each.metric_key if measure == "late" else measure] for each in outcomes]
-    if not any(_is_bold(each, label) for each in rankings for label in each.order):
+    if not any(each.mark(label) for each in rankings for label in each.order):
         return ""
+    has_outsiders = any(label in each.samples for each in rankings for label in each.outsiders)
+    text = f"{_BOLD} method" + ", apart from references and diverged or unfinished runs" * has_outsiders
     if _seed_counts(outcomes) == [1]:
-        return f"{_BOLD}; with one seed, no difference is tested."
-    return f"{_BOLD}, and those tied with it (t-tests paired by seed, with Holm's correction, at 5 %)."
+        return f"{text}; with one seed, no difference is tested."
+    if not any(each.tied for each in rankings):
+        return f"{text}."
+    return f"{text}. {TIES} (t-tests paired by seed, with Holm's correction, at the 5 % level)."
 
 
 def _capital(text: str) -> str:

@@ -54,6 +54,8 @@ class Report(BaseReport):
     """Tables that follow those of the comparison."""
     failed: Sequence[str] = ()
     """Labels of methods that have no complete run, for the verdict."""
+    remarks: Sequence[str] = ()
+    """Lines below the overview."""
 
     @cached_property
     def rankings(self) -> dict[str, Ranking]:
@@ -88,6 +90,8 @@ class Report(BaseReport):
     def overview(self) -> TextTable:
         """The short table below the verdict, with the best group first."""
         table = overview_table(self.comparison, self.rankings, self.measure)
+        if table and self.remarks:
+            table = replace(table, notes=[*table.notes, *self.remarks])
         return with_own_rows(table, self.sites, self._alone_notes) if table else self.tables[0]
 
     @cached_property
@@ -114,7 +118,7 @@ class Report(BaseReport):
     @property
     def _short_tables(self) -> list[TextTable]:
         """The overview for a page that also has all other tables."""
-        return [] if self.measure is None or not self._ranking_verdict else [replace(self.overview, notes=())]
+        return [] if self.measure is None or not self._ranking_verdict else [replace(self.overview, notes=self.remarks)]
 
     @property
     def frame(self) -> pd.DataFrame:
@@ -168,7 +172,7 @@ class Report(BaseReport):
         if format == "latex":
             names = {label: shown_label(label, runs) for label, runs in self.comparison.groups.items()}
             tables = with_findings(self.tables, data_findings(self.comparison.groups))
-            return as_latex([_renamed(table, names) for table in tables], self.warnings)
+            return as_latex([_renamed(table, names) for table in tables], self.warnings, self._study)
         return as_text(self.tables_with_warnings) if format == "rich" else as_markdown(self.tables_with_warnings)
 
     def _print_short(self, table: TextTable, file: TextIO) -> None:

@@ -11,22 +11,26 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO, Unpack, cast
 
 from matplotlib.figure import Figure
+from typing_extensions import override
 
 from fedsim.core.checks import check_choice, parse_scalar
 from fedsim.core.errors import one_line
+from fedsim.core.outputs import output
 from fedsim.plots.options import CurveOptions
+from fedsim.report.ablation import Ablation, ablation_csv, ablation_tables, ablation_verdict, ablations
 from fedsim.report.base import FORMATS, BaseReport
 from fedsim.report.figures import (
     FIGURE_FILES,
     RATIOS,
+    VARY_FILE,
     Panel,
     curve_panels,
     has_ratios,
     main_axis,
     write_figures,
 )
-from fedsim.report.formats import _inert, as_csv, as_markdown
-from fedsim.report.latex import as_paper_latex
+from fedsim.report.formats import _inert, _inert_value, as_csv, as_markdown
+from fedsim.report.latex import PaperTable
 from fedsim.report.measures import COSTS, OWN
 from fedsim.report.page import as_cell, cases_page
 from fedsim.report.paper import Outcome, as_text_table, paper_tables
@@ -54,6 +58,8 @@ class ScenarioReport(BaseReport):
     """The report of each case by its label, such as ``Skewed, privacy.epsilon=2``."""
     warnings: Sequence[str] = ()
     notes: Sequence[str] = ()
+    remarks: Sequence[str] = ()
+    """Lines below the overview."""
     _figure_files = FIGURE_FILES
 
     @property
@@ -67,7 +73,21 @@ class ScenarioReport(BaseReport):
 
     @property
     def _whole_verdict(self) -> list[str]:
-        return [f"{label}: {' '.join(each._whole_verdict)}" for label, each in self.reports.items()]
+        of_cases = [f"{label}: {' '.join(each._whole_verdict)}" for label, each in self.reports.items()]
+        return [*of_cases, *ablation_verdict(self._ablations)]
+
+    @cached_property
+    def _ablations(self) -> list[Ablation]:
+        return ablations(self._outcomes)
+
+    @override
+    def _paper_tables(self) -> list[PaperTable]:
+        return [*super()._paper_tables(), *ablation_tables(self._ablations)]
+
+    @property
+    def _ablation_tables(self) -> list[TextTable]:
+        tables = map(as_text_table, ablation_tables(self._ablations))
+        return [replace(each, notes=[f"{VARY_FILE} has the tests of all pairs."]) for each in tables]
 
     @property
     def sites(self) -> dict[str, SiteReport]:
@@ -80,7 +100,7 @@ class ScenarioReport(BaseReport):
         uncorrected = [each for each in self.reports.values() if OWN not in each.rankings]
         notes = dict.fromkeys(line for each in uncorrected for line in each._alone_notes.values())
         tables = map(as_text_table, paper_tables(self._outcomes))
-        return [replace(each, notes=[*each.notes, *notes]) if notes else each for each in tables]
+        return [replace(each, notes=[*notes, *self.remarks]) if notes or self.remarks else each for each in tables]
 
     @cached_property
     def _details(self) -> list[TextTable]:
@@ -98,8 +118,8 @@ class ScenarioReport(BaseReport):
 
     @property
     def tables(self) -> list[TextTable]:
-        """The tables of methods by cases, and then all tables of each case."""
-        return [*self._summaries, *self._details]
+        """The tables of methods by cases, the tests of a varied setting, and then all tables of each case."""
+        return [*self._summaries, *self._ablation_tables, *self._details]
 
     @property
     def frame(self) -> pd.DataFrame:
@@ -117,7 +137,7 @@ class ScenarioReport(BaseReport):
         rows = []
         for case, text in zip(self.cases, texts, strict=True):
             fields = _case_fields(case).items()
-            own = {_inert(name): _inert(each) if isinstance(parse_scalar(each), str) else each for name, each in fields}
+            own = {_inert(name): _inert_value(each) for name, each in fields}
             rows += [own | row for row in csv.DictReader(io.StringIO(text))]
         columns = sorted({name: None for row in rows for name in row}, key="warnings".__eq__)
         stream = io.StringIO()
@@ -131,12 +151,12 @@ class ScenarioReport(BaseReport):
         return curve_panels(self._outcomes, x, options)
 
     def text(self, format: str = "rich") -> str:
-        """Return the tables as ``rich``, ``markdown`` or ``csv``; as ``latex`` only those of methods by cases."""
+        """Return the tables as ``rich``, ``markdown`` or ``csv``; as ``latex`` without those of single cases."""
         check_choice("format", format, FORMATS)
         if format == "csv":
             return self._joined([as_csv(each.comparison, warnings=self.warnings) for each in self.reports.values()])
         if format == "latex":
-            return as_paper_latex(paper_tables(self._outcomes), self.warnings)
+            return self._paper_latex()
         return as_text(self.tables_with_warnings) if format == "rich" else as_markdown(self.tables_with_warnings)
 
     def _print_short(self, table: TextTable, file: TextIO) -> None:
@@ -153,10 +173,13 @@ class ScenarioReport(BaseReport):
     @property
     def _short_verdict(self) -> list[str]:
         firsts = [f"{label}: {each.verdict[0]}" for label, each in self.reports.items()]
-        return self.verdict if len(self.cases) <= WHOLE_VERDICTS else firsts
+        return [*(self.verdict if len(self.cases) <= WHOLE_VERDICTS else firsts), *ablation_verdict(self._ablations)]
 
     def _write_figures(self, folder: Path, latex: bool) -> dict[str, Figure]:
         figures = write_figures(self._outcomes, folder)
+        if self.cases[0].setting:
+            with output(folder, VARY_FILE) as draft:
+                draft.write_text(ablation_csv(self._ablations), encoding="utf-8", newline="\n")
         site_csv = self._joined([self.sites[each].csv() if each in self.sites else "" for each in self.reports])
         site_tables = [
             replace(table, heading=f"{label}: {table.heading}")
@@ -173,8 +196,9 @@ class ScenarioReport(BaseReport):
 
     def _page(self, curves: Figure, others: Mapping[str, Figure], options: CurveOptions) -> str:
         groups = {label_in(name, case.label): runs for case in self.cases for name, runs in case.groups.items()}
-        parts = self._summaries, {"curves": curves, **others}, self.warnings, self._details, self.notes
-        return cases_page(groups, self._whole_verdict, *parts)
+        tables, figures = [*self._summaries, *self._ablation_tables], {"curves": curves, **others}
+        parts = tables, figures, self.warnings, self._details, self.notes
+        return cases_page(groups, len(self.cases), self._whole_verdict, *parts)
 
     def _repr_html_(self, figure: Figure | None = None) -> str:
         overview = self._with_warnings(self.overview)

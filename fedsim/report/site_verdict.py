@@ -26,7 +26,7 @@ def site_verdict(results: SiteResults) -> list[str]:
         sentences.append("To see whether each site gains, add a method with strategy=local")
     sentences += [*_like_a_constant(results, [*filter(None, [results.alone]), *methods]), *_unequal_seeds(results)]
     if results.has_gains and results.findings:
-        sentences.append("The check of the data has findings that may change this answer; see the warnings")
+        sentences.append("The data check has findings that may change this answer; see the warnings")
     return [f"{each}." for each in sentences if each]
 
 
@@ -34,15 +34,19 @@ def _mean_gain(results: SiteResults, label: str) -> str:
     gain, text = results.mean_gain(label), results.text
     sites = _count(sum(bool(results.gain(site, label).answer) for site in results.clients), "site")
     interval = (
-        "no interval" if math.isnan(gain.low) else f"95 % interval {text(gain.low, '+')} to {text(gain.high, '+')}"
+        "no interval"
+        if math.isnan(gain.low)
+        else f"95 % confidence interval {text(gain.low, '+')} to {text(gain.high, '+')}"
     )
     method = f"with {_name(label)} instead of training alone"
     if gain.answer != "unclear":
         amount = f"{text(abs(gain.value))} in {results.metric}"
         return f"On average, a site {gain.answer} {amount} {method} ({interval}, {sites})"
-    could = "" if math.isnan(gain.detectable) else f"; the data could have shown {results.could_show(gain)}"
+    could = "" if math.isnan(gain.detectable) else f"; the smallest detectable gain is {results.could_show(gain)}"
+    could = "; the data are too few to detect any gain" if results.could_show(gain) == NOTHING else could
     mean = f"{text(gain.value, '+')} in {results.metric}"
-    return f"The mean gain {method} is undecided: {mean} ({interval}, {sites}){could}"
+    status = "could not be tested" if math.isnan(gain.low) else "is not significant"
+    return f"The mean gain {method} {status}: {mean} ({interval}, {sites}){could}"
 
 
 def _decided(results: SiteResults, label: str) -> str:
@@ -56,9 +60,9 @@ def _decided(results: SiteResults, label: str) -> str:
         for answer in ("gains", "loses")
     )
     if not winners and not losers:
-        return "No single site surely gains or loses"
+        return "No single site gains or loses significantly"
     parts = [
-        f"{_sites(sites)} surely {verb}{'s' * (len(sites) == 1)}" if sites else f"no site surely {verb}s"
+        f"{_sites(sites)} {verb}{'s' * (len(sites) == 1)} significantly" if sites else f"no site {verb}s significantly"
         for sites, verb in ((winners, "gain"), (losers, "lose"))
     ]
     return "; ".join(parts if winners else parts[::-1])
@@ -71,12 +75,14 @@ def _undecided(results: SiteResults, label: str) -> str:
     parts = []
     if len(tested) > MOST_NAMES:
         least, most = (results.text(choose(size for _, size in tested)) for choose in (min, max))
-        parts.append(f"The data of {len(tested)} undecided sites could only have shown gains of {least} to {most}")
+        parts.append(
+            f"At {len(tested)} sites without a significant result, the smallest detectable gain is {least} to {most}"
+        )
     elif tested:
         sizes = _joined([f"{results.text(size)} at {_name(site.name)}" for site, size in tested])
-        parts.append(f"Where it is undecided, the data could only have shown a gain of {sizes}")
+        parts.append(f"Where the result is not significant, the smallest detectable gain is {sizes}")
     if others and len(others) < len(gains):
-        parts.append(f"{'t' if parts else 'T'}he data of {_sites(others)} cannot show any gain")
+        parts.append(f"{'t' if parts else 'T'}he data of {_sites(others)} are too few to detect any gain")
     return "; ".join(parts)
 
 
@@ -99,9 +105,10 @@ def _like_a_constant(results: SiteResults, labels: Sequence[str]) -> Iterator[st
             everywhere.append(label)
         if sites and mean.value > 0:
             places.append(f"{_name(label)} at {_sites(sites)}")
-    constant = "a constant answer" + (", such as the majority class" if results.metric.endswith("accuracy") else "")
+    constant = "a constant prediction" + (", such as the majority class" if results.metric.endswith("accuracy") else "")
     if everywhere:
-        yield f"On average, {_names(everywhere)} {'are' if everywhere[1:] else 'is'} not clearly better than {constant}"
+        verb = "are" if everywhere[1:] else "is"
+        yield f"On average, {_names(everywhere)} {verb} not significantly better than {constant}"
     if places:
         yield f"No better than {constant}: {'; '.join(places)}"
 

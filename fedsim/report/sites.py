@@ -28,6 +28,7 @@ from fedsim.report.site_verdict import site_verdict
 from fedsim.report.tables import NONE, TextTable
 from fedsim.report.terminal import print_verdict
 from fedsim.report.verdict import _count, _names
+from fedsim.runs.grouping.cases import study_name
 from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.paired import Estimate
 from fedsim.runs.own_rows import is_judged_on_other_sites
@@ -41,6 +42,12 @@ WORST = 10
 """The number of the worst sites in a table of their distribution."""
 
 SITE_FILES = [f"report_sites.{kind}" for kind in ("png", "pdf", "csv", "tex")]
+
+_MEANINGS = {
+    "auc": "the area under the ROC curve, the probability that a positive example scores higher than a negative one",
+    "c_index": "the concordance index, the share of comparable pairs in which the earlier event has the higher "
+    "predicted risk",
+}
 
 _QUANTILES = {"lowest": 0, "10 %": 0.1, "25 %": 0.25, "median": 0.5, "75 %": 0.75, "90 %": 0.9, "highest": 1}
 
@@ -76,15 +83,13 @@ class SiteReport:
     def _tables(self, methods: Sequence[str]) -> list[TextTable]:
         results, tables = self.results, []
         labels = [label for label in results.groups if label in methods or label not in results.methods]
-        rows = (
-            "the rows that it holds out (problem.client_test)" if results.is_client_test else "its rows of the test set"
-        )
+        rows = "its local test rows (problem.client_test)" if results.is_client_test else "its rows of the test set"
         kinds = (
             (results.clients, labels, f"by site: final {results.metric} of each site's model on {rows}"),
             (
                 results.held_out,
                 [label for label in labels if any(label in site.scores for site in results.held_out)],
-                f"held-out sites, which never trained: final {results.metric} of the shared model on their test rows",
+                f"held-out sites, which never trained: final {results.metric} of the global model on their test rows",
             ),
         )
         for sites, shown, heading in kinds:
@@ -154,6 +159,8 @@ class SiteReport:
 
     def _notes(self, has_gains: bool) -> list[str]:
         results, notes = self.results, self._interval_notes() if has_gains else []
+        if results.metric in _MEANINGS:
+            notes.insert(0, f"{results.metric}: {_MEANINGS[results.metric]}; 0.5 is chance, and 1 is perfect")
         if not any(site.test_rows for site in results.clients):
             notes.append("the test set has no rows of these sites; set problem.client_test=0.2")
         counted = {
@@ -162,7 +169,7 @@ class SiteReport:
             if site.scores
         }
         if results.folds > 1:
-            notes.append("test rows are those of all folds together, training rows those of one fold")
+            notes.append("test rows are summed over all folds; training rows are those of one fold")
         if short := [f"{name} ({count})" for name, count in counted.items() if count < results.folds]:
             notes.append(f"fewer than {results.folds} folds have a {results.metric} at {_names(short)}")
         hashes = {(fold_of(runs[0]), str(runs[0].manifest.get("data_sha256"))) for runs in results.groups.values()}
@@ -173,13 +180,16 @@ class SiteReport:
     def _interval_notes(self) -> list[str]:
         results = self.results
         units = "groups" if any(site.test_units != site.test_rows for site in results.clients) else "rows"
-        chance = "the test rows that two or more seeds draw" if results.is_client_test else f"seeds and test {units}"
+        chance = "the test rows that each seed draws" if results.is_client_test else f"seeds and test {units}"
         notes = [
-            f"gain: how much better than {results.alone}. The 95 % intervals cover the chance in {chance}, and those "
-            "of sites have Holm's correction; could show: the true gain that the data would decide 4 times in 5"
+            f"gain: the improvement over {results.alone}, with its 95 % confidence interval. The intervals cover the "
+            f"randomness of {chance}, and those of single sites have Holm's correction",
+            "could show: the smallest true gain that the data would detect with 80 % power",
         ]
         if few := sum(site.test_units < FEWEST_UNITS for site in results.clients):
-            notes.append(f"{_count(few, 'site')} with fewer than {FEWEST_UNITS} test {units}: too few to decide")
+            notes.append(
+                f"{_count(few, 'site')} with fewer than {FEWEST_UNITS} test {units}: too few for a confidence interval"
+            )
         has_parts = any(
             len(score.without)
             for site in results.clients
@@ -187,11 +197,11 @@ class SiteReport:
             for score in folds.values()
         )
         if not has_parts and not results.is_client_test:
-            notes.append("these runs lack what the intervals of sites need; run them again, a table with data.folds=5")
+            notes.append("these runs lack the data for each site's interval; run them again (tables with data.folds=5)")
         if results.sites_per_unit > 1.05:
             notes.append(
-                "groups have rows at several sites, which widens the interval of the mean; if each site numbers its "
-                "own, add the column of the site to data.group"
+                "some groups (such as patients) have rows at several sites, which widens the interval of the mean; if "
+                "different sites use the same IDs for different groups, add the site column to data.group"
             )
         return notes
 
@@ -262,7 +272,7 @@ def with_own_rows(table: TextTable, sites: SiteReport | None, notes: Mapping[str
         ]
         for row in table.rows
     ]
-    heading = f"{table.heading}; own rows: final {sites.results.metric} on each site's own test rows, mean over sites"
+    heading = f"{table.heading} Own rows: final {sites.results.metric} on each site's own test rows, mean over sites."
     return TextTable(heading, [*table.columns, "own rows"], rows, table.notes)
 
 
@@ -312,9 +322,10 @@ def write_sites(
     figure = sites_figure(reports)
     findings = list(dict.fromkeys(line for each in reports.values() for line in each.results.findings))
     save_both(figure, folder, "report_sites", " | ".join(f"Warning: {one_line(line)}" for line in findings))
+    study = study_name(each.results.groups for each in reports.values())
     for kind, text in {
         "csv": csv_text,
-        **({"tex": as_latex(with_findings(tables, findings))} if tables else {}),
+        **({"tex": as_latex(with_findings(tables, findings), (), study, "sites")} if tables else {}),
     }.items():
         with output(folder, f"report_sites.{kind}") as draft:
             draft.write_text(text, encoding="utf-8", newline="\n")

@@ -25,6 +25,8 @@ from fedsim.runs.reference import is_reference
 NONE = "-"
 """Text for a number that does not exist."""
 
+_MEAN = "mean ± half-width of the 95 % confidence interval"
+
 
 @dataclass(frozen=True)
 class TextTable:
@@ -83,7 +85,7 @@ def _result_tables(comparison: Comparison) -> list[TextTable]:
             for label, each in of_target.items()
         )
         caption = (
-            "to each target; a seed that missed it counts with its budget"
+            "to each target; a run that missed it counts with its whole budget"
             if misses
             else "to each target, over the seeds that reached it"
         )
@@ -144,7 +146,7 @@ def _totals_table(comparison: Comparison) -> TextTable:
     for row in rows:
         if is_reference(comparison.groups[row[0]][0]):  # its time and traffic mean nothing
             row[1] = row[5] = NONE
-    caption = "whole runs, mean ± half-width of the 95 % t-interval over seeds"
+    caption = f"whole runs, {_MEAN} over seeds"
     return TextTable(caption, [*columns, "weighting"], rows)
 
 
@@ -164,7 +166,7 @@ def _difference_table(comparison: Comparison) -> TextTable:
             if target.level is not None:
                 row += [_cost_difference(comparison, label, each, column) for column in ("time", "round", "bytes")]
             rows.append(row)
-    caption = "difference from the baseline, paired by seed: mean ± half-width of the 95 % t-interval (pairs)"
+    caption = f"difference from the baseline, paired by seed: {_MEAN} (number of seeds)"
     return TextTable(caption, columns, rows)
 
 
@@ -188,8 +190,8 @@ def _energy_table(comparison: Comparison) -> TextTable:
             row.append(_cost_difference(comparison, label, target, "joules"))
             row += [_seconds(total), _interval(wasted, 1, 0.01), _seconds(largest)]
             rows.append(list(compress(row, shown.values())))
-    caption = "energy of the clients, mean ± half-width of the 95 % t-interval over seeds"
-    note = "Servers, the network between, and idle power are left out. Wasted: tasks whose updates were not applied"
+    caption = f"energy of the clients, {_MEAN} over seeds"
+    note = "Servers, the core network and idle power are not counted. Wasted: tasks whose updates were not applied"
     return TextTable(caption, list(compress(shown, shown.values())), rows, [note])
 
 
@@ -208,8 +210,8 @@ def _backhaul_tables(comparison: Comparison) -> list[TextTable]:
                 to_target, total = means.values()
                 row = [label, f"{target.level or 0:g}", _cost(_megabytes, to_target, len(runs)), _megabytes(total)]
                 rows.append(list(compress(row, shown.values())))
-    caption = "traffic between the edges and the server, mean ± half-width of the 95 % t-interval over seeds"
-    note = "The traffic in the other tables is that on the links of clients"
+    caption = f"traffic between the edge servers and the central server, {_MEAN} over seeds"
+    note = "The other tables count only the traffic on the clients' links"
     return [TextTable(caption, list(compress(shown, shown.values())), rows, [note])] if rows else []
 
 
@@ -229,7 +231,7 @@ def heading(comparison: Comparison) -> str:
         goal = f"target {target.selection_column} {sign} {levels}{streak}{chosen}"
     settings = list(dict.fromkeys(key for values in distinctions(groups).values() for key in values))
     differ = f"; groups differ in {', '.join(settings)}" if settings else ""
-    return f"{prefix}{target.metric}, mean ± half-width of the 95 % t-interval over seeds; {goal}{differ}"
+    return f"{prefix}{target.metric}, {_MEAN} over seeds; {goal}{differ}"
 
 
 def _metric(value: Interval, target: Target) -> str:

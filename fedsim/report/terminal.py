@@ -56,8 +56,16 @@ def print_verdict(verdict: Sequence[str], table: TextTable, file: TextIO, all_co
     for sentence in verdict:
         console.print(Text(printable(one_line(sentence)), style="bold"))
     # The files have all columns. Here the less important ones make way, so that the table stays in one piece.
-    for name in (*(name for name in table.columns[3:] if name.startswith("late ")), "wins", "p"):
-        if not all_columns and name in table.columns and len(fitted(table, console.width + 2, 2)) > 1:
+    late = [name for name in table.columns[3:] if name.startswith("late ")]
+    costs = [name for name in reversed(table.columns) if re.match(r"\w+ to -?\d", name)]  # these lose their intervals
+    for name in (*late, *costs, "wins", "p"):
+        if all_columns or name not in table.columns or len(fitted(table, console.width + 2, 2)) == 1:
+            continue
+        if name in costs:
+            at = table.columns.index(name)
+            rows = [[*row[:at], re.sub(r" \(\S+ to \S+\)", "", row[at]), *row[at + 1 :]] for row in table.rows]
+            table = replace(table, rows=rows)
+        else:
             kept = [each != name for each in table.columns]
             rows = [list(compress(row, kept)) for row in table.rows]
             table = replace(table, columns=list(compress(table.columns, kept)), rows=rows)
@@ -119,7 +127,7 @@ def fitted(table: TextTable, width: int, gap: int) -> list[tuple[TextTable, list
 
 def _words(text: str) -> list[str]:
     """Return the pieces between which a line may break. Numbers with intervals, and [units], stay whole."""
-    if re.fullmatch(r"([<>~] )?\S+( (±|\+/-) \S+)?( \((\d+(/\d+)?|\S+ to \S+)\))?|\d+ of \d+|tied first", text):
+    if re.fullmatch(r"([*†+]?[<>~] )?\S+( (±|\+/-) \S+)?( \((\d+(/\d+)?|\S+ to \S+)\))?|\d+ of \d+", text):
         return [text]
     return re.findall(r"\[[^]]{,20}](?!\S)|[\d.]+ [a-z]{,12}(?:,|$)(?!\S)|\S+", text) or [""]
 
@@ -144,5 +152,5 @@ def printable(text: str) -> str:
     try:
         text.encode(sys.stdout.encoding or "utf-8")
     except (UnicodeEncodeError, LookupError):
-        return text.replace("±", "+/-").encode("ascii", "backslashreplace").decode("ascii")
+        return text.replace("±", "+/-").replace("†", "+").encode("ascii", "backslashreplace").decode("ascii")
     return text

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from fedsim.report.comparison import Comparison
 from fedsim.report.measures import COSTS, WORDS
-from fedsim.report.overview import estimate_text, estimate_texts
+from fedsim.report.overview import LAST_FIFTH, estimate_text, estimate_texts
 from fedsim.runs.grouping.paired import MOST_SEEDS
 from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.meanings import metric_title
@@ -49,12 +49,13 @@ class _Sentences:
     def __init__(self, comparison: Comparison, ranking: Ranking, measure: str) -> None:
         self.comparison, self.ranking, self.measure = comparison, ranking, measure
         self.best, *self.others = ranking.order
-        self.tied = ranking.first[1:]
+        self.undecided = ranking.first[1:]
+        self.tied = [label for label in self.undecided if ranking.mark(label)]
         target = comparison.target
         self.goal = f"{target.selection_column} {'>=' if target.larger_is_better else '<='} {target.level or 0:g}"
         self.goal += f" in {target.in_a_row} evaluations in a row" if target.in_a_row > 1 else ""
         runs = [run for label in ranking.order for run in comparison.groups[label]]
-        title = metric_title(target.metric, runs, ranking.name)
+        title = f"mean {metric_title(target.metric, runs)} {LAST_FIFTH}"
         self.criterion = ranking.name.replace("target", self.goal) if measure in COSTS else title
 
     def first(self) -> str:
@@ -63,15 +64,20 @@ class _Sentences:
         if not self.others:
             return f"{best} is the only method to rank, with {self._mean()} as its {self.criterion} ({self._seeds()})"
         if not ranking.is_tested:
-            return f"{best} is ahead in {self.criterion} ({self._mean()}), but nothing is decided"
+            return f"{best} is ahead in {self.criterion} ({self._mean()}), but no difference could be tested"
+        rest = [label for label in self.undecided if label not in self.tied]
+        doubt = f"; its lead over {_names(rest)} is not significant" if rest else ""
         if not self.tied:
-            return f"{best} is first in {self.criterion} ({self._mean()}, {self._seeds()})"
+            return (
+                f"{best} is {'ahead' if rest else 'first'} in {self.criterion} ({self._mean()}, {self._seeds()}){doubt}"
+            )
         if len(self.tied) == len(self.others) > 1:
             return f"{best} is ahead in {self.criterion}, but all {len(ranking.first)} are tied ({self._seeds()})"
-        return f"{_names(ranking.first)} are tied for first in {self.criterion} ({self._seeds()})"
+        text = f"{_names([self.best, *self.tied])} are tied for first in {self.criterion} ({self._seeds()})"
+        return text + doubt.replace("its lead", f"the lead of {best}", 1)
 
     def margin(self) -> str:
-        """Return by how much the best group beats the best of the beaten ones, or else leads the second."""
+        """Return the lead of the best group over the best one that is not tied with it, or else over the second."""
         if not self.others:
             return "There is nothing to compare it with"
         ranking, best = self.ranking, _name(self.best)
@@ -89,9 +95,9 @@ class _Sentences:
         pair = pair if ranking.larger_is_better else ranking.pair(other, self.best)  # so that a lead is positive
         value, low, high = (text.removeprefix("+") for text in estimate_texts(ranking, pair.estimate))
         if pair.estimate.bound:
-            details.insert(0, "a miss counts as its budget")
+            details.insert(0, "a run that misses the target counts with its whole budget")
         elif not math.isnan(pair.estimate.low):
-            details.insert(0, f"95 % interval {low} to {high}")
+            details.insert(0, f"95 % confidence interval {low} to {high}")
         value = _QUALIFIERS[pair.estimate.bound] + value
         if not ranking.relative:
             claim = f"is {value}{self._unit()} behind {best}"
@@ -99,15 +105,15 @@ class _Sentences:
             claim = f"needs {value} times {WORDS[self.measure].multiple} as {best}"
         else:
             claim = f"is behind {best} by a factor of {value}"
-        doubt = ", which may be chance" if other in self.tied and ranking.is_tested else ""
+        doubt = ", which is not significant" if other in self.undecided and ranking.is_tested else ""
         return f"{name} {claim}{doubt} ({'; '.join(details)})"
 
     def outlook(self) -> str:
         """Return what would decide a tie, or the lead over the baseline if there is no tie."""
         ranking, best = self.ranking, _name(self.best)
-        if not self.tied:
+        if not self.undecided:
             return self._over_baseline()
-        tested = [label for label in self.tied if not math.isnan(ranking.pair(self.best, label).effect)]
+        tested = [label for label in self.undecided if not math.isnan(ranking.pair(self.best, label).effect)]
         if not tested:
             if min(len(ranking.samples[label]) for label in ranking.first) < 2:
                 return "One seed cannot show a difference; run at least 3, and 10 for close methods"

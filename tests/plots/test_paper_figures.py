@@ -56,7 +56,7 @@ def legend_of(figure):
     [
         (None, "mean and range of 3 seeds", (BY_SEED.min(0), BY_SEED.max(0))),
         ("stderr", "standard error", (BY_SEED.mean(0) - stats.sem(BY_SEED), BY_SEED.mean(0) + stats.sem(BY_SEED))),
-        ("interval", "95 % t-interval", stats.t.interval(0.95, 2, BY_SEED.mean(0), stats.sem(BY_SEED))),
+        ("interval", "95 % confidence interval", stats.t.interval(0.95, 2, BY_SEED.mean(0), stats.sem(BY_SEED))),
     ],
 )
 def test_a_curve_is_the_mean_of_steps_with_the_band_that_it_names(seeds, band, name, ends):

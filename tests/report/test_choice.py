@@ -70,7 +70,10 @@ def test_failed_and_diverged_settings_lose_whatever_their_score(tmp_path: Path) 
     failed = candidate(tmp_path, {"x": "failed"}, [0.1, 0.9, 0.9])._replace(failed=1)
     best = Criterion("val_accuracy", True, "best")
     assert chosen([exploded, failed, modest], best)[0] == {"x": "modest"}  # its test loss does not count
-    assert chosen([exploded], best) == ({"x": "exploded"}, ["M: all tried settings have diverged; try smaller rates"])
+    assert chosen([exploded], best) == (
+        {"x": "exploded"},
+        ["M: all tried settings have diverged; try smaller learning rates"],
+    )
     assert chosen([failed]) == (None, ["M: not all runs are complete, so these cannot be chosen: x=failed"])
 
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import io
 import json
+import re
 import shutil
 import subprocess
 from dataclasses import replace
 
 import numpy as np
+import pandas as pd
 import pytest
 from scipy import stats
 from support.programs import program
@@ -16,6 +19,7 @@ from support.written_runs import FEDAVG, FEDBUFF, write_run
 import fedsim
 from fedsim.cli.main import main
 from fedsim.report import Report, make_report
+from fedsim.report.ablation import ablation_csv
 from fedsim.report.figures import cost_figure, ratio_figure, vary_figure
 from fedsim.report.latex import as_paper_latex
 from fedsim.report.making import report_of_cases
@@ -50,26 +54,108 @@ def cases(groups):
     return [first, replace(first, value="5", groups=groups | {"slow": groups["fast"], "fast": groups["slow"]})]
 
 
-def test_the_table_has_the_numbers_of_the_runs_and_the_first_in_bold(cases):
+def test_the_table_has_the_numbers_of_the_runs_with_the_best_in_bold_and_ties_underlined(cases):
     metric, time = report_of_cases(cases).text("latex").split(r"\end{table*}")[:2]
     ends = {label: 100 * np.array(each) for label, each in ENDS.items()}
     cells = {k: rf"{v.mean():.1f} $\pm$ {stats.t.ppf(0.975, 2) * stats.sem(v):.1f}" for k, v in ends.items()}
     assert rf"slow & \textbf{{{cells['slow']}}} & {cells['fast']} \\" in metric
-    means = {label: f"{stats.gmean(TIMES[label]):.3g}" for label in ("slow", "fast", "close")}
+    means = {}
+    for label in ("slow", "fast", "close"):
+        logs = np.log(TIMES[label])
+        low, high = np.exp(stats.t.interval(0.95, 2, logs.mean(), stats.sem(logs)))
+        means[label] = f"{stats.gmean(TIMES[label]):#.3g} ({low:#.3g}--{high:#.3g})"
     assert rf"slow & {means['slow']} & \textbf{{{means['fast']}}} \\" in time
-    assert rf"close & \textbf{{{means['close']}}} & \textbf{{{means['close']}}} \\" in time
+    assert rf"close & \underline{{{means['close']}}} & \underline{{{means['close']}}} \\" in time
     assert r"never & $>$ 100 (0/3) & $>$ 100 (0/3) \\" in time
-    assert r"\label{tab:time}" in time
+    assert rf"\label{{tab:{cases[0].groups['slow'][0].path.parent.name}:time}}" in time
 
 
-def test_methods_that_misses_keep_from_being_tested_are_all_bold(groups):
+def test_methods_that_misses_keep_from_being_tested_are_tied(groups):
     halves = {label: [groups[label][0], groups["never"][1]] for label in ("fast", "close")}
     cases = [Case(str(level), targets=[level], groups=halves) for level in (0.7, 0.75)]
     report = report_of_cases(cases)
     assert not report.reports["0.7"].rankings["time"].is_tested
-    assert all(cell.startswith("*") for row in report.overview.rows[1:] for cell in row[1:])
+    assert [[cell[0] for cell in row[1:]] for row in report.overview.rows[1:]] == [["*", "*"], ["†", "†"]]
     assert "the target accuracy" in report.overview.heading
     assert "wins 1 of 2 seeds, with 1 draw)" in report.verdict[0]
+
+
+def test_the_values_of_an_ablation_are_tested_against_each_other(groups):
+    values = {"1": "slow", "-2": "fast", "=3": "close"}
+    cases = [
+        Case("", "local.steps", value, [0.75], groups={"A": groups[label], "Unaffected": groups["slow"]})
+        for value, label in values.items()
+    ]
+    report = report_of_cases(cases)
+    rows = pd.read_csv(io.StringIO(ablation_csv(report._ablations)), dtype={"value": str, "versus": str})
+    assert (set(rows.group), set(rows.value) | set(rows.versus)) == ({"A"}, {"1", "-2", "'=3"})
+    for measure, numbers, back in (
+        ("time", {k: np.log(TIMES[k]) for k in values.values()}, np.exp),
+        ("late", ENDS, np.array),
+    ):
+        own = rows[rows.measure == measure]
+        pairs = [
+            [numbers[values[each.lstrip("'")]] for each in pair] for pair in zip(own.value, own.versus, strict=True)
+        ]
+        tests = [stats.ttest_rel(*pair) for pair in pairs]
+        np.testing.assert_allclose(
+            own[["estimate_low", "estimate_high"]], [back(each.confidence_interval()) for each in tests]
+        )
+        holm = np.maximum.accumulate(np.sort([each.pvalue for each in tests]) * [3, 2, 1])
+        np.testing.assert_allclose(np.sort(own.p_holm), holm)
+    for text in (repr(report), report._markdown()):
+        assert "time to accuracy 0.75: for A, -2 is significantly better than 1." in " ".join(text.split())
+    assert ":vary-time}" in report.text("latex")
+
+
+def test_error_bars_end_inside_the_frame(groups):
+    wide = [groups[label][seed] for seed, label in enumerate(("fast", "fast", "never"))]
+    cases = [
+        Case("", "local.steps", "1", groups={"A": groups["fast"]}),
+        Case("", "local.steps", "2", groups={"A": wide}),
+    ]
+    (ax,) = vary_figure(report_of_cases(cases)._outcomes).axes
+    ends = np.array(ax.collections[0].get_segments())[:, :, 1]
+    assert ax.get_ylim()[0] < ends.min() < 0.31
+    assert ends.max() == 1 < ax.get_ylim()[1]
+
+
+@pytest.mark.parametrize(
+    ("tuned_by", "targets", "wanted"),
+    [
+        ("final val_accuracy", [0.75], "final val_accuracy, but methods are ranked by the time to the target"),
+        ("late val_loss", [], "ranked by the mean accuracy over the last fifth"),
+        ("time val_accuracy", [0.75], None),
+        ("late val_accuracy", [], None),
+        ("", [0.75], None),
+    ],
+)
+def test_a_note_says_when_tuning_has_another_measure_than_the_verdict(groups, tuned_by, targets, wanted):
+    case = Case(targets=targets, groups={label: groups[label] for label in ("slow", "fast")}, tuned_by=tuned_by)
+    for report in map(report_of_cases, ([case], [replace(case, scenario=name) for name in "ab"])):
+        assert not any("tuned" in line for line in report.warnings)
+        for text in (" ".join(repr(report).split()), report._markdown()):
+            assert wanted in text if wanted else "tuned" not in text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("packages", ["booktabs", "booktabs,hyperref"])
+def test_tables_have_the_label_of_their_study_and_the_old_one_unless_it_is_taken(cases, tmp_path, packages):
+    tables = paper_tables(report_of_cases(cases)._outcomes)
+    first, second = (as_paper_latex(tables, study=name) for name in ("one", "a_b {%é"))
+    names = ["tab:metric", "tab:time", "tab:one:metric", "tab:one:time", "tab:a-b-u00e9:time"]
+    own = r"\begin{table*}\caption{Mine}\label{tab:time}\end{table*}"
+    refs = "".join(rf"\ref{{{each}}}" for each in names)
+    shown = "".join(rf"\typeout{{number \getrefnumber{{{each}}}}}" for each in names)
+    start = rf"\documentclass{{article}}\usepackage{{refcount,{packages}}}"
+    (tmp_path / "paper.tex").write_text(rf"{start}\begin{{document}}{refs}{first}{second}{own}{shown}\end{{document}}")
+    command = [program("pdflatex"), "-interaction=nonstopmode", "-halt-on-error", "-no-shell-escape", "paper.tex"]
+    for _ in range(2):
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, errors="replace", timeout=600)
+        assert done.returncode == 0, done.stdout
+        assert "multiply" not in done.stdout
+    assert "undefined" not in done.stdout
+    assert re.findall(r"^number (\d)", done.stdout, re.M) == ["1", "5", "1", "2", "4"]
 
 
 @pytest.mark.slow
@@ -97,8 +183,9 @@ def test_the_folder_of_a_study_gets_the_verdict_of_the_study(groups, tmp_path, c
 
 def test_the_ratios_are_ranked_with_intervals_and_a_miss_is_a_bound(groups):
     (ax,) = ratio_figure([make_report(groups, target=0.75, baseline="slow")._outcome]).axes
-    labels = [(each.get_text(), each.get_fontweight()) for each in ax.get_yticklabels()]
-    assert labels == [("fast", "bold"), ("close", "bold"), ("slow", "normal"), ("never", "normal")]
+    labels = [(each.get_text(), each.get_fontweight(), each.get_fontstyle()) for each in ax.get_yticklabels()]
+    assert labels[:2] == [("fast", "bold", "normal"), ("close", "normal", "italic")]
+    assert labels[2:] == [("slow", "normal", "normal"), ("never", "normal", "normal")]
     logs = np.log(TIMES["slow"]) - np.log(TIMES["fast"])
     interval = next(line for line in ax.lines if line.get_gid() == "interval")
     np.testing.assert_allclose(interval.get_xdata(), np.exp(stats.t.interval(0.95, 2, logs.mean(), stats.sem(logs))))

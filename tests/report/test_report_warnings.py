@@ -1,9 +1,12 @@
 """Warnings of results that cannot be compared: other problems, and stored runs with a reversed metric."""
 
+import contextlib
 import json
+import os
 
 import pytest
 import torch
+from support.written_runs import groups_of, write_run
 
 import fedsim
 from fedsim.cli.main import main
@@ -11,6 +14,9 @@ from fedsim.configuration.compose import parse
 from fedsim.core.errors import warn_once
 from fedsim.data import Dataset
 from fedsim.problems.models import Logistic
+from fedsim.report import make_report
+from fedsim.report.making import report_of_cases
+from fedsim.runs.grouping.cases import Case
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.sweeps.validation import values_by_key, warn_of_own_defaults
 
@@ -55,7 +61,9 @@ def test_a_sweep_names_what_its_strategies_bring(more, warnings, caplog):
     warn_once.cache_clear()
     words = ["strategy=fedavg,fedzo", "seed=0,1", *more]
     warn_of_own_defaults(words, values_by_key(parse(words)))
-    assert caplog.text.count("strategy=fedzo: brings problem=quadratic clients=10") == len(caplog.messages) == warnings
+    assert (
+        caplog.text.count("strategy=fedzo: also sets problem=quadratic clients=10") == len(caplog.messages) == warnings
+    )
 
 
 def test_the_summary_and_the_last_line_show_a_divergence():
@@ -68,3 +76,43 @@ def test_a_model_without_shared_parameters_gets_a_warning(caplog):
     warn_once.cache_clear()
     fedsim.simulate(FedAvg(), classification(private="head", client_test=0.2), stop=fedsim.Stop(rounds=1), clients=5)
     assert "all parameters are private" in caplog.text
+
+
+def with_unequal_work(folder, stopped):
+    for steps in (1, 5):
+        table = {"accuracy": [0.1, 0.9], "updates": [0, 40], "samples": [0, 400 * steps]}
+        run = write_run(folder / str(steps), local={"steps": steps}, table=table)
+        (run / "summary.json").write_text(json.dumps({"stopped": stopped, "updates": 40, "samples": 400 * steps}))
+    return groups_of(folder)
+
+
+@pytest.mark.parametrize(("stopped", "is_free"), [("rounds", True), ("bytes", True), ("time_limit", False)])
+def test_local_work_gets_a_warning_only_if_the_budget_does_not_count_it(stopped, is_free, tmp_path):
+    warnings = make_report(with_unequal_work(tmp_path, stopped)).warnings
+    assert any("local work" in line for line in warnings) == is_free
+
+
+def test_a_warning_is_printed_once_and_a_file_of_the_output_has_it(tmp_path):
+    groups = with_unequal_work(tmp_path / "runs", "rounds")
+
+    def print_to(out, error):
+        with out, error, contextlib.redirect_stdout(out), contextlib.redirect_stderr(error):
+            make_report(groups).print()
+
+    log, table, errors = (tmp_path / name for name in ("log", "table", "errors"))
+    print_to(log.open("a"), log.open("a"))
+    print_to(table.open("w"), errors.open("w"))
+    assert [each.read_text().count("local work") for each in (log, table, errors)] == [1, 1, 1]
+    reader, writer = os.pipe()
+    print_to(os.fdopen(writer, "w"), errors.open("w"))  # as with `| tee`, where the terminal shows both streams
+    with os.fdopen(reader) as pipe:
+        assert (pipe.read() + errors.read_text()).count("local work") == 1
+
+
+def test_a_scenario_without_a_target_gets_no_warning_about_the_time_to_one(tmp_path):
+    for steps, seconds in ((1, 10.0), (2, 9.0)):
+        table = {"accuracy": [0.1, 0.9], "time": [0.0, seconds], "version": [0, 5]}
+        write_run(tmp_path / str(steps), local={"steps": steps}, table=table)
+    for targets, count in (([0.5], 1), ([], 0)):
+        report = report_of_cases([Case("IID", targets=targets, groups=groups_of(tmp_path))])
+        assert sum("next evaluation" in line for line in report.warnings) == count

@@ -83,8 +83,14 @@ def test_a_model_that_answers_the_majority_is_named(groups) -> None:
     report = report_of(groups, metric="accuracy")
     share = visits().groupby("site")["label"].mean()[SITES[2]]
     assert report.sites.frame.set_index("site").loc[SITES[2], "constant"].tolist() == pytest.approx([share] * 2)
-    (sentence,) = (each for each in report.verdict if each.startswith("No better than a constant answer"))
+    (sentence,) = (each for each in report.verdict if each.startswith("No better than a constant prediction"))
     assert sentence.endswith(f"Alone at north and {SITES[2]}.")
+
+
+def test_the_concordance_index_is_explained(groups) -> None:
+    sites = report_of(groups).sites
+    (table,) = replace(sites, results=replace(sites.results, metric="c_index")).tables
+    assert table.notes[0].startswith("c_index: the concordance index")
 
 
 def test_missing_seeds_are_named(groups, tmp_path) -> None:

@@ -91,13 +91,18 @@ def test_the_numbers_are_those_of_the_run_files(groups):
     ("labels", "seeds", "options", "wanted"),
     [
         ("ACD", 5, {"baseline": "D"}, r"^A is first .* wins 5 of 5 seeds\)\. The baseline D needs more than"),
-        ("AC", 1, {}, r"^A is ahead .* nothing is decided\. C needs 3\.10 times .* One seed cannot"),
+        ("AC", 1, {}, r"^A is ahead .* no difference could be tested\. C needs 3\.10 times .* One seed cannot"),
         ("ABC", 2, {}, r"all 3 are tied \(2 seeds\)"),
         ("A", 5, {}, "^A is the only method"),
-        ("AC", 5, {"target": 0.99}, "^No method reaches val_accuracy >= 0.99, and A is first in late accuracy"),
+        (
+            "AC",
+            5,
+            {"target": 0.99},
+            "^No method reaches val_accuracy >= 0.99, and A is first in mean accuracy over the last fifth",
+        ),
         ("AC", 5, {"target": 1, "metric": "loss"}, "^The initial model already reaches loss <= 1"),
-        ("CA", 5, {"target": None, "metric": "loss"}, r"^A is first in late loss .* C is 0\.\d+ behind A"),
-        ("CA", 5, {"target": None}, r"^A is first in late accuracy"),
+        ("CA", 5, {"target": None, "metric": "loss"}, r"^A is first in mean loss over .* C is 0\.\d+ behind A"),
+        ("CA", 5, {"target": None}, r"^A is first in mean accuracy over the last fifth"),
         ("AD", 5, {"target": 0.6}, "D never reaches the target, which A reaches with 5 of 5 seeds"),
         (["Pooled", "C", "A"], 5, {"target": None, "metric": "loss"}, "^A is first"),
         ("AC", 5, {"failed": ["E"]}, "; E has failed"),
@@ -114,7 +119,7 @@ def test_other_seeds_are_not_paired(groups, runs):
 def test_a_diverged_method_does_not_compete_by_its_metric(groups, runs):
     wild = runs([1, 2], columns={"loss": np.where(SECONDS < 50, 1, 1e9)})
     text = verdict(only(groups, "AC") | {"Wild": wild}, target=0.999)
-    assert re.search("A is first in late accuracy .*; Wild has diverged", text)
+    assert re.search("A is first in mean accuracy over the last fifth .*; Wild has diverged", text)
     assert verdict({"Wild": wild}, target=0.999) == "Nothing is ranked, because Wild has diverged."
 
 
@@ -186,3 +191,11 @@ def test_the_verdict_counts_draws_and_further_names(groups, runs):
 
 def test_needed_seeds_are_rounded_up_to_coarser_steps():
     assert [_rounded(each) for each in (7, 19, 21, 41, 51, 91, 101, 251)] == [7, 19, 25, 45, 60, 100, 150, 300]
+
+
+def test_a_noisy_method_behind_a_beaten_one_is_not_marked_but_named(runs):
+    times = {"A": [10, 13, 21, 8, 16], "steady": [13, 17, 27, 10, 21], "noisy": [5, 60, 15, 40, 30]}
+    report = make_report({label: runs(each) for label, each in times.items()}, target=0.5)
+    assert [row[:2] for row in report.overview.rows] == [["A", "best"], ["steady", ""], ["noisy", ""]]
+    assert re.fullmatch("A is ahead .*; its lead over noisy is not significant.", report.verdict[0])
+    assert report.rankings["time"].first == ["A", "noisy"]

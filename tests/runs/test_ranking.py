@@ -134,3 +134,25 @@ def test_only_undecided_pairs_share_the_level_of_a_new_study():
 
 def test_with_one_seed_only_the_best_is_marked():
     assert Ranking({"b": sample([2]), "a": sample([1])}).marked == ["a"]
+
+
+@pytest.mark.parametrize("kind", ["metric", "cost", "misses"])
+def test_marks_never_contradict_the_order_of_the_means(kind):
+    rng, gaps, ties, sign = np.random.default_rng(3), 0, 0, -1 if kind == "metric" else 1
+    for _ in range(100):
+        values = 20 * rng.lognormal(rng.normal(0, 0.3, (5, 1)), rng.choice([0.02, 0.5], (5, 1)), (5, 5))
+        budgets = rng.uniform(15, 40, 5) if kind == "misses" else [math.inf] * 5
+        samples = {str(i): sample(row, budget) for i, (row, budget) in enumerate(zip(values, budgets, strict=True))}
+        ranking = Ranking(samples, relative=sign > 0, larger_is_better=sign < 0)
+        means = {label: sign * each.value for label, each in ranking.estimates.items() if ranking.reached(label)}
+        assert [label for label in samples if ranking.mark(label) == "best"] == ranking.order[:1]
+        assert kind == "misses" or ranking.best == [min(means, key=means.get)]
+        for label in ranking.tied:
+            assert not ranking.beats(ranking.order[0], label)
+            assert all(ranking.mark(other) for other in means if means[other] < means[label])
+        gaps, ties = gaps + (ranking.marked != ranking.first), ties + bool(ranking.tied)
+    assert min(gaps, ties) > 10
+
+
+def test_equal_means_are_both_best():
+    assert Ranking({"a": sample([1, 2]), "b": sample([2, 1]), "c": sample([2, 2])}).best == ["a", "b"]

@@ -6,7 +6,8 @@ Methods are only compared within a case. A study without ``scenarios`` and ``var
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -32,6 +33,7 @@ class Case:
         targets, metric, better, baseline, in_a_row, figure: as in the study file.
         groups: the final runs, by the label of the method.
         failed: the labels of methods without a complete run.
+        tuned_by: the criterion of the tuning and its column, such as ``final val_accuracy``; empty without tuning.
     """
 
     scenario: str = ""
@@ -45,6 +47,7 @@ class Case:
     in_a_row: int = 1
     failed: Sequence[str] = ()
     figure: Mapping[str, Any] = field(default_factory=dict)
+    tuned_by: str = ""
 
     @property
     def label(self) -> str:
@@ -55,6 +58,15 @@ class Case:
 def label_in(method: str, case: str) -> str:
     """Return the label that tells a method in one case from the same method in others."""
     return f"{method}, {case}" if case else method
+
+
+def study_name(groups: Iterable[Groups]) -> str:
+    """Return the name of the folder of the study or sweep that has these runs; empty if they have no folder."""
+    folders = [
+        os.path.abspath(run.path.parent) for each in groups for runs in each.values() for run in runs if run.path
+    ]
+    folder = Path(os.path.commonpath(folders) if folders else "")
+    return folder.parent.name if folder.name == "final" else folder.name
 
 
 def case_list(cases: Sequence[Case]) -> str:
@@ -128,8 +140,9 @@ def _is_case(entry: Any) -> bool:
     """Return whether an entry has the keys and types of a case. The file of another person may contain anything."""
     return (
         isinstance(entry, dict)
-        and entry.keys() | {"figure"} == vars(Case()).keys()
+        and entry.keys() | {"figure", "tuned_by"} == vars(Case()).keys()
         and isinstance(entry.get("figure", {}), dict)
+        and isinstance(entry.get("tuned_by", ""), str)
         and all(isinstance(entry[key], str) for key in ("scenario", "setting", "value"))
         and all(isinstance(entry[key], str | None) for key in ("metric", "better", "baseline"))
         and all(

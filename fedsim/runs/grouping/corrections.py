@@ -194,7 +194,7 @@ CORRECTIONS = (
         lambda run: _uses(run, "ExampleNoise") and _has_foreign_module(run),
         "privacy=examples dropped a module's constraint on its weights, if it has one, which a run does not record",
     ),
-    CorrectedResult("0.4.0", _had_narrow_statistics, "the whole model had the BatchNorm statistics of narrow models"),
+    CorrectedResult("0.4.0", _had_narrow_statistics, "the whole model had the BatchNorm statistics of submodels"),
     CorrectedResult("0.4.0", _lost_time_to_server, "the server's step shortened deadlines, and lengthened pauses"),
     CorrectedResult(
         "0.4.0",

@@ -7,10 +7,13 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import combinations
+from typing import Literal
 
 from fedsim.runs.grouping.paired import ALPHA, Estimate, Pair, Sample, compare_pair, estimate, holm, seeds_needed
 
 __all__: list[str] = []
+
+Mark = Literal["best", "tied", ""]
 
 
 @dataclass(frozen=True)
@@ -105,10 +108,43 @@ class Ranking:
         """Whether the best method could be tested against any other. With one seed, ``first`` has all methods."""
         return any(not math.isnan(self._compare(self.order[0], label).effect) for label in self.order[1:])
 
+    @cached_property
+    def best(self) -> list[str]:
+        """The best method, and any with the same mean and as many misses that it does not beat."""
+
+        def is_equal(label: str) -> bool:
+            ours, theirs = self.estimates[label].value, self.estimates[self.order[0]].value
+            return math.isclose(ours, theirs, rel_tol=1e-12) and self.reached(label) == self.reached(self.order[0])
+
+        return list(filter(is_equal, self.first))
+
+    @cached_property
+    def tied(self) -> list[str]:
+        """The runners-up that the best method does not beat, as far as marking them agrees with the order.
+
+        A noisy method may be undecided although a steady one with a better mean is beaten. It is in ``first``, but not
+        here. Neither is a method that never reaches the target, or that has a single seed.
+        """
+        sign, tied = -1 if self.larger_is_better else 1, []
+        others = [label for label in self.order if label not in self.best and self.reached(label)]
+        for label in others:
+            if label not in self.first or min(len(self.samples[each]) for each in (label, self.order[0])) < 2:
+                break
+            tied.append(label)
+        # With misses or unequal seeds, the printed means may have another order than `order`.
+        means = [sign * self.estimates[label].value for label in others]
+        while tied and max(means[: len(tied)]) > min(means[len(tied) :], default=math.inf):
+            tied.pop()
+        return tied
+
+    def mark(self, label: str) -> Mark:
+        """Return how tables and figures mark a method. Without a rival, it has no mark."""
+        return "" if len(self.order) < 2 else "best" if label in self.best else "tied" if label in self.tied else ""
+
     @property
     def marked(self) -> list[str]:
-        """The methods that a table or figure shows in bold: those that are first, but with one seed only the best."""
-        return self.first if any(len(self.samples[label]) > 1 for label in self.order) else self.first[:1]
+        """The methods that are best or tied."""
+        return [*self.best, *self.tied]
 
     def seeds_to_decide(self, label: str, other: str) -> int | None:
         """Return about how many seeds a new study needs to decide a tie; None if unknown, or if 1000 are too few."""

@@ -1,0 +1,162 @@
+"""Tests the values of a study's varied setting against each other, for each method in each scenario."""
+
+from __future__ import annotations
+
+import csv
+import io
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import combinations, groupby
+from typing import NamedTuple
+
+from fedsim.plots.names import shown_label
+from fedsim.report.formats import _inert, _inert_value, _raw
+from fedsim.report.latex import Cell, PaperTable
+from fedsim.report.measures import COSTS, OWN, WORDS
+from fedsim.report.overview import LAST_FIFTH, p_text, pair_text
+from fedsim.report.paper import Outcome, _capital
+from fedsim.report.tables import NONE
+from fedsim.report.verdict import _name, _names
+from fedsim.runs.grouping.ranking import Ranking
+
+__all__: list[str] = []
+
+
+class Ablation(NamedTuple):
+    """The ranking of the values for one method, by the measure with the key ``measure``."""
+
+    outcome: Outcome
+    """The first case of the scenario that has the method."""
+    measure: str
+    method: str
+    ranking: Ranking
+
+    @property
+    def title(self) -> str:
+        """The measure in words."""
+        if self.measure in COSTS:
+            return f"{WORDS[self.measure].word} to {self.outcome.goal}"
+        return self.outcome.metric_name if self.measure == OWN else f"mean {self.outcome.metric_name} {LAST_FIFTH}"
+
+
+def ablations(outcomes: Sequence[Outcome]) -> list[Ablation]:
+    """Return the rankings by the metric, and by each cost that decides a verdict. Without ``vary`` there are none."""
+    found: list[Ablation] = []
+    for scenario in dict.fromkeys(each.case.scenario for each in outcomes if each.case.setting):
+        row = [each for each in outcomes if each.case.scenario == scenario]
+        measures = [cost for cost in COSTS if any(each.measure == cost for each in row)]
+        for measure in (*measures, *dict.fromkeys(each.metric_key for each in row)):
+            found += _of_methods([each for each in row if measure in each.rankings], measure)
+    return found
+
+
+def _of_methods(row: Sequence[Outcome], measure: str) -> Iterator[Ablation]:
+    if len({each.goal if measure in COSTS else each.metric_name for each in row}) > 1:
+        return
+    for method in dict.fromkeys(label for each in row for label in each.rankings[measure].samples):
+        own = [each for each in row if method in each.rankings[measure].samples]
+        samples = {each.case.value: each.rankings[measure].samples[method] for each in own}
+        outsiders = [
+            each.case.value
+            for each in own
+            if (method in each.comparison.diverged and measure not in COSTS)
+            or not all(run.finished for run in each.comparison.groups[method])
+        ]
+        relative = all(each.rankings[measure].relative for each in own)
+        ranking = replace(own[0].rankings[measure], samples=samples, relative=relative, outsiders=outsiders)
+        # A method without the setting has the same runs in all cases.
+        runs = {tuple(run.path or id(run) for run in each.comparison.groups[method]) for each in own}
+        if len(runs) > 1 and len(ranking.order) > 1:
+            yield Ablation(own[0], measure, method, ranking)
+
+
+def ablation_verdict(found: Sequence[Ablation]) -> list[str]:
+    """Return a sentence for each scenario and measure: for which methods the values differ significantly."""
+    sentences = []
+    for (scenario, _), of_measure in groupby(found, lambda each: (each.outcome.case.scenario, each.measure)):
+        clauses, level, untested = list[str](), list[str](), list[str]()
+        for each in (own := list(of_measure)):
+            ranking = each.ranking
+            beaten = {
+                value: [other for other in ranking.order if ranking.beats(value, other)] for value in ranking.order
+            }
+            if winner := next((value for value in beaten if beaten[value]), None):
+                losers = _names(beaten[winner])
+                clauses.append(f"for {_name(each.method)}, {_name(winner)} is significantly better than {losers}")
+            else:
+                (level if ranking.is_tested else untested).append(each.method)
+        clauses += [f"for {_names(level)}, no two values differ significantly"] if level else []
+        clauses += [f"for {_names(untested)}, too few seeds have a result for a test"] if untested else []
+        subject = f"Effect of {own[0].outcome.case.setting} on the {own[0].title}{f' ({scenario})' * bool(scenario)}"
+        sentences.append(f"{subject}: {'; '.join(clauses)}.")
+    return sentences
+
+
+def ablation_tables(found: Sequence[Ablation]) -> list[PaperTable]:
+    """Return a table for each measure, which compares each value with the best value of the same method."""
+    tables = []
+    for name in dict.fromkeys(map(_table_name, found)):
+        own = [each for each in found if _table_name(each) == name]
+        sections: dict[str, list[Sequence[Cell]]] = {}
+        for each in own:
+            sections.setdefault(each.outcome.case.scenario, []).extend(_rows(each))
+        setting, titles = own[0].outcome.case.setting, " or ".join(dict.fromkeys(each.title for each in own))
+        kind = " or ".join(dict.fromkeys(map(_kind, own)))
+        caption = (
+            f"Effect of {setting} on the {titles}. Each value is compared with the best value of the same method: "
+            f"{kind} (95 % confidence interval), and the number of seeds with which the value is ahead. The p-values "
+            "are from t-tests paired by seed, with Holm's correction for all pairs of values of one method"
+            f"{' in one scenario' * any(sections)}."
+        )
+        if any(each.bound for one in own for each in one.ranking.estimates.values()):
+            caption += " Runs that miss the target count with their whole budget, which gives a bound."
+        tables.append(PaperTable(name, caption, ["Method", setting, _capital(kind), "Wins", "p"], sections))
+    return tables
+
+
+def _table_name(ablation: Ablation) -> str:
+    return f"vary-{WORDS[ablation.measure].word if ablation.measure in COSTS else 'metric'}"
+
+
+def _kind(ablation: Ablation) -> str:
+    ranking = ablation.ranking
+    unit = "points" if _in_points(ablation) else ranking.unit.replace("bytes", "MB")
+    return "ratio" if ranking.relative else "difference" + f" in {unit}" * bool(unit)
+
+
+def _in_points(ablation: Ablation) -> bool:
+    return ablation.measure not in COSTS and ablation.outcome.in_per_cent
+
+
+def _rows(ablation: Ablation) -> Iterator[list[Cell]]:
+    ranking, method = ablation.ranking, ablation.method
+    for value in ranking.samples:
+        pair = ranking.pair(value, ranking.order[0])
+        if value in ranking.outsiders:
+            texts = ["left out", NONE, NONE]
+        elif value == ranking.order[0]:
+            texts = ["best" if ranking.first else "never reached", NONE, NONE]
+        else:
+            text = pair_text(ranking, value, ranking.order[0])
+            if _in_points(ablation):
+                mean, low, high = (f"{100 * each:+.2f}" for each in pair.estimate[:3])
+                text = mean if math.isnan(pair.estimate.low) else f"{mean} ({low} to {high})"
+            wins = f"{pair.wins}/{pair.seeds}" if pair.seeds else NONE
+            texts = [text, wins, NONE if math.isnan(pair.effect) else p_text(pair.p)]
+        yield list(map(Cell, (shown_label(method, ablation.outcome.comparison.groups[method]), value, *texts)))
+
+
+def ablation_csv(found: Sequence[Ablation]) -> str:
+    """Return a row for each scenario, measure, method and pair of values, of which the better one is ``value``."""
+    stream = io.StringIO()
+    writer = csv.writer(stream, lineterminator="\n")
+    columns = "scenario group setting value versus measure compared_by"
+    writer.writerow(f"{columns} estimate estimate_low estimate_high estimate_bound wins losses pairs p_holm".split())
+    for outcome, measure, method, ranking in found:
+        for values in combinations(ranking.order, 2):
+            pair = ranking.pair(*values)
+            row = [*map(_inert, (outcome.case.scenario, method, outcome.case.setting)), *map(_inert_value, values)]
+            row += [measure, "ratio" if ranking.relative else "difference", *map(_raw, pair.estimate[:3])]
+            writer.writerow([*row, pair.estimate.bound, pair.wins, pair.losses, pair.seeds, _raw(pair.p)])
+    return stream.getvalue()
