@@ -42,6 +42,12 @@ def final_percent(name: str, column: str) -> Measure:
 ACCURACY = Measure(
     "accuracy [%]", lambda run, _: Value(100 * late_mean(run, "accuracy")), "difference", larger_is_better=True
 )
+OWN_ACCURACY = Measure(
+    "accuracy on own test examples [%]",
+    lambda run, _: Value(100 * late_mean(run, "personal_accuracy")),
+    "difference",
+    larger_is_better=True,
+)
 TRAFFIC = Measure("traffic [MB]", lambda run, _: Value(run.column("bytes")[-1] / 1e6), digits=0)
 BACKHAUL = Measure("backhaul [MB]", lambda run, _: Value(run.column("backhaul_bytes")[-1] / 1e6), digits=0)
 DATA = (ACCURACY, cost("rounds to target", "round"))
@@ -55,6 +61,7 @@ MEASURES = {
     "rounds": (*PEERS, TRAFFIC),
     "traffic": (*PEERS, Measure("rounds", lambda run, _: Value(run.column("round")[-1]), digits=0)),
     "widths": (cost("seconds to target", "time"), cost("joules to target", "joules"), ACCURACY),
+    "architectures": (OWN_ACCURACY, TRAFFIC),
     "edges": (cost("seconds to target", "time"), BACKHAUL, TRAFFIC, ACCURACY),
     "noise": (Measure("error [dB]", lambda run, _: Value(10 * math.log10(late_mean(run, "distance"))), "difference"),),
 }

@@ -16,6 +16,8 @@ from fedsim.runs.grouping.paired import Estimate, Value
 from fedsim.runs.grouping.ranking import Ranking
 from fedsim.studies.result import StudyResult
 
+STARS = {"best": "**", "tied": "*", "": ""}
+
 
 def numbers(result: StudyResult, measures: Sequence[Measure]) -> pd.DataFrame:
     """Return a row for each final run, in each scenario those of the baseline first.
@@ -50,9 +52,9 @@ def ranking(frame: pd.DataFrame, measure: Measure) -> Ranking:
 
 
 def summary(frame: pd.DataFrame, measures: Sequence[Measure]) -> str:
-    """Return the Markdown table for :func:`numbers`, with a row for each method. The first ones are bold.
+    """Return the Markdown table for :func:`numbers`, with a row for each method.
 
-    Methods are only compared within a scenario.
+    The best is bold, and those tied with it are in italics. Methods are only compared within a scenario.
     """
     if "scenario" not in frame:
         return table(*_head_and_rows(frame, measures), 1)
@@ -71,7 +73,8 @@ def _head_and_rows(frame: pd.DataFrame, measures: Sequence[Measure]) -> tuple[li
         head += [each.name, *([each.compared_by, "wins", "p"] if each.compared_by else [])]
         for label, row in zip(labels, rows, strict=True):
             mean = cost_text(ranked, label) if ranked.relative else _interval(ranked.estimates[label], each.digits)
-            row.append(f"**{mean}**" if each.compared_by and ranked.is_tested and label in ranked.first else mean)
+            stars = STARS[ranked.mark(label)] if each.compared_by and ranked.is_tested else ""
+            row.append(f"{stars}{mean}{stars}")
             if each.compared_by:
                 row += [""] * 3 if label == baseline else _comparison(ranked, label, baseline, each.digits)
     return head, rows

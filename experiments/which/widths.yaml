@@ -1,4 +1,4 @@
-# Narrower models for slower devices, against asynchronous methods and against the smallest model for all.
+# Submodels for slower devices, against asynchronous methods and against the smallest model for all.
 settings:
   data: fashion_mnist
   model.hidden: 64

@@ -6,6 +6,7 @@ import contextlib
 import os
 import shlex
 import sys
+import textwrap
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from pathlib import Path
@@ -15,6 +16,7 @@ from hydra.core.override_parser.types import IntervalSweep
 
 from fedsim.configuration.assemble import new_folder
 from fedsim.configuration.compose import Composer, parse, read_words, resolved, swept_values
+from fedsim.configuration.included_studies import INCLUDED, description, included_studies
 from fedsim.configuration.yaml_files import SUFFIXES, read_settings
 from fedsim.core.checks import check_bool, check_choice, check_optional_int, check_path, parse_scalar
 from fedsim.core.errors import ConfigError, Interrupted, PoolLostError
@@ -31,9 +33,6 @@ from fedsim.studies.result import CHOSEN_FILE, StudyResult, check_study_folder
 from fedsim.studies.site_study import for_the_data
 from fedsim.studies.stages import Launcher, Stages
 from fedsim.studies.trust import check_names
-
-INCLUDED = Path(__file__).parent / "included"
-"""The folder of the studies that are installed with the package, and run by their name in any folder."""
 
 SITES = INCLUDED / "sites.yaml"
 
@@ -56,8 +55,8 @@ def compare(
     since are set aside and made again.
 
     Args:
-        study: a study file, a mapping with the content of one, ``methods`` for the study of the README, or
-            ``sites`` for that of hospitals, which needs ``data.path`` and ``data.label``. In a
+        study: a study file, a mapping with the content of one, or the name of an included study, such as ``methods``
+            or ``fedau``; ``fedsim list studies`` describes them. ``sites`` needs ``data.path`` and ``data.label``. In a
             mapping, a value may be a class or function, also one of a notebook: ``{"strategy": Mine}``.
         overrides: words such as ``clients=20``. They replace shared settings, the budget, ``target``, or with
             ``seed=0,1`` the final seeds. Several values replace those under ``vary``.
@@ -105,6 +104,8 @@ def compare(
                 f"address={address}: gives each run one core of the cluster; leave out pool=ray or address"
             )
         folder = folder or new_folder()
+        if path is not None and path.parent == INCLUDED and path != SITES:
+            print(textwrap.fill(f"{path.stem}: {description(path)}", 118), file=sys.stderr)
         try:
             result = Stages(plan, folder, launch, allow_changes).run()
         except Interrupted as interruption:
@@ -146,7 +147,7 @@ def main(study: str, overrides: Sequence[str], format: str | None = None, **opti
 
 def _study_file(path: Path) -> Path:
     """Return the file that a path or a name stands for. The user's own files take precedence over included studies."""
-    included = {Path(each.stem): each for each in sorted(INCLUDED.glob("*.yaml"))}
+    included = {Path(name): file for name, file in included_studies().items()}
     candidates = [path, *(Path(f"{path}{suffix}") for suffix in SUFFIXES)]
     found = next((each for each in candidates if os.path.isfile(each)), included.get(path))
     if found is None and not os.path.exists(path):

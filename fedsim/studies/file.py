@@ -13,6 +13,8 @@ from typing import Any, get_args
 
 from fedsim.configuration.choices import GROUPS
 from fedsim.configuration.compose import MAX_MEMBERS, _full_override
+from fedsim.configuration.included_studies import included_studies
+from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.checks import check_choice, check_int, check_number, suggest
 from fedsim.core.costs import limited_costs
 from fedsim.core.directions import DIRECTIONS
@@ -171,7 +173,8 @@ def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
     Raises:
         ConfigError: naming the wrong key.
     """
-    content, changes = _mapping("study", plain(content), STUDY_KEYS), {_full_override(k): x for k, x in changes.items()}
+    content = _on_base(_mapping("study", plain(content), (*STUDY_KEYS, "base")))
+    changes = {_full_override(key): each for key, each in changes.items()}
     content |= {key: changes.pop(key) for key in ("scenarios", "vary", "in_a_row") if key in changes}
     vary, has_new_target = _vary(content.get("vary"), changes), "target" in changes
     for key, name in (("seed", "seeds"), ("seeds", "seeds"), ("target", "target")):
@@ -220,6 +223,37 @@ def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
         raise ConfigError(f"study: has more than {MAX_MEMBERS:,} combinations of scenarios and values, give fewer")
     _check_tuning(study)
     return study
+
+
+def _on_base(content: dict[str, Any]) -> dict[str, Any]:
+    """Return a study together with the included one that it names as its ``base``, if any.
+
+    Shared settings and those of each method are replaced one by one, and all other keys as a whole.
+    """
+    if (name := content.pop("base", None)) is None:
+        return content
+    if name == "sites":
+        raise ConfigError("base=sites: that study depends on your data; run it, then change runs/sites/chosen.yaml")
+    files = included_studies()
+    base = read_settings(files[check_choice("base", str(name), [each for each in files if each != "sites"])])
+    methods = base["methods"]
+    for label, value in _mapping("methods", content.get("methods")).items():
+        if value is None:
+            del methods[check_choice("methods: the label to leave out", label, methods)]
+        else:
+            methods[label] = _changed(_method(label, methods.get(label)), _method(label, value))
+    settings = _settings("settings", base.get("settings")) | _settings("settings", content.get("settings"))
+    if content.get("budget") is not None or _vary(content.get("vary"), {}).keys() & LIMITS:
+        for part in (base, *base.get("scenarios", {}).values()):
+            part.pop("budget", None)
+    return base | content | {"settings": settings, "methods": methods}
+
+
+def _changed(old: Method, new: Method) -> dict[str, Any]:
+    """Return a method as in a file. A new grid replaces an old value of its setting, and a new value an old grid."""
+    settings = {key: each for key, each in old.settings.items() if key not in new.grid}
+    grid = {key: each for key, each in old.grid.items() if key not in new.settings}
+    return {**settings, **new.settings, "grid": {**grid, **new.grid}, "epochs": new.epochs or old.epochs}
 
 
 def _mapping(where: str, value: Any, allowed: Collection[str] | None = None) -> dict[str, Any]:

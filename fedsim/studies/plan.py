@@ -14,6 +14,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.log import PERSONAL
 from fedsim.data.files import TableFile
 from fedsim.plots.names import METHOD_NAMES
+from fedsim.problems.labelled import LabelledProblem
 from fedsim.runs import print_warning
 from fedsim.runs.grouping.cases import Case
 from fedsim.runs.limits import LIMITS
@@ -23,6 +24,7 @@ from fedsim.studies.cases import cases_of
 from fedsim.studies.file import Method, Study
 from fedsim.studies.metric import check_metric
 from fedsim.studies.references import OF_CLIENT_MODELS, ONE_EPOCH, is_of_federations, without_federation
+from fedsim.studies.splits import brought_splits
 from fedsim.studies.trust import WaryComposer
 from fedsim.studies.values import value_text
 from fedsim.sweeps.checks import MemberChecks
@@ -81,6 +83,9 @@ class Plan:
         """Doubts about the methods, which also belong on the page of the report."""
         self.printed: list[str] = []
         """The warnings that the constructor has printed, for the report."""
+        self.findings: set[str] = set()
+        """The findings of the data check, which were printed when the data were loaded."""
+        self._splits = {case.label: brought_splits(alone) for case, alone in self.cases}
         points = [(method, point) for method in self.methods for point in method.points]
         with LiveProgress("study") as progress:
             for method, point in progress.show_each(points, "checking"):
@@ -116,10 +121,12 @@ class Plan:
         skipped = {*own, *(OF_CLIENT_MODELS if own.get("strategy") == "centralized" else ())}
         shared = {
             key: value
-            for key, value in study.settings.items()
+            for key, value in (self._splits[method.case] | dict(study.settings)).items()
             if key not in skipped and not (method.epochs and is_of_federations(key))
         }
-        if (str(study.metric).startswith(PERSONAL) and "problem.client_test" in shared | own) or (
+        # A method that brings the clients' test examples has no other metric, so the others need this one, too.
+        is_personal = str(study.metric).startswith(PERSONAL) or "problem.client_test" in self._splits[method.case]
+        if (is_personal and "problem.client_test" in shared | own) or (
             str(study.tuning_metric).startswith(PERSONAL) and "problem.client_validation" in shared | own
         ):
             shared = {"client_eval_every": 1} | shared  # otherwise only the last row has the personal measure
@@ -221,6 +228,8 @@ class Plan:
         if key not in self._metrics:
             problem = self._checks.problem_of(assembly)
             self._metrics[key] = problem.evaluate(problem.initial())
+            if isinstance(problem, LabelledProblem) and problem.findings is not None:
+                self.findings.update(problem.findings.lines)
         study = self._studies[method.case]
         check_metric(study, assembly, self._metrics[key], is_tuned and study.tuning_metric is None)
         if is_tuned and study.tuning_metric is not None:

@@ -33,10 +33,15 @@ class Stages:
         self.plan, self.study, self.folder, self.launch = plan, plan.study, folder, launch
         self.warnings = list(plan.printed)
         self.failed: list[str] = []
+        self.tuned_by: dict[str, str] = {}
 
     def _warn(self, line: str) -> None:
         if line not in self.warnings:
             self.warnings.append(line)
+            print_warning(line)
+
+    def _print_unless_shown(self, line: str) -> None:
+        if not line.endswith(tuple(self.plan.findings)):
             print_warning(line)
 
     def run(self) -> StudyResult:
@@ -59,7 +64,12 @@ class Stages:
         if not groups:
             raise FedsimError(f"{self.folder}: no method has a complete run, because all have failed")
         cases = [
-            replace(case, groups=own, failed=[each.label for each in alone.methods if each.label not in own])
+            replace(
+                case,
+                groups=own,
+                failed=[each.label for each in alone.methods if each.label not in own],
+                tuned_by=self.tuned_by.get(case.label, ""),
+            )
             for case, alone in self.plan.cases
             if (own := {each.label: groups[each.name] for each in alone.methods if each.name in groups})
         ]
@@ -69,7 +79,7 @@ class Stages:
             for label, each in choices.items()
             if label in chosen
         ]
-        report = report_of_cases(cases, warnings=self.warnings, notes=notes)
+        report = report_of_cases(cases, self._print_unless_shown, warnings=self.warnings, notes=notes)
         return StudyResult(study, self.folder, report, chosen, choices, self.failed, cases)
 
     def _final_runs(self, chosen: Mapping[str, Mapping[str, Any]]) -> dict[str, list[Run]]:
@@ -123,6 +133,7 @@ class Stages:
                 level = case.targets[0] if case.targets and study.tuning_metric is None else None
                 metric = (study.metric, study.better) if study.tuning_metric is None else (study.tuning_metric, None)
                 criterion = criterion_for(results, study.by, *metric, level, self._warn, study.in_a_row)
+                self.tuned_by[case.label] = f"{criterion.by} {criterion.column}"
                 for method in (each for each in methods if each.case == case.label):
                     choices |= self._choose(method, tried, criterion)
         return choices

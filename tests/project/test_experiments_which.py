@@ -24,7 +24,7 @@ from fedsim.studies.plan import Plan
 
 sys.path.insert(0, str(ROOT))  # experiments/ is not installed
 
-from experiments.which.__main__ import FOLDER, PAGE, write
+from experiments.which.__main__ import FOLDER, page_of, write
 from experiments.which.admm import ADMM
 from experiments.which.measures import MEASURES
 from experiments.which.tables import summary
@@ -37,7 +37,8 @@ def study_of(name: str) -> Study:
 
 
 def test_the_page_has_the_tables_of_the_stored_numbers() -> None:
-    shown = dict(re.findall(r"<!-- (\w+)\.csv -->\n\n((?:\|.*\n)+)", PAGE.read_text("utf-8")))
+    text = "\n".join(page.read_text("utf-8") for page in set(map(page_of, MEASURES)))
+    shown = dict(re.findall(r"<!-- (\w+)\.csv -->\n\n((?:\|.*\n)+)", text))
     assert shown
     assert shown == {name: summary(pd.read_csv(FOLDER / f"{name}.csv"), MEASURES[name]) for name in REPORTED}
 
@@ -73,7 +74,7 @@ def test_a_table_pairs_seeds_and_counts_a_miss_as_the_budget() -> None:
     higher, slower = (stats.ttest_1samp(each, 0).pvalue for each in ([2, 1, 3, 2], [2, -1, 0, 4]))
     assert summary(frame, MEASURES["skewed"]).splitlines()[-1] == (
         f"| b | **72.0 ± 12.4** | +2.0 ± 1.3 | 4 of 4 | {higher:.3f} "
-        f"| **> 40.0 (3/4)** | > {2**1.25:.2f} | 1 of 4 | {slower:.2f} |"
+        f"| *> 40.0 (3/4)* | > {2**1.25:.2f} | 1 of 4 | {slower:.2f} |"
     )
 
 

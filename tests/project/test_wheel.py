@@ -23,6 +23,9 @@ from support import ROOT, manual
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("wheel")]
 
+STUDIES = {"fedau": "FedAU", "fedcompass": "AFA-CS", "scaffold_m": "FedADMM", "dfedsam_mgs": "DFedSAM-MGS"}
+"""The included studies of single methods, each with one of its labels."""
+
 STRATEGY = """
 from fedsim import Asynchronous
 
@@ -158,19 +161,28 @@ def test_wheel_holds_one_package_and_no_tests(wheel: Path) -> None:
     }
     assert "fedsim/__init__.pyi" in sources  # lazy_loader reads it at run time
     assert sources - set(names) == set()
+    assert {f"fedsim/studies/included/{name}.yaml" for name in STUDIES} <= set(names)
     assert any(name.endswith("fashion_mnist.npz") for name in names)
     assert any(name.endswith("NOTICE") for name in names)
 
 
 def test_wheel_runs_the_comparison_and_a_strategy_of_ones_own(wheel: Path, tmp_path: Path, folder: Path) -> None:
     programs = install(wheel, tmp_path / "environment")
-    assert "same bits for any group size: yes" in call(programs / "python", "-c", IMPORT_ALL, cwd=folder)
+    assert "identical results for any group size: yes" in call(programs / "python", "-c", IMPORT_ALL, cwd=folder)
     check_the_comparison(programs, folder)
     (folder / "halfway.py").write_text(STRATEGY)
     (folder / "halfway.yaml").write_text("# Mine\n_target_: halfway.Halfway\n")
     printed = call(programs / "fedsim", "run", "strategy=halfway", "rounds=2", "out=mine", cwd=folder)
     assert "mine: stopped by rounds" in printed
     check_the_advice_for_an_extra(programs, folder)
+
+
+@pytest.mark.long
+def test_wheel_runs_the_studies_of_the_main_methods(wheel: Path, tmp_path: Path, folder: Path) -> None:
+    programs = install(wheel, tmp_path / "environment")
+    for name, label in STUDIES.items():
+        call(programs / "fedsim", "compare", name, "seed=0", "rounds=1", "--jobs=1", cwd=folder)
+        assert label in (folder / "runs" / name / "report.md").read_text()
 
 
 @pytest.mark.long

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import numpy as np
@@ -11,10 +12,13 @@ import pytest
 import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.yaml_files import read_settings
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.report import make_report
+from fedsim.studies.cases import cases_of
 from fedsim.studies.command import INCLUDED, SITES, _study_file
 from fedsim.studies.file import read_study
 from fedsim.studies.site_study import for_the_data
+from fedsim.studies.splits import brought_splits
 
 
 @pytest.fixture(autouse=True)
@@ -33,8 +37,62 @@ def test_a_file_of_the_user_takes_precedence_but_a_folder_does_not() -> None:
 def test_a_missing_study_names_the_included_one(given: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["compare", given]) == 2
     (line,) = capsys.readouterr().err.splitlines()
-    assert line.endswith("the name of an included study: methods, sites")
+    assert line.endswith("the name of an included study: dfedsam_mgs, fedau, fedcompass, methods, scaffold_m, sites")
     assert not any(Path().iterdir())
+
+
+def test_the_list_has_the_claim_and_the_cost_of_each_method(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["list", "studies"]) == 0
+    text = capsys.readouterr().out
+    entries = {name: " ".join(rest.split()) for name, rest in re.findall(r"^  (\w+)(.*(?:\n   .*)*)", text, re.M)}
+    for name in ("fedau", "fedcompass", "scaffold_m", "dfedsam_mgs"):
+        seeds = read_study({"base": name}, {}).seeds
+        assert re.fullmatch(rf"Claim: .* CPU minute.* smaller .*embedded images, {len(seeds)} seeds.*", entries[name])
+    assert main(["list"]) == 0
+    assert capsys.readouterr().out.endswith(text)
+
+
+def test_a_study_states_only_what_differs_from_its_base() -> None:
+    base = read_study(read_settings(INCLUDED / "scaffold_m.yaml"), {})
+    assert read_study({"base": "scaffold_m"}, {}) == base
+    methods = {"SCAFFOLD": None, "FedAvg": {"grid": {"local": {"lr": [1, 2]}}}, "Mine": {"strategy": "fedprox"}}
+    content = {"base": "scaffold_m", "settings": {"local": {"steps": 3}}, "budget": {"bytes": 9}, "methods": methods}
+    study = read_study(content, {"clients": 7})
+    assert study.settings == {**base.settings, "local.steps": 3, "clients": 7}
+    assert (study.budget, study.seeds) == ({"bytes": 9}, base.seeds)
+    assert [each.label for each in study.methods] == ["FedAvg", "SCAFFOLD-M", "FedADMM", "Mine"]
+    assert (study.methods[0].settings, study.methods[0].grid) == ({"strategy": "fedavg"}, {"local.lr": [1, 2]})
+    assert read_study({"base": "scaffold_m", "vary": {"time_limit": [1, 2]}}, {}).budget == {}
+
+
+@pytest.mark.parametrize("own", [{"budget": {"rounds": 50}}, {"vary": {"rounds": [50]}}])
+def test_a_budget_replaces_those_in_the_scenarios_of_the_base(own: dict) -> None:
+    cases = cases_of(read_study({"base": "dfedsam_mgs", **own}, {}))
+    assert [alone.budget for _, alone in cases] == [{"rounds": 50}] * 2
+
+
+@pytest.mark.parametrize("share", [0.2, 0.4])
+def test_methods_whose_clients_hold_out_other_shares_get_a_warning(share: float, caplog) -> None:
+    methods = {"A": {"strategy": "fedavg"}, "P": {"strategy": "fedproto", "problem.client_test": share}}
+    brought_splits(
+        read_study({"budget": {"rounds": 1}, "settings": {"problem.client_test": 0.2}, "methods": methods}, {})
+    )
+    assert ("problem.client_test: differs between the methods" in caplog.text) == (share != 0.2)
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        ({"base": "fedua"}, "base=fedua: .*fedau"),
+        ({"base": "../included/fedau"}, "base="),
+        ({"base": "sites"}, "chosen.yaml"),
+        ({"base": "fedau", "methods": {"MIFFA": None}}, "leave out=MIFFA: .*MIFA"),
+        ({"base": "fedau", "methods": {"MIFA": 3}}, "must be a mapping"),
+    ],
+)
+def test_a_wrong_base_is_rejected(content: dict, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        read_study(content, {})
 
 
 @pytest.fixture
@@ -111,3 +169,14 @@ def test_the_study_of_sites_tunes_each_fold_and_tests_each_row(clinics: pd.DataF
     assert fedsim.compare("runs/sites/chosen.yaml", out="runs/sites").report.verdict == result.report.verdict
     of_sweep = make_report("runs/sites/tuning", metric="auc", warn=lambda _: None)
     assert [len(runs) for runs in of_sweep.comparison.groups.values()] == [2] * 9
+
+
+@pytest.mark.slow
+def test_a_study_prints_a_finding_of_the_data_check_once(clinics: pd.DataFrame, capsys, caplog) -> None:
+    clinics[::3].assign(b=0).to_csv("clinics/site0.csv", index=False)
+    data = {"data": "table", "data.path": "clinics", "data.label": "ill", "data.client": "file", "partition": "natural"}
+    settings = {**data, "clients": 3, "cohort": 3, "model": "logistic"}
+    warn_once.cache_clear()
+    result = fedsim.compare({"settings": settings, "budget": {"rounds": 1}, "seeds": [0], "methods": {"A": {}}}, jobs=1)
+    assert (capsys.readouterr().err + caplog.text).count("column b is constant") == 1
+    assert any("column b is constant" in line for line in result.report.warnings)

@@ -1,4 +1,5 @@
-# Eight methods on the same slow and unlike clients, with the rates of experiments/methods/tuning.yaml.
+# Which of eight tuned methods is first with stragglers, partial participation and non-IID data? This is the study of
+# the README, with ten seeds. Takes about eight CPU minutes.
 settings:
   clients: 20
   cohort: 20  # in all methods, every client that is online may work
@@ -18,7 +19,7 @@ budget: {time_limit: 120}
 seeds: [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]
 target: 0.75
 figure: {band: stderr, smooth: 0.2, xscale: log, xlim: [2, 120], ylim: [0.45, 0.88]}
-methods:
+methods:  # experiments/methods/tuning.yaml has chosen their learning rates
   FedAvg: {strategy: fedavg, local.steps: 10, local.lr: 0.1, strategy.server_lr: 1.4}
   FedAU: {strategy: fedau, local.steps: 10, local.lr: 0.1, strategy.server_lr: 1.4}
   SCAFFOLD-M: {strategy: scaffold_m, local.steps: 10, local.lr: 0.2, strategy.beta: 0.25}

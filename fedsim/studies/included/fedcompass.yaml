@@ -1,0 +1,54 @@
+# Claim: with stragglers, FedCompass reaches a target sooner than FedAvg and other asynchronous methods (Li et al.
+# 2024), and anarchic FL (AFA) converges although clients choose their own work (Yang et al. 2022). Takes one or two CPU
+# minutes. It is smaller than the study in the manual: embedded images, 4 seeds, 80 virtual seconds, and no tuning.
+settings:
+  model.hidden: 32
+  clients: 20  # the largest federation of FedCompass's paper
+  cohort: 20  # all clients work all the time
+  partition: appfl_class  # the class partition of FedCompass's code: three to five classes for each client
+  compute: lognormal
+  compute.mean: 0.1  # seconds per step
+  compute.sigma: 0.5
+  local.batch_size: 32
+  strategy.weighting: uniform  # all methods minimise the same objective
+  eval_seconds: 0.5
+budget: {time_limit: 80}
+seeds: [0, 1, 2, 3]
+target: 0.7
+baseline: FedCompass
+figure: {band: stderr, smooth: 0.1}
+methods:
+  FedAvg:
+    strategy: fedavg
+    local.steps: 50  # as many as FedCompass's longest task, as its paper compares
+    local.lr: 0.1
+    strategy.server_lr: 2
+  FedAvg, 10 steps:
+    strategy: fedavg
+    local.steps: 10  # as many as FedCompass's shortest task
+    local.lr: 0.1
+    strategy.server_lr: 2
+  FedBuff:
+    strategy: fedbuff
+    strategy.buffer_size: 5
+    local.steps: 50
+    local.lr: 0.1
+    strategy.server_lr: 1
+  FedCompass:
+    strategy: fedcompass
+    strategy.min_steps: 10  # a fifth of the most, as in the paper
+    strategy.max_steps: 50
+    local.lr: 0.1
+    strategy.server_lr: 2
+  AFA-CD:
+    strategy: afa_cd
+    strategy.buffer_size: 5
+    strategy.max_steps: 99  # each task draws its number of steps, 50 on average
+    local.lr: 0.1
+    strategy.server_lr: 0.5
+  AFA-CS:
+    strategy: afa_cs
+    strategy.buffer_size: 5
+    strategy.max_steps: 99
+    local.lr: 0.1
+    strategy.server_lr: 0.5
