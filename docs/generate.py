@@ -24,13 +24,13 @@ PAGE = FOLDER / "reference" / "compatibility.md"
 
 FEATURES = {
     "server optimizer": "server=momentum",
-    "robust rule": "aggregator=median",
+    "robust aggregation": "aggregator=median",
     "compression": "compression=topk",
-    "noise at server": "privacy=gaussian",
-    "noise at client": "privacy=gaussian privacy.noise_by=client",
-    "private examples": "privacy=examples",
-    "attack on updates": "attack=sign_flip",
-    "absent clients": "availability=markov",
+    "central DP": "privacy=gaussian",
+    "local DP": "privacy=gaussian privacy.noise_by=client",
+    "DP-SGD": "privacy=examples",
+    "Byzantine updates": "attack=sign_flip",
+    "offline clients": "availability=markov",
     "BatchNorm": "model.batch_norm=true",
     "private head": "problem.private=head problem.client_test=0.2",
 }
@@ -38,23 +38,24 @@ FEATURES = {
 
 TEXT = """# What works with what
 
-<!-- docs/generate.py writes all before "Rules", which has a sentence per rule in simulation/compatibility.py. -->
+<!-- docs/generate.py writes everything before "Other limits". -->
 
-A combination that would give a wrong result is rejected in one line before the run starts. Python, the command line and
-deployments use the same rules.
+fedsim rejects incompatible settings before a run starts, with a message that says what to change. The same checks apply
+in Python, on the command line and in deployments.
 
 ## Strategies
 
-Each strategy is tried on `data=digits` with these settings; with noise, `strategy.weighting` is `uniform`. A dash
-means that the strategy brings a problem without a torch module.
+Each column of the table stands for the overrides below. The three columns on differential privacy (DP) also need
+`strategy.weighting=uniform` if the strategy has this setting.
 
 {features}
 
-{deployable} of the {count} strategies can be deployed.
+Strategies with the same answers share a row. A dash means that the strategy's default problem has no PyTorch module, so
+the column does not apply. {deployable} of the {count} strategies can be deployed.
 
 {table}
 
-## Rules{rules}"""
+## Other limits{limits}"""
 
 
 class _AcceptedError(Exception):
@@ -100,21 +101,21 @@ def works(strategy: str, feature: str | None) -> str:
     return "yes"
 
 
-def row(strategy: str) -> str:
-    """Return the row of a strategy in the table."""
-    return " | ".join([f"| `{strategy}`", *(works(strategy, each) for each in (*FEATURES.values(), None))]) + " |"
-
-
 def page() -> str:
     """Return the whole page."""
-    rows = [row(name) for name in sorted(choices("strategy", FOLDER).keys() - {"flower"})]
+    names = sorted(choices("strategy", FOLDER).keys() - {"flower"})
+    by_cells: dict[tuple[str, ...], list[str]] = {}
+    for name in names:
+        by_cells.setdefault(tuple(works(name, each) for each in (*FEATURES.values(), None)), []).append(f"`{name}`")
+    most_flexible_first = sorted(by_cells, key=lambda cells: -cells.count("yes"))
+    rows = [f"| {', '.join(by_cells[cells])} | {' | '.join(cells)} |" for cells in most_flexible_first]
     headings = ["strategy", *FEATURES, "deployment"]
     return TEXT.format(
         features="\n".join(f"- {heading}: `{words}`" for heading, words in FEATURES.items()),
-        deployable=sum(each.endswith("yes |") for each in rows),
-        count=len(rows),
+        deployable=sum(len(group) for cells, group in by_cells.items() if cells[-1] == "yes"),
+        count=len(names),
         table="\n".join([f"| {' | '.join(headings)} |", "|---" * len(headings) + "|", *rows]),
-        rules=PAGE.read_text().partition("\n## Rules")[2],
+        limits=PAGE.read_text().partition("\n## Other limits")[2],
     )
 
 

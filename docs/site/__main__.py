@@ -27,6 +27,7 @@ def write_sources(source: Path, execute: bool) -> None:
             texts |= part.pages()
         texts |= {f"experiments/notebooks/{path.stem}.md": text for path, text in zip(scripts, running, strict=True)}
     texts |= {name: strategies.with_links(texts[name]) for name in strategies.TABLES}
+    texts[pages.GLOSSARY] = pages.with_terms_indexed(texts[pages.GLOSSARY])
     for name, text in navigation.with_contents(texts).items():
         (source / name).parent.mkdir(parents=True, exist_ok=True)
         (source / name).write_text(text)

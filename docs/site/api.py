@@ -28,7 +28,7 @@ IN_THE_MANUAL = (
     "fedsim.problems.batch.Batch",
     "fedsim.runs.guarantee.Guarantee",
 )
-"""Classes that the manual uses, although no ``__all__`` and no choice names them."""
+"""Classes that this or a released manual uses, although no ``__all__`` and no choice names them."""
 
 
 def exported() -> dict[str, Any]:
@@ -81,9 +81,9 @@ def pages() -> dict[str, str]:
     below = ((f"[`{name}`](api/{name}.rst)", _summary(inspect.getdoc(sys.modules[name]) or "")) for name in modules)
     overview = join(
         "# Python API",
-        "Public is what an `__all__`, a file in `conf/` or the manual names, with the members of such a class that do "
-        "not begin with `_`. Later releases keep it working. They also keep every top-level name without `_` of the "
-        "releases up to 0.2.0. Other names may change.",
+        "Public is what an `__all__`, a file in `conf/` or the manual of any release names, with the members of such "
+        "a class that do not begin with `_`. Later releases keep it working. They also keep every top-level name "
+        "without `_` of the releases up to 0.2.0. Other names may change.",
         "The class of each strategy is on [its page](strategies.md).",
         block(".. py:module:: fedsim", "{eval-rst}"),
         "## Names in `fedsim`",

@@ -27,6 +27,12 @@ def block(text: str, language: str = "text") -> str:
     return f"````{language}\n{text.rstrip()}\n````"
 
 
+def index(terms: Iterable[str]) -> str:
+    """Return entries by which a search for one of the terms finds this place first; empty if there are none."""
+    entries = [f"! {each}" for each in terms]
+    return block("\n   ".join([".. index::", *entries]), "{eval-rst}") if entries else ""
+
+
 def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Return a table of cells in Markdown; empty if there are no rows."""
     lines = [" | ".join(re.sub(r"(?<!\\)\|", r"\\|", cell) for cell in row) for row in (headings, *rows)]

@@ -7,6 +7,9 @@ import re
 import shutil
 from pathlib import Path
 
+from docs.site.markup import index, join
+
+GLOSSARY = "docs/glossary.md"
 PATTERNS = ("*.md", "docs/**/*.md", "experiments/*.md", "experiments/*/*.md")
 LINK = re.compile(r"\[([^\[\]]*)\]\(([^)#\s]+)(#[^)\s]*)?\)")
 """Text, target and anchor of a link or an image."""
@@ -21,6 +24,12 @@ def collect(root: Path, source: Path) -> dict[str, str]:
         has_title = re.match(r"(\s|<!--.*?-->)*# ", text, re.S)
         texts[_place(path, root).as_posix()] = text if has_title else f"# {path.parent.name}: {path.stem}\n\n{text}"
     return texts
+
+
+def with_terms_indexed(text: str) -> str:
+    """Return a page so that a search for one of its terms in bold type finds it first. Terms in code are left out."""
+    title, rest = text.split("\n", 1)
+    return join(title, index(re.findall(r"\*\*(\w[\w -]*)\*\*", rest)), rest.strip())
 
 
 def _place(path: Path, root: Path) -> Path:

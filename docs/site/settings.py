@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
-from docs.site.markup import block, join, prose, table
+from docs.site.markup import block, index, join, prose, table
 from fedsim.cli.deploy import SETTING_PREFIX
 from fedsim.cli.help import UNITS
 from fedsim.configuration.choices import (
@@ -37,9 +37,8 @@ def target(path: Path) -> str | None:
 def settings_table(rows: Iterable[Setting]) -> str:
     """Return settings as a table, with entries by which a search finds them first; empty if there are none."""
     rows = list(rows)
-    entries = block("\n   ".join([".. index::", *(f"! {each.key}" for each in rows)]), "{eval-rst}") if rows else ""
     cells = ((f"`{each.key}`", _default(each.default), prose(each.meaning)) for each in rows)
-    return join(entries, table(("setting", "default", "meaning"), cells)).strip()
+    return join(index(each.key for each in rows), table(("setting", "default", "meaning"), cells)).strip()
 
 
 def _default(value: str) -> str:
@@ -60,7 +59,8 @@ def pages() -> dict[str, str]:
     overview = join(
         "# Settings",
         "A group is chosen by name (`strategy=fedbuff`), its settings by dotted key (`strategy.buffer_size=20`). "
-        f"`fedsim list all` prints the same. {UNITS[0].upper()}{UNITS[1:]}",
+        "`fedsim list all` prints these settings, except those of a deployment. "
+        f"{UNITS[0].upper()}{UNITS[1:]}",
         "## Keys of a run",
         settings_table(settings("", CONFIG_FOLDER / f"{CONFIG_NAME}.yaml")),
         "## Groups",

@@ -43,7 +43,8 @@ def families() -> dict[str, list[str]]:
 def with_links(text: str) -> str:
     """Return a page with a table of all strategies, with a link to the page of each."""
     for name in choices("strategy"):
-        text = text.replace(f"\n| `{name}` |", f"\n| [`{name}`](strategy/{name}.md) |", 1)
+        in_first_column = rf"^(\| [^|\n]*)`{name}`"
+        text = re.sub(in_first_column, rf"\1[`{name}`](strategy/{name}.md)", text, count=1, flags=re.M)
     return text
 
 
@@ -67,7 +68,7 @@ def _page(name: str, files: dict[str, Path], documented: set[str]) -> str:
     rows = {each.key: each for path in (files[base], files[name]) for each in settings("strategy", path)}
     parts += [settings_table(rows.values()), "Local training is set by [`local`](../settings/local.md)."]
     if name != "flower" and (own := own_default_overrides({"strategy": name}, Path.cwd())):
-        parts.append(f"Unless you choose the problem, it brings `{' '.join(own)}`.")
+        parts.append(f"Unless you choose the problem, it defaults to `{' '.join(own)}`.")
     parts += [*_works_with(name), "## In Python"]
     if class_name in documented or not class_name.startswith("fedsim.strategies."):
         return join(*parts, f"{{py:class}}`{class_name}`")
@@ -86,6 +87,7 @@ def _local_rules(module: ModuleType) -> Iterator[str]:
 
 
 def _with_papers(text: str) -> str:
+    text = re.sub(r"DOI (10\.[^()\s]+)", r"[\g<0>](https://doi.org/\1)", text)
     return re.sub(r"arXiv (\d{4}\.\d{4,5})", r"[\g<0>](https://arxiv.org/abs/\1)", text)
 
 
@@ -115,9 +117,8 @@ def _formulas(text: str) -> str:
 
 def _works_with(name: str) -> list[str]:
     """Return a section with the strategy's row in the table of what works with what; empty if it has none."""
-    lines = [
-        line for line in COMPATIBILITY.read_text().splitlines() if line.startswith(("| strategy ", f"| `{name}` "))
-    ]
+    generated = COMPATIBILITY.read_text().partition("\n## Other limits")[0]
+    lines = re.findall(rf"^\| (?:strategy |[^|\n]*`{name}`).*", generated, re.M)
     if len(lines) != 2:
         return []
     headings, row = (line.strip("| ").split(" | ")[1:] for line in lines)

@@ -11,8 +11,8 @@
 # %% [markdown]
 # # Anatomy of an asynchronous run
 #
-# FedBuff keeps a number of clients training and makes a new model whenever its buffer is full. This notebook looks at
-# one run in detail: the tasks of each client, the staleness of updates, participation, traffic and lost tasks.
+# FedBuff keeps a number of clients training and updates the global model whenever its buffer is full. This notebook
+# looks at one run in detail: the clients' tasks, the staleness of updates, participation, traffic and lost tasks.
 
 # %%
 import matplotlib.pyplot as plt
@@ -50,7 +50,7 @@ events["outcome"].value_counts()
 # ## Tasks of the clients
 #
 # Each client has a row with its downloads, local steps and uploads; a cross marks a lost task. The marks above the rows
-# are the versions of the server's model.
+# are the versions of the global model.
 
 # %%
 figure, ax = plt.subplots(figsize=(7, 4), layout="constrained")

@@ -11,8 +11,8 @@
 # %% [markdown]
 # # Comparing strategies in virtual time
 #
-# Which method reaches a target first if some clients are thirty times slower than others? That is a question about
-# time, not about rounds. All methods run on the same devices and the same data, because both depend on the seed only.
+# Which method reaches a target first if stragglers are thirty times slower than the fastest clients? To answer this,
+# we compare time instead of rounds. All methods get the same devices and data, because both depend only on the seed.
 
 # %%
 import matplotlib.pyplot as plt

@@ -27,8 +27,8 @@ from fedsim.strategies.fedavg import FedAvg
 # %% [markdown]
 # ## The parts
 #
-# * **Problem**: images of clothes, which are part of fedsim. Each client has its own mix of labels, drawn from
-#   Dirichlet(0.3).
+# * **Problem**: images of clothes, which are part of fedsim. The data are non-IID: each client's mix of labels is
+#   drawn from Dirichlet(0.3).
 # * **System**: the devices. Seconds per local step and bandwidths are log-normal.
 # * **Strategy**: FedAvg. Each client of a round makes one pass over its data in batches of 10, with learning rate 0.1.
 # * **Stop**: after 20 rounds, each with 10 of the 100 clients.
@@ -63,7 +63,7 @@ run.metrics[["round", "time", "updates", "up_bytes", "loss", "accuracy"]].tail()
 run.events[["client", "dispatched", "started", "computed", "arrived", "steps", "staleness", "outcome"]].head()
 
 # %% [markdown]
-# The clients differ in their data and in their speed.
+# The clients are heterogeneous in their data and in their speed.
 
 # %%
 figure, (left, right) = plt.subplots(1, 2, figsize=(7, 2.6), layout="constrained")
@@ -73,7 +73,7 @@ right.set(xlabel="seconds per local step", ylabel="clients")
 plt.show()
 
 # %% [markdown]
-# In every round FedAvg waits for the slowest of its ten clients: a round takes as long as its longest task.
+# In every round FedAvg waits for the straggler among its ten clients: a round takes as long as its longest task.
 
 # %%
 tasks = run.events[run.events["outcome"] == "applied"]
@@ -96,8 +96,8 @@ plt.show()
 # %% [markdown]
 # ## Reproducibility
 #
-# The same configuration and seed give bit-identical results, on this machine and on others with the same versions and
-# instruction set.
+# Runs are deterministic: the same configuration and seed give bit-for-bit identical results, on this machine and on
+# others with the same versions and instruction set.
 
 # %%
 again = first(seed=0)

@@ -67,7 +67,7 @@ fedsim("run", *overrides, "out=simulated")
 fedsim("deploy", *overrides, "out=deployed", "--local", "2")
 
 # %% [markdown]
-# ## The same mathematics
+# ## Both give the same model
 #
 # If all clients take part in every round, the result does not depend on their speed: both models are equal up to
 # rounding.
@@ -79,7 +79,7 @@ for name, tensor in simulated.items():
 print("largest difference:", max(float(np.abs(deployed[name] - simulated[name]).max()) for name in simulated))
 
 # %% [markdown]
-# ## Two clocks
+# ## Virtual and real time
 #
 # Both runs have the same tables. The manifest states whether their seconds are virtual or real.
 

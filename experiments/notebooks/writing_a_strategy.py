@@ -27,7 +27,7 @@ from fedsim.strategies.fedasync import FedAsync
 # %% [markdown]
 # ## The idea
 #
-# FedAsync mixes each client's model into the server's model, with a weight that decreases with the staleness. In our
+# FedAsync mixes each client's model into the global model, with a weight that decreases with the staleness. In our
 # variant the weight decreases with the distance between the two models instead: with `Delta = x_i - x`,
 #
 #     x <- x + alpha / (1 + ||Delta|| / radius) * Delta
@@ -131,9 +131,9 @@ assert here.metrics["accuracy"].iloc[-1] > 0.6  # chance is 0.1
 # Put the class into `cautious.py`, and its settings into `cautious.yaml` in the same folder:
 #
 # ```yaml
-# # Lower weights for models that are far from the server's
+# # Lower weights for models that are far from the global model
 # _target_: cautious.Cautious
-# alpha: 0.6  # weight of a model that equals the server's
+# alpha: 0.6  # weight of a model that equals the global model
 # radius: 1.0  # distance at which the weight is halved
 # concurrency: null  # tasks in flight; null is the cohort
 # ```

@@ -12,10 +12,10 @@ import pytest
 from support import ROOT, manual
 
 from fedsim import Federation, Reply, Task
+from fedsim.cli.help import strategy_table
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run, expand
-from fedsim.simulation.compatibility import RULES
 
 PAGES = [ROOT / name for name in manual.PAGES]
 COMPATIBILITY = "docs/reference/compatibility.md"
@@ -48,9 +48,20 @@ def test_each_generated_row_of_a_strategy_is_in_one_family(capsys: pytest.Captur
     assert main(["list", "strategy", "--format", "markdown"]) == 0
     table = capsys.readouterr().out
     families = page("docs/reference/strategies.md").partition("## Families")[2].partition("\n## ")[0]
-    assert sorted(re.findall(r"^\| `\w+` .*", families, re.M)) == sorted(table.splitlines()[2:])
+    without_traffic = [re.sub(r"[^|]*\|$", "", row) for row in table.splitlines()[2:]]
+    assert sorted(re.findall(r"^\| `\w+` .*", families, re.M)) == sorted(without_traffic)
     for path in (ROOT / "conf/strategy").glob("*.yaml"):
         assert f"| `{path.stem}` |" in table
+
+
+def test_the_table_of_traffic_has_the_strategies_whose_headers_state_unusual_traffic() -> None:
+    stated = dict(re.findall(r"^\| `(\w+)` .*\| ([^|]*) \|$", strategy_table(ROOT / "docs"), re.M))
+    usual = r"1 d down, 1 d up per (update|selected client|(client|worker|member of the cohort) and (round|step))"
+    unusual = {name for name, traffic in stated.items() if not re.fullmatch(usual, traffic)}
+    section = page("docs/reference/strategies.md").partition("## Traffic")[2].partition("\n## ")[0]
+    listed = re.findall(r"`(\w+)`", " ".join(re.findall(r"^\| [^|]*", section, re.M)))
+    # The header of fedhyper also describes its preset fedhyper_cl. The traffic of a Flower app is up to the app.
+    assert sorted(listed) == sorted(unusual - {"fedhyper", "flower"})
 
 
 def test_the_reference_has_all_that_a_strategy_can_read() -> None:
@@ -81,12 +92,6 @@ def test_table_reads_a_strategy_of_ones_own_without_running_it(
 def generator() -> dict[str, Any]:
     """The names of the script that writes the page on what works with what."""
     return runpy.run_path(str(ROOT / "docs/generate.py"))
-
-
-def test_page_on_compatibility_has_a_sentence_for_each_rule() -> None:
-    sections = page(COMPATIBILITY).partition("\n## Rules")[2].split("\n### ")[1:]
-    written = {each.partition("\n")[0].lower(): each.count("\n- ") for each in sections}
-    assert written == {topic.lower(): len(rules) for topic, rules in RULES.items()}
 
 
 @pytest.mark.slow

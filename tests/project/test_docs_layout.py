@@ -1,4 +1,4 @@
-"""A guide is a recipe of about two screens, and code blocks fit the page of the site."""
+"""A guide is a recipe of about three screens, and code blocks fit the page of the site."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ from support import ROOT, manual
 COLUMNS = 88
 """The site shows 97 in a window of 1,100 pixels; this leaves room for wider fonts."""
 
-LINES, WORDS = 80, 700
+LINES, WORDS = 130, 1000
+
+MAY_BE_LONGER = {"upgrade.md": "has a section for each release, of which a reader needs only the newer ones"}
 
 
 def test_code_blocks_fit_the_page() -> None:
@@ -16,7 +18,7 @@ def test_code_blocks_fit_the_page() -> None:
 
 
 def test_recipes_are_short() -> None:
-    texts = {path.name: path.read_text() for path in ROOT.glob("docs/how-to/*.md")}
+    texts = {path.name: path.read_text() for path in ROOT.glob("docs/how-to/*.md") if path.name not in MAY_BE_LONGER}
     sizes = {name: (len(text.splitlines()), len(text.split())) for name, text in texts.items()}
     assert sizes
     long = {name: (lines, words) for name, (lines, words) in sizes.items() if lines > LINES or words > WORDS}

@@ -49,3 +49,30 @@ def test_links_lead_to_the_pages_of_the_site(site: dict[str, str], tmp_path: Pat
     assert "[b](how-to/b.md#part)" in site["docs/README.md"]
     assert "[top](../index.md)" in site["docs/README.md"]
     assert "[notebook](../../experiments/notebooks/n.md) [gone](gone.md) `f[0](x)`" in site["docs/how-to/a.md"]
+
+
+def test_the_terms_of_the_glossary_become_entries_of_the_search(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(ROOT)
+    rows = "| **global model** | a **`b`** |\n| **edge**, **held-out** | c |\n"
+    page = import_module("docs.site.pages").with_terms_indexed(f"# Glossary\n\n{rows}")
+    assert re.findall(r"^ +! (.*)", page, re.M) == ["global model", "edge", "held-out"]
+    assert page.startswith("# Glossary\n")
+    assert page.endswith(f"\n\n{rows}")
+
+
+@pytest.fixture
+def moved(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+    monkeypatch.syspath_prepend(ROOT)
+    return import_module("docs.site.redirects").moved_pages()
+
+
+def test_redirects_lead_from_removed_pages_to_existing_ones(moved: dict[str, str]) -> None:
+    assert [old for old in moved if (ROOT / "docs" / old).exists()] == []
+    assert [new for new in moved.values() if not (ROOT / "docs" / new).is_file()] == []
+
+
+def test_every_released_page_exists_or_redirects(moved: dict[str, str]) -> None:
+    released = {page for path in ROOT.glob("tests/releases/*/pages.txt") for page in path.read_text().split()}
+    assert len(released) > 100
+    lost = {page for page in released - moved.keys() if not (ROOT / "docs" / page).is_file()}
+    assert lost == set(), "add them to docs/site/redirects.txt"
