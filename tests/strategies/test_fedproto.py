@@ -95,8 +95,9 @@ def test_what_cannot_work_is_named():
             simulate(FedProto(), made, **more)
     with pytest.raises(fedsim.ConfigError, match="keep all; take local=sgd"):
         simulate(FedProto(Ditto()), problem())
-    with pytest.raises(fedsim.ConfigError, match=r"set problem\.client_validation=0\.1"):
-        fedsim.simulate(FedProto(), problem(), clients=CLIENTS, cohort=CLIENTS, stop=fedsim.Stop(2, patience=1))
+    for stop in (fedsim.Stop(2, patience=1), fedsim.Stop(2, target=0.8)):
+        with pytest.raises(fedsim.ConfigError, match=r"set problem\.client_validation=0\.1"):
+            simulate(FedProto(), problem(), stop=stop)
 
 
 @dataclass

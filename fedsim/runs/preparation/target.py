@@ -16,7 +16,7 @@ def check_target(problem: Problem, target: float, eval_every: int) -> None:
         ConfigError: if the target is rejected; the message names ``target``.
     """
     if problem.target_metric is None:
-        raise ConfigError(f"target={target}: this problem has no validation metric")
+        raise ConfigError(f"target={target}: this problem has no validation metric; {_remedy(problem)}")
     if not eval_every:
         raise ConfigError(f"target={target}: needs evaluations, but eval_every=0 turns them off")
     metric, better_side = problem.target_metric
@@ -37,10 +37,15 @@ def check_patience(problem: Problem, patience: int, eval_every: int) -> None:
     """
     metric = validation_metric(problem)
     if metric is None:
-        remedy = "set problem.validation=0.1" if hasattr(problem, "validation") else "leave it out"
-        if getattr(problem, "validation", 0):  # there is no global model to validate
-            remedy = "set problem.client_validation=0.1"
-        raise ConfigError(f"patience={patience}: this problem has no validation metric; {remedy}")
+        raise ConfigError(f"patience={patience}: this problem has no validation metric; {_remedy(problem)}")
     if not eval_every:
         raise ConfigError(f"patience={patience}: needs evaluations, but eval_every=0 turns them off")
     assume_direction(metric[0], problem.metric_directions, warn_once)
+
+
+def _remedy(problem: Problem) -> str:
+    """Return what to do about a setting that needs the validation metric, which a problem lacks."""
+    if not hasattr(problem, "validation"):
+        return "leave it out"
+    # With a validation set, what is missing is a global model to validate.
+    return "set problem.client_validation=0.1" if problem.validation else "set problem.validation=0.1"
