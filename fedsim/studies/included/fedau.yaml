@@ -22,7 +22,7 @@ budget: {time_limit: 600}  # rounds of a second
 seeds: [0, 1, 2]
 scenarios: {Unknown participation: {}}  # in a scenario without a target, the accuracy at the end decides
 baseline: FedAU
-figure: {band: stderr, smooth: 0.1, ylim: [0.6, 0.88]}
+figure: {band: stderr, smooth: 0.1}
 methods:
   Average of participants: {strategy: average_participating, local.lr: 0.1}
   Average of all:

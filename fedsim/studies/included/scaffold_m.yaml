@@ -16,7 +16,7 @@ budget: {rounds: 100}
 seeds: [0, 1, 2, 3]
 target: 0.78
 baseline: SCAFFOLD-M
-figure: {band: stderr, ylim: [0.6, 0.88]}
+figure: {band: stderr}
 methods:
   FedAvg: {strategy: fedavg, local.lr: 0.1}
   SCAFFOLD: {strategy: scaffold, local.lr: 0.0125}
