@@ -15,14 +15,19 @@ from typing import Any, ClassVar, TextIO, Unpack
 from matplotlib.figure import Figure
 
 from fedsim.core.errors import one_line
-from fedsim.core.outputs import check_outputs, output
+from fedsim.core.outputs import check_outputs, is_output, output
 from fedsim.plots.options import CurveOptions
+from fedsim.plots.style import FONT, literal, wrapped
+from fedsim.report.claim_texts import CLAIMS_FILE, claim_paragraphs, claim_tables, claim_title, claims_csv
+from fedsim.report.claims import ClaimResult
 from fedsim.report.figures import Panel, save_both
+from fedsim.report.formats import as_markdown, markdown_lists
 from fedsim.report.latex import PaperTable, as_paper_latex
+from fedsim.report.page import Head
 from fedsim.report.paper import Outcome, paper_tables
 from fedsim.report.sites import SITE_FILES
 from fedsim.report.tables import TextTable
-from fedsim.report.terminal import print_rich, printable
+from fedsim.report.terminal import as_text, paragraphs_text, print_rich, printable
 from fedsim.runs.grouping.cases import study_name
 
 FORMATS = ("rich", "markdown", "csv", "latex")
@@ -35,6 +40,9 @@ class BaseReport(ABC):
 
     warnings: Sequence[str]
     notes: Sequence[str]
+    claims: Sequence[ClaimResult]
+    title: str
+    name: str
     _figure_files: ClassVar[Sequence[str]] = ()
     """The files of :meth:`_write_figures`, without those of the report by site."""
 
@@ -76,7 +84,7 @@ class BaseReport(ABC):
 
     @abstractmethod
     def _markdown(self) -> str:
-        """Return the content of ``report.md``."""
+        """Return the content of ``report.md`` below the claims."""
 
     @abstractmethod
     def _ranking_csv(self) -> str:
@@ -90,12 +98,35 @@ class BaseReport(ABC):
     def _study(self) -> str:
         return study_name(each.comparison.groups for each in self._outcomes)
 
+    @property
+    def _head(self) -> Head:
+        return Head(self.title or self.name or self._study, claim_paragraphs(self.claims))
+
+    @property
+    def _claim_lines(self) -> list[str]:
+        return [line for lines in claim_paragraphs(self.claims) for line in lines]
+
+    def _titled(self, figure: Figure) -> Figure:
+        """Return a figure with the study's title and the outcomes of its claims, for which it grows."""
+        width, height = figure.get_size_inches()
+        if lines := [wrapped(line, width - 0.3) for line in (self.title, *claim_title(self.claims)) if line]:
+            text = figure.suptitle(literal("\n".join(lines)), fontsize=FONT)
+            figure.set_size_inches(width, height + text.get_window_extent().height / figure.dpi + 0.08)
+        return figure
+
+    def _plain_text(self, format: str) -> str:
+        """Return the claims and all tables as ``rich`` or ``markdown``."""
+        paragraphs, tables = claim_paragraphs(self.claims), self.tables_with_warnings
+        if format == "rich":
+            return paragraphs_text(paragraphs) + as_text(tables)
+        return markdown_lists(paragraphs) + as_markdown(tables)
+
     def _paper_tables(self) -> list[PaperTable]:
         return paper_tables(self._outcomes)
 
     def _paper_latex(self) -> str:
         """Return the content of ``TABLE_FILE``."""
-        return as_paper_latex(self._paper_tables(), self.warnings, self._study)
+        return as_paper_latex([*claim_tables(self.claims), *self._paper_tables()], self.warnings, self._study)
 
     @property
     def tables_with_warnings(self) -> list[TextTable]:
@@ -108,6 +139,8 @@ class BaseReport(ABC):
 
     def print(self, format: str | None = None) -> None:
         """Print the verdict and one table; or all tables, in one of the formats of :meth:`text`."""
+        if format in (None, "rich"):
+            sys.stdout.write(paragraphs_text(claim_paragraphs(self.claims)))
         if format is None:
             table = self._with_warnings(self.overview) if _prints_to_own_file() else self.overview
             self._print_short(table, sys.stdout)
@@ -130,7 +163,7 @@ class BaseReport(ABC):
 
         ``latex`` also writes ``report_table.tex``, one table for a paper. ``x`` and ``options`` are for :meth:`figure`.
         The report by site adds ``report_sites.png``, ``.pdf``, ``.csv`` and ``.tex``. A study with several cases
-        adds the figures of ratios, costs and the varied setting.
+        adds the figures of ratios, costs and the varied setting, and one with claims ``report_claims.csv``.
 
         Raises:
             ConfigError: if a file exists that the user has written or changed, unless ``overwrite`` is set.
@@ -138,11 +171,16 @@ class BaseReport(ABC):
         """
         folder = Path(folder)
         names = [*file_names(html, latex), *self._figure_files, *(SITE_FILES if self.sites else ())]
-        check_outputs(folder, names, overwrite)
+        check_outputs(folder, [*names, *[CLAIMS_FILE] * bool(self.claims)], overwrite)
         curves = self.figure(**options) if x is None else self.figure(x, **options)
         save_both(curves, folder, "report", " | ".join(f"Warning: {one_line(line)}" for line in self.warnings))
         others = self._write_figures(folder, latex)
-        texts = {"report.csv": self.text("csv"), "report.md": self._markdown(), RANKING_FILE: self._ranking_csv()}
+        markdown = markdown_lists(claim_paragraphs(self.claims)) + self._markdown()
+        texts = {"report.csv": self.text("csv"), "report.md": markdown, RANKING_FILE: self._ranking_csv()}
+        if self.claims:
+            texts[CLAIMS_FILE] = claims_csv(self.claims)
+        elif is_output(folder, CLAIMS_FILE):
+            (folder / CLAIMS_FILE).unlink()
         if latex:
             texts["report.tex"] = self.text("latex")
             texts[TABLE_FILE] = self._paper_latex()
@@ -154,6 +192,7 @@ class BaseReport(ABC):
 
     def __repr__(self) -> str:
         stream = io.StringIO()
+        stream.write(paragraphs_text(claim_paragraphs(self.claims)))
         self._print_short(self._with_warnings(self.overview), stream)
         return "\n".join([stream.getvalue().rstrip(), *self.notes])
 

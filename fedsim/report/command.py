@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Unpack
@@ -103,6 +104,7 @@ def main(
     if format is not None and is_study and not (has_cases or best):
         # Programs read this output, which has never had the target and the baseline of the study.
         printed = make(as_groups(directories, warnings.append), warnings=warnings, warn=lambda _: None)
+        printed = replace(printed, claims=report.claims)
         if printed.tables != report.tables:
             print_warning(f"format={format}: prints tables without the study's target and baseline; files have them")
     printed.print(format)

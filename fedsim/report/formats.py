@@ -66,6 +66,14 @@ def as_markdown(tables: Sequence[TextTable], verdict: Sequence[str] = ()) -> str
     return "\n".join(texts)
 
 
+def markdown_lists(paragraphs: Sequence[Sequence[str]]) -> str:
+    """Return paragraphs as Markdown. In each, the lines after the first are a list."""
+    blocks = []
+    for first, *items in paragraphs:
+        blocks += [_markdown_line(first), "\n".join(f"- {_markdown_line(each)}" for each in items)]
+    return "".join(f"{each}\n\n" for each in blocks if each)
+
+
 def _markdown_text(text: str) -> str:
     """Return a text in which nothing is markup. Only what needs it is escaped, so that the source stays readable."""
     text = MARKUP.sub(r"\\\g<0>", one_line(text))

@@ -11,6 +11,7 @@ from typing import Any, cast
 
 from fedsim.core.checks import check_int
 from fedsim.report.caveats import divergence_warnings, run_warnings, spacing_warnings
+from fedsim.report.claims import claim_results
 from fedsim.report.comparison import check_level, choose_target, compare, find_baselines, unequal_conditions
 from fedsim.report.measures import COSTS, WORDS
 from fedsim.report.overview import LAST_FIFTH
@@ -129,10 +130,11 @@ def report_of_cases(
         if "metric" in given and given["metric"] != (case.metric or choose_target(case.groups, warn=_ignore).metric):
             own = {}  # the study's target is a level of its own metric
         own |= {"baseline": baseline, "in_a_row": case.in_a_row, "failed": case.failed}
-        return make_report(case.groups, **own | given, **more)
+        return replace(make_report(case.groups, **own | given, **more), rank_by=case.rank_by)
 
+    of_study: dict[str, Any] = {"claims": claim_results(cases), "title": cases[0].title, "name": cases[0].name}
     if not cases[0].label:
-        only = report(cases[0], warn=warn, warnings=warnings, notes=notes)
+        only = replace(report(cases[0], warn=warn, warnings=warnings, notes=notes), **of_study)
         return replace(only, remarks=remarks) if (remarks := _tuning_remarks(cases[0], only)) else only
     reports = {case.label: _without_automatic_target(report(case, warn=_ignore)) for case in cases}
     if all(each.comparison.target.level is None for each in reports.values()):
@@ -148,7 +150,7 @@ def report_of_cases(
     for line in lines:
         warn(line)
     remarks = [line for case in cases for line in _tuning_remarks(case, reports[case.label])]
-    return ScenarioReport(cases, reports, [*warnings, *lines], notes, list(dict.fromkeys(remarks)))
+    return ScenarioReport(cases, reports, [*warnings, *lines], notes, list(dict.fromkeys(remarks)), **of_study)
 
 
 def _tuning_remarks(case: Case, report: Report) -> list[str]:

@@ -49,7 +49,7 @@ def rankings(comparison: Comparison, target: Target | None = None) -> dict[str, 
         samples = _samples(
             comparable if own and comparable else groups, partial(_metric, metric=target.metric, kind=kind)
         )
-        relative = target.metric.rpartition("_")[2] in _SPAN_DECADES and _is_positive(samples.values())
+        relative = spans_decades(target.metric) and _is_positive(samples.values())
         result[kind] = Ranking(samples, f"{kind} {target.metric}", "", relative, *about)
     samples = {
         label: _over_folds(dict(zip(by_seed(groups[label]), map(Value, means), strict=True)))
@@ -60,6 +60,11 @@ def rankings(comparison: Comparison, target: Target | None = None) -> dict[str, 
     return {key: each for key, each in result.items() if each.samples}
 
 
+def spans_decades(metric: str) -> bool:
+    """Return whether a metric is compared by ratios."""
+    return metric.rpartition("_")[2] in _SPAN_DECADES
+
+
 def cost_ranking(comparison: Comparison, target: Target, cost: str) -> Ranking:
     """Return the ranking by one of ``COSTS``. It has ratios, unless a run needs nothing to reach the target."""
     samples = _samples(comparison.groups, partial(cost_to_target, target=target, column=COSTS[cost].column))
@@ -68,24 +73,32 @@ def cost_ranking(comparison: Comparison, target: Target, cost: str) -> Ranking:
     return Ranking(samples, f"{WORDS[cost].word} to target", unit, relative, outsiders=_outsiders(comparison.groups))
 
 
-def deciding_measure(comparison: Comparison, ranked: dict[str, Ranking]) -> str | None:
+def deciding_measure(comparison: Comparison, ranked: dict[str, Ranking], declared: str = "") -> str | None:
     """Return the key of the ranking that gives the verdict; None if there is none.
 
-    It is the cost in which the budget is given. A budget of rounds or updates leaves the time to decide, unless a run
-    has used up its rounds before another one reached the target. If there is no target, or no run or every initial
-    model reaches it, the late metric decides. A level that was chosen from the results is no target.
+    It is the ``declared`` one, or the cost in which the budget is given. A budget of rounds or updates leaves the time
+    to decide, unless all rounds take equally long, or a run has used up its rounds before another one reached the
+    target. If there is no target, or no run or every initial model reaches it, the late metric decides. A level that
+    was chosen from the results is no target.
     """
-    if comparison.target.is_automatic and "late" in ranked:
+    if (comparison.target.is_automatic or declared == "late") and "late" in ranked:
         return "late"
     runs = [run for runs in without_references(comparison.groups).values() for run in runs]
     budgets = {key: cost.limit for key, cost in COSTS.items() if cost.limit and key != "rounds"}
     given = [cost for cost, key in budgets.items() if all(run.setting(key) is not None for run in runs)]
     stops = [run.summary.get("stopped") for run in runs]
-    cost = max(given, key=lambda cost: stops.count(budgets[cost]), default="time")
+    cost = declared or max(given, key=lambda cost: stops.count(budgets[cost]), default="time")
     if cost in ranked and ranked[cost].first and any(each.value for each in _values(ranked[cost].samples.values())):
         use_rounds = "rounds" in ranked and _ends_early(ranked[cost]) and not _ends_early(ranked["rounds"])
-        return "rounds" if use_rounds and "rounds" in stops else cost
+        use_rounds |= cost == "time" and _time_counts_rounds(runs)
+        return "rounds" if use_rounds and "rounds" in stops and not declared else cost
     return "late" if "late" in ranked else None
+
+
+def _time_counts_rounds(runs: Collection[Run]) -> bool:
+    """Return whether each round of each run has taken the same time."""
+    times, rounds = (np.concatenate([run.column(name) for run in runs]) for name in ("time", "round"))
+    return bool(rounds.any()) and np.allclose(times, rounds * times.sum() / rounds.sum(), rtol=1e-6, atol=0)
 
 
 def _outsiders(groups: Groups) -> list[str]:

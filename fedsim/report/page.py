@@ -6,6 +6,7 @@ import base64
 from collections.abc import Mapping, Sequence
 from html import escape
 from itertools import islice
+from typing import NamedTuple
 
 from matplotlib.figure import Figure
 
@@ -19,6 +20,7 @@ from fedsim.report.comparison import (
 )
 from fedsim.report.description import methods_table, shared_table
 from fedsim.report.tables import TextTable
+from fedsim.runs.grouping.cases import study_name
 from fedsim.runs.grouping.groups import (
     Groups,
     configuration_differences,
@@ -48,6 +50,14 @@ code { font-size: .85em; } .verdict { font-size: 1.1rem; font-weight: 600; }
 """
 
 
+class Head(NamedTuple):
+    """What precedes the verdict on a page."""
+
+    title: str = ""
+    claims: Sequence[Sequence[str]] = ()
+    """Paragraphs, in which the lines after the first are a list."""
+
+
 def as_page(
     comparison: Comparison,
     tables: Sequence[TextTable],
@@ -59,6 +69,7 @@ def as_page(
     short_tables: Sequence[TextTable] = (),
     figures: Mapping[str, Figure] | None = None,
     answers_sites: bool = False,
+    head: Head | None = None,
 ) -> str:
     """Return the HTML page of a report, a single file with all figures. It begins with the verdict.
 
@@ -73,12 +84,15 @@ def as_page(
         short_tables: the tables between the verdict and the figure.
         figures: those that follow the overview, by their captions.
         answers_sites: whether the verdict is about sites. Warnings and ``figures`` then precede the overview.
+        head: the title and the claims; default: the name of the folder with the runs.
     """
     groups = comparison.groups
     runs = sum(map(len, groups.values()))
     count = f"{runs} run{'s' if runs > 1 else ''} in {len(groups)} group{'s' if len(groups) > 1 else ''}"
-    title = " · ".join(groups) if len(groups) <= 4 else f"{comparison.target.metric} of {len(groups)} groups"
+    title, claims = head or Head(study_name([groups]))
+    title = title or " · ".join(islice(groups, 4)) + " · …" * (len(groups) > 4)
     body = [f"<h1>{escape(title)}</h1>", f'<p class="quiet">{count}; fedsim {escape(__version__)}</p>']
+    body += _html_lists(claims)
     body += [f'<p class="verdict">{escape(" ".join(verdict))}</p>'] if verdict else []
     curves = _html_figure(overview, comparison.target.metric)
     shown = [_html_figure(figure, name) for name, figure in (figures or {}).items()]
@@ -91,7 +105,7 @@ def as_page(
 
 def cases_page(
     groups: Groups,
-    cases: int,
+    head: Head,
     verdicts: Sequence[str],
     summaries: Sequence[TextTable],
     figures: Mapping[str, Figure],
@@ -100,8 +114,9 @@ def cases_page(
     notes: Sequence[str],
 ) -> str:
     """Return the page of a study with several cases: their verdicts, the tables and figures of all, and details."""
-    title = f"methods in {cases} case{'s' * (cases > 1)}"
-    body = [f"<h1>{title}</h1>", f'<p class="quiet">fedsim {escape(__version__)}</p>']
+    title = head.title or "study"
+    body = [f"<h1>{escape(title)}</h1>", f'<p class="quiet">fedsim {escape(__version__)}</p>']
+    body += _html_lists(head.claims)
     body += [*(f"<p>{escape(each)}</p>" for each in verdicts), *_html_tables(summaries)]
     body += [_html_figure(figure, name) for name, figure in figures.items()]
     return _document(title, [*body, *_sections(groups, warnings, details, notes, [])])
@@ -117,6 +132,14 @@ def _sections(
         body += [_html_table(table.columns, table.rows, table.heading, left=True)] if table.rows else []
     body += [*figures, "<h2>Settings that differ between groups</h2>", _settings_table(groups)]
     return [*body, "<h2>Runs</h2>", _runs_table(groups)]
+
+
+def _html_lists(paragraphs: Sequence[Sequence[str]]) -> list[str]:
+    parts = []
+    for first, *others in paragraphs:
+        items = "".join(f"<li>{escape(line)}</li>" for line in others)
+        parts.append(f"<p><strong>{escape(first)}</strong></p><ul>{items}</ul>" if items else f"<p>{escape(first)}</p>")
+    return parts
 
 
 def _html_warnings(warnings: Sequence[str]) -> list[str]:
@@ -137,12 +160,14 @@ def as_cell(
     figure: Figure,
     verdict: Sequence[str] = (),
     details: Sequence[TextTable] = (),
+    claims: Sequence[Sequence[str]] = (),
 ) -> str:
     """Return the output of a notebook's cell. It has no style sheet, which would change the whole notebook.
 
-    The ``verdict`` is at the top, and the tables in ``details`` are folded away at the end.
+    The ``claims`` and the ``verdict`` are at the top, and the tables in ``details`` are folded away at the end.
     """
-    parts = [f"<p><strong>{escape(' '.join(verdict))}</strong></p>"] if verdict else []
+    parts = _html_lists(claims)
+    parts += [f"<p><strong>{escape(' '.join(verdict))}</strong></p>"] if verdict else []
     parts += [*_html_tables(tables), *(f"<p>{escape(note)}</p>" for note in notes), _html_image(figure, "curves", 120)]
     parts += ["<details><summary>all tables</summary>", *_html_tables(details), "</details>"] if details else []
     inner = "".join(parts)

@@ -18,10 +18,12 @@ from fedsim.plots import CurveOptions
 from fedsim.plots.names import shown_label
 from fedsim.report.base import FORMATS, BaseReport
 from fedsim.report.caveats import data_findings
+from fedsim.report.claim_texts import claim_tables
+from fedsim.report.claims import ClaimResult
 from fedsim.report.comparison import Comparison
 from fedsim.report.figures import RATIOS, Panel, curves_with_ratios, has_ratios
 from fedsim.report.formats import TEXT_COLUMNS, as_csv, as_markdown, ranking_csv
-from fedsim.report.latex import as_latex
+from fedsim.report.latex import as_latex, as_paper_latex
 from fedsim.report.measures import OWN, deciding_measure, rankings
 from fedsim.report.overview import overview_table
 from fedsim.report.page import as_cell, as_page
@@ -29,7 +31,7 @@ from fedsim.report.paper import Outcome
 from fedsim.report.site_results import site_results
 from fedsim.report.sites import SiteReport, alone_notes, with_findings, with_own_rows, write_sites
 from fedsim.report.tables import TextTable, text_tables
-from fedsim.report.terminal import as_text, print_verdict
+from fedsim.report.terminal import print_verdict
 from fedsim.report.verdict import verdict
 from fedsim.runs.grouping.cases import Case
 from fedsim.runs.grouping.groups import prefer_evaluated
@@ -56,6 +58,14 @@ class Report(BaseReport):
     """Labels of methods that have no complete run, for the verdict."""
     remarks: Sequence[str] = ()
     """Lines below the overview."""
+    claims: Sequence[ClaimResult] = ()
+    """The results of the study's claims, with which each format begins."""
+    title: str = ""
+    """The title that the study states."""
+    name: str = ""
+    """The name of the study's file."""
+    rank_by: str = ""
+    """The key of the ranking that the study has chosen for the verdict."""
 
     @cached_property
     def rankings(self) -> dict[str, Ranking]:
@@ -67,12 +77,16 @@ class Report(BaseReport):
     @cached_property
     def measure(self) -> str | None:
         """The key of the ranking that gives the verdict; None if the runs have nothing to compare."""
-        return deciding_measure(self.comparison, self.rankings)
+        return deciding_measure(self.comparison, self.rankings, self.rank_by)
 
     @cached_property
     def verdict(self) -> list[str]:
-        """The gains of sites over training alone, if the runs show them. Then two or three sentences: which groups are
-        first, by how much, and how many seeds would decide a tie."""
+        """The results of claims, and the gains of sites over training alone, if there are any. Then two or three
+        sentences: which group is first, by how much, and how many seeds would decide what is open."""
+        return [*self._claim_lines, *self._general_verdict]
+
+    @property
+    def _general_verdict(self) -> list[str]:
         return [*(self._answer.verdict if self._answer else ()), *self._ranking_verdict]
 
     @cached_property
@@ -106,7 +120,7 @@ class Report(BaseReport):
 
     @property
     def _whole_verdict(self) -> list[str]:
-        return [*self.verdict, *(self.sites.verdict if self.sites and not self._answer else ())]
+        return [*self._general_verdict, *(self.sites.verdict if self.sites and not self._answer else ())]
 
     @cached_property
     def tables(self) -> list[TextTable]:
@@ -157,12 +171,13 @@ class Report(BaseReport):
         }
         if not isinstance(x, str) and RATIOS in x:
             if has_ratios(self._outcome):
-                return curves_with_ratios(self._outcome, groups, x, options)
+                return self._titled(curves_with_ratios(self._outcome, groups, x, options))
             x = [each for each in x if each != RATIOS] or ["time"]
         axes = cast("Sequence[XAxis]", x)
-        return plots.overview(
+        figure = plots.overview(
             groups, target.metric, targets=levels, target_metric=target.selection_column, x=axes, **options
         )
+        return self._titled(figure)
 
     def text(self, format: str = "rich") -> str:
         """Return tables and warnings as ``rich`` for a terminal, ``markdown``, ``csv`` or ``latex``."""
@@ -172,12 +187,13 @@ class Report(BaseReport):
         if format == "latex":
             names = {label: shown_label(label, runs) for label, runs in self.comparison.groups.items()}
             tables = with_findings(self.tables, data_findings(self.comparison.groups))
-            return as_latex([_renamed(table, names) for table in tables], self.warnings, self._study)
-        return as_text(self.tables_with_warnings) if format == "rich" else as_markdown(self.tables_with_warnings)
+            claims = as_paper_latex(claim_tables(self.claims, "report-claim"), (), self._study) if self.claims else ""
+            return claims + as_latex([_renamed(table, names) for table in tables], self.warnings, self._study)
+        return self._plain_text(format)
 
     def _print_short(self, table: TextTable, file: TextIO) -> None:
         if not self._answer:
-            print_verdict(self.verdict, table, file)
+            print_verdict(self._general_verdict, table, file)
             if self.sites:
                 self.sites.print(file)
         elif self._ranking_verdict:
@@ -185,7 +201,7 @@ class Report(BaseReport):
             file.write("\n")
             print_verdict(self._ranking_verdict, table, file)
         else:  # the notes of the overview have the guarantees of privacy, and the warnings
-            self._answer._print(self.verdict, file, more=table.notes)
+            self._answer._print(self._general_verdict, file, more=table.notes)
 
     def _write_figures(self, folder: Path, latex: bool) -> dict[str, Figure]:
         if self.sites is None:
@@ -205,12 +221,12 @@ class Report(BaseReport):
     def _page(self, curves: Figure, others: Mapping[str, Figure], options: CurveOptions) -> str:
         short = [*(self._answer.short_tables if self._answer else ()), *self._short_tables]
         rest = (self.warnings, curves, self.notes, options, self._whole_verdict, short, others)
-        return as_page(self.comparison, self.tables, *rest, answers_sites=bool(self._answer))
+        return as_page(self.comparison, self.tables, *rest, answers_sites=bool(self._answer), head=self._head)
 
     def _repr_html_(self, figure: Figure | None = None) -> str:
         overview, by_site = self._with_warnings(self.overview), self.sites.short_tables if self.sites else []
         short = [*by_site, overview] if self._answer else [overview, *by_site]
-        return as_cell(short, self.notes, figure or self.figure(), self._whole_verdict, self.tables)
+        return as_cell(short, self.notes, figure or self.figure(), self._whole_verdict, self.tables, self._head.claims)
 
 
 def _renamed(table: TextTable, names: Mapping[str, str]) -> TextTable:

@@ -19,6 +19,7 @@ from fedsim.core.outputs import output
 from fedsim.plots.options import CurveOptions
 from fedsim.report.ablation import Ablation, ablation_csv, ablation_tables, ablation_verdict, ablations
 from fedsim.report.base import FORMATS, BaseReport
+from fedsim.report.claims import ClaimResult
 from fedsim.report.figures import (
     FIGURE_FILES,
     RATIOS,
@@ -37,7 +38,7 @@ from fedsim.report.paper import Outcome, as_text_table, paper_tables
 from fedsim.report.result import Report
 from fedsim.report.sites import SiteReport, write_sites
 from fedsim.report.tables import TextTable
-from fedsim.report.terminal import as_text, print_verdict, printable
+from fedsim.report.terminal import print_verdict, printable
 from fedsim.runs.grouping.cases import Case, label_in
 
 if TYPE_CHECKING:
@@ -60,6 +61,12 @@ class ScenarioReport(BaseReport):
     notes: Sequence[str] = ()
     remarks: Sequence[str] = ()
     """Lines below the overview."""
+    claims: Sequence[ClaimResult] = ()
+    """The results of the study's claims, with which each format begins."""
+    title: str = ""
+    """The title that the study states."""
+    name: str = ""
+    """The name of the study's file."""
     _figure_files = FIGURE_FILES
 
     @property
@@ -68,7 +75,11 @@ class ScenarioReport(BaseReport):
 
     @property
     def verdict(self) -> list[str]:
-        """The verdict on each case, after its label."""
+        """The results of claims, and the verdict on each case after its label."""
+        return [*self._claim_lines, *self._general_verdict]
+
+    @property
+    def _general_verdict(self) -> list[str]:
         return [f"{label}: {' '.join(each.verdict)}" for label, each in self.reports.items()]
 
     @property
@@ -148,7 +159,7 @@ class ScenarioReport(BaseReport):
 
     def figure(self, x: Sequence[Panel] | None = None, **options: Unpack[CurveOptions]) -> Figure:
         """Return a panel of curves for each case and each of ``x``; default: time, or traffic if that is the budget."""
-        return curve_panels(self._outcomes, x, options)
+        return self._titled(curve_panels(self._outcomes, x, options))
 
     def text(self, format: str = "rich") -> str:
         """Return the tables as ``rich``, ``markdown`` or ``csv``; as ``latex`` without those of single cases."""
@@ -157,7 +168,7 @@ class ScenarioReport(BaseReport):
             return self._joined([as_csv(each.comparison, warnings=self.warnings) for each in self.reports.values()])
         if format == "latex":
             return self._paper_latex()
-        return as_text(self.tables_with_warnings) if format == "rich" else as_markdown(self.tables_with_warnings)
+        return self._plain_text(format)
 
     def _print_short(self, table: TextTable, file: TextIO) -> None:
         print_verdict(self._short_verdict, table, file, all_columns=True)
@@ -173,7 +184,10 @@ class ScenarioReport(BaseReport):
     @property
     def _short_verdict(self) -> list[str]:
         firsts = [f"{label}: {each.verdict[0]}" for label, each in self.reports.items()]
-        return [*(self.verdict if len(self.cases) <= WHOLE_VERDICTS else firsts), *ablation_verdict(self._ablations)]
+        return [
+            *(self._general_verdict if len(self.cases) <= WHOLE_VERDICTS else firsts),
+            *ablation_verdict(self._ablations),
+        ]
 
     def _write_figures(self, folder: Path, latex: bool) -> dict[str, Figure]:
         figures = write_figures(self._outcomes, folder)
@@ -189,7 +203,9 @@ class ScenarioReport(BaseReport):
         return figures | write_sites(folder, self.sites, site_csv, site_tables if latex else ())
 
     def _markdown(self) -> str:
-        return "\n".join([*(as_markdown([], [each]) for each in self._whole_verdict), self.text("markdown")])
+        return "\n".join(
+            [*(as_markdown([], [each]) for each in self._whole_verdict), as_markdown(self.tables_with_warnings)]
+        )
 
     def _ranking_csv(self) -> str:
         return self._joined([each._ranking_csv() for each in self.reports.values()])
@@ -198,11 +214,13 @@ class ScenarioReport(BaseReport):
         groups = {label_in(name, case.label): runs for case in self.cases for name, runs in case.groups.items()}
         tables, figures = [*self._summaries, *self._ablation_tables], {"curves": curves, **others}
         parts = tables, figures, self.warnings, self._details, self.notes
-        return cases_page(groups, len(self.cases), self._whole_verdict, *parts)
+        return cases_page(groups, self._head, self._whole_verdict, *parts)
 
     def _repr_html_(self, figure: Figure | None = None) -> str:
         overview = self._with_warnings(self.overview)
-        return as_cell([overview], self.notes, figure or self.figure(), self._short_verdict, self.tables)
+        return as_cell(
+            [overview], self.notes, figure or self.figure(), self._short_verdict, self.tables, self._head.claims
+        )
 
 
 def study_figure(report: Report | ScenarioReport, options: Mapping[str, Any]) -> dict[str, Any]:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import io
 import re
+import shutil
 import sys
+import textwrap
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import compress
@@ -46,6 +48,19 @@ def as_text(tables: Sequence[TextTable]) -> str:
     console = Console(file=stream, width=MAXIMUM_WIDTH, color_system=None, force_jupyter=False)
     _print(console, tables, box.ASCII2)
     return stream.getvalue()
+
+
+def paragraphs_text(paragraphs: Sequence[Sequence[str]]) -> str:
+    """Return paragraphs with line breaks. In each, the lines after the first are a list."""
+    width = min(shutil.get_terminal_size().columns, OVERVIEW_WIDTH) if sys.stdout.isatty() else OVERVIEW_WIDTH
+    lines = []
+    for paragraph in paragraphs:
+        for number, line in enumerate(paragraph):
+            first, others = ("- ", "  ") if number else ("", "")
+            text = printable(one_line(line))
+            lines += textwrap.wrap(text, width, initial_indent=first, subsequent_indent=others, break_on_hyphens=False)
+        lines.append("")
+    return "".join(f"{line}\n" for line in lines)
 
 
 def print_verdict(verdict: Sequence[str], table: TextTable, file: TextIO, all_columns: bool = False) -> None:

@@ -27,7 +27,7 @@ def cases_of(study: Study) -> list[tuple[Case, Study]]:
         setting, _, value = values_text(point).partition("=")
         targets = study.targets if scenario.targets is None else scenario.targets
         case = Case(name, setting.lstrip("+"), value, targets, study.metric, study.better, study.baseline)
-        case = replace(case, in_a_row=study.in_a_row, figure=dict(study.figure))
+        case = replace(case, in_a_row=study.in_a_row, figure=dict(study.figure), rank_by=study.rank_by)
         is_budget = setting in LIMITS
         alone = replace(
             study,
@@ -47,7 +47,11 @@ def cases_of(study: Study) -> list[tuple[Case, Study]]:
     label, count = Counter(each.name for _, alone in cases for each in alone.methods).most_common(1)[0]
     if count > 1:
         raise ConfigError(f"{label}: can be read as two pairs of a method and a scenario; change one of these labels")
-    return cases
+    claims = [
+        replace(each, cases=[case.label for case, _ in cases if case.scenario in (each.scenarios or [case.scenario])])
+        for each in study.claims
+    ]
+    return [(replace(case, claims=claims, title=study.title, name=study.name), alone) for case, alone in cases]
 
 
 def _in_case(method: Method, case: str, chosen: Mapping[str, Mapping[str, Any]]) -> Method:

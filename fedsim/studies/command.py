@@ -9,6 +9,7 @@ import sys
 import textwrap
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -92,7 +93,7 @@ def compare(
         with_classes(content) if isinstance(study, Mapping) else nullcontext(content) as content,
         nullcontext() if address is None else planning_for_cluster(),
     ):
-        described = read_study(content, changes)
+        described = replace(read_study(content, changes), name=_name(path))
         if not trust:
             check_names(described, changes)
         folder = None if out is None else check_path("out", out)
@@ -159,6 +160,13 @@ def _study_file(path: Path) -> Path:
         names = ", ".join(map(str, included))
         raise ConfigError(f"{path}: No such file; give a study file, or the name of an included study: {names}")
     return found or path
+
+
+def _name(path: Path | None) -> str:
+    """Return the name of a study's file, or that of its folder if any study could have such a file."""
+    if path is None:
+        return ""
+    return path.resolve().parent.name if path.stem in ("study", Path(CHOSEN_FILE).stem) else path.stem
 
 
 def _read_overrides(words: Sequence[str]) -> tuple[dict[str, Any], list[str]]:

@@ -23,13 +23,15 @@ from fedsim.plots.curves import XAxis
 from fedsim.plots.options import CurveOptions, check_options
 from fedsim.report.choice import CRITERIA
 from fedsim.report.figures import RATIOS
-from fedsim.runs.grouping.cases import label_in
+from fedsim.report.measures import COSTS
+from fedsim.runs.grouping.cases import Claim, label_in
 from fedsim.runs.limits import BUDGETS
+from fedsim.studies.claims import claim_content, read_claims, with_fitting_claims
 from fedsim.studies.values import plain
 
 STUDY_KEYS = (
     "settings", "budget", "seeds", "tuning", "target", "metric", "better", "baseline", "figure", "methods", "scenarios",
-    "vary", "chosen", "in_a_row",
+    "vary", "chosen", "in_a_row", "rank_by", "title", "claims",
 )  # fmt: skip
 
 LIMITS = (*BUDGETS, "rounds")
@@ -125,6 +127,13 @@ class Study:
     chosen: Mapping[str, Mapping[str, Mapping[str, Any]]] = field(default_factory=dict)
     in_a_row: int = 1
     tuning_metric: str | None = None
+    rank_by: str = ""
+    title: str = field(default="", compare=False)
+    claims: Sequence[Claim] = ()
+    name: str = field(default="", compare=False)
+    """The name of the file, which stands for a missing title."""
+    warnings: Sequence[str] = ()
+    """Lines about the claims that are left out."""
 
     def with_values(self, chosen: Mapping[str, Mapping[str, Any]], cases: Sequence[str] = ("",)) -> dict[str, Any]:
         """Return the content of a file for this study, with ``chosen`` values in place of grids.
@@ -153,7 +162,8 @@ class Study:
         of_cases = {label: each.content for label, each in self.scenarios.items()}, dict(self.vary), by_case
         others = self.metric, self.better, baseline, dict(self.figure), methods
         rule = self.in_a_row if self.in_a_row > 1 else None
-        entries = zip(STUDY_KEYS, (*values, *others, *of_cases, rule), strict=True)
+        claims = [claim_content(each) for each in self.claims if {each.method, *each.against} <= methods.keys()]
+        entries = zip(STUDY_KEYS, (*values, *others, *of_cases, rule, self.rank_by, self.title, claims), strict=True)
         return {key: value for key, value in entries if value}
 
 
@@ -173,9 +183,20 @@ def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
     Raises:
         ConfigError: naming the wrong key.
     """
-    content = _on_base(_mapping("study", plain(content), (*STUDY_KEYS, "base")))
+    content = _mapping("study", plain(content), (*STUDY_KEYS, "base"))
+    stated = study = _study(content, changes)
+    if study.claims and "claims" not in changes:
+        with contextlib.suppress(ConfigError):  # a file may be complete only with the command line
+            stated = _study(content if "claims" in content else {"base": content["base"]}, {})
+    return with_fitting_claims(study, stated)
+
+
+def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
+    """Return :func:`read_study` without a check of whether the claims fit."""
+    content = _on_base(dict(content))
     changes = {_full_override(key): each for key, each in changes.items()}
-    content |= {key: changes.pop(key) for key in ("scenarios", "vary", "in_a_row") if key in changes}
+    whole = ("scenarios", "vary", "in_a_row", "rank_by", "title", "claims")
+    content |= {key: changes.pop(key) for key in whole if key in changes}
     vary, has_new_target = _vary(content.get("vary"), changes), "target" in changes
     for key, name in (("seed", "seeds"), ("seeds", "seeds"), ("target", "target")):
         if key in changes:
@@ -214,6 +235,9 @@ def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
         chosen=_chosen(content.get("chosen"), [each.label for each in methods]),
         in_a_row=check_int("in_a_row", content.get("in_a_row", 1), minimum=1),
         tuning_metric=None if tuning.get("metric") is None else str(tuning["metric"]),
+        rank_by=check_choice("rank_by", content["rank_by"], (*COSTS, "late")) if content.get("rank_by") else "",
+        title=_title(content.get("title")),
+        claims=read_claims(content.get("claims")),
     )
     if content.get("baseline") is not None:
         labels = [each.label for each in methods]
@@ -228,7 +252,8 @@ def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
 def _on_base(content: dict[str, Any]) -> dict[str, Any]:
     """Return a study together with the included one that it names as its ``base``, if any.
 
-    Shared settings and those of each method are replaced one by one, and all other keys as a whole.
+    Shared settings and those of each method are replaced one by one, and all other keys as a whole. The title is not
+    inherited.
     """
     if (name := content.pop("base", None)) is None:
         return content
@@ -246,7 +271,7 @@ def _on_base(content: dict[str, Any]) -> dict[str, Any]:
     if content.get("budget") is not None or _vary(content.get("vary"), {}).keys() & LIMITS:
         for part in (base, *base.get("scenarios", {}).values()):
             part.pop("budget", None)
-    return base | content | {"settings": settings, "methods": methods}
+    return base | {"title": None} | content | {"settings": settings, "methods": methods}
 
 
 def _changed(old: Method, new: Method) -> dict[str, Any]:
@@ -349,6 +374,12 @@ def _chosen(value: Any, labels: Collection[str]) -> dict[str, dict[str, dict[str
         }
         for case, methods in _mapping("chosen", value).items()
     }
+
+
+def _title(value: Any) -> str:
+    if isinstance(value, Mapping | list | tuple):
+        raise ConfigError(f"title={value}: must be text; put it in quotation marks if it has a colon or a comma")
+    return "" if value is None else " ".join(str(value).split())
 
 
 def _targets(value: Any) -> list[float]:

@@ -79,7 +79,7 @@ class Plan:
         self.folds: dict[str, Sequence[int | None]] = {}
         """The folds that each method runs, by its name; only None without cross-validation."""
         self._checks = MemberChecks()
-        self.warnings: list[str] = []
+        self.warnings = list(study.warnings)
         """Doubts about the methods, which also belong on the page of the report."""
         self.printed: list[str] = []
         """The warnings that the constructor has printed, for the report."""

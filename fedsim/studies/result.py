@@ -17,6 +17,7 @@ from fedsim.core.outputs import check_outputs, is_output, output
 from fedsim.report import Report, as_markdown
 from fedsim.report.base import file_names
 from fedsim.report.choice import Choice, choice_table
+from fedsim.report.claims import ClaimResult
 from fedsim.report.figures import FIGURE_FILES, RATIOS, write_figures
 from fedsim.report.scenarios import ScenarioReport, study_figure
 from fedsim.runs import Run
@@ -84,6 +85,11 @@ class StudyResult:
     def reports(self) -> Mapping[str, Report]:
         """The report of each case by its label, such as ``Skewed, privacy.epsilon=2``."""
         return self.report.reports if isinstance(self.report, ScenarioReport) else {"": self.report}
+
+    @property
+    def claims(self) -> Sequence[ClaimResult]:
+        """The result of each claim, with its ``outcome`` and its ``comparisons``."""
+        return self.report.claims
 
     @property
     def groups(self) -> Mapping[str, Sequence[Run]]:

@@ -123,7 +123,7 @@ def test_a_diverged_method_does_not_compete_by_its_metric(groups, runs):
     assert verdict({"Wild": wild}, target=0.999) == "Nothing is ranked, because Wild has diverged."
 
 
-@pytest.mark.parametrize(("limit", "name"), [("bytes", "traffic"), ("joules", "energy"), ("rounds", "time")])
+@pytest.mark.parametrize(("limit", "name"), [("bytes", "traffic"), ("joules", "energy"), ("rounds", "rounds")])
 def test_the_budget_chooses_the_cost(runs, limit, name):
     settings = {"time_limit": None, limit: 100, "summary": {"stopped": limit}, "columns": {"joules": SECONDS}}
     assert verdict({each: runs(TIMES[each][:3], **settings) for each in "AC"}).startswith(f"A is first in {name} to")

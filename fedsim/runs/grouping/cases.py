@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from fedsim.core.costs import limited_costs
 from fedsim.core.errors import ConfigError
 from fedsim.runs.grouping.group_list import GROUP_LIST
 from fedsim.runs.grouping.groups import Groups, Labels, as_groups, relabelled
@@ -20,6 +21,34 @@ from fedsim.runs.results import read_mapping
 
 CASE_LIST = "cases.json"
 """Name of the file in which a study lists its cases. Their runs are in ``GROUP_LIST``."""
+
+_LATER_TEXTS = ("tuned_by", "title", "name", "rank_by")
+"""Keys of a case that the lists of earlier releases lack."""
+
+CLAIM_COSTS = {cost.ranked.key if cost.ranked else name: cost.column for name, cost in limited_costs().items()}
+"""The column of each cost by which a claim can compare."""
+
+CLAIM_MEASURES = (*CLAIM_COSTS, "late", "final")
+
+
+@dataclass(frozen=True)
+class Claim:
+    """A statement of a study: that a method is better than others by one measure.
+
+    Attributes:
+        text, method, against, by: as in the study file.
+        scenarios: the labels of the scenarios for which it is stated; empty for all.
+        changed: the keys in which the study differs from the one for which the claim was stated.
+        cases: the labels of the cases in which it is tested, also of those whose runs have all failed.
+    """
+
+    text: str
+    method: str
+    against: Sequence[str]
+    by: str
+    scenarios: Sequence[str] = ()
+    changed: Sequence[str] = ()
+    cases: Sequence[str] = ("",)
 
 
 @dataclass(frozen=True)
@@ -30,10 +59,12 @@ class Case:
         scenario: label of the scenario; empty without scenarios.
         setting: key of the varied setting; empty without one.
         value: its value as text.
-        targets, metric, better, baseline, in_a_row, figure: as in the study file.
+        targets, metric, better, baseline, in_a_row, figure, title, rank_by: as in the study file.
         groups: the final runs, by the label of the method.
         failed: the labels of methods without a complete run.
         tuned_by: the criterion of the tuning and its column, such as ``final val_accuracy``; empty without tuning.
+        claims: those of the whole study.
+        name: the name of the study, by its file.
     """
 
     scenario: str = ""
@@ -48,6 +79,10 @@ class Case:
     failed: Sequence[str] = ()
     figure: Mapping[str, Any] = field(default_factory=dict)
     tuned_by: str = ""
+    claims: Sequence[Claim] = ()
+    title: str = ""
+    name: str = ""
+    rank_by: str = ""
 
     @property
     def label(self) -> str:
@@ -71,7 +106,8 @@ def study_name(groups: Iterable[Groups]) -> str:
 
 def case_list(cases: Sequence[Case]) -> str:
     """Return the content of ``CASE_LIST``."""
-    return json.dumps({"cases": [{**vars(each), "groups": list(each.groups)} for each in cases]}, indent=1) + "\n"
+    entries = [{**vars(each), "groups": list(each.groups), "claims": list(map(vars, each.claims))} for each in cases]
+    return json.dumps({"cases": entries}, indent=1) + "\n"
 
 
 def listed_cases(
@@ -89,7 +125,7 @@ def listed_cases(
         return []
     groups, cases = as_groups(folder, warn), []
     for entry in entries:
-        case = Case(**{**entry, "groups": {}})
+        case = Case(**{**entry, "groups": {}, "claims": [Claim(**each) for each in entry.get("claims", ())]})
         own = {name: groups[label] for name in entry["groups"] if (label := label_in(name, case.label)) in groups}
         cases += [replace(case, groups=own)] if own else []
     return relabelled_cases(cases, labels)[0]
@@ -106,10 +142,16 @@ def relabelled_cases(
             each,
             groups={names[name]: runs for name, runs in each.groups.items()},
             baseline=names.get(each.baseline or ""),
+            claims=[_relabelled_claim(claim, names) for claim in each.claims],
         )
         for each in cases
     ]
     return renamed, baseline if baseline in names.values() else names.get(baseline or "", baseline)
+
+
+def _relabelled_claim(claim: Claim, names: Mapping[str, str]) -> Claim:
+    method, *against = (names.get(label, label) for label in (claim.method, *claim.against))
+    return replace(claim, method=method, against=against)
 
 
 def lists_cases(folder: Path) -> bool:
@@ -140,13 +182,28 @@ def _is_case(entry: Any) -> bool:
     """Return whether an entry has the keys and types of a case. The file of another person may contain anything."""
     return (
         isinstance(entry, dict)
-        and entry.keys() | {"figure", "tuned_by"} == vars(Case()).keys()
+        and entry.keys() | {"figure", "claims", *_LATER_TEXTS} == vars(Case()).keys()
         and isinstance(entry.get("figure", {}), dict)
-        and isinstance(entry.get("tuned_by", ""), str)
+        and all(isinstance(entry.get(key, ""), str) for key in _LATER_TEXTS)
+        and isinstance(entry.get("claims", []), list)
+        and all(map(_is_claim, entry.get("claims", ())))
         and all(isinstance(entry[key], str) for key in ("scenario", "setting", "value"))
         and all(isinstance(entry[key], str | None) for key in ("metric", "better", "baseline"))
         and all(
             isinstance(entry[key], list) and all(isinstance(each, kind) for each in entry[key])
             for key, kind in (("groups", (str,)), ("failed", (str,)), ("targets", (int, float)))
         )
+    )
+
+
+def _is_claim(entry: Any) -> bool:
+    lists = ("against", "scenarios", "changed", "cases")
+    return (
+        isinstance(entry, dict)
+        and entry.keys() == {"text", "method", "by", *lists}
+        and all(isinstance(entry[key], list) and all(isinstance(each, str) for each in entry[key]) for key in lists)
+        and all(isinstance(entry[key], str) for key in ("text", "method"))
+        and entry["by"] in CLAIM_MEASURES
+        and bool(entry["against"] and entry["cases"])
+        and entry["method"] not in entry["against"]
     )

@@ -157,8 +157,10 @@ def _unpaired(*samples: np.typing.NDArray[np.float64]) -> tuple[float, float, fl
     return mean, math.sqrt(total), 1 / shares
 
 
-def _estimate(mean: float, error: float, freedom: float, relative: bool, bound: Bound) -> Estimate:
-    half = float(stdtrit(freedom, 1 - ALPHA / 2)) * error if freedom else math.nan
+def _estimate(
+    mean: float, error: float, freedom: float, relative: bool, bound: Bound, alpha: float = ALPHA
+) -> Estimate:
+    half = float(stdtrit(freedom, 1 - alpha / 2)) * error if freedom else math.nan
     ends = np.array([mean, mean - half, mean + half])
     with np.errstate(over="ignore"):  # two seeds may give an infinite end
         value, low, high = map(float, np.exp(ends) if relative else ends)

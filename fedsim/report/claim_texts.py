@@ -1,0 +1,172 @@
+"""The results of claims as sentences, tables for LaTeX, a figure's title and CSV."""
+
+from __future__ import annotations
+
+import csv
+import io
+import math
+from collections.abc import Sequence
+
+from fedsim.plots.style import MEGABYTE
+from fedsim.report.claims import ClaimResult, PlannedComparison
+from fedsim.report.formats import _inert, _raw
+from fedsim.report.latex import Cell, PaperTable
+from fedsim.report.measures import OWN, WORDS
+from fedsim.report.overview import LAST_FIFTH, number_text
+from fedsim.report.tables import NONE
+from fedsim.report.verdict import _QUALIFIERS, _count, _name
+from fedsim.runs.grouping.cases import CLAIM_COSTS
+from fedsim.runs.grouping.paired import ALPHA
+from fedsim.runs.own_rows import OWN_ROWS
+
+__all__: list[str] = []
+
+CLAIMS_FILE = "report_claims.csv"
+
+LONGEST_TITLE = 240
+"""If the claims have more characters, the title of a figure has only their outcomes."""
+
+
+def claim_paragraphs(results: Sequence[ClaimResult]) -> list[list[str]]:
+    """Return for each claim its outcome and a line for each comparison, and then a note on the correction."""
+    if not results:
+        return []
+    paragraphs = [[_headline(each), *(_sentence(each, one) for one in each.comparisons)] for each in results]
+    ranking = "The general ranking corrects for all pairs of methods and has its own measure, so it may differ."
+    return [*paragraphs, [f"{_correction(results[0])} {ranking}"]]
+
+
+def claim_tables(results: Sequence[ClaimResult], name: str = "claim") -> list[PaperTable]:
+    """Return a table for each claim, whose caption begins with the outcome."""
+    tables = []
+    for number, result in enumerate(results, 1):
+        sections: dict[str, list[Sequence[Cell]]] = {}
+        notes: dict[str, None] = {}
+        for each in result.comparisons:
+            judgement, (value, interval) = each.judgement, _numbers(each)
+            lead = NONE if math.isnan(judgement.effect.value) else f"{judgement.effect.bound} {value}".lstrip()
+            texts = each.against, judgement.outcome, lead, interval or NONE, f"{judgement.wins}/{judgement.seeds}"
+            sections.setdefault(each.case, []).append(list(map(Cell, texts)))
+            kind = "as the rival's ratio to it" if judgement.relative else "as a difference"
+            notes[f"Lead of {result.claim.method} in {_measure(each)}, {kind}."] = None
+            notes |= dict.fromkeys(f"{f'{each.case}: ' * bool(each.case)}{line}." for line in _limits(result, each))
+        caption = " ".join([_headline(result), *notes, _correction(result)])
+        columns = ["Against", "Outcome", "Lead", f"{_level(result.comparisons[0])} interval", "Wins"]
+        tables.append(PaperTable(f"{name}-{number}", caption, columns, sections))
+    return tables
+
+
+def claim_title(results: Sequence[ClaimResult]) -> list[str]:
+    """Return the lines above a figure."""
+    lines = [_headline(each, with_changes=False) for each in results]
+    if sum(map(len, lines)) <= LONGEST_TITLE:
+        return lines
+    return ["; ".join(f"Claim {number} {each.outcome}" for number, each in enumerate(results, 1))]
+
+
+def claims_csv(results: Sequence[ClaimResult]) -> str:
+    """Return a row for each planned comparison, in seconds and bytes."""
+    stream = io.StringIO()
+    writer = csv.writer(stream, lineterminator="\n")
+    columns = "claim claim_outcome case method against measure metric target outcome compared_by lead lead_low"
+    writer.writerow(f"{columns} lead_high lead_bound confidence wins losses pairs notes changed".split())
+    for result in results:
+        for each in result.comparisons:
+            claim, judgement, target = result.claim, each.judgement, each.target
+            texts = claim.text, result.outcome, each.case, claim.method, each.against, each.by
+            row: list[object] = [*map(_inert, texts), _inert(target.metric) if target else ""]
+            row += [target.level if target and each.by in CLAIM_COSTS else "", judgement.outcome]
+            row += ["ratio" if judgement.relative else "difference", *map(_raw, judgement.effect[:3])]
+            row += [judgement.effect.bound, judgement.confidence, judgement.wins, judgement.losses, judgement.seeds]
+            writer.writerow([*row, _inert("; ".join(_limits(result, each))), _inert(", ".join(claim.changed))])
+    return stream.getvalue()
+
+
+def _headline(result: ClaimResult, with_changes: bool = True) -> str:
+    claim = result.claim
+    where = " in a changed setting" * bool(claim.changed)
+    where += f" ({', '.join(claim.changed)})" * (with_changes and bool(claim.changed))
+    return f"Claim {result.outcome}{where}: {claim.text}{'.' * (not claim.text.endswith(('.', '?', '!')))}"
+
+
+def _correction(result: ClaimResult) -> str:
+    first = result.comparisons[0]
+    count = round(ALPHA / (1 - first.judgement.confidence))
+    if count == 1:
+        return "The one planned comparison is paired by seed, and needs no correction."
+    return f"Only the {count} planned comparisons, paired by seed, share Bonferroni's correction."
+
+
+def _sentence(result: ClaimResult, each: PlannedComparison) -> str:
+    judgement, method, rival = each.judgement, _name(result.claim.method), _name(each.against)
+    start = f"Against {rival}{f' ({each.case})' * bool(each.case)}: {judgement.outcome}."
+    limits = [f"{line}." for line in _limits(result, each)]
+    if math.isnan(judgement.effect.value):
+        return " ".join([start, *limits])
+    value, interval = _numbers(each)
+    value = _QUALIFIERS[judgement.effect.bound] + value
+    if each.by in CLAIM_COSTS and judgement.relative:
+        multiple = WORDS[each.by].multiple if each.by in WORDS else f"as many {each.by}"
+        effect = f"{rival} needs {value} times {multiple} as {method} to reach {_goal(each)}"
+    else:
+        effect = f"The lead of {method} is {'a factor of ' * judgement.relative}{value} in {_measure(each)}"
+    details = [f"{_level(each)} confidence interval {interval}"] if interval else []
+    details.append(f"{method} wins {judgement.wins} of {_count(judgement.seeds)}")
+    return " ".join([start, f"{effect} ({'; '.join(details)}).", *limits])
+
+
+def _limits(result: ClaimResult, each: PlannedComparison) -> list[str]:
+    """Return sentences, without a full stop, on what keeps the runs from deciding a comparison."""
+    judgement, labels = each.judgement, (result.claim.method, each.against)
+    missing = {"": (), "<": labels[:1], ">": labels[1:], "~": labels}[judgement.effect.bound]
+    flaws = {**dict.fromkeys(missing, "misses the target with some seeds"), **each.flaws}
+    lines = [f"{_name(label)} {flaw}, so it cannot win" for label, flaw in flaws.items()]
+    if judgement.both_missed:
+        lines.append(f"Left out: {_count(judgement.both_missed)} with which both miss the target")
+    if math.isnan(judgement.effect.low) and (telling := judgement.seeds - judgement.both_missed):
+        lines.append(f"{'One seed gives' if telling == 1 else 'Two seeds with the same gap give'} no interval")
+    return lines
+
+
+def _level(each: PlannedComparison) -> str:
+    missing = 100 * (1 - each.judgement.confidence)
+    return f"{100 - float(f'{missing:.2g}'):g} %"
+
+
+def _goal(each: PlannedComparison) -> str:
+    if (target := each.target) is None:
+        return "the target"
+    goal = f"{target.selection_column} {'>=' if target.larger_is_better else '<='} {target.level or 0:g}"
+    return goal + f" in {target.in_a_row} evaluations in a row" * (target.in_a_row > 1)
+
+
+def _measure(each: PlannedComparison) -> str:
+    if each.by in CLAIM_COSTS:
+        return f"{WORDS[each.by].word if each.by in WORDS else each.by} to {_goal(each)}"
+    metric = each.target.metric if each.target else "metric"
+    return {"late": f"mean {metric} {LAST_FIFTH}", "final": f"final {metric}", OWN: f"{metric} on {OWN_ROWS}"}[each.by]
+
+
+def _numbers(each: PlannedComparison) -> tuple[str, str]:
+    """Return the lead with its unit, and its interval, which is empty if there is none."""
+    (value, low, high, _), relative = each.judgement.effect, each.judgement.relative
+    scale, unit = 1.0, WORDS[each.by].unit if each.by in WORDS and not relative else ""
+    if unit == "bytes":
+        scale, unit = 1 / MEGABYTE, "MB"
+    elif each.is_share and each.target and each.target.metric.endswith("accuracy"):
+        scale, unit = 100, "points"
+
+    def text(number: float) -> str:
+        if not relative:
+            return number_text(scale * number, "+")
+        # An end must not be rounded to 1, which would hide on which side it is.
+        exact = (text for digits in range(2, 17) if float(text := f"{number:.{digits}f}") != 1)
+        return next(exact, "1.00") if 0.0995 <= number < 9.995 else number_text(number)
+
+    has_low, has_high = low > (0 if relative else -math.inf), high < math.inf
+    ends = {
+        (True, True): f"{text(low)} to {text(high)}",
+        (True, False): f"{text(low)} or more",
+        (False, True): f"{text(high)} or less",
+    }
+    return f"{text(value)} {unit}".rstrip(), ends.get((has_low, has_high), "")
