@@ -64,13 +64,15 @@ def compared_with(comparison: Comparison, ranking: Ranking, label: str) -> str |
 
 
 def place_text(comparison: Comparison, ranking: Ranking, label: str) -> str:
-    """Return whether a group is best or tied, or why it does not compete."""
+    """Return whether a group is best or not decided, or why it does not compete."""
     runs = comparison.groups[label]
     if label in comparison.diverged:
         return f"diverged {len(comparison.diverged[label])}/{len(runs)}"
     if label not in ranking.order:
         return "reference" if is_reference(runs[0]) else "" if all(run.finished for run in runs) else "unfinished"
-    return ranking.mark(label) if ranking.is_tested else ""
+    if not ranking.is_tested or label not in ranking.first:
+        return ""
+    return "best" if label in ranking.best else "not decided"
 
 
 def _heading(comparison: Comparison, ranking: Ranking, measure: str, has_tests: bool) -> str:
@@ -85,8 +87,8 @@ def _heading(comparison: Comparison, ranking: Ranking, measure: str, has_tests: 
     if target.metric != "round":
         runs = [run for runs in comparison.groups.values() for run in runs]
         parts.append(f"Late: mean {metric_title(target.metric, runs)} {LAST_FIFTH}")
-    if ranking.is_tested and ranking.tied:
-        parts.append("Tied: not significantly worse than the best")
+    if ranking.is_tested and ranking.first != ranking.best:
+        parts.append("Not decided: the seeds do not separate it from the best, however large the gap")
     return ". ".join([*parts, *["The p-values have Holm's correction for all pairs"] * has_tests]) + "."
 
 

@@ -7,6 +7,7 @@ import io
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import compress
 from pathlib import Path
 from typing import TYPE_CHECKING, TextIO, Unpack, cast
 
@@ -24,7 +25,7 @@ from fedsim.report.comparison import Comparison
 from fedsim.report.figures import RATIOS, Panel, curves_with_ratios, has_ratios
 from fedsim.report.formats import TEXT_COLUMNS, as_csv, as_markdown, ranking_csv
 from fedsim.report.latex import as_latex, as_paper_latex
-from fedsim.report.measures import OWN, deciding_measure, rankings
+from fedsim.report.measures import OWN, WORDS, deciding_measure, rankings
 from fedsim.report.overview import overview_table
 from fedsim.report.page import as_cell, as_page
 from fedsim.report.paper import Outcome
@@ -135,6 +136,18 @@ class Report(BaseReport):
         return [] if self.measure is None or not self._ranking_verdict else [replace(self.overview, notes=self.remarks)]
 
     @property
+    def _details(self) -> list[TextTable]:
+        """The tables for a page with the overview. Its cost to the target is not repeated as an arithmetic mean."""
+        if self.measure not in WORDS or not self._short_tables:
+            return self.tables
+        start, tables = f"{WORDS[self.measure].word} to target", []
+        for table in self.tables:
+            kept = [not name.startswith(start) for name in table.columns]
+            rows = [list(compress(row, kept)) for row in table.rows]
+            tables.append(replace(table, columns=list(compress(table.columns, kept)), rows=rows))
+        return tables
+
+    @property
     def frame(self) -> pd.DataFrame:
         """The numbers with the columns of ``report.csv``."""
         import pandas as pd
@@ -210,9 +223,10 @@ class Report(BaseReport):
 
     def _markdown(self) -> str:
         if not self._answer:
-            return as_markdown([*self._short_tables, *self.tables_with_warnings], self._whole_verdict)
+            first, *others = self._details
+            return as_markdown([*self._short_tables, self._with_warnings(first), *others], self._whole_verdict)
         first, *others = by_site = self._answer.tables
-        rest = [*self._short_tables, *(each for each in self.tables if each not in by_site)]
+        rest = [*self._short_tables, *(each for each in self._details if each not in by_site)]
         return as_markdown([self._with_warnings(first), *others, *rest], self._whole_verdict)
 
     def _ranking_csv(self) -> str:
@@ -221,12 +235,14 @@ class Report(BaseReport):
     def _page(self, curves: Figure, others: Mapping[str, Figure], options: CurveOptions) -> str:
         short = [*(self._answer.short_tables if self._answer else ()), *self._short_tables]
         rest = (self.warnings, curves, self.notes, options, self._whole_verdict, short, others)
-        return as_page(self.comparison, self.tables, *rest, answers_sites=bool(self._answer), head=self._head)
+        return as_page(self.comparison, self._details, *rest, answers_sites=bool(self._answer), head=self._head)
 
     def _repr_html_(self, figure: Figure | None = None) -> str:
         overview, by_site = self._with_warnings(self.overview), self.sites.short_tables if self.sites else []
         short = [*by_site, overview] if self._answer else [overview, *by_site]
-        return as_cell(short, self.notes, figure or self.figure(), self._whole_verdict, self.tables, self._head.claims)
+        return as_cell(
+            short, self.notes, figure or self.figure(), self._whole_verdict, self._details, self._head.claims
+        )
 
 
 def _renamed(table: TextTable, names: Mapping[str, str]) -> TextTable:

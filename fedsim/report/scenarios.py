@@ -118,7 +118,7 @@ class ScenarioReport(BaseReport):
         return [
             replace(table, heading=f"{label}: {table.heading}")
             for label, each in self.reports.items()
-            for table in (*each._short_tables, *each.tables)
+            for table in (*each._short_tables, *each._details)
         ]
 
     @property

@@ -1,4 +1,4 @@
-"""The sentences with which a report begins: which groups are first, by how much, and what would decide a tie."""
+"""The sentences with which a report begins: which groups are first, by how much, and what would decide the rest."""
 
 from __future__ import annotations
 
@@ -66,16 +66,16 @@ class _Sentences:
             return f"{best} is the only method to rank, with {self._mean()} as its {self.criterion} ({self._seeds()})"
         if not ranking.is_tested:
             return f"{best} is ahead in {self.criterion} ({self._mean()}), but no difference could be tested"
-        rest = [label for label in self.undecided if label not in self.tied]
-        doubt = f"; its lead over {_names(rest)} is not significant" if rest else ""
-        if not self.tied:
-            return (
-                f"{best} is {'ahead' if rest else 'first'} in {self.criterion} ({self._mean()}, {self._seeds()}){doubt}"
-            )
-        if len(self.tied) == len(self.others) > 1:
-            return f"{best} is ahead in {self.criterion}, but all {len(ranking.first)} are tied ({self._seeds()})"
-        text = f"{_names([self.best, *self.tied])} are tied for first in {self.criterion} ({self._seeds()})"
-        return text + doubt.replace("its lead", f"the lead of {best}", 1)
+        rest, where = [each for each in self.undecided if each not in ranking.best], f"in {self.criterion}"
+        where += f" ({self._mean()}, {self._seeds()})"
+        if len(ranking.best) > 1:
+            doubt = f"; their lead over {_names(rest)} is not decided" if rest else ""
+            return f"{_names(ranking.best)} have the same mean {where}{doubt}"
+        return (
+            f"{best} is ahead {where}; its lead over {_names(rest)} is not decided"
+            if rest
+            else f"{best} is first {where}"
+        )
 
     def margin(self) -> str:
         """Return the lead of the best group over the best one that is not tied with it, or else over the second."""

@@ -10,9 +10,11 @@ from typing import Any, NamedTuple
 
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import Composer, choice_names, resolved
+from fedsim.core.costs import JOULES, limited_costs
 from fedsim.core.errors import ConfigError
 from fedsim.core.log import PERSONAL
 from fedsim.data.files import TableFile
+from fedsim.devices.costs import Energy
 from fedsim.plots.names import METHOD_NAMES
 from fedsim.problems.labelled import LabelledProblem
 from fedsim.runs import print_warning
@@ -235,6 +237,10 @@ class Plan:
         if is_tuned and study.tuning_metric is not None:
             check_metric(replace(study, metric=study.tuning_metric, targets=()), assembly, self._metrics[key], True)
         self._checks.check(assembly)
+        for claim in next(case.claims for case, _ in self.cases):
+            is_compared = method.case in claim.cases and method.label in (claim.method, *claim.against)
+            if claim.by == JOULES and is_compared and not isinstance(assembly.system.costs, Energy):
+                raise ConfigError(f"claims: by={JOULES}: {limited_costs()[JOULES].if_missing}")
         self._note_folds(method, getattr(assembly.problem, "data", None))
         if point == method.points[0]:
             self._check_label(method, run.choices["strategy"])

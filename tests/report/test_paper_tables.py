@@ -207,7 +207,7 @@ def test_report_and_plot_keep_the_cases_of_a_folder_apart(cases, groups, capsys)
     (folder / "groups.json").write_text(json.dumps(paths))
     (folder / "cases.json").write_text(case_list(cases))
     assert main(["report", str(folder), "--label", "fast=<b>", "--html"]) == 0
-    assert capsys.readouterr().out.startswith("local.steps=20: <b> and close are tied")
+    assert capsys.readouterr().out.startswith("local.steps=20: <b> is ahead")
     assert "<b>" not in (folder / "report.html").read_text()
     for name, text in (("time", "local.steps = 5"), ("ratios", "speed-up over slow"), ("vary", "local.steps")):
         assert main(["plot", name, str(folder), "--out", str(folder / "f.svg")]) == 0

@@ -271,7 +271,7 @@ def test_page_shows_warnings_and_escapes_what_it_shows(tmp_path: Path) -> None:
     write_run(tmp_path / "c", seed=0, strategy=FEDBUFF)
     assert main(["report", str(tmp_path), "--html"]) == 0
     text = (tmp_path / "report.html").read_text()
-    assert text.count(" · fedbuff</") == 2  # title and heading: labels have commas in them
+    assert text.count(f"{tmp_path.name}</") >= 2  # title and heading name the folder
     assert not re.search(ELSEWHERE, text)
     page = Page(text)
     assert "Warnings" in page.words

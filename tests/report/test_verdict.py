@@ -82,7 +82,7 @@ def test_the_numbers_are_those_of_the_run_files(groups):
     assert cells["Pooled"][1:3] == ["reference", "-"]
     assert report.frame.set_index("group").time["D"] == times["D"].mean()
     ratio = stats.gmean(times["C"] / times["A"])
-    assert report.verdict[0] == "A and B are tied for first in time to val_accuracy >= 0.5 (5 seeds)."
+    assert re.fullmatch(r"A is ahead in time .*, 5 seeds\); its lead over B is not decided\.", report.verdict[0])
     assert report.verdict[1].startswith(f"The next, C, needs {ratio:.2f} times as long as A")
     assert re.fullmatch(r"A new study .* \d+ seeds to separate A from B\.", report.verdict[2])
 
@@ -92,7 +92,7 @@ def test_the_numbers_are_those_of_the_run_files(groups):
     [
         ("ACD", 5, {"baseline": "D"}, r"^A is first .* wins 5 of 5 seeds\)\. The baseline D needs more than"),
         ("AC", 1, {}, r"^A is ahead .* no difference could be tested\. C needs 3\.10 times .* One seed cannot"),
-        ("ABC", 2, {}, r"all 3 are tied \(2 seeds\)"),
+        ("ABC", 2, {}, r"2 seeds\); its lead over B and C is not decided"),
         ("A", 5, {}, "^A is the only method"),
         (
             "AC",
@@ -178,7 +178,7 @@ def test_files_begin_with_the_verdict_and_labels_stay_text(groups, tmp_path: Pat
     assert main([*words, "--format", "markdown"]) == 0
     printed, written = capsys.readouterr().out, (tmp_path / "report.md").read_text("utf-8")
     assert written.startswith(r"=[b]&lt;i>\*x\*\| is the only method")
-    assert written.endswith(printed)
+    assert written.splitlines()[-1] == printed.splitlines()[-1]
     assert "only method" not in printed
 
 
@@ -196,6 +196,6 @@ def test_needed_seeds_are_rounded_up_to_coarser_steps():
 def test_a_noisy_method_behind_a_beaten_one_is_not_marked_but_named(runs):
     times = {"A": [10, 13, 21, 8, 16], "steady": [13, 17, 27, 10, 21], "noisy": [5, 60, 15, 40, 30]}
     report = make_report({label: runs(each) for label, each in times.items()}, target=0.5)
-    assert [row[:2] for row in report.overview.rows] == [["A", "best"], ["steady", ""], ["noisy", ""]]
-    assert re.fullmatch("A is ahead .*; its lead over noisy is not significant.", report.verdict[0])
+    assert [row[:2] for row in report.overview.rows] == [["A", "best"], ["steady", ""], ["noisy", "not decided"]]
+    assert re.fullmatch("A is ahead .*; its lead over noisy is not decided.", report.verdict[0])
     assert report.rankings["time"].first == ["A", "noisy"]

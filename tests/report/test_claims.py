@@ -1,0 +1,75 @@
+"""The claims of a study: their statistics, their checks, and their place in a report."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from scipy import stats
+from support.written_runs import write_run
+
+from fedsim.core.errors import ConfigError
+from fedsim.report.making import report_of_cases
+from fedsim.runs import load
+from fedsim.runs.grouping.cases import Case, Claim
+from fedsim.runs.grouping.paired import Value
+from fedsim.runs.grouping.planned import judge
+from fedsim.studies.file import read_study
+
+CLAIM = {"text": "Faster", "method": "A", "against": "B", "by": "time"}
+STUDY = {"budget": {"rounds": 1}, "target": 0.5, "methods": {"A": None, "B": None}, "claims": CLAIM}
+
+
+def test_effects_and_intervals_are_those_of_scipy():
+    ours, theirs = np.array([10, 13, 21, 8.0]), np.array([31, 38, 66, 27.0])
+    ratio = judge(ours, theirs, relative=True, comparisons=2)
+    interval = stats.ttest_rel(np.log(theirs), np.log(ours)).confidence_interval(0.975)
+    assert ratio.effect[:3] == pytest.approx([stats.gmean(theirs / ours), *np.exp(interval)])
+    difference = judge(ours, theirs, relative=False, larger_is_better=True)
+    assert difference.effect[1:3] == pytest.approx(stats.ttest_rel(ours, theirs).confidence_interval())
+    assert (ratio.outcome, difference.outcome) == ("confirmed", "contradicted")
+
+
+@pytest.mark.parametrize("seeds", [2, 5])
+@pytest.mark.parametrize("kind", ["normal", "log-normal", "misses", "rounds"])
+def test_equal_methods_are_rarely_confirmed(kind, seeds):
+    value = {
+        "normal": Value,
+        "log-normal": lambda x: Value(np.exp(x)),
+        "misses": lambda x: Value(min(np.exp(x), 1.5), np.exp(x) > 1.5),
+        "rounds": lambda x: Value(np.ceil(3 * np.exp(x / 4)), step=1),
+    }[kind]
+    draws = np.random.default_rng(0).normal(size=(1000, 2, seeds))
+    outcomes = [judge(map(value, a), map(value, b), relative=kind != "normal").outcome for a, b in draws]
+    assert outcomes.count("confirmed") <= 50
+
+
+@pytest.mark.parametrize("last", [Value(10, missed=True), np.nan])
+def test_a_method_with_a_miss_or_a_failed_run_cannot_win(last):
+    assert judge([10, 11, 12, last], [50, 52, 61, 49], relative=True).outcome == "undecided"
+    assert judge([10, 11, 12, 10], [50, 52, 61, Value(70, missed=True)], relative=True).outcome == "confirmed"
+
+
+@pytest.mark.parametrize("wrong", [{"against": "C"}, {"against": "A"}, {"scenario": "x"}, {"by": "luck"}, {"metod": 1}])
+def test_a_wrong_claim_is_rejected(wrong):
+    with pytest.raises(ConfigError, match="claim 1"):
+        read_study(STUDY | {"claims": CLAIM | wrong}, {})
+
+
+def test_overrides_mark_a_claim_or_leave_it_out():
+    assert read_study(STUDY, {"clients": 7}).claims[0].changed == ["clients"]
+    study = read_study(STUDY, {"target": None})
+    assert (study.claims, len(study.warnings)) == ([], 1)
+
+
+def test_each_format_begins_with_the_claim_and_the_time_is_given_once(tmp_path):
+    def run(seed, time):
+        table = {"accuracy": [0.1, 0.1, 0.9, 0.9], "time": [0.0, time - 0.1, time, 100.0]}
+        return load(write_run(tmp_path / str(time), seed=seed, table=table))
+
+    groups = {"A": [*map(run, range(3), (10.0, 12.0, 16.0))], "B": [*map(run, range(3), (40.0, 50.0, 60.0))]}
+    case = Case(targets=[0.5], groups=groups, claims=[Claim("Faster", "A", ["B"], "time")])
+    report = report_of_cases([case], warn=lambda _: None)
+    latex = report.text("latex").partition(r"\caption{")[2]
+    for text in (repr(report), report.verdict[0], report.text("rich"), report.text("markdown"), latex):
+        assert text.startswith("Claim confirmed: Faster.")
+    assert report._markdown().count("| time to ") + report._markdown().count("  time to ") == 1
