@@ -15,6 +15,8 @@ Defaults    lambda = 1 as in the authors' code (github.com/yuetan031/FedProto), 
 Departures  A client predicts by its head, and not by the nearest prototype. The authors' code averages the features
             that its last epoch has computed; here they come from a further forward pass of the final model.
 
+As in the authors' code, h(x) is taken before a dropout that precedes the head.
+
 There is no global model, so all metrics are those of each client's model on its own held-out examples. With lambda = 0
 each client trains alone.
 """

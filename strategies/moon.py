@@ -1,8 +1,9 @@
 """MOON: clients keep their features near those of the server's model (Li, He, Song 2021, arXiv 2103.16257).
 
 Symbols     N: clients that have examples; n_i, n: examples of client i, of all clients; l(x): the problem's loss of an
-            example; z(x): its features, the input of the head; x^t: the server's model after t rounds; x_i: the model
-            with which the last task of client i ended; eta_l: ``local.lr``; d: number of parameters
+            example; z(x): its features, the input of the head before any dropout; x^t: the server's model after t
+            rounds; x_i: the model with which the last task of client i ended; eta_l: ``local.lr``; d: number of
+            parameters
 Objective   none in common: the loss of a client changes with x^t and x_i
 Client i    K_i steps x_{k+1} = x_k - eta_l g_i(x_k) from x_0 = x^t;  Delta_i = x_K - x^t;  x_i <- x_K
             g_i is the gradient of the mean over a mini-batch of

@@ -31,7 +31,8 @@ class ModelOnBatch(ABC):
 
         Args:
             layer: name of a submodule, whose output is returned; None for the input of the head, the layer that makes
-                the outputs. A name takes another forward pass if the model's first one has been made without it.
+                the outputs, without dropout directly before it. A name takes another forward pass if the model's
+                first one has been made without it.
 
         Raises:
             ConfigError: if the module has no such layer, or does not call it.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
@@ -10,6 +10,9 @@ from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
+from typing_extensions import override
 
 from fedsim.core.errors import ConfigError
 from fedsim.problems.base import Problem
@@ -24,6 +27,52 @@ class FeatureLayer(NamedTuple):
 
     name: str
     is_input: bool = False
+    skips_dropout: bool = False
+    """Whether the input comes from dropout, and is read as it would be without it."""
+
+
+_DROPOUTS = (
+    functional.dropout, functional.dropout1d, functional.dropout2d, functional.dropout3d, functional.alpha_dropout,
+    functional.feature_alpha_dropout, torch.dropout, torch.dropout_, torch.feature_dropout, torch.feature_dropout_,
+    torch.alpha_dropout, torch.alpha_dropout_, torch.feature_alpha_dropout, torch.feature_alpha_dropout_,
+)  # fmt: skip
+
+
+class _Dropouts(TorchFunctionMode):
+    """A context that records how to compute the results of dropout without it.
+
+    It follows them through operations on one tensor, such as activations, pooling and reshaping. Dropout before an
+    operation on several tensors, such as a layer with weights, belongs to the body of the model and stays.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.without: dict[int, tuple[Tensor, Callable[[], Tensor]]] = {}
+        """By id: the tensor, so that no other gets its id, and the function that computes it without dropout."""
+
+    @override
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        x, rest = args[0] if args else None, args[1:]
+        earlier = self.without[id(x)][1] if id(x) in self.without else None
+        compute: Callable[[], Tensor] | None = None
+        if func in _DROPOUTS and x is not None:
+            is_active = rest[0] if rest else kwargs.get("p")
+            compute = earlier or (x.clone().clone if is_active else None)  # copies, as operations may work in place
+        elif earlier and not any(isinstance(each, Tensor) for each in (*rest, *kwargs.values())):
+            compute = partial(_apply, func, earlier, rest, kwargs)
+        result = func(*args, **kwargs)
+        if compute and isinstance(result, Tensor):
+            self.without[id(result)] = result, compute
+        else:
+            self.without.pop(id(result), None)
+        return result
+
+
+def _apply(func: Callable[..., Tensor], x: Callable[[], Tensor], args: Any, kwargs: Any) -> Tensor:
+    return func(x(), *args, **kwargs)
 
 
 _HEADS: WeakKeyDictionary[nn.Module, FeatureLayer | None] = WeakKeyDictionary()
@@ -58,9 +107,21 @@ def _find_head(module: nn.Module, batch: Batch) -> FeatureLayer | None:
         has_matrix = any(id(each) in head and each.ndim > 1 for each in part.parameters(recurse=False))
         is_layer = next(part.children(), None) is None
         if has_matrix and is_layer and not isinstance(part, nn.Embedding):
-            return FeatureLayer(name, is_input=True)
+            return FeatureLayer(name, is_input=True, skips_dropout=_follows_dropout(module, part, batch))
     # The head is no submodule, for example a product with the embeddings: take the last submodule before it.
     return next((FeatureLayer(name) for name, part in calls if head.isdisjoint(map(id, part.parameters()))), None)
+
+
+def _follows_dropout(module: nn.Module, part: nn.Module, batch: Batch) -> bool:
+    """Return whether an input of ``part`` comes from dropout, which is also called in evaluation mode."""
+    inputs: list[Any] = []
+
+    def record(_: nn.Module, args: Any, kwargs: Any) -> None:
+        inputs[:] = *args, *kwargs.values()
+
+    with _Dropouts() as dropouts, part.register_forward_pre_hook(record, with_kwargs=True):
+        batch.outputs(module)
+    return any(id(each) in dropouts.without for each in inputs)
 
 
 def _trial_batch(problem: Supervised) -> Batch:
@@ -96,15 +157,20 @@ def feature_layer(problem: Supervised, layer: str | None, setting: str = "layer"
 def reading(module: nn.Module, layers: set[FeatureLayer]) -> Iterator[dict[FeatureLayer, Tensor]]:
     """A context with a dict, into which forward passes write the features of ``layers``, each from its last call."""
     found: dict[FeatureLayer, Tensor] = {}
+    dropouts = _Dropouts()
 
     def store(layer: FeatureLayer, _: nn.Module, args: Any, kwargs: Any, output: Any) -> None:
         value = (*args, *kwargs.values()) if layer.is_input else output
         while isinstance(value, (tuple, list, dict)) and value:  # such as the outputs and states of an LSTM
             value = next(iter(value.values() if isinstance(value, dict) else value))
+        if layer.skips_dropout and id(value) in dropouts.without:
+            value = dropouts.without[id(value)][1]()
         if isinstance(value, Tensor):
             found[layer] = value if layer.is_input else value.clone()  # the next layer may work in place
 
     with ExitStack() as hooks:
+        if any(layer.skips_dropout for layer in layers) and any(part.training for part in module.modules()):
+            hooks.enter_context(dropouts)
         for layer in layers:
             hook: Callable[..., None] = partial(store, layer)
             hooks.enter_context(module.get_submodule(layer.name).register_forward_hook(hook, with_kwargs=True))

@@ -292,14 +292,45 @@ def test_the_previous_model_under_lora_contains_the_adapters() -> None:
 
 def test_features_of_a_layer_after_the_first_pass_have_its_dropout_and_leave_the_statistics() -> None:
     def loss(module: Any, batch: Any, client: fedsim.LossContext) -> Tensor:
-        first = client.current.features()
+        first = client.current.outputs
         assert (client.current.features("body.2") < 0).any()  # before the ReLU, which works in place
-        assert torch.equal(client.current.features("body"), first)
+        assert torch.equal(module.head(client.current.features("body")), first)
         return client.loss_of(module.head(client.current.features("body")))
 
     module = network(nn.BatchNorm1d(6), nn.Dropout(0.5), nn.ReLU(inplace=True))
     rules = hooked(loss, **WHOLE), fedsim.LocalSGD(**WHOLE)
     assert difference(*(simulate(FedAvg(each), problem_of(module)).model for each in rules)) < 1e-12
+
+
+class FunctionalDropout(nn.Module):
+    def forward(self, x: Tensor) -> Tensor:
+        return nn.functional.dropout(x, training=self.training)
+
+
+@pytest.mark.parametrize(
+    "layers",
+    [
+        [nn.Dropout(0.5)],
+        [nn.Dropout(0.5, inplace=True)],
+        [nn.AlphaDropout(0.5)],
+        [FunctionalDropout()],
+        [nn.Sequential(nn.Dropout(0.5), nn.Dropout(0.2))],
+        [nn.Dropout(0.5), nn.ReLU(inplace=True), nn.Flatten()],
+        [nn.Unflatten(1, (6, 1, 1)), nn.Dropout2d(0.5), nn.AdaptiveAvgPool2d(1), nn.Flatten()],
+    ],
+)
+def test_features_are_taken_without_the_dropout_before_the_head(layers: list[nn.Module]) -> None:
+    def loss(module: Any, batch: Any, client: fedsim.LossContext) -> Tensor:
+        features = client.current.features()
+        assert features.requires_grad
+        if client.step == 0:  # the downloaded model is the same, in evaluation mode
+            torch.testing.assert_close(features, client.downloaded.features())
+            are_dropped.append(not torch.allclose(client.current.outputs, client.downloaded.outputs))
+        return client.current.loss + features.square().mean()
+
+    are_dropped: list[bool] = []
+    simulate(FedAvg(hooked(loss, **WHOLE)), problem_of(network(nn.Linear(6, 6), *layers)))
+    assert any(are_dropped)
 
 
 @pytest.mark.slow

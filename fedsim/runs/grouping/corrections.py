@@ -143,6 +143,14 @@ def _counted_other_replies(run: Run) -> bool:
     return bool(((arrived["job"] != "train") | (arrived["steps"] == 0)).any())
 
 
+def _may_have_dropped_features(run: Run) -> bool:
+    """Return whether a loss may have used the input of the head, in a model that may have dropout before it."""
+    has_dropout = run.setting("model.dropout")
+    if _uses(run, "FedProto", "Moon"):
+        return not _values(run, "layer") and bool(has_dropout or _has_foreign_module(run))
+    return bool(has_dropout) and _has_own_code(run)
+
+
 CORRECTIONS = (
     CorrectedResult("0.2.0", _is_private, "epsilon was computed differently, and a round without updates had no noise"),
     CorrectedResult(
@@ -242,6 +250,11 @@ CORRECTIONS = (
         "values that a script had changed, which a run does not record",
     ),
     CorrectedResult("0.5.0", _counted_other_replies, "a Flower app's evaluations and queries counted as updates"),
+    CorrectedResult(
+        "0.5.0",
+        _may_have_dropped_features,
+        "a loss of features, as in FedProto and MOON, took them after the dropout before the head, if there is one",
+    ),
 )  # fmt: skip
 
 
