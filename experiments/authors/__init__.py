@@ -1,0 +1,1 @@
+"""fedsim's methods beside their authors' programs, from the same initial model."""

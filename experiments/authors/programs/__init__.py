@@ -1,0 +1,1 @@
+"""One module for each program. Its ``COMPARISONS`` are rows of the table."""
