@@ -449,6 +449,7 @@ _FIFTH = (
     ("legacy.table", "legacy.stored", "ADDED_GROUPS ADDED_SETTINGS ATTRIBUTES"),
     ("simulation.compatibility", "simulation.combination", "Combination"),
     ("problems.sharing", "problems.gradients.head", "private_parameters"),
+    ("studies.file", "studies.study", "Method Scenario Study in_fold"),
 )
 
 

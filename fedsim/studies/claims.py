@@ -4,18 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fedsim.configuration.choices import EXECUTION
 from fedsim.core.checks import check_choice, suggest
 from fedsim.core.errors import ConfigError
 from fedsim.runs.grouping.cases import CLAIM_COSTS, CLAIM_MEASURES, Claim
-
-if TYPE_CHECKING:
-    from fedsim.studies.file import Study
+from fedsim.studies.study import CLAIM_KEYS, Study
 
 REQUIRED = ("text", "method", "against", "by")
-KEYS = (*REQUIRED, "scenario", "changed")
 
 FORM = "{text: Mine is faster, method: Mine, against: [FedAvg], by: time}"
 
@@ -28,12 +25,6 @@ def read_claims(value: Any) -> list[Claim]:
     """
     entries = value if isinstance(value, list) else [] if value is None else [value]
     return [_claim(f"claim {number}", each) for number, each in enumerate(entries, 1)]
-
-
-def claim_content(claim: Claim) -> dict[str, Any]:
-    """Return a claim as in a file."""
-    values = claim.text, claim.method, list(claim.against), claim.by, list(claim.scenarios), list(claim.changed)
-    return {key: each for key, each in zip(KEYS, values, strict=True) if each}
 
 
 def with_fitting_claims(study: Study, stated: Study) -> Study:
@@ -61,9 +52,9 @@ def _claim(where: str, value: Any) -> Claim:
     if not isinstance(value, Mapping):
         raise ConfigError(f"{where}: {value}: must be a mapping, such as {FORM}")
     for key in value:
-        if key not in KEYS:
-            raise ConfigError(f"{where}: has the unknown key {key}, {suggest(str(key), KEYS)}")
-    texts = {key: _texts(f"{where}: {key}", value.get(key)) for key in KEYS}
+        if key not in CLAIM_KEYS:
+            raise ConfigError(f"{where}: has the unknown key {key}, {suggest(str(key), CLAIM_KEYS)}")
+    texts = {key: _texts(f"{where}: {key}", value.get(key)) for key in CLAIM_KEYS}
     for key in REQUIRED:
         if not texts[key]:
             raise ConfigError(f"{where}: needs {key}, as in {FORM}")

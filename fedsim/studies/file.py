@@ -5,9 +5,8 @@ from __future__ import annotations
 import contextlib
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from itertools import product
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
 from math import prod
 from typing import Any, get_args
 
@@ -24,15 +23,10 @@ from fedsim.plots.options import CurveOptions, check_options
 from fedsim.report.choice import CRITERIA
 from fedsim.report.figures import RATIOS
 from fedsim.report.measures import COSTS
-from fedsim.runs.grouping.cases import Claim, label_in
 from fedsim.runs.limits import BUDGETS
-from fedsim.studies.claims import claim_content, read_claims, with_fitting_claims
+from fedsim.studies.claims import read_claims, with_fitting_claims
+from fedsim.studies.study import STUDY_KEYS, Method, Scenario, Study
 from fedsim.studies.values import plain
-
-STUDY_KEYS = (
-    "settings", "budget", "seeds", "tuning", "target", "metric", "better", "baseline", "figure", "methods", "scenarios",
-    "vary", "chosen", "in_a_row", "rank_by", "title", "claims",
-)  # fmt: skip
 
 LIMITS = (*BUDGETS, "rounds")
 """The settings of which one is the budget."""
@@ -51,125 +45,6 @@ ELSEWHERE = {
 """Settings of a run that methods cannot have, with the reason."""
 
 FIRST_TUNING_SEED = 100
-
-
-@dataclass(frozen=True)
-class Method:
-    """One row of a study's table.
-
-    Attributes:
-        label: its name in tables and figures.
-        settings: its own settings by dotted key, which take precedence over the shared ones.
-        grid: the values to try, by dotted key.
-        epochs: the budget of a reference line; None for other methods.
-        case: label of the case to which this copy of the method belongs.
-    """
-
-    label: str
-    settings: Mapping[str, Any]
-    grid: Mapping[str, Sequence[Any]]
-    epochs: int | None = None
-    case: str = ""
-
-    @property
-    def name(self) -> str:
-        """The label together with that of the case."""
-        return label_in(self.label, self.case)
-
-    @property
-    def points(self) -> list[dict[str, Any]]:
-        """All combinations of the grid's values; without a grid one empty combination."""
-        return [dict(zip(self.grid, values, strict=True)) for values in product(*self.grid.values())]
-
-    @contextlib.contextmanager
-    def named_in_errors(self) -> Iterator[None]:
-        """Within the block, the message of a :class:`ConfigError` begins with the label."""
-        try:
-            yield
-        except ConfigError as error:
-            is_list = re.match(r"[\w.]+=\[.*\]: must be a (whole )?number", str(error))
-            hint = "; to try several values, write the list under the method's grid, or under vary" if is_list else ""
-            raise ConfigError(f"method {self.name}: {error}{hint}") from None
-
-
-@dataclass(frozen=True)
-class Scenario:
-    """Conditions under which all methods run. Its settings, budget and targets replace those of the study."""
-
-    settings: Mapping[str, Any]
-    budget: Mapping[str, float] | None = None
-    targets: Sequence[float] | None = None
-
-    @property
-    def content(self) -> dict[str, Any]:
-        """The scenario as in a file."""
-        own = {"budget": self.budget, "target": self.targets}
-        return {**self.settings, **{key: value for key, value in own.items() if value is not None}}
-
-
-@dataclass(frozen=True)
-class Study:
-    """The content of a study file; ``docs/reference/studies.md`` describes it."""
-
-    settings: Mapping[str, Any]
-    budget: Mapping[str, float]
-    methods: Sequence[Method]
-    seeds: Sequence[int]
-    tuning_seeds: Sequence[int]
-    by: str
-    targets: Sequence[float]
-    metric: str | None
-    better: str | None
-    baseline: str | None
-    figure: Mapping[str, Any]
-    scenarios: Mapping[str, Scenario] = field(default_factory=dict)
-    vary: Mapping[str, Sequence[Any]] = field(default_factory=dict)
-    chosen: Mapping[str, Mapping[str, Mapping[str, Any]]] = field(default_factory=dict)
-    in_a_row: int = 1
-    tuning_metric: str | None = None
-    rank_by: str = ""
-    title: str = field(default="", compare=False)
-    claims: Sequence[Claim] = ()
-    name: str = field(default="", compare=False)
-    """The name of the file, which stands for a missing title."""
-    warnings: Sequence[str] = ()
-    """Lines about the claims that are left out."""
-
-    def with_values(self, chosen: Mapping[str, Mapping[str, Any]], cases: Sequence[str] = ("",)) -> dict[str, Any]:
-        """Return the content of a file for this study, with ``chosen`` values in place of grids.
-
-        Args:
-            chosen: the values by :attr:`Method.name`. A method that lacks them in some case is left out, unless it has
-                values for each fold: then it keeps its grid.
-            cases: the labels of the cases.
-        """
-        methods, by_case, tuning = {}, dict[str, dict[str, Any]](), None
-        for each in self.methods:
-            settings = {**each.settings, **({"epochs": each.epochs} if each.epochs else {})}
-            if any(in_fold(label_in(each.label, case), 0) in chosen for case in cases):
-                methods[each.label] = settings | {"grid": dict(each.grid)}
-                tuning = {"seeds": list(self.tuning_seeds), "by": self.by, "metric": self.tuning_metric}
-            elif all(label_in(each.label, case) in chosen for case in cases):
-                methods[each.label] = settings
-                for case in cases:
-                    own = {**self.chosen.get(case, {}).get(each.label, {}), **chosen[label_in(each.label, case)]}
-                    if not case:
-                        methods[each.label] |= own
-                    elif own:
-                        by_case.setdefault(case, {})[each.label] = own
-        baseline = self.baseline if self.baseline in methods else None
-        values = (dict(self.settings), dict(self.budget), list(self.seeds), tuning, list(self.targets))
-        of_cases = {label: each.content for label, each in self.scenarios.items()}, dict(self.vary), by_case
-        others = self.metric, self.better, baseline, dict(self.figure), methods
-        rule = self.in_a_row if self.in_a_row > 1 else None
-        claims = [claim_content(each) for each in self.claims if {each.method, *each.against} <= methods.keys()]
-        entries = zip(STUDY_KEYS, (*values, *others, *of_cases, rule, self.rank_by, self.title, claims), strict=True)
-        return {key: value for key, value in entries if value}
-
-
-def in_fold(name: str, fold: int | None) -> str:
-    """Return the name under which a method is tuned for one fold; None stands for a study without folds."""
-    return name if fold is None else f"{name}, fold {fold}"
 
 
 def read_study(content: Any, changes: Mapping[str, Any]) -> Study:

@@ -13,7 +13,7 @@ from fedsim.runs import main_metric
 from fedsim.runs.provenance.traits import has_known_solution
 from fedsim.simulation.program import ServerProgram
 from fedsim.strategy import Strategy
-from fedsim.studies.file import Study
+from fedsim.studies.study import Study
 
 OF_CLIENTS = re.compile(r"(personal|(own_)?client)_.*")
 """Metrics on the held-out examples of clients."""

@@ -23,10 +23,10 @@ from fedsim.runs.limits import LIMITS
 from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.strategy import Reference
 from fedsim.studies.cases import cases_of
-from fedsim.studies.file import Method, Study
 from fedsim.studies.metric import check_metric
 from fedsim.studies.references import OF_CLIENT_MODELS, ONE_EPOCH, is_of_federations, without_federation
 from fedsim.studies.splits import brought_splits
+from fedsim.studies.study import Method, Study
 from fedsim.studies.trust import WaryComposer
 from fedsim.studies.values import value_text
 from fedsim.sweeps.checks import MemberChecks

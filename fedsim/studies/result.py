@@ -25,7 +25,7 @@ from fedsim.runs.grouping.cases import CASE_LIST, Case, case_list, label_in
 from fedsim.runs.grouping.group_list import GROUP_LIST
 from fedsim.runs.loading import MARKER
 from fedsim.studies.cases import cases_of
-from fedsim.studies.file import Study
+from fedsim.studies.study import Study
 from fedsim.sweeps.index import check_folder
 
 if TYPE_CHECKING:

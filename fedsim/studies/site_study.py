@@ -18,7 +18,7 @@ from fedsim.data.dataset import Dataset, load_and_hash
 from fedsim.data.sites import Sites
 from fedsim.data.tables.folders import find_files
 from fedsim.problems.supervised import Supervised
-from fedsim.studies.file import Study
+from fedsim.studies.study import Study
 from fedsim.studies.trust import WaryComposer
 from fedsim.studies.values import value_text
 

@@ -12,7 +12,7 @@ import yaml
 from fedsim.configuration.choices import is_ours
 from fedsim.configuration.own_defaults import own_default_overrides
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.studies.file import Study
+from fedsim.studies.study import Study
 
 SERVER_EXAMPLES = "problem.server_examples"
 HELD_OUT = ("problem.client_test", "problem.client_validation")

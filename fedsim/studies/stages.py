@@ -11,11 +11,12 @@ from fedsim.core.errors import FedsimError
 from fedsim.report.choice import AT_THE_EDGE, Candidate, Choice, Criterion, choose, criterion_for, values_text
 from fedsim.report.making import report_of_cases
 from fedsim.runs import Run, print_warning
-from fedsim.studies.file import LIMITS, Method, in_fold
+from fedsim.studies.file import LIMITS
 from fedsim.studies.launch import complete_runs
 from fedsim.studies.outdated import has_other_fedsim, outdated_runs, set_aside
 from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.result import FINAL, TUNING, StudyResult
+from fedsim.studies.study import Method, in_fold
 from fedsim.sweeps.naming import member_key
 
 Launcher = Callable[[Sequence[PlannedRun], Path, Sequence[str]], None]

@@ -15,7 +15,7 @@ from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
 from fedsim.runs.parts import sections
 from fedsim.runs.trust import distrusting, foreign_code
-from fedsim.studies.file import Study
+from fedsim.studies.study import Study
 
 REMEDY = "if you trust this study, add --trust (in Python trust=True)"
 

@@ -1,0 +1,145 @@
+"""A study with its methods and scenarios, and the content of a file for it."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import product
+from typing import Any
+
+from fedsim.core.errors import ConfigError
+from fedsim.runs.grouping.cases import Claim, label_in
+
+STUDY_KEYS = (
+    "settings", "budget", "seeds", "tuning", "target", "metric", "better", "baseline", "figure", "methods", "scenarios",
+    "vary", "chosen", "in_a_row", "rank_by", "title", "claims",
+)  # fmt: skip
+
+CLAIM_KEYS = ("text", "method", "against", "by", "scenario", "changed")
+
+
+@dataclass(frozen=True)
+class Method:
+    """One row of a study's table.
+
+    Attributes:
+        label: its name in tables and figures.
+        settings: its own settings by dotted key, which take precedence over the shared ones.
+        grid: the values to try, by dotted key.
+        epochs: the budget of a reference line; None for other methods.
+        case: label of the case to which this copy of the method belongs.
+    """
+
+    label: str
+    settings: Mapping[str, Any]
+    grid: Mapping[str, Sequence[Any]]
+    epochs: int | None = None
+    case: str = ""
+
+    @property
+    def name(self) -> str:
+        """The label together with that of the case."""
+        return label_in(self.label, self.case)
+
+    @property
+    def points(self) -> list[dict[str, Any]]:
+        """All combinations of the grid's values; without a grid one empty combination."""
+        return [dict(zip(self.grid, values, strict=True)) for values in product(*self.grid.values())]
+
+    @contextlib.contextmanager
+    def named_in_errors(self) -> Iterator[None]:
+        """Within the block, the message of a :class:`ConfigError` begins with the label."""
+        try:
+            yield
+        except ConfigError as error:
+            is_list = re.match(r"[\w.]+=\[.*\]: must be a (whole )?number", str(error))
+            hint = "; to try several values, write the list under the method's grid, or under vary" if is_list else ""
+            raise ConfigError(f"method {self.name}: {error}{hint}") from None
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """Conditions under which all methods run. Its settings, budget and targets replace those of the study."""
+
+    settings: Mapping[str, Any]
+    budget: Mapping[str, float] | None = None
+    targets: Sequence[float] | None = None
+
+    @property
+    def content(self) -> dict[str, Any]:
+        """The scenario as in a file."""
+        own = {"budget": self.budget, "target": self.targets}
+        return {**self.settings, **{key: value for key, value in own.items() if value is not None}}
+
+
+@dataclass(frozen=True)
+class Study:
+    """The content of a study file; ``docs/reference/studies.md`` describes it."""
+
+    settings: Mapping[str, Any]
+    budget: Mapping[str, float]
+    methods: Sequence[Method]
+    seeds: Sequence[int]
+    tuning_seeds: Sequence[int]
+    by: str
+    targets: Sequence[float]
+    metric: str | None
+    better: str | None
+    baseline: str | None
+    figure: Mapping[str, Any]
+    scenarios: Mapping[str, Scenario] = field(default_factory=dict)
+    vary: Mapping[str, Sequence[Any]] = field(default_factory=dict)
+    chosen: Mapping[str, Mapping[str, Mapping[str, Any]]] = field(default_factory=dict)
+    in_a_row: int = 1
+    tuning_metric: str | None = None
+    rank_by: str = ""
+    title: str = field(default="", compare=False)
+    claims: Sequence[Claim] = ()
+    name: str = field(default="", compare=False)
+    """The name of the file, which stands for a missing title."""
+    warnings: Sequence[str] = ()
+    """Lines about the claims that are left out."""
+
+    def with_values(self, chosen: Mapping[str, Mapping[str, Any]], cases: Sequence[str] = ("",)) -> dict[str, Any]:
+        """Return the content of a file for this study, with ``chosen`` values in place of grids.
+
+        Args:
+            chosen: the values by :attr:`Method.name`. A method that lacks them in some case is left out, unless it has
+                values for each fold: then it keeps its grid.
+            cases: the labels of the cases.
+        """
+        methods, by_case, tuning = {}, dict[str, dict[str, Any]](), None
+        for each in self.methods:
+            settings = {**each.settings, **({"epochs": each.epochs} if each.epochs else {})}
+            if any(in_fold(label_in(each.label, case), 0) in chosen for case in cases):
+                methods[each.label] = settings | {"grid": dict(each.grid)}
+                tuning = {"seeds": list(self.tuning_seeds), "by": self.by, "metric": self.tuning_metric}
+            elif all(label_in(each.label, case) in chosen for case in cases):
+                methods[each.label] = settings
+                for case in cases:
+                    own = {**self.chosen.get(case, {}).get(each.label, {}), **chosen[label_in(each.label, case)]}
+                    if not case:
+                        methods[each.label] |= own
+                    elif own:
+                        by_case.setdefault(case, {})[each.label] = own
+        baseline = self.baseline if self.baseline in methods else None
+        values = (dict(self.settings), dict(self.budget), list(self.seeds), tuning, list(self.targets))
+        of_cases = {label: each.content for label, each in self.scenarios.items()}, dict(self.vary), by_case
+        others = self.metric, self.better, baseline, dict(self.figure), methods
+        rule = self.in_a_row if self.in_a_row > 1 else None
+        claims = [_claim_content(each) for each in self.claims if {each.method, *each.against} <= methods.keys()]
+        entries = zip(STUDY_KEYS, (*values, *others, *of_cases, rule, self.rank_by, self.title, claims), strict=True)
+        return {key: value for key, value in entries if value}
+
+
+def in_fold(name: str, fold: int | None) -> str:
+    """Return the name under which a method is tuned for one fold; None stands for a study without folds."""
+    return name if fold is None else f"{name}, fold {fold}"
+
+
+def _claim_content(claim: Claim) -> dict[str, Any]:
+    """Return a claim as in a file."""
+    values = claim.text, claim.method, list(claim.against), claim.by, list(claim.scenarios), list(claim.changed)
+    return {key: each for key, each in zip(CLAIM_KEYS, values, strict=True) if each}
