@@ -10,14 +10,12 @@ from __future__ import annotations
 import argparse
 import multiprocessing
 import subprocess
-import sys
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import redirect_stdout
 from pathlib import Path
 
 import numpy as np
 
-from experiments.authors.comparison import EQUAL, Comparison, Program, Weights, comparisons
+from experiments.authors.comparison import EQUAL, Comparison, Program, comparisons, outputs
 
 TABLE = Path(__file__).parent / "table.md"
 HEADER = ["| method | program, commit | distance | fedsim's setting | what differs |", "|---|---|--:|---|---|"]
@@ -32,13 +30,6 @@ def fault(program: Program, clones: Path) -> str | None:
     if not head.stdout.startswith(program.commit):
         return f"{clone} is at commit {head.stdout[:7]}: check out {program.commit}"
     return None
-
-
-def outputs(program: Program, clone: Path) -> dict[str, tuple[Weights, Weights]]:
-    """Run a program once for each of its recorded outputs."""
-    runs = {row.key: row.theirs for row in comparisons() if row.program == program}
-    with redirect_stdout(sys.stderr):  # the programs print their progress, and the table must stand alone
-        return {key: run(clone) for key, run in runs.items()}
 
 
 def line(row: Comparison, distance: float) -> str:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import importlib
 import pkgutil
+import sys
 from collections.abc import Callable
+from contextlib import redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
 from experiments.authors import programs
@@ -76,3 +79,14 @@ def comparisons() -> list[Comparison]:
         importlib.import_module(f"{programs.__name__}.{m.name}") for m in pkgutil.iter_modules(programs.__path__)
     )
     return [comparison for module in modules for comparison in module.COMPARISONS]
+
+
+def outputs(program: Program, clone: Path) -> dict[str, tuple[Weights, Weights]]:
+    """Run a program once for each of its recorded outputs."""
+    runs = {row.key: row.theirs for row in comparisons() if row.program == program}
+    results = {}
+    with redirect_stdout(sys.stderr):  # the programs print their progress, and the table must stand alone
+        for key, run in runs.items():
+            torch.manual_seed(0)
+            results[key] = run(clone)
+    return results
