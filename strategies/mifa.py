@@ -18,6 +18,7 @@ Defaults    eta_g = 1 and uniform weights, as in the papers. In MIFA all availab
             (``round.sampling=online``), in FedVARP a random cohort.
 Departures  All G_i are 0 at first. MIFA's paper assumes that all clients take part in the first round. Its authors'
             code does not change the model before every client has sent an update: ``strategy.wait=true``.
+            The model does not change in a round without updates, whereas MIFA in FedAU's code then steps with G.
 """
 
 from __future__ import annotations
