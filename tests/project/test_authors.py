@@ -1,6 +1,11 @@
 """fedsim's methods give the models that their authors' programs gave."""
 
+import sys
+
 import pytest
+from support import ROOT
+
+sys.path.insert(0, str(ROOT))  # experiments/ is not installed
 
 from experiments.authors.comparison import EQUAL, comparisons
 
