@@ -24,7 +24,6 @@ from fedsim.devices import Faults
 from fedsim.devices.availability import Markov
 from fedsim.devices.compute import ExponentialCompute
 from fedsim.devices.network import ConstantNetwork
-from fedsim.plots.timeline import timeline_legend
 from fedsim.strategies.fedbuff import FedBuff
 
 CONCURRENCY, BUFFER = 12, 4
@@ -55,7 +54,6 @@ events["outcome"].value_counts()
 # %%
 figure, ax = plt.subplots(figsize=(7, 4), layout="constrained")
 plots.client_timeline(run, ax=ax)
-figure.legend(handles=timeline_legend([ax]), loc="outside lower center", ncols=6, fontsize=8, frameon=False)
 plt.show()
 
 # %% [markdown]

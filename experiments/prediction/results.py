@@ -120,7 +120,7 @@ def _figure(runs: dict[str, list[fedsim.Run]]) -> Figure:
     end = max(run.summary["time"] for pair in runs.values() for run in pair)
     for row, (name, pair) in zip(axes, runs.items(), strict=True):
         for ax, run, kind in zip(row, pair, ("predicted", "real"), strict=True):
-            client_timeline(run, ax, span=(0, end))
+            client_timeline(run, ax, span=(0, end), legend=False)
             ax.set_title(f"{METHODS[name][0]}: {kind}", fontsize=8)
     figure.legend(handles=timeline_legend(axes.flat), loc="outside lower center", ncols=7, fontsize=8, frameon=False)
     return figure

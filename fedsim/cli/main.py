@@ -218,7 +218,7 @@ def _run_subcommand(given: list[str]) -> int:
     if name == "run":
         return _run(options, words)
     if name in ("report", "plot", "compare"):
-        _import_matplotlib()
+        _import_matplotlib(vars(options).pop("style", None))
     # All other options are arguments of the subcommand's function.
     arguments = {key: value for key, value in vars(options).items() if key not in ("command", "source", "function")}
     module_name, _, function = options.function.partition(":")
@@ -242,11 +242,15 @@ def _run(options: argparse.Namespace, words: list[str]) -> int:
     return run.main(options, words)
 
 
-def _import_matplotlib() -> None:
+def _import_matplotlib(style: str | None) -> None:
     """Import matplotlib without reading a ``matplotlibrc`` in the current folder, which could make it start TeX."""
     with contextlib.chdir(Path(__file__).parent):
         import matplotlib
     matplotlib.rcParams["text.usetex"] = False  # labels may contain text from files of strangers
+    if style is not None:
+        from fedsim.plots.theme import use_style
+
+        use_style(style)
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import re
+from typing import Any
+
+from typing_extensions import override
 
 
 def add_figure_flags(parser: argparse.ArgumentParser) -> None:
-    """Add the flags for the arguments ``labels`` and those of :class:`~fedsim.plots.CurveOptions`."""
+    """Add the flags for the arguments ``labels`` and ``style``, and those of ``CommandOptions``."""
     parser.add_argument(
         "--label",
         action="append",
@@ -30,6 +34,43 @@ def add_figure_flags(parser: argparse.ArgumentParser) -> None:
             f"--{axis}lim", type=_limits, metavar="LOW,HIGH", help=f"ends of the {axis} axis; one may be left out"
         )
         parser.add_argument(f"--{axis}scale", metavar="linear|log", help=f"scale of the {axis} axis")
+    for name, example in (
+        ("color", "fedavg=tab:red, or a palette"),
+        ("linestyle", "fedavg=--"),
+        ("marker", "fedavg=s"),
+    ):
+        about = f"such as {example}; may be repeated; without GROUP for all"
+        parser.add_argument(f"--{name}", action=_ByGroup, dest=f"{name}s", metavar=f"GROUP={name.upper()}", help=about)
+    parser.add_argument(
+        "--math-label",
+        action=_ByGroup,
+        dest="math_labels",
+        metavar="GROUP=TEXT",
+        help=r"a label with mathematics, for figures only, such as 'fedprox=FedProx, $\mu=1$'; may be repeated",
+    )
+    parser.add_argument(
+        "--order",
+        action="extend",
+        type=re.compile(",(?! )").split,  # labels have a space after their commas
+        metavar="GROUP,...",
+        help="the groups to draw, in this order",
+    )
+    parser.add_argument("--no-legend", action="store_const", const=False, dest="legend", help="no legend and no note")
+    parser.add_argument("--style", metavar="NAME|FILE", help="a matplotlib style, such as ggplot or paper.mplstyle")
+
+
+class _ByGroup(argparse.Action):
+    """Collects the words GROUP=VALUE in a mapping. A single word without a group is kept as it is."""
+
+    @override
+    def __call__(
+        self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, word: Any, flag: str | None = None
+    ) -> None:
+        group = word.partition("$")[0].rpartition("=")[0]  # both labels of groups and formulas may contain =
+        earlier = getattr(namespace, self.dest)
+        if isinstance(earlier, str) or (not group and (earlier or self.dest == "math_labels")):
+            raise argparse.ArgumentError(self, f"{earlier if group else word} must be {self.metavar}")
+        setattr(namespace, self.dest, {**(earlier or {}), group: word[len(group) + 1 :]} if group else word)
 
 
 def _limits(word: str) -> tuple[float | None, float | None]:

@@ -8,6 +8,7 @@ figure that is as wide as a column of a paper::
 ``runs`` is a run directory, a folder with runs, a :class:`~fedsim.Run`, several of these, or a mapping from labels to
 any of these. Runs that differ only in their seed form a *group*. The functions in ``curves`` and ``distributions``
 draw a line for each group. Those in ``clients`` and ``timeline`` show the clients of one run.
+Figures that show methods take :class:`StyleOptions`, and all follow the user's matplotlib style.
 """
 
 from fedsim.plots.calibration import calibration
@@ -23,7 +24,7 @@ from fedsim.plots.curves import (
     overview,
 )
 from fedsim.plots.distributions import client_accuracy, staleness
-from fedsim.plots.options import CurveOptions
+from fedsim.plots.options import CurveOptions, FigureOptions, StyleOptions
 from fedsim.plots.style import COLOURS, FONT, GREY
 from fedsim.plots.timeline import client_timeline
 
@@ -33,6 +34,8 @@ __all__ = [
     "FONT",
     "GREY",
     "CurveOptions",
+    "FigureOptions",
+    "StyleOptions",
     "calibration",
     "client_accuracy",
     "client_timeline",

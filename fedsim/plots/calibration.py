@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Unpack
 
 import numpy as np
 from matplotlib.axes import Axes
 
 from fedsim.core.errors import ConfigError, one_line
 from fedsim.plots.estimates import _marker
-from fedsim.plots.lines import group_lines
-from fedsim.plots.style import FONT, add_group_legend, axes_for, figure_of, format_axes, literal
+from fedsim.plots.legends import explain_lines
+from fedsim.plots.lines import Looks
+from fedsim.plots.options import StyleOptions, check_style
+from fedsim.plots.style import axes_for, axis_label, format_axes, label_size
 from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Runs, as_groups
 from fedsim.runs.results import Floats
@@ -18,7 +21,7 @@ from fedsim.runs.results import Floats
 __all__: list[str] = []
 
 
-def calibration(runs: Runs, ax: Axes | None = None) -> Axes:
+def calibration(runs: Runs, ax: Axes | None = None, **style: Unpack[StyleOptions]) -> Axes:
     """Draw for each group with a shared model the observed share against the predicted probability, on the test set.
 
     The probability is that of the positive class, or else that of the predicted class. A point stands for the examples
@@ -27,31 +30,34 @@ def calibration(runs: Runs, ax: Axes | None = None) -> Axes:
     Raises:
         ConfigError: if no run has measured its calibration.
     """
-    found = {label: [run for run in group if _bins(run) is not None] for label, group in as_groups(runs).items()}
+    check_style(style, StyleOptions.__annotations__)
+    drawn = axes_for(ax, height=3)
+    looks = Looks(as_groups(runs), style, ax)
+    groups = looks.select(looks.groups)
+    found = {label: [run for run in group if _bins(run) is not None] for label, group in groups.items()}
     groups = {label: group for label, group in found.items() if group}
     if not groups:
         raise ConfigError(
             "calibration: no run has measured it; it needs a complete run with one shared model, and two classes or "
             "'problem.metrics=[accuracy,brier_score]'"
         )
-    drawn = axes_for(ax, height=3)
     drawn.plot([0, 1], [0, 1], color="#BBBBBB", linewidth=0.6)
-    for group, line in zip(groups.values(), group_lines(groups).values(), strict=True):
+    for label, group in groups.items():
+        line = looks.line(label)
         rows, predicted, observed = np.sum([_bins(run) for run in group], axis=0)  # type: ignore[arg-type]
         x, y, share = (
             each[rows > 0] for each in (predicted / rows.clip(1), observed / rows.clip(1), rows / rows.sum())
         )
         for *point, size in zip(x, y, np.sqrt(5 + 150 * share), strict=True):
-            drawn.plot(*point, clip_on=False, zorder=4, **_marker(line) | {"markersize": size})
+            drawn.plot(*point, clip_on=False, linestyle="none", zorder=4, **_marker(line) | {"markersize": size})
         line.set(data=(x, y), markevery=[])
         drawn.add_line(line)
     drawn.set(xlim=(0, 1), ylim=(0, 1))
     subject = _subject([run for group in groups.values() for run in group])
-    drawn.set_xlabel(literal(f"predicted probability of {subject}"), fontsize=FONT)
-    drawn.set_ylabel("observed share in the test set", fontsize=FONT)
+    drawn.set_xlabel(axis_label(drawn, f"predicted probability of {subject}", ax is None), fontsize=label_size())
+    drawn.set_ylabel("observed share in the test set", fontsize=label_size())
     format_axes(drawn)
-    if ax is None:
-        add_group_legend(figure_of(drawn), groups)
+    explain_lines(drawn, groups, looks, "", ax is None)
     return drawn
 
 

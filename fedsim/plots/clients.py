@@ -12,12 +12,16 @@ import re
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.collections import LineCollection
+from matplotlib.colors import to_rgb
 from matplotlib.ticker import MaxNLocator
 
 from fedsim.core.errors import ConfigError, one_line
+from fedsim.plots.legends import note_size
 from fedsim.plots.names import shown_label
 from fedsim.plots.single_run import first_run, with_lowest_seed
-from fedsim.plots.style import COLOURS, FONT, axes_for, figure_of, format_frame, literal
+from fedsim.plots.style import COLOURS, axes_for, figure_of, format_frame, ink, label_size, tick_size
+from fedsim.plots.text import literal
+from fedsim.plots.theme import own_cycle, setting
 from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Groups, Runs, as_groups, distinctions, without_references
 from fedsim.runs.results import Floats
@@ -49,8 +53,8 @@ def participation(runs: Runs, ax: Axes | None = None) -> Axes:
     np.add.at(applied, (events["client"].to_numpy(), spans), 1)
     drawn = axes_for(ax)
     _heat_map(drawn, _sum_neighbours(applied), (0.0, end, len(run.clients) - 0.5, -0.5), "updates applied")
-    drawn.set_xlabel(literal(f"{run.clock} time (s)"), fontsize=FONT)
-    drawn.set_ylabel(_client_axis(run), fontsize=FONT)
+    drawn.set_xlabel(literal(f"{run.clock} time (s)"), fontsize=label_size())
+    drawn.set_ylabel(_client_axis(run), fontsize=label_size())
     drawn.yaxis.set_major_locator(MaxNLocator(6, integer=True))
     return drawn
 
@@ -70,13 +74,15 @@ def partition(runs: Runs, ax: Axes | None = None) -> Axes:
         raise ConfigError(f"partition: the clients table of {run.path} has no classes")
     drawn = axes_for(ax)
     _heat_map(drawn, _sum_neighbours(counts).T, (-0.5, len(counts) - 0.5, classes - 0.5, -0.5), "training examples")
-    drawn.set_xlabel(_client_axis(run), fontsize=FONT)
-    drawn.set_ylabel("class", fontsize=FONT)
+    drawn.set_xlabel(_client_axis(run), fontsize=label_size())
+    drawn.set_ylabel("class", fontsize=label_size())
     drawn.xaxis.set_major_locator(MaxNLocator("auto", integer=True))
     names = run.manifest.get("label_names")
     names = names if isinstance(names, list) and len(names) == classes else range(classes)
     rows = range(0, classes, math.ceil(classes / MAXIMUM_CLASS_NAMES))
-    drawn.set_yticks(rows, [_class_name(names[row]) for row in rows], fontsize=FONT - (1 if len(rows) <= 12 else 2.5))
+    drawn.set_yticks(
+        rows, [_class_name(names[row]) for row in rows], fontsize=tick_size() - (0 if len(rows) <= 12 else 1.5)
+    )
     return drawn
 
 
@@ -133,13 +139,15 @@ def _heat_map(ax: Axes, counts: Floats, extent: tuple[float, float, float, float
         name: label of the colour bar.
     """
     # A single hue from white to dark can be read without colours, too.
-    image = ax.imshow(counts, cmap="Blues", vmin=0, aspect="auto", interpolation="nearest", extent=extent)
+    colours = setting("image.cmap", "Blues")
+    image = ax.imshow(counts, cmap=colours, vmin=0, aspect="auto", interpolation="nearest", extent=extent)
     bar = figure_of(ax).colorbar(image, ax=ax, pad=0.02, fraction=0.08)
-    bar.set_label(name, fontsize=FONT)
+    bar.set_label(name, fontsize=label_size())
     bar.ax.yaxis.set_major_locator(MaxNLocator(5, integer=bool((counts % 1 == 0).all())))
-    bar.ax.tick_params(labelsize=FONT - 1, width=0.6, length=2.5)
+    bar.ax.tick_params(labelsize=tick_size(), width=0.6, length=2.5)
     bar.outline.set_linewidth(0.6)
     format_frame(ax)
+    ax.grid(visible=False)
 
 
 def topology(runs: Runs, ax: Axes | None = None) -> Axes:
@@ -161,14 +169,15 @@ def topology(runs: Runs, ax: Axes | None = None) -> Axes:
     angle = np.pi / 2 - 2 * np.pi * np.arange(peers) / peers  # peer 0 at the top, then clockwise
     positions = np.stack([np.cos(angle), np.sin(angle)], axis=1)
     opacity = max(0.06, min(1.0, 1.5 * peers / len(pairs)))  # thousands of opaque lines would look like a black disc
-    colours = [(0.27, 0.27, 0.27, opacity * (0.25 + 0.75 * share)) for share in counts / counts.max()]
+    colours = [(*to_rgb(ink()), opacity * (0.25 + 0.75 * share)) for share in counts / counts.max()]
     width = 0.3 + 0.7 * min(1, 60 / peers)
     drawn.add_collection(LineCollection(list(positions[pairs]), colors=colours, linewidths=width))
     size = max(2.0, min(60.0, 1800 / peers))
-    drawn.scatter(positions[:, 0], positions[:, 1], s=size, color=COLOURS[0], zorder=3, linewidths=0)
+    colour = own_cycle(ax, 1)[0].get("color", COLOURS[0])
+    drawn.scatter(positions[:, 0], positions[:, 1], s=size, color=colour, zorder=3, linewidths=0)
     if peers <= 40:  # the numbers of more peers would overlap
         for peer, (x, y) in enumerate(positions):
-            drawn.text(1.13 * x, 1.13 * y, str(peer), fontsize=FONT - 2, ha="center", va="center")
+            drawn.text(1.13 * x, 1.13 * y, str(peer), fontsize=note_size(), ha="center", va="center")
     drawn.set_aspect("equal")
     drawn.set_axis_off()
     drawn.set_xlim(-1.25, 1.25)

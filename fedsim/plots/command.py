@@ -28,22 +28,24 @@ from fedsim.plots.curves import (
     metric_against_updates,
 )
 from fedsim.plots.distributions import client_accuracy, staleness
-from fedsim.plots.names import shown_label
-from fedsim.plots.options import CurveOptions, check_options, set_limits
-from fedsim.plots.panels import case_curves
-from fedsim.plots.style import (
-    CHARACTERS_PER_INCH,
-    COLUMN,
-    FONT,
-    FORMATS,
-    add_group_legend,
-    add_legend,
-    literal,
-    new_figure,
-    save,
-    wrapped,
+from fedsim.plots.legends import add_legend, explain, explain_lines
+from fedsim.plots.lines import Looks
+from fedsim.plots.options import (
+    CommandOptions,
+    CurveOptions,
+    FigureOptions,
+    StyleOptions,
+    check_figure_options,
+    figure_options,
+    set_limits,
+    style_of,
 )
-from fedsim.plots.timeline import client_timeline, timeline_legend
+from fedsim.plots.panels import all_methods, case_curves
+from fedsim.plots.single_run import with_lowest_seed
+from fedsim.plots.style import COLUMN, FORMATS, figure_of, new_figure, save, title_size
+from fedsim.plots.text import CHARACTERS_PER_INCH, literal, wrapped
+from fedsim.plots.theme import magnification, setting
+from fedsim.plots.timeline import client_timeline, draw_timeline, timeline_legend
 from fedsim.runs.grouping.cases import has_scenarios, listed_cases
 from fedsim.runs.grouping.groups import (
     Groups,
@@ -137,7 +139,7 @@ def main(
     width: float | None = None,
     overwrite: bool = False,
     labels: Labels | None = None,
-    **options: Unpack[CurveOptions],
+    **options: Unpack[CommandOptions],
 ) -> int:
     """Draw a figure of the runs in ``directories`` and write it to files.
 
@@ -151,7 +153,7 @@ def main(
             a panel for each, and the width of a page.
         overwrite: also replace files that the user has written or changed. Figures of fedsim are always replaced.
         labels: new labels of groups.
-        options: the band, and limits and scales of the axes.
+        options: the band, limits and scales of the axes, and the looks of methods.
 
     Returns:
         The exit status 0.
@@ -166,7 +168,8 @@ def main(
     kind = FIGURES[name]
     if metric is not None and not kind.takes_metric:
         raise ConfigError(f"metric={metric}: the figure {name} does not show a metric; leave it out")
-    _check_options(name, options)
+    given = figure_options(options)
+    _check_options(name, given)
 
     def figure() -> Figure:
         if kind.x and kind.takes_metric and len(directories) == 1 and has_scenarios(Path(directories[0])):
@@ -174,9 +177,9 @@ def main(
                 replace(each, metric=metric or each.metric, targets=()) for each in listed_cases(directories, labels)
             ]
             if cases:
-                return case_curves(cases, [kind.x], options, width)
+                return case_curves(cases, [kind.x], given, Looks(all_methods(cases), given), width)
         groups = relabelled(as_groups(directories, unfinished=not kind.needs_clients), labels)
-        return draw(name, groups, metric=metric, width=width or COLUMN, **options)
+        return draw(name, groups, metric=metric, width=width, **given)
 
     return write_figure(name, directories, out, overwrite, figure)
 
@@ -200,14 +203,21 @@ def write_figure(
 
 
 def _check_options(name: str, options: Mapping[str, Any]) -> None:
-    check_options(options)
+    check_figure_options(options)
+    kind = FIGURES[name]
+    style = ("labels", "order", "legend") if kind.one_group else StyleOptions.__annotations__
     for key, value in options.items():
-        if value is not None and key not in FIGURES[name].options:
+        if value is not None and key not in (*kind.options, *style):
             raise ConfigError(f"{key}={value}: has no effect on the figure {name}; leave it out")
 
 
 def draw(
-    name: str, groups: Groups, *, metric: str | None = None, width: float = COLUMN, **options: Unpack[CurveOptions]
+    name: str,
+    groups: Groups,
+    *,
+    metric: str | None = None,
+    width: float | None = None,
+    **options: Unpack[FigureOptions],
 ) -> Figure:
     """Return a figure of several groups.
 
@@ -215,14 +225,17 @@ def draw(
         name: key of ``FIGURES``.
         groups: runs by label.
         metric: column to draw, for figures of a metric.
-        width: width of the figure in inches.
-        options: the band, and limits and scales of the axes.
+        width: width of the figure in inches; default: a column of a paper.
+        options: the band, limits and scales of the axes, and the looks of methods.
 
     Raises:
         ConfigError: if the runs have no data for the figure, or it does not take an option.
     """
-    kind = FIGURES[name]
     _check_options(name, options)
+    looks = Looks(groups, options)
+    kind, groups = FIGURES[name], looks.select(groups)
+    own_width, own_height = setting("figure.figsize", (COLUMN * magnification(), None))
+    height, width = None if width else own_height, (width or own_width) / magnification()
     if kind.needs_clients:
         groups = prefer_finished(groups)
     elif kind.takes_metric:
@@ -233,31 +246,35 @@ def draw(
         groups = without_references(groups)
         with _readable_records(groups):
             figure, panels = _figure_with_panels(
-                kind, distinct_partitions(groups) if name == "partition" else groups, width, options
+                kind, distinct_partitions(groups) if name == "partition" else groups, looks, width, options
             )
-        if kind.legend is not None:
+        if kind.legend is not None and looks.legend is not False:
             add_legend(figure, kind.legend(panels))
         return figure
-    figure, band = new_figure(width, kind.height if width <= 5.5 else 0.4 * width), ""
-    ax = figure.subplots()
+    height = height / magnification() if height else kind.height if width <= 5.5 else 0.4 * width
+    ax = new_figure(width, height).subplots()
     with _readable_records(groups):
         if kind.x is not None:
-            metric = metric if kind.takes_metric else name
-            band = draw_curves(ax, prefer_evaluated(groups), kind.x, metric, options)
+            groups = prefer_evaluated(groups)
+            note = draw_curves(ax, groups, kind.x, metric if kind.takes_metric else name, options, looks=looks)
+            explain_lines(ax, groups, looks, note, True)
         else:
-            kind.draw(groups, ax, **({} if metric is None else {"metric": metric}))
+            chosen = {} if metric is None else {"metric": metric}
+            style = {**looks.options, "legend": None} if style_of(options) else {}
+            kind.draw(groups, ax, **chosen, **style)
+            lines = ax.get_legend_handles_labels()[0]
+            explain(ax, lines if len(lines) > 1 or looks.legend else [], "", True, looks.legend)
             set_limits(ax, options)
-    add_group_legend(figure, ax.get_legend_handles_labels()[1], band)
-    return figure
+    return figure_of(ax)
 
 
 def _figure_with_panels(
-    kind: FigureType, groups: Groups, width: float, options: CurveOptions
+    kind: FigureType, groups: Groups, looks: Looks, width: float, options: CurveOptions
 ) -> tuple[Figure, Sequence[Axes]]:
     """Return a figure with a panel for each group, and the panels, without a legend."""
     columns = _columns_of_panels(kind, groups, width)
     rows = math.ceil(len(groups) / columns)
-    titles = [shown_label(label, runs) if len(groups) > 1 else "" for label, runs in groups.items()]
+    titles = [looks.texts.get(label) or literal(label) if len(groups) > 1 else "" for label in groups]
     titles = [wrapped(title, _title_width(width / columns)) for title in titles]
     title_height = 0.14 * max(title.count("\n") for title in titles)  # of the second and further lines
     panel_height = kind.height * (1 if columns == 1 else 0.75)  # narrow panels are lower
@@ -267,8 +284,12 @@ def _figure_with_panels(
     for cell in cells[len(groups) :]:
         cell.remove()
     for number, (panel, label, title) in enumerate(zip(panels, groups, titles, strict=True)):
-        kind.draw({label: groups[label]}, panel, **({"span": span} if (span := options.get("xlim")) else {}))
-        panel.set_title(literal(title), fontsize=FONT)
+        if kind.draw is client_timeline:  # each panel shows another part of its run, and all share a legend
+            note = draw_timeline(panel, with_lowest_seed(groups[label]), options.get("xlim"))
+            explain(panel, [], note, False, looks.legend)
+        else:
+            kind.draw({label: groups[label]}, panel)
+        panel.set_title(title, fontsize=title_size())
         # All panels have the same kinds of axes, so labels are only needed at the edges of the figure.
         if number % columns:
             panel.set_ylabel("")

@@ -18,23 +18,24 @@ from matplotlib.lines import Line2D
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
 from fedsim.plots.bands import Band, band_name, common_points, evaluations, mean_and_band, trailing_mean
-from fedsim.plots.lines import group_lines
-from fedsim.plots.names import shown_label
-from fedsim.plots.options import CurveOptions, check_options, set_limits
+from fedsim.plots.legends import explain, explain_lines
+from fedsim.plots.lines import Looks
+from fedsim.plots.options import CurveOptions, FigureOptions, check_figure_options, set_limits
 from fedsim.plots.style import (
     COLUMN,
-    FONT,
-    GREY,
     MEGABYTE,
-    add_group_legend,
-    add_legend,
+    OwnAxes,
     axes_for,
     figure_of,
+    first_panel,
     format_axes,
     format_logarithmic_ticks,
-    literal,
+    ink,
+    label_size,
     new_figure,
+    own_panels,
 )
+from fedsim.plots.text import literal
 from fedsim.runs import Run, main_metric
 from fedsim.runs.grouping.groups import Groups, Runs, as_groups, prefer_evaluated, without_references
 from fedsim.runs.meanings import metric_title
@@ -64,7 +65,7 @@ MAXIMUM_LEGEND = 30
 
 
 def metric_against(
-    runs: Runs, x: XAxis, metric: str | None = None, ax: Axes | None = None, **options: Unpack[CurveOptions]
+    runs: Runs, x: XAxis, metric: str | None = None, ax: Axes | None = None, **options: Unpack[FigureOptions]
 ) -> Axes:
     """Draw a line for each group: the mean of a metric over seeds, with a band around it that the figure names.
 
@@ -80,32 +81,35 @@ def metric_against(
         x: column for the x axis: ``time`` (s), ``round``, ``updates``, or ``bytes`` (in both directions, MB).
         metric: column of ``metrics``; default: the first of accuracy, distance and loss that all runs have.
         ax: axes to draw on; default: a new figure with a legend.
-        options: ``band``, ``smooth``, ``xlim``, ``ylim``, ``xscale`` and ``yscale``, see :class:`CurveOptions`.
+        options: :class:`CurveOptions` such as ``band``, and :class:`StyleOptions` such as ``colors``.
 
     Raises:
         ConfigError: if there is no such ``x``, an option is wrong, or a run does not have the metric.
     """
-    groups = prefer_evaluated(as_groups(runs))  # leaves out groups without metrics, unless there are no others
     drawn = axes_for(ax)
-    name = draw_curves(drawn, groups, x, metric, options)
-    if ax is None:
-        add_group_legend(figure_of(drawn), groups, name)
-    elif name:  # the legend is the caller's, so the name of the band goes into the corner that the curves leave free
-        values = np.asarray(drawn.get_legend_handles_labels()[0][0].get_ydata())  # type: ignore[attr-defined]
-        height, side = (0.98, "top") if values.size and values[-1] < values[0] else (0.02, "bottom")
-        drawn.text(0.99, height, name, transform=drawn.transAxes, ha="right", va=side, fontsize=FONT - 2, color=GREY)
+    looks = Looks(as_groups(runs), options, ax)
+    # Leaves out groups without metrics, unless there are no others.
+    groups = prefer_evaluated(looks.select(looks.groups))
+    explain_lines(drawn, groups, looks, draw_curves(drawn, groups, x, metric, options, looks=looks), ax is None)
     return drawn
 
 
 def draw_curves(
-    ax: Axes, groups: Groups, x: XAxis, metric: str | None, options: CurveOptions, among: Groups | None = None
+    ax: Axes,
+    groups: Groups,
+    x: XAxis,
+    metric: str | None,
+    options: CurveOptions,
+    among: Groups | None = None,
+    looks: Looks | None = None,
 ) -> str:
-    """Draw the figure of :func:`metric_against` without a legend, and return the name of its band and smoothing.
+    """Draw the figure of :func:`metric_against` without a legend, and return the note on its band and smoothing.
 
-    ``among`` are the groups of all panels, if a label must have the same style in each.
+    ``among`` are the groups of all panels, if the note is about all of them.
     """
     check_choice("x", x, get_args(XAxis))
-    check_options(options)
+    check_figure_options(options)
+    looks = looks or Looks(among or groups)
     all_runs = [run for group in groups.values() for run in group]
     metric = metric or _default_metric(all_runs)
     for run in all_runs:
@@ -118,9 +122,9 @@ def draw_curves(
     opacity = 0.16 if len(curves) <= 4 else 0.1  # many overlapping bands would hide the lines
     if options.get("xscale") == "log":
         ax.set_xscale("log")
-    means, positions, lines = [], [], group_lines(among or groups)
+    means, positions = [], []
     own, on_own_rows = own_means(groups, metric), []
-    for index, (label, line) in enumerate((label, lines[label]) for label in groups):
+    for index, (label, line) in enumerate((label, looks.line(label)) for label in groups):
         # Without other groups, a reference is a curve against rounds. Its time and traffic mean nothing.
         if not is_reference(groups[label][0]) or (label in curves and x == "round"):
             points, by_run = _values_between_evaluations(groups[label], x, metric, options, geometric)
@@ -134,7 +138,7 @@ def draw_curves(
             by_run = np.array([[evaluations(run, "round", metric)[1][-1]] * 2 for run in groups[label]])
             if own and is_judged_on_other_sites(groups[label], metric):
                 by_run = np.array([[each] * 2 for each in own[label] if math.isfinite(each)])
-                on_own_rows.append(shown_label(label, groups[label]))
+                on_own_rows.append(looks.texts[label])
             line.set_transform(ax.get_yaxis_transform())  # x is a share of the width of the axes
             positions.append(np.full(2, math.nan))
         means.append(_draw_group(ax, line, points, by_run, band, geometric, opacity))
@@ -143,17 +147,17 @@ def draw_curves(
     _set_y_limits(ax, metric, _after_start(positions, means) if is_linear else np.concatenate(means), scale == "log")
     clocks = {run.clock for run in all_runs}
     time_label = f"{clocks.pop()} time (s)" if len(clocks) == 1 else "time (s)"
-    ax.set_xlabel(literal(X_LABELS.get(x, time_label)), fontsize=FONT)
+    ax.set_xlabel(literal(X_LABELS.get(x, time_label)), fontsize=label_size())
     remark = " (geometric mean)" if geometric and any(len(group) > 1 for group in groups.values()) else ""
     title = metric_title(metric, all_runs, metric.replace("_", " ") + remark)
-    ax.set_ylabel(literal(title.replace(" on ", "\non ", 1) if len(title) > 30 else title), fontsize=FONT)
+    ax.set_ylabel(literal(title.replace(" on ", "\non ", 1) if len(title) > 30 else title), fontsize=label_size())
     format_axes(ax)
     set_limits(ax, options)
     format_logarithmic_ticks(ax)
     share = options.get("smooth")
     smoothed = f"smoothed over the last {100 * share:g} % of the run so far" if share else ""
-    rows = literal(f"{', '.join(on_own_rows)}: on {OWN_ROWS}, mean over sites") if on_own_rows else ""
-    return "; ".join(filter(None, (band_name(among or groups, band), smoothed, rows)))
+    rows = f"{', '.join(on_own_rows)}: on {OWN_ROWS}, mean over sites" if on_own_rows else ""
+    return "; ".join(filter(None, (literal(band_name(among or groups, band)), literal(smoothed), rows)))
 
 
 def _after_start(positions: Sequence[Floats], means: Sequence[Floats]) -> Floats:
@@ -219,34 +223,34 @@ def _draw_group(
 
 
 def metric_against_time(
-    runs: Runs, ax: Axes | None = None, metric: str | None = None, **options: Unpack[CurveOptions]
+    runs: Runs, ax: Axes | None = None, metric: str | None = None, **options: Unpack[FigureOptions]
 ) -> Axes:
     """Draw a metric against time; see :func:`metric_against`."""
     return metric_against(runs, "time", metric, ax, **options)
 
 
 def metric_against_rounds(
-    runs: Runs, ax: Axes | None = None, metric: str | None = None, **options: Unpack[CurveOptions]
+    runs: Runs, ax: Axes | None = None, metric: str | None = None, **options: Unpack[FigureOptions]
 ) -> Axes:
     """Draw a metric against rounds; see :func:`metric_against`."""
     return metric_against(runs, "round", metric, ax, **options)
 
 
 def metric_against_updates(
-    runs: Runs, ax: Axes | None = None, metric: str | None = None, **options: Unpack[CurveOptions]
+    runs: Runs, ax: Axes | None = None, metric: str | None = None, **options: Unpack[FigureOptions]
 ) -> Axes:
     """Draw a metric against the number of received updates; see :func:`metric_against`."""
     return metric_against(runs, "updates", metric, ax, **options)
 
 
 def metric_against_bytes(
-    runs: Runs, ax: Axes | None = None, metric: str | None = None, **options: Unpack[CurveOptions]
+    runs: Runs, ax: Axes | None = None, metric: str | None = None, **options: Unpack[FigureOptions]
 ) -> Axes:
     """Draw a metric against the traffic in both directions; see :func:`metric_against`."""
     return metric_against(runs, "bytes", metric, ax, **options)
 
 
-def consensus(runs: Runs, ax: Axes | None = None, **options: Unpack[CurveOptions]) -> Axes:
+def consensus(runs: Runs, ax: Axes | None = None, **options: Unpack[FigureOptions]) -> Axes:
     """Draw the mean squared distance of the peers' models from their mean, against virtual time.
 
     Raises:
@@ -262,7 +266,8 @@ def overview(
     targets: Sequence[float] = (),
     target_metric: str | None = None,
     x: Sequence[XAxis] = ("time", "bytes"),
-    **options: Unpack[CurveOptions],
+    ax: OwnAxes = None,
+    **options: Unpack[FigureOptions],
 ) -> Figure:
     """Return a figure with a metric against time and against traffic, side by side.
 
@@ -272,15 +277,37 @@ def overview(
         targets: levels that are marked by thin lines.
         target_metric: the column to which the targets refer; None for ``metric``.
         x: the x axis of each panel. A figure with one panel is as wide as a column of a paper.
+        ax: axes for each panel; default: a new figure.
         options: as for :func:`metric_against`; ``xlim`` is for the first panel.
     """
+    groups = as_groups(runs)
+    looks = Looks(groups, options, first_panel(ax))
+    return overview_figure(
+        prefer_evaluated(looks.select(groups)), metric, targets, target_metric, x, options, looks, ax
+    )
+
+
+def overview_figure(
+    groups: Groups,
+    metric: str,
+    targets: Sequence[float],
+    target_metric: str | None,
+    x: Sequence[XAxis],
+    options: CurveOptions,
+    looks: Looks,
+    ax: OwnAxes,
+) -> Figure:
+    """Return the figure of :func:`overview` with these looks."""
     if isinstance(x, str) or not x:
         raise ConfigError(f"x={x}: must be a list with the axis of each panel, such as ['time']")
-    groups = prefer_evaluated(as_groups(runs))
-    figure = new_figure(COLUMN if len(x) == 1 else 2.75 * len(x), 2.35)
-    panels = figure.subplots(1, len(x), sharey=True, squeeze=False)[0]
-    add_legend(figure, *draw_overview(panels, groups, metric, targets, target_metric, x, options))
-    return figure
+    if ax is None:
+        figure = new_figure(COLUMN if len(x) == 1 else 2.75 * len(x), 2.35)
+        panels = list(figure.subplots(1, len(x), sharey=True, squeeze=False)[0])
+    else:
+        panels = own_panels(ax, len(x))
+    handles, note = draw_overview(panels, groups, metric, targets, target_metric, x, options, looks)
+    explain(panels[0], handles, note, ax is None, looks.legend)
+    return figure_of(panels[0])
 
 
 def draw_overview(
@@ -291,13 +318,14 @@ def draw_overview(
     target_metric: str | None,
     x: Sequence[XAxis],
     options: CurveOptions,
+    looks: Looks,
 ) -> tuple[list[Artist], str]:
     """Draw the panels of :func:`overview`, and return the entries and the title of their legend."""
     first, *others = panels
     for panel, axis in zip(others, x[1:], strict=True):
-        draw_curves(panel, groups, axis, metric, {**options, "xlim": None})
+        draw_curves(panel, groups, axis, metric, {**options, "xlim": None}, looks=looks)
         panel.set_ylabel("")
-    name = draw_curves(first, groups, x[0], metric, options)
+    name = draw_curves(first, groups, x[0], metric, options, looks=looks)
     handles = first.get_legend_handles_labels()[0]
     if len(handles) > MAXIMUM_LEGEND:
         handles, name = [], f"{len(groups)} groups, too many for a legend" + (f"; {name}" if name else "")
@@ -312,7 +340,7 @@ def draw_overview(
 
 def mark_targets(ax: Axes, targets: Sequence[float], label: str, options: CurveOptions) -> Line2D:
     """Draw a thin line at each level, and return an entry for a legend."""
-    thin: dict[str, Any] = {"color": GREY, "linestyle": (0, (6, 2, 1, 2)), "linewidth": 0.5}
+    thin: dict[str, Any] = {"color": ink(), "linestyle": (0, (6, 2, 1, 2)), "linewidth": 0.5}
     for target in targets:
         ax.axhline(target, zorder=1, **thin)
         low, high = ax.get_ylim()

@@ -11,10 +11,10 @@ from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 from matplotlib.ticker import NullLocator
 
-from fedsim.plots.lines import group_lines
-from fedsim.plots.names import shown_label
-from fedsim.plots.style import FONT, GREY, format_axes, format_frame, format_logarithmic_ticks, literal, wrapped
-from fedsim.runs.grouping.groups import Groups
+from fedsim.plots.lines import Looks
+from fedsim.plots.style import format_axes, format_frame, format_logarithmic_ticks, ink, tick_size
+from fedsim.plots.text import literal, wrapped
+from fedsim.plots.theme import setting
 from fedsim.runs.grouping.paired import Estimate
 from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.reference import is_reference
@@ -32,12 +32,17 @@ Point = tuple[float, Estimate]
 """A position on the x axis, and the estimate there."""
 
 
-def row_label(label: str, groups: Groups) -> str:
+def row_label(label: str, looks: Looks, inches: float = LABEL_INCHES) -> str:
     """Return the text beside the row of a method in :func:`draw_ratios`."""
-    return wrapped(shown_label(label, groups[label]), LABEL_INCHES)
+    return wrapped(looks.texts[label], inches)
 
 
-def draw_ratios(ax: Axes, ranking: Ranking, baseline: str, groups: Groups, scale: float = 1.0) -> None:
+def ratio_rows(ranking: Ranking, looks: Looks) -> list[str]:
+    """Return the labels of the rows of :func:`draw_ratios`: the best first, unless the user has given an order."""
+    return list(looks.select(dict.fromkeys(ranking.order)) if looks.is_ordered else ranking.order)
+
+
+def draw_ratios(ax: Axes, ranking: Ranking, baseline: str, looks: Looks, scale: float = 1.0) -> None:
     """Draw a row for each method, the best at the top: how much better than the baseline it is, with the interval.
 
     Misses make an estimate a bound, which has an arrow in the direction of the true value.
@@ -46,13 +51,13 @@ def draw_ratios(ax: Axes, ranking: Ranking, baseline: str, groups: Groups, scale
         ax: the axes.
         ranking: of ratios, which are turned so that more is better, or of differences.
         baseline: a label of the ranking.
-        groups: the methods of the whole figure.
+        looks: of the methods.
         scale: factor for differences, such as 100 for points of accuracy.
     """
-    lines, neutral, ends = group_lines(groups), float(ranking.relative), []
+    order, neutral, ends = ratio_rows(ranking, looks), float(ranking.relative), []
     if ranking.relative:
         ax.set_xscale("log")
-    for row, label in enumerate(ranking.order):
+    for row, label in enumerate(order):
         pair = (baseline, label) if ranking.relative and not ranking.larger_is_better else (label, baseline)
         *numbers, bound = Estimate(neutral, math.nan, math.nan) if label == baseline else ranking.pair(*pair).estimate
         value, low, high = (each * (1 if ranking.relative else scale) for each in numbers)
@@ -61,19 +66,20 @@ def draw_ratios(ax: Axes, ranking: Ranking, baseline: str, groups: Groups, scale
             text = _SIGNS[bound] + (f"{_digits(value)}\u00d7" if ranking.relative else _digits(value, "+"))
             low, high = value if bound == "<" else low, value if bound == ">" else high
             ends += [(low, value, high)]
-            _draw_row(ax, lines[label], row, neutral, Estimate(value, low, high, bound))
+            _draw_row(ax, looks.line(label), row, neutral, Estimate(value, low, high, bound))
         ax.annotate(
-            text, (1, row), (4, 0), xycoords=ax.get_yaxis_transform(), textcoords="offset points", va="center",
-            fontsize=FONT - 1, **_FONTS[ranking.mark(label)],
+            _emphasised(literal(text), ranking.mark(label)), (1, row), (4, 0), xycoords=ax.get_yaxis_transform(),
+            textcoords="offset points", va="center", fontsize=tick_size(), **_FONTS[ranking.mark(label)],
         )  # fmt: skip
-    ax.axvline(neutral, color=GREY, linewidth=0.6, zorder=2)
-    ax.set_yticks(range(len(ranking.order)), [literal(row_label(label, groups)) for label in ranking.order])
-    ax.set_ylim(len(ranking.order) - 0.4, -0.6)
+    ax.axvline(neutral, color=ink(), linewidth=0.6, zorder=2)
+    ax.set_yticks(range(len(order)), [_emphasised(row_label(label, looks), ranking.mark(label)) for label in order])
+    ax.set_ylim(len(order) - 0.4, -0.6)
     ax.set_xlim(_limits(np.array([(neutral,) * 3, *ends]), ranking.relative))
     ax.spines[["top", "right", "left"]].set_visible(False)
+    ax.yaxis.set_minor_locator(NullLocator())
     format_frame(ax)
     ax.tick_params(axis="y", length=0)
-    for tick, label in zip(ax.get_yticklabels(), ranking.order, strict=True):
+    for tick, label in zip(ax.get_yticklabels(), order, strict=True):
         tick.set(**_FONTS[ranking.mark(label)])
     if ranking.relative:
         _ratio_ticks(ax)
@@ -81,14 +87,22 @@ def draw_ratios(ax: Axes, ranking: Ranking, baseline: str, groups: Groups, scale
         ax.locator_params(axis="x", nbins=4)
 
 
+def _emphasised(text: str, mark: str) -> str:
+    """Return a text in bold or italics if LaTeX sets it, which ignores the properties of fonts."""
+    command = {"best": "textbf", "tied": "textit"}.get(mark) if setting("text.usetex", False) else None
+    return "\n".join(f"\\{command}{{{line}}}" for line in text.split("\n")) if command else text
+
+
 def _draw_row(ax: Axes, line: Line2D, row: int, neutral: float, estimate: Estimate) -> None:
     value, low, high, bound = estimate
-    ax.plot([neutral, value], [row, row], color=line.get_color(), alpha=0.3, linewidth=7, solid_capstyle="butt")
+    bar: dict[str, Any] = {"linewidth": 7, "solid_capstyle": "butt", "linestyle": "-", "marker": "none"}
+    ax.plot([neutral, value], [row, row], color=line.get_color(), alpha=0.3, **bar)
     caps: dict[str, Any] = {"marker": "|", "markersize": 4, "markeredgewidth": 0.7}  # none where the frame cuts it off
-    ax.plot([low, high], [row, row], color="black", linewidth=0.7, zorder=3, gid="interval", **caps)
+    ax.plot([low, high], [row, row], "-", color=ink("black"), linewidth=0.7, zorder=3, gid="interval", **caps)
     for sign, points in ((">", 14), ("<", -14)):
         if bound in (sign, "~"):
             arrow = {"arrowstyle": "<-", "linewidth": 0.7, "shrinkA": 0, "shrinkB": 0, "mutation_scale": 7}
+            arrow["color"] = ink("black")
             ax.annotate("", (value, row), (points, 0), textcoords="offset points", arrowprops=arrow, zorder=3)
     ax.plot([value], [row], linestyle="none", zorder=4, gid="estimate", **_marker(line))
 
@@ -132,37 +146,36 @@ def _ratio_ticks(ax: Axes) -> None:
     choices = [np.array([0.5, 0.67, 0.8, 1, 1.25, 1.5, 2])] if low > 0.45 and high < 2.2 else []
     choices += [base ** np.arange(-6.0, 7) for base in (2, 10, 100, 1e4) if base**-6 <= low and high <= base**6]
     for ticks in (each[(each >= low) & (each <= high)] for each in choices):
+        texts = [
+            f"1/{1 / each:g}" if 0.01 < each <= 0.5 and ticks[-1] / ticks[0] > 3.5 else f"{each:g}" for each in ticks
+        ]
+        if any(len(text) > 4 for text in texts) and high / low > 1e3:
+            texts = [f"$10^{{{math.log10(each):.0f}}}$" if each != 1 else "1" for each in ticks]
         if len(ticks) <= 6:
-            ax.set_xticks(
-                ticks,
-                [
-                    f"1/{1 / each:g}" if 0.01 < each <= 0.5 and ticks[-1] / ticks[0] > 3.5 else f"{each:g}"
-                    for each in ticks
-                ],
-            )
+            ax.set_xticks(ticks, texts)
             break
     ax.xaxis.set_minor_locator(NullLocator())
 
 
 def draw_points(
-    ax: Axes, points: Mapping[str, Sequence[Point]], groups: Groups, is_joined: bool, logarithmic: bool
+    ax: Axes, points: Mapping[str, Sequence[Point]], looks: Looks, is_joined: bool, logarithmic: bool
 ) -> None:
     """Draw the estimates of each method with their intervals. A reference with one value is a horizontal line.
 
     Args:
         ax: the axes, with the scale of x already set.
         points: by the label of the method.
-        groups: the methods of the whole figure.
+        looks: of the methods.
         is_joined: whether lines join the points of a method.
         logarithmic: whether the y axis is.
     """
-    lines, rows = group_lines(groups), list[tuple[float, ...]]()
+    rows = list[tuple[float, ...]]()
     if logarithmic:
         ax.set_yscale("log")
-    for label, own in points.items():
-        line, xs = lines[label], [x for x, _ in own]
+    for label, own in looks.select(points).items():
+        line, xs = looks.line(label), [x for x, _ in own]
         lows, values, highs = np.array([(each.low, each.value, each.high) for _, each in own]).T
-        if is_reference(groups[label][0]) and len(set(values)) == 1:
+        if is_reference(looks.groups[label][0]) and len(set(values)) == 1:
             rows.append((values[0],) * 3)
             line.set_data([0, 1], [values[0]] * 2)
             line.set_transform(ax.get_yaxis_transform())
@@ -181,11 +194,11 @@ def draw_points(
     format_logarithmic_ticks(ax)
 
 
-def point_legend(groups: Groups, is_joined: bool) -> list[Line2D]:
+def point_legend(looks: Looks, is_joined: bool) -> list[Line2D]:
     """Return the entries of a legend for :func:`draw_points`."""
-    lines = group_lines(groups)
+    lines = {label: looks.line(label) for label in looks.select(looks.groups)}
     for label, line in lines.items():
-        if not is_reference(groups[label][0]):
+        if not is_reference(looks.groups[label][0]):
             line.set(**_marker(line), **({} if is_joined else {"linestyle": "none"}))
     return list(lines.values())
 

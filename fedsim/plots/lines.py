@@ -1,119 +1,236 @@
-"""The line of each group: its colour and marker, which depend on the method only, its dashes and its label."""
+"""The look of each group in a figure: its colour, marker, dashes and label."""
 
 from __future__ import annotations
 
-import zlib
 from collections import Counter
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, TypeVar
 
+from matplotlib.axes import Axes
+from matplotlib.colors import to_hex
 from matplotlib.lines import Line2D
 
-from fedsim.plots.names import method_of, shown_label
-from fedsim.plots.style import COLOURS, DASHES, artist_label
+from fedsim.plots.choices import by_method, in_order, own_labels
+from fedsim.plots.names import method_name, method_of, shown_label
+from fedsim.plots.options import StyleOptions, check_style
+from fedsim.plots.style import COLOURS, DASHES, figure_of, ink
+from fedsim.plots.text import for_legend, literal
+from fedsim.plots.theme import own_cycle, setting
+from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Groups
-from fedsim.runs.reference import REFERENCES, is_reference, reference_of
+from fedsim.runs.grouping.labels import strategy_name
+from fedsim.runs.reference import REFERENCES, reference_of
+
+T = TypeVar("T")
+
+_HOURGLASS = [(-1, -1), (1, -1), (-1, 1), (1, 1), (-1, -1)]
+
+PALETTE: tuple[tuple[str, Any], ...] = (
+    *zip(COLOURS[:6], "os^DvP", strict=True),
+    ("#332288", "X"), ("#B5CF6B", "<"), ("#004D40", "*"), ("#7A2E0E", _HOURGLASS),
+    ("#8E5BE8", "p"), ("#E7298A", ">"), ("#17BEBB", "d"), ("#999933", (4, 1, 0)),
+)  # fmt: skip
+"""Colours and markers. With any colour blindness, the first ten colours differ as much as the first six do."""
+
+DISTINCT = 10
+"""The number of these colours."""
 
 METHOD_STYLES = {
-    "fedavg": (COLOURS[0], "o"),
-    "fedbuff": (COLOURS[1], "s"),
-    "fedau": (COLOURS[2], "^"),
-    "scaffold_m": (COLOURS[3], "D"),
-    "fedcompass": (COLOURS[4], "v"),
-    "afa_cd": (COLOURS[5], "P"),
-    "fedadmm": ("#882255", "X"),
-    "dfedsam_mgs": ("#999933", "<"),
-    "afa_cs": ("#332288", ">"),
-    "fedasync": ("#8E5BE8", "p"),
-    "fedprox": ("#8C510A", "h"),
-    "scaffold": ("#E7298A", "d"),
-    "fedadam": ("#115522", "*"),
-    "dfedavg": ("#17BEBB", "H"),
-}
-"""Colours and markers of the methods that are compared most often. Other methods get a combination of these."""
-
-_OWN_COLOURS = ("#B2182B", "#222222", "#7A0177", "#006D77")
-_OWN_MARKERS = (
-    (4, 1, 0), [(-1, -1), (1, -1), (-1, 1), (1, 1), (-1, -1)], [(-1, -1), (-1, 1), (1, -1), (1, 1), (-1, -1)], (6, 1, 0)
-)  # fmt: skip
-"""Two stars, an hourglass and a bow tie. These colours and markers are reserved for the user's strategies."""
+    method: PALETTE[index]
+    for method, index in {
+        "fedavg": 0, "fedbuff": 1, "fedau": 2, "scaffold_m": 3, "fedcompass": 4, "afa_cd": 5, "fedadmm": 6,
+        "dfedsam_mgs": 7, "fedasync": 8, "fedprox": 2, "scaffold": 4, "fedadam": 3, "dfedavg": 5, "afa_cs": 7,
+    }.items()
+}  # fmt: skip
+"""The colour and the marker of common methods, unless an earlier one in this table has them in the same figure."""
 
 _FILLS = ("full", "none", "left", "bottom", "right", "top")
-"""Further groups of a method differ in the filling of their markers, because some figures have no lines."""
+"""Groups with the same colour and marker differ in its filling, because some figures have no lines."""
 
-REFERENCE_STYLES = dict(zip(REFERENCES, [("#000000", (5.0, 2.0)), ("#666666", (1.2, 1.5))], strict=True))
+REFERENCE_STYLES: dict[str, tuple[str, tuple[float, ...]]] = dict(
+    zip(REFERENCES, [("#000000", (5.0, 2.0)), ("#666666", (1.2, 1.5))], strict=True)
+)
 """Colours and dashes of the lines of ``centralized`` and ``local``, by class."""
 
 
-def method_style(method: str) -> tuple[str, str]:
-    """Return the colour and the marker of a method, given its choice in the group ``strategy``."""
-    if method in METHOD_STYLES:
-        return METHOD_STYLES[method]
-    colours, markers = zip(*METHOD_STYLES.values(), strict=True)
-    turn, colour = divmod(zlib.crc32(method.encode(errors="replace")), len(colours))
-    # The offset is never 0, so the combination is none of those in the table.
-    return colours[colour], markers[(colour + 1 + turn % (len(markers) - 1)) % len(markers)]
+def method_style(method: str) -> tuple[str, Any]:
+    """Return the colour and the marker that a method has if they are free, given its choice of ``strategy``."""
+    return METHOD_STYLES.get(method, PALETTE[DISTINCT - 1])
 
 
-def _styles(methods: Sequence[tuple[str, bool]]) -> dict[tuple[str, bool], tuple[str, Any]]:
-    """Return colour and marker by the name of a method and whether it is the user's. Both differ between methods.
+class Looks:
+    """The looks of the groups of a figure or a report. A group has the same look in every panel that shows it.
 
-    A method that is not in ``METHOD_STYLES`` gives way if another one has its colour or its marker.
+    Args:
+        groups: all groups, also those that some panels leave out.
+        style: the user's choices; other options are ignored.
+        ax: the user's axes. Their property cycle applies, and the methods that their figure has keep their looks.
+        remarks: texts that follow the labels of some groups in legends.
+
+    Raises:
+        ConfigError: if a choice is wrong.
     """
-    styles: dict[tuple[str, bool], tuple[str, Any]] = {}
-    table_colours, table_markers = zip(*METHOD_STYLES.values(), strict=True)
-    for name, is_own in sorted(set(methods), key=lambda each: (each[1], each[0] not in METHOD_STYLES, each[0])):
-        colour, marker = method_style(name)
-        colours = _OWN_COLOURS if is_own else (colour,)
-        markers: Sequence[Any] = _OWN_MARKERS if is_own else (marker,)
-        used_colours, used_markers = ([each[index] for each in styles.values()] for index in (0, 1))
-        styles[name, is_own] = (
-            next((each for each in (*colours, *table_colours[::-1]) if each not in used_colours), colour),
-            next((each for each in (*markers, *table_markers[::-1]) if each not in used_markers), marker),
-        )
-    return styles
+
+    def __init__(
+        self,
+        groups: Groups,
+        style: StyleOptions | None = None,
+        ax: Axes | None = None,
+        remarks: Mapping[str, str] | None = None,
+    ) -> None:
+        style = style or {}
+        check_style(style)
+        self.groups, self.legend, self.is_ordered = groups, style.get("legend"), style.get("order") is not None
+        self._remarks = remarks or {}
+        names = _names(groups)
+        self._order = in_order(style.get("order"), names)
+        own = own_labels(style.get("labels"), self._names_for(style.get("labels"), names))
+        self.texts = {label: literal(shown_label(label, runs)) for label, runs in groups.items()} | _distinct(own)
+        """The label of each group, as a text for matplotlib."""
+        names = {label: [*each, own.get(label, label)] for label, each in names.items()}
+        compared = [label for label in self._order if not reference_of(groups[label][0])]
+        chosen = dict(zip(compared, own_cycle(ax, len(compared)), strict=True))
+        for option, key in (("colors", "color"), ("linestyles", "linestyle"), ("markers", "marker")):
+            given = style.get(option)
+            for label, value in by_method(option, given, self._names_for(given, names), compared).items():
+                chosen.setdefault(label, {})[key] = value
+        self._lines = self._properties(compared, chosen, ax)
+
+    def _names_for(self, given: Any, names: Mapping[str, Sequence[str]]) -> Mapping[str, Sequence[str]]:
+        """Return the groups that an option refers to: a mapping may name any, a list follows the order."""
+        return names if isinstance(given, Mapping) else self.select(names)
+
+    def select(self, by_label: Mapping[str, T]) -> dict[str, T]:
+        """Return the entries of the groups that are drawn, in their order."""
+        return {label: by_label[label] for label in self._order if label in by_label}
+
+    @property
+    def options(self) -> StyleOptions:
+        """The options that give these looks to another figure, which may have fewer groups."""
+        return {
+            "colors": {label: each["color"] for label, each in self._lines.items()},
+            "linestyles": {label: each["linestyle"] for label, each in self._lines.items()},
+            "markers": {label: each["marker"] for label, each in self._lines.items()},
+            "labels": self.texts,
+            "legend": self.legend,
+        }
+
+    def line(self, label: str) -> Line2D:
+        """Return a new line without points, in the look of a group."""
+        return Line2D([], [], label=self._label(label), dash_capstyle="butt", zorder=3, **self._lines[label])
+
+    def _label(self, label: str) -> str:
+        return for_legend(self.texts[label] + self._remarks.get(label, ""))
+
+    def _properties(
+        self, compared: Sequence[str], chosen: Mapping[str, Mapping[str, Any]], ax: Axes | None
+    ) -> dict[str, dict[str, Any]]:
+        """Return the arguments of each group's line: those that are ``chosen``, and defaults for the others."""
+        given = {label: to_hex(each["color"]) for label, each in chosen.items() if "color" in each}
+        drawn = {} if ax is None else _drawn_colours(ax, [self._label(label) for label in compared])
+        kept = {label: drawn[self._label(label)] for label in compared if self._label(label) in drawn}
+        methods = {label: _method(self.groups[label][0]) for label in self.groups if label in compared}
+        defaults = _defaults(methods, kept, {*given.values(), *drawn.values()})
+        has_markers = 1 < len(compared) + len(drawn.keys() - map(self._label, compared)) <= 2 * len(PALETTE)
+        width, uses, lines = setting("lines.linewidth", 1.1), Counter[str](), {}
+        for label in self._order:
+            own = dict(chosen.get(label, {}))
+            if kind := reference_of(self.groups[label][0]):
+                colour, dashes = REFERENCE_STYLES[kind]
+                colour, marker = own.get("color", ink(colour)), "none"
+                dashes, repetition = (*dashes, *(1, 1.5) * uses[kind]), uses[kind]
+                uses[kind] += 1
+            else:
+                colour, marker = own.get("color", defaults[label][0]), defaults[label][1] if has_markers else "none"
+                dashes, repetition = DASHES[uses[to_hex(colour)] % len(DASHES)], uses[to_hex(colour)]
+                uses[to_hex(colour)] += 1
+            lines[label] = {
+                "color": colour, "linestyle": own.get("linestyle", (0, dashes) if dashes else "-"),
+                "linewidth": 0.82 * width if kind else width,
+                **_marker_look(own.get("marker", marker), colour, 0 if "color" in own else repetition),
+            }  # fmt: skip
+        return lines
 
 
 def group_lines(groups: Groups) -> dict[str, Line2D]:
-    """Return a line without points for each group, by label.
+    """Return a line without points for each group, by label, in its default look."""
+    looks = Looks(groups)
+    return {label: looks.line(label) for label in groups}
 
-    Groups with the same colour differ in their dashes. If all groups have the same method, as in a sweep of its
-    learning rate, the first one has the method's colour, and the others have other colours.
+
+def _names(groups: Groups) -> dict[str, list[str]]:
+    """Return the names of each group: its label as tables and as figures spell it, and then those of its strategy.
+
+    A label names only its own group, so "FedAvg" does not also mean "FedAvg, deadline".
     """
-    classes = {label: str(runs[0].setting("strategy._target_") or "fedsim.") for label, runs in groups.items()}
-    methods = {
-        label: (method_of(runs[0]), False) if classes[label].startswith("fedsim.") else (classes[label], True)
-        for label, runs in groups.items()
+    names = {label: [label, shown_label(label, runs)] for label, runs in groups.items()}
+    labels = {name for own in names.values() for name in own}
+    for label, (run, *_) in groups.items():
+        method = _method(run)
+        names[label] += [
+            each for each in (strategy_name(run), method, method_name(method)) if each not in {*labels, ""}
+        ]
+    return names
+
+
+def _distinct(texts: Mapping[str, str]) -> dict[str, str]:
+    """Add their settings to the groups that have the same text, as the variants of a renamed strategy do."""
+    counts = Counter(texts.values())
+    return {
+        label: text if counts[text] == 1 else f"{text}, {literal(label.partition(', ')[2] or label)}"
+        for label, text in texts.items()
     }
-    compared = [label for label, runs in groups.items() if not is_reference(runs[0])]
-    by_method = _styles([methods[label] for label in compared])
-    styles = [by_method[methods[label]] for label in compared]
-    if len({methods[label] for label in compared}) == 1:
-        palette = [styles[0], *(each for each in METHOD_STYLES.values() if each[0] != styles[0][0])]
-        styles = [palette[index % len(palette)] for index in range(len(compared))]
-    style_of = dict(zip(compared, styles, strict=True))
-    uses: Counter[str] = Counter()
-    lines = {}
-    for label, runs in groups.items():
-        if label in style_of:
-            colour, marker = style_of[label]
-            dashes = DASHES[uses[colour] % len(DASHES)]
-        else:
-            (colour, dashes), marker = REFERENCE_STYLES[str(reference_of(runs[0]))], "none"
-            dashes = (*dashes, *(1, 1.5) * uses[colour])
-        fill: Any = _FILLS[uses[colour] % len(_FILLS)]
-        uses[colour] += 1
-        lines[label] = Line2D(
-            [], [], label=artist_label(shown_label(label, runs)), color=colour,
-            linestyle=(0, dashes) if dashes else "-",
-            linewidth=1.1 if label in style_of else 0.9, dash_capstyle="butt", zorder=3,
-            marker=marker if 1 < len(compared) <= 2 * len(METHOD_STYLES) else "none",
-            markersize=_marker_size(marker), fillstyle=fill, markerfacecoloralt="white",
-            markeredgecolor="white" if fill == "full" else colour, markeredgewidth=0.3 if fill == "full" else 0.7,
-        )  # fmt: skip
-    return lines
 
 
-def _marker_size(marker: Any) -> float:
-    """Return the size in points with which a marker looks as large as the others."""
-    return 7.5 if isinstance(marker, tuple) else 5 if isinstance(marker, list) or marker in "PX*<>^vp" else 4
+def _method(run: Run) -> str:
+    """Return the choice of a run's strategy; an empty text for a user's class, which may have the name of ours."""
+    return method_of(run) if str(run.setting("strategy._target_") or "fedsim.").startswith("fedsim.") else ""
+
+
+def _drawn_colours(ax: Axes, labels: Collection[str]) -> dict[str, str]:
+    """Return the default colours that labelled lines have in the figure; only in ``ax``, if too few would be left."""
+
+    def colours(panels: Sequence[Axes]) -> dict[str, str]:
+        lines = [line for panel in panels for line in panel.lines if not str(line.get_label()).startswith("_")]
+        found = {str(line.get_label()): to_hex(line.get_color()) for line in lines}
+        return {text: colour for text, colour in found.items() if colour.upper() in dict(PALETTE)}
+
+    here, everywhere = colours([ax]), colours(figure_of(ax).axes)
+    drawn = everywhere if len({*everywhere, *labels}) <= DISTINCT else here
+    # A second line with the same label in one panel is another group.
+    return {text + "\0" * (text in here): colour for text, colour in drawn.items()}
+
+
+def _defaults(
+    methods: Mapping[str, str], kept: Mapping[str, str], taken: Collection[str]
+) -> dict[str, tuple[str, Any]]:
+    """Return an entry of ``PALETTE`` for each group, given its method. They differ as long as there are enough.
+
+    Args:
+        methods: by label, see :func:`_method`.
+        kept: the colours that some groups already have.
+        taken: colours that other lines have.
+    """
+    entries = {each[0].lower(): each for each in PALETTE}
+    styles = {label: entries[colour] for label, colour in kept.items()}
+    free = [each for colour, each in entries.items() if colour not in taken]
+    ranks = {method: rank for rank, method in enumerate([*METHOD_STYLES, ""])}
+    for label in sorted(methods, key=lambda label: ranks.get(methods[label], len(ranks))):
+        if label not in styles and (wish := method_style(methods[label])) in free:
+            styles[label] = wish
+            free.remove(wish)
+    others = [label for label in methods if label not in styles]
+    return styles | dict(zip(others, [*free, *PALETTE * len(others)], strict=False))
+
+
+def _marker_look(marker: Any, colour: Any, repetition: int) -> dict[str, Any]:
+    """Return the arguments of a line for a marker that looks as large as the others."""
+    marker = "none" if isinstance(marker, str) and marker.strip() in ("", "None") else marker
+    size = 7.5 if isinstance(marker, tuple) else 6.5 if marker == "*" else 5 if marker in list("PX<>^vp") else 4
+    fill, paper = _FILLS[repetition % len(_FILLS)], setting("axes.facecolor", "white")
+    has_rim = fill == "full" and Line2D([], [], marker=marker).get_fillstyle() == "full"  # a cross has only its edge
+    return {
+        "marker": marker, "markersize": size * setting("lines.markersize", 4.5) / 4.5, "fillstyle": fill,
+        "markerfacecoloralt": paper, "markeredgecolor": paper if has_rim else colour,
+        "markeredgewidth": 0.3 if has_rim else 0.7,
+    }  # fmt: skip

@@ -1,11 +1,12 @@
-"""What the user can choose in a figure: the band, smoothing, and the limits and scales of the axes."""
+"""What the user can choose in a figure: the look of methods, the band, smoothing, and the axes."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Literal, TypedDict, get_args
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, Literal, TypedDict, cast, get_args
 
 from matplotlib.axes import Axes
+from matplotlib.colors import Colormap
 
 from fedsim.core.checks import check_choice, check_number, suggest
 from fedsim.core.errors import ConfigError
@@ -38,15 +39,88 @@ class CurveOptions(TypedDict, total=False):
     smooth: float | None
 
 
+class StyleOptions(TypedDict, total=False):
+    r"""Options of all figures that show methods; None means the default.
+
+    A *method* is the label of a group, such as ``fedbuff, buffer_size=5`` or ``FedAvg``, or else the name of a
+    strategy for all its groups. A mapping may leave out methods. If it has all of them, it may have others,
+    too. A list follows the order of the figure, and may leave out the references ``centralized`` and ``local``.
+
+    Attributes:
+        colors: a mapping by method, a list, one colour, or a colormap or palette such as ``tab10`` or ``viridis``.
+        linestyles: a mapping, a list, or one line style.
+        markers: a mapping, a list, or one marker; False for none.
+        labels: a mapping or a list of texts for matplotlib, which may have formulas such as ``$\eta = 0.1$``.
+        order: the methods that are drawn, in this order.
+        legend: True for a legend also below the user's axes; False for no legend and no note.
+    """
+
+    colors: Mapping[str, Any] | Sequence[Any] | Colormap | None
+    linestyles: Mapping[str, Any] | Sequence[Any] | bool | None
+    markers: Mapping[str, Any] | Sequence[Any] | bool | None
+    labels: Mapping[str, str] | Sequence[str] | None
+    order: Sequence[str] | None
+    legend: bool | None
+
+
+class FigureOptions(CurveOptions, StyleOptions, total=False):
+    """Both :class:`CurveOptions` and :class:`StyleOptions`."""
+
+
+class CommandOptions(CurveOptions, total=False):
+    """The :class:`FigureOptions` of commands. Their argument ``labels`` renames groups, also in tables."""
+
+    colors: Mapping[str, str] | str | None
+    linestyles: Mapping[str, str] | str | None
+    markers: Mapping[str, str] | str | None
+    math_labels: Mapping[str, str] | None
+    order: Sequence[str] | None
+    legend: bool | None
+
+
+def figure_options(options: CommandOptions) -> FigureOptions:
+    """Return the options that were given to a command, after checking them."""
+    given = {"labels" if name == "math_labels" else name: each for name, each in options.items() if each is not None}
+    check_figure_options(given)
+    return cast("FigureOptions", given)
+
+
+_OTHER_NAMES = {"palette": "colors", "cmap": "colors", "dashes": "linestyles", "hue_order": "order", "ls": "linestyles"}
+"""The names that some options have in seaborn and matplotlib."""
+
+
+def check_style(options: Mapping[str, Any], allowed: Collection[str] = tuple(FigureOptions.__annotations__)) -> None:
+    """Check the names of options. The values by method can only be checked with the groups.
+
+    Raises:
+        ConfigError: naming the option that is wrong.
+    """
+    for name in (name for name in options if name not in allowed):
+        raise ConfigError(f"{name}={options[name]}: no such option, {suggest(_OTHER_NAMES.get(name, name), allowed)}")
+    if options.get("legend") not in (None, True, False):
+        raise ConfigError(f"legend={options['legend']}: must be True or False")
+
+
+def style_of(options: Mapping[str, Any]) -> StyleOptions:
+    """Return the :class:`StyleOptions` that are given among options."""
+    names = StyleOptions.__annotations__
+    return cast("StyleOptions", {name: options[name] for name in names if options.get(name) is not None})
+
+
+def check_figure_options(options: Mapping[str, Any]) -> None:
+    """Check :class:`FigureOptions`."""
+    check_style(options)
+    check_options({name: each for name, each in options.items() if name in CurveOptions.__annotations__})
+
+
 def check_options(options: Mapping[str, Any]) -> None:
     """Check the names and values of :class:`CurveOptions`.
 
     Raises:
         ConfigError: naming the option that is wrong.
     """
+    check_style(options, CurveOptions.__annotations__)
     for name, value in options.items():
-        if name not in CurveOptions.__annotations__:
-            raise ConfigError(f"{name}={value}: no such option, {suggest(name, CurveOptions.__annotations__)}")
         if value is None:
             continue
         if name.endswith("lim"):

@@ -10,9 +10,12 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from fedsim.plots.curves import MAXIMUM_LEGEND, XAxis, draw_curves, mark_targets
-from fedsim.plots.lines import group_lines
+from fedsim.plots.legends import explain
+from fedsim.plots.lines import Looks
 from fedsim.plots.options import CurveOptions
-from fedsim.plots.style import COLUMN, FONT, add_legend, literal, new_figure, wrapped
+from fedsim.plots.style import COLUMN, OwnAxes, figure_of, label_size, new_figure, own_panels, title_size
+from fedsim.plots.text import literal, wrapped
+from fedsim.plots.theme import magnification
 from fedsim.runs import Run
 from fedsim.runs.grouping.cases import Case
 from fedsim.runs.grouping.groups import Groups, prefer_evaluated
@@ -24,7 +27,13 @@ PAGE = 6.75
 
 
 def panel_grid(
-    titles: Sequence[str], width: float | None, narrowest: float, height: float, per_row: int = 0, margin: float = 0.5
+    titles: Sequence[str],
+    width: float | None,
+    narrowest: float,
+    height: float,
+    per_row: int = 0,
+    margin: float = 0.5,
+    ax: OwnAxes = None,
 ) -> tuple[Figure, list[Axes]]:
     """Return a figure with a panel for each title, and the panels.
 
@@ -35,8 +44,15 @@ def panel_grid(
         height: of a panel without its title.
         per_row: the number of panels that belong in one row if they fit; 0 for any.
         margin: inches of a panel's width that its labels take.
+        ax: the user's axes, which replace the new figure.
     """
-    width = width or (COLUMN if len(titles) == 1 else PAGE)
+    if ax is not None:
+        panels = own_panels(ax, len(titles))
+        for panel, title in zip(panels, titles, strict=True):
+            if title:
+                panel.set_title(literal(title), fontsize=title_size())
+        return figure_of(panels[0]), panels
+    width = width / magnification() if width else COLUMN if len(titles) == 1 else PAGE
     most = max(1, int(width / narrowest))
     columns = per_row if 1 < per_row <= most else math.ceil(len(titles) / math.ceil(len(titles) / most))
     rows = math.ceil(len(titles) / columns)
@@ -47,7 +63,7 @@ def panel_grid(
     figure = new_figure(width, rows * (height + 0.14 * lines))
     panels = [figure.add_subplot(rows, columns, number + 1) for number in range(len(titles))]
     for panel, title in zip(panels, titles, strict=True):
-        panel.set_title(literal(title), fontsize=FONT, y=1)  # with y, matplotlib does not search for a place
+        panel.set_title(literal(title), fontsize=title_size(), y=1)  # with y, matplotlib does not search for a place
     return figure, panels
 
 
@@ -77,7 +93,13 @@ def all_methods(cases: Sequence[Case]) -> Groups:
 
 
 def case_curves(
-    cases: Sequence[Case], x: Sequence[XAxis], options: CurveOptions, width: float | None = None, remark: str = ""
+    cases: Sequence[Case],
+    x: Sequence[XAxis],
+    options: CurveOptions,
+    looks: Looks,
+    width: float | None = None,
+    remark: str = "",
+    ax: OwnAxes = None,
 ) -> Figure:
     """Return a figure with the metric of each case against each of ``x``. ``xlim`` is for the first of these.
 
@@ -85,13 +107,15 @@ def case_curves(
     """
     places = [(case, axis) for axis in x for case in cases]
     values = len({case.value for case in cases})
-    figure, panels = panel_grid([case_title(case) for case, _ in places], width, 1.65, 1.85, values)
-    methods, name, target = all_methods(cases), "", list[Artist]()
+    figure, panels = panel_grid([case_title(case) for case, _ in places], width, 1.65, 1.85, values, ax=ax)
+    methods, name, target = looks.select(all_methods(cases)), "", list[Artist]()
     for panel, (case, axis) in zip(panels, places, strict=True):
-        groups = prefer_evaluated(case.groups, lambda _: None, case.metric)
+        if not (groups := prefer_evaluated(looks.select(case.groups), lambda _: None, case.metric)):
+            continue
         own: CurveOptions = options if axis == x[0] else {**options, "xlim": None}
-        name = max(name, draw_curves(panel, groups, axis, case.metric, own, methods), key=len)  # with all remarks
-        panel.set_ylabel(wrapped(panel.get_ylabel(), 1.4), fontsize=FONT)
+        note = draw_curves(panel, groups, axis, case.metric, own, methods, looks)
+        name = max(name, note, key=len)  # with all remarks
+        panel.set_ylabel(wrapped(panel.get_ylabel(), 1.4), fontsize=label_size())
         if case.targets:
             target = [mark_targets(panel, case.targets, "target", options)]
     for scenario in {case.scenario for case in cases}:  # its values are read against each other
@@ -101,6 +125,6 @@ def case_curves(
             for panel in row:
                 panel.set_ylim(min(lows), max(highs))
     label_edges(panels)
-    lines = list(group_lines(methods).values()) if len(methods) <= MAXIMUM_LEGEND else []
-    add_legend(figure, [*lines, *target], (name + remark).removeprefix("; "))
+    lines = [looks.line(label) for label in methods] if len(methods) <= MAXIMUM_LEGEND else []
+    explain(panels[-1], [*lines, *target], (name + remark).removeprefix("; "), ax is None, looks.legend)
     return figure

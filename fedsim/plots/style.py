@@ -1,34 +1,33 @@
-"""The common look of all figures: size, colours, line styles, axes, legends and file formats."""
+"""The common look of all figures: size, colours, line styles, axes and file formats."""
 
 from __future__ import annotations
 
 import io
-import math
 import sys
-import textwrap
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import matplotlib
 import numpy as np
-from matplotlib.artist import Artist
 from matplotlib.axes import Axes
+from matplotlib.axis import Axis
 from matplotlib.figure import Figure
-from matplotlib.font_manager import FontProperties
 from matplotlib.layout_engine import ConstrainedLayoutEngine
 from matplotlib.lines import Line2D
-from matplotlib.textpath import TextToPath
 from matplotlib.ticker import AutoMinorLocator, LogLocator, MaxNLocator, NullFormatter, ScalarFormatter
+from numpy.typing import NDArray
+from typing_extensions import override
 
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, one_line
 from fedsim.core.outputs import output
+from fedsim.plots.text import artist_label, fitted, literal
+from fedsim.plots.theme import font_size, has_own_frame, magnification, setting
 
 COLUMN = 3.3
 """Default width of a figure in inches: one column of a paper with two columns."""
 FONT = 8.5
 """Font size in points."""
-CHARACTERS_PER_INCH = 17.5
-"""Number of characters of a legend that fit into an inch."""
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 """Colours of lines: Okabe and Ito's palette for colour-blind readers, without yellow, which is too pale."""
 DASHES: tuple[tuple[float, ...], ...] = (
@@ -48,7 +47,9 @@ MEGABYTE = 1e6
 FORMATS = ("png", "pdf", "svg")
 ROUND_STEPS = (1, 2, 5, 10)
 """Distances between ticks, apart from a power of ten."""
-ZERO_WIDTH_SPACE = "\u200b"
+
+OwnAxes = Axes | Sequence[Axes] | NDArray[Any] | None
+"""The user's axes for each panel of a figure; None for a new figure."""
 
 
 class _NotebookFigure(Figure):
@@ -58,9 +59,26 @@ class _NotebookFigure(Figure):
         return as_png(self, dpi=150)
 
 
+class _FewTicks(MaxNLocator):
+    """Places at most ``most`` intervals, and fewer in a panel that is too small for their labels."""
+
+    def __init__(self, most: int, **options: Any) -> None:
+        super().__init__(most, **options)
+        self._most = most
+
+    @override
+    def __call__(self) -> Any:
+        if isinstance(self.axis, Axis):
+            self.set_params(nbins=min(self._most, max(3, self.axis.get_tick_space())))
+        return super().__call__()
+
+
 def new_figure(width: float, height: float) -> Figure:
-    """Return an empty figure of this size in inches. It need not be closed, because pyplot does not manage it."""
-    return _NotebookFigure(figsize=(width, height), layout=_layout())
+    """Return an empty figure of this size in inches, or larger in proportion if the user's fonts are large.
+
+    It need not be closed, because pyplot does not manage it.
+    """
+    return _NotebookFigure(figsize=(width * magnification(), height * magnification()), layout=_layout())
 
 
 def _layout() -> ConstrainedLayoutEngine:
@@ -69,15 +87,37 @@ def _layout() -> ConstrainedLayoutEngine:
 
 
 def axes_for(ax: Axes | None, height: float = 2.3) -> Axes:
-    """Return ``ax`` if it is given, and otherwise the axes of a new figure, one column wide and ``height`` inches
-    high."""
+    """Return ``ax`` if it is given, and otherwise the axes of a new figure.
+
+    That is one column wide and ``height`` inches high, unless the user has set ``figure.figsize``.
+    """
     if ax is not None:
-        return ax
+        return own_panels(ax, 1)[0]
+    size = setting("figure.figsize", (COLUMN * magnification(), height * magnification()))
     if "ipykernel" in sys.modules and sys.modules["IPython"].get_ipython() is not None:
         from matplotlib import pyplot  # a notebook shows and closes the figures of pyplot at the end of each cell
 
-        return pyplot.figure(figsize=(COLUMN, height), dpi=150, layout=_layout()).subplots()
-    return new_figure(COLUMN, height).subplots()
+        return pyplot.figure(figsize=size, dpi=setting("figure.dpi", 150), layout=_layout()).subplots()
+    return _NotebookFigure(figsize=size, layout=_layout()).subplots()
+
+
+def own_panels(ax: Any, count: int) -> list[Axes]:
+    """Return the user's axes for a figure with ``count`` panels, given one or a list or an array of them.
+
+    Raises:
+        ConfigError: for another number, or for other objects.
+    """
+    panels = np.ravel(np.array(ax, dtype=object)).tolist()
+    if not all(isinstance(each, Axes) for each in panels):
+        raise ConfigError(f"ax={one_line(str(ax))[:60]}: must be axes of matplotlib, such as plt.subplots()[1]")
+    if len(panels) != count:
+        raise ConfigError(f"ax: this figure needs {count} axes, one for each panel, got {len(panels)}")
+    return list(panels)
+
+
+def first_panel(ax: Any) -> Axes | None:
+    """Return the first of the user's axes; None without any."""
+    return next((each for each in np.ravel(np.array(ax, dtype=object)) if isinstance(each, Axes)), None)
 
 
 def figure_of(ax: Axes) -> Figure:
@@ -105,78 +145,53 @@ def group_line(index: int, label: str) -> Line2D:
     return line
 
 
-def literal(label: str) -> str:
-    """Escape the dollar signs in a label, which would start a formula in matplotlib."""
-    return label.replace("$", r"\$")
+def axis_label(ax: Axes, text: str, is_new: bool) -> str:
+    """Return a long label for the x axis, with line breaks if the panel is too narrow for it."""
+    inches = figure_of(ax).get_figwidth() - 0.2 if is_new else 1.1 * ax.bbox.width / figure_of(ax).dpi
+    return fitted(literal(text), 72 * inches, label_size())
 
 
-def artist_label(label: str) -> str:
-    """Return a label that matplotlib shows as it is. Its legends leave out labels that begin with an underscore."""
-    return (ZERO_WIDTH_SPACE if label.startswith("_") else "") + literal(label)
+def label_size() -> float:
+    """Return the size of the labels of axes in points."""
+    return font_size("axes.labelsize", FONT)
 
 
-def wrapped(label: str, inches: float) -> str:
-    """Add line breaks to a label, so that no line is longer than ``inches``."""
-    width = max(8, int(inches * CHARACTERS_PER_INCH))
-    return "\n".join(textwrap.wrap(label, width, break_on_hyphens=False)) or label
+def title_size() -> float:
+    """Return the size of the titles of panels in points."""
+    return font_size("axes.titlesize", FONT)
 
 
-def add_legend(figure: Figure, handles: Sequence[Artist], title: str = "") -> None:
-    """Add a legend below all panels, with a title if one is given. The figure grows by the height of the legend."""
-    if not handles and not title:
-        return
-    width, height = figure.get_size_inches()
-    labels = [wrapped(str(handle.get_label()).removeprefix(ZERO_WIDTH_SPACE), width - 0.5) for handle in handles]
-    legend = figure.legend(
-        handles, [" "] * len(handles), loc="outside lower center", ncols=_legend_columns(labels, width),
-        title=wrapped(title, width), fontsize=FONT - 1, title_fontsize=FONT - 1.5, frameon=False, handlelength=2.0,
-        handletextpad=0.5, columnspacing=1.0, labelspacing=0.3, borderpad=0.1, borderaxespad=0.2,
-    )  # fmt: skip
-    legend.get_title().set_color(GREY)
-    for text, label in zip(legend.get_texts(), labels, strict=True):
-        text.set_text(label)  # only now, because of labels that begin with an underscore
-    figure.set_size_inches(width, height + legend.get_window_extent().height / figure.dpi + 0.05)
+def tick_size(axis: str = "y") -> float:
+    """Return the size of the labels of ticks in points."""
+    return font_size(f"{axis}tick.labelsize", FONT - 1)
 
 
-def _legend_columns(labels: Sequence[str], width: float) -> int:
-    """Return the smallest number of columns with which a legend has as few rows as ``width`` inches allow."""
-    font = FontProperties(size=FONT - 1)
-    measure = TextToPath().get_text_width_height_descent
-    # In points. The line beside a label and the gap to the next column take 3.5 times the size of the font.
-    widths = [max(measure(line, font, False)[0] for line in label.split("\n")) + 3.5 * (FONT - 1) for label in labels]
-    for rows in range(1, len(labels)):
-        columns = math.ceil(len(labels) / rows)
-        if sum(max(column) for column in np.array_split(widths, columns)) <= 72 * width - 4:
-            return columns
-    return 1
-
-
-def add_group_legend(figure: Figure, labels: Iterable[str], title: str = "") -> None:
-    """Add a legend of the groups, if there are several, with the lines of the first panel that shows all of them."""
-    lines: Sequence[Artist] = [group_line(index, label) for index, label in enumerate(labels)]
-    drawn = (ax.get_legend_handles_labels()[0] for ax in figure.axes)
-    lines = next((handles for handles in drawn if len(handles) == len(lines)), lines)
-    add_legend(figure, lines if len(lines) > 1 else [], title)
+def ink(default: str = GREY) -> Any:
+    """Return the colour of notes and secondary marks, which a dark style must be able to change."""
+    return setting("text.color", default)
 
 
 def format_axes(ax: Axes, *, from_zero: bool = True) -> None:
     """Set a thin frame on the left and below, and few ticks. With ``from_zero``, the x axis starts at 0."""
-    ax.spines[["top", "right"]].set_visible(False)
     format_frame(ax)
-    ax.tick_params(which="minor", labelsize=FONT - 2, length=1.5, width=0.4, color=GREY)
-    ax.grid(axis="y", color="#DDDDDD", linewidth=0.5, zorder=0)
-    ax.set_axisbelow(True)
+    ax.tick_params(which="minor", labelsize=tick_size() - 1)
+    if not has_own_frame():
+        ax.spines[["top", "right"]].set_visible(False)
+        ax.tick_params(which="minor", length=1.5, width=0.4, color=GREY)
+        ax.grid(axis="y", color="#DDDDDD", linewidth=0.5, zorder=0)
+        ax.set_axisbelow(True)
     if ax.get_xscale() == "linear":
         if from_zero:
             ax.set_xlim(left=0)
-        ax.xaxis.set_major_locator(MaxNLocator(6, steps=ROUND_STEPS))
+        ax.xaxis.set_major_locator(_FewTicks(6, steps=ROUND_STEPS))
         formatter = ScalarFormatter(useMathText=True)
         formatter.set_powerlimits((-3, 5))
         ax.xaxis.set_major_formatter(formatter)
-        ax.xaxis.get_offset_text().set_fontsize(FONT - 1)
+        ax.xaxis.get_offset_text().set_fontsize(tick_size("x"))
     if ax.get_yscale() == "linear":
-        ax.yaxis.set_major_locator(MaxNLocator(8, steps=ROUND_STEPS))
-        ax.yaxis.set_minor_locator(AutoMinorLocator(2))
+        ax.yaxis.set_major_locator(_FewTicks(8, steps=ROUND_STEPS))
+        if not has_own_frame():
+            ax.yaxis.set_minor_locator(AutoMinorLocator(2))
 
 
 def format_logarithmic_ticks(ax: Axes) -> None:
@@ -190,11 +205,15 @@ def format_logarithmic_ticks(ax: Axes) -> None:
 
 
 def format_frame(ax: Axes) -> None:
-    """Make the frame and the ticks thin."""
+    """Make the frame and the ticks thin, unless the user has a style for them."""
+    for axis in ("x", "y"):
+        ax.tick_params(axis, labelsize=tick_size(axis))
+    if has_own_frame():
+        return
     for spine in ax.spines.values():
         spine.set_linewidth(0.6)
         spine.set_color(GREY)
-    ax.tick_params(labelsize=FONT - 1, width=0.6, length=2.5, color=GREY)
+    ax.tick_params(width=0.6, length=2.5, color=GREY)
 
 
 def as_png(figure: Figure, dpi: int = 200) -> bytes:
@@ -220,4 +239,4 @@ def save(figure: Figure, folder: Path, name: str, remarks: str = "") -> None:
     metadata = dates.get(kind, {}) | ({"Subject" if kind == "pdf" else "Description": remarks} if remarks else {})
     # With fonts of type 42, text in the PDF can be searched and edited. Many journals require this.
     with output(folder, name) as draft, matplotlib.rc_context({"pdf.fonttype": 42, "svg.hashsalt": "fedsim"}):
-        figure.savefig(draft, format=kind, dpi=300, metadata=metadata)
+        figure.savefig(draft, format=kind, dpi=setting("savefig.dpi", 300), metadata=metadata)

@@ -15,9 +15,12 @@ from numpy.typing import NDArray
 
 from fedsim.core.costs import BACKHAUL
 from fedsim.core.errors import ConfigError
+from fedsim.plots.legends import explain, note_size
 from fedsim.plots.options import Limits
 from fedsim.plots.single_run import first_run
-from fedsim.plots.style import FONT, GREY, add_legend, axes_for, figure_of, format_axes, literal
+from fedsim.plots.style import axes_for, figure_of, format_axes, ink, label_size, tick_size
+from fedsim.plots.text import literal
+from fedsim.plots.theme import magnification
 from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Runs
 from fedsim.runs.results import Floats
@@ -26,6 +29,8 @@ STAGES = {"download": "#56B4E9", "compute": "#0072B2", "wait": "#CC79A7", "uploa
 """The stages of a task in order, with their colours. A client waits if it cannot upload immediately."""
 TIMES = ["dispatched", "started", "computed", "upload_started", "arrived"]
 """Columns of the table ``events`` with the beginning of each stage, and the end of the last stage."""
+OTHER_JOBS = {"evaluate": "#B5CF6B", "query": "#7A2E0E"}
+"""The stages that replace ``compute`` in the tasks of a Flower app that do not train, with their colours."""
 GOSSIP = "#009E73"
 """Colour of the time in which a peer sends to other peers."""
 BAR_HEIGHT = 0.72
@@ -38,74 +43,92 @@ DEFAULT_TASKS = 6
 """By default, a timeline ends when the first client has finished this number of tasks."""
 
 
-def client_timeline(runs: Runs, ax: Axes | None = None, *, span: Limits | None = None, max_rows: int = 30) -> Axes:
+def client_timeline(
+    runs: Runs, ax: Axes | None = None, *, span: Limits | None = None, max_rows: int = 30, legend: bool = True
+) -> Axes:
     """Draw when each client downloads, computes, uploads and is idle, in the run of one group with the lowest seed.
 
     Each client has a row. Marks above the rows show when the server has published each version of the model. A cross
     marks a lost task: at the arrival of its update if this was late or rejected, and otherwise at the beginning of the
     stage in which the task was lost. The last stage of an unfinished task is drawn until the end of the run.
     Peers have a narrow bar while a message that they have sent is on its way. An edge server has a row above its
-    clients, which shows the transfers between it and the server.
+    clients, which shows the transfers between it and the server. A note says which clients and times are shown.
 
     Args:
         runs: see :mod:`fedsim.plots`.
-        ax: axes to draw on; default: a new figure with a legend.
+        ax: axes to draw on; default: a new figure.
         span: start and end in virtual seconds; default: from 0 until the first client has finished six tasks, and
             with edge servers at least until the first version.
         max_rows: maximum number of rows. If more clients have tasks in the span, some are selected at equal distances.
+        legend: whether to add the legend and the note.
 
     Raises:
         ConfigError: for several groups.
     """
-    run = first_run(runs, "client_timeline")
+    run, drawn = first_run(runs, "client_timeline"), axes_for(ax, 2.6)
+    note = draw_timeline(drawn, run, span, max_rows)
+    explain(drawn, timeline_legend([drawn]), note, ax is None, legend)
+    return drawn
+
+
+def draw_timeline(drawn: Axes, run: Run, span: Limits | None, max_rows: int = 30) -> str:
+    """Draw the figure of :func:`client_timeline` without a legend, and return the note on the part that it shows."""
     first, last = span or (None, None)
     first = first or 0.0
     last = first + _default_end(run) if last is None else last
     if last <= first:
         raise ConfigError(f"span={first:g},{last:g}: the start must be before the end")
-    drawn = axes_for(ax, 2.6)
-    stages = pd.concat([task_stages(run), gossip_stages(run), _edge_stages(run)], ignore_index=True)
+    stages = pd.concat([_named_by_job(run, task_stages(run)), gossip_stages(run), _edge_stages(run)], ignore_index=True)
     stages = stages[(stages["end"] > first) & (stages["begin"] < last)]
     clients = np.unique(stages.loc[stages["client"] >= 0, "client"].to_numpy())
     chosen = np.unique(np.linspace(0, len(clients) - 1, min(max_rows, len(clients))).round().astype(np.int64))
     rows = {client: row for row, client in enumerate(_with_edges(run, clients[chosen].tolist()))}
-    drawn.barh(range(len(rows)), last - first, left=first, height=BAR_HEIGHT, color=IDLE, zorder=1)
-    for stage in (*STAGES, "gossip"):
+    drawn.barh(range(len(rows)), last - first, left=first, height=BAR_HEIGHT, color=IDLE, linewidth=0, zorder=1)
+    for stage in (*STAGES, *OTHER_JOBS, "gossip"):
         drawn.add_collection(_bars(stages, stage, rows))
     lost = lost_tasks(run)
     crosses = lost[lost["client"].isin(rows) & lost["time"].between(first, last)]
     heights = [rows[client] for client in crosses["client"]]
     drawn.plot(crosses["time"], heights, "x", color=LOST, markersize=4, markeredgewidth=1.3, zorder=4)
-    drawn.set_xlabel(literal(f"{run.clock} time (s)"), fontsize=FONT)
-    drawn.set_ylabel("client", fontsize=FONT)
+    drawn.set_xlabel(literal(f"{run.clock} time (s)"), fontsize=label_size())
+    drawn.set_ylabel("client", fontsize=label_size())
     format_axes(drawn, from_zero=False)
     drawn.grid(visible=False)
     drawn.set_xlim(first, last)
     # Peers have no server. The times of their tasks do not tell when a round ends.
     versions = np.zeros(0) if (stages["stage"] == "gossip").any() else server_versions(run)
     _mark_versions(drawn, versions, first, last, len(rows))
-    step = max(1, math.ceil(len(rows) / 15))  # the numbers of more than 15 rows would not be legible
+    points = 72 * drawn.bbox.height / figure_of(drawn).dpi
+    legible = min(15, max(2, int(0.65 * points / tick_size())))  # the number of rows that can have a label
+    step = max(1, math.ceil(len(rows) / legible))
     edges = {row: f"edge {-2 - each}" for each, row in rows.items() if each < 0}
     others = {row: str(each) for each, row in list(rows.items())[::step] if all(abs(row - at) >= step for at in edges)}
     ticks = dict(sorted((others | edges).items()))
     drawn.set_yticks(list(ticks), list(ticks.values()))
     drawn.tick_params(axis="y", which="minor", left=False)
-    if ax is None:
-        add_legend(figure_of(drawn), timeline_legend([drawn]))
-    return drawn
+    total, end = int(run.setting("clients") or len(clients)), float(run.column("time")[-1])
+    who = f"all {len(chosen)} clients" if len(chosen) >= total else f"{len(chosen)} of {total} clients"
+    when = f"{first:.4g} to {last:.4g} s of {end:.4g} s" if first > 0 or last < end else "the whole run"
+    return literal(f"{who}, {when}, seed {run.seed}")
+
+
+def _named_by_job(run: Run, stages: pd.DataFrame) -> pd.DataFrame:
+    """Return :func:`task_stages` in which tasks of ``OTHER_JOBS`` have their job in place of ``compute``."""
+    jobs = stages["task"].map(run.events.set_index("task")["job"]) if "job" in run.events else stages["stage"]
+    return stages.assign(stage=stages["stage"].mask((stages["stage"] == "compute") & jobs.isin(OTHER_JOBS), jobs))
 
 
 def timeline_legend(panels: Iterable[Axes]) -> list[Patch | Line2D]:
     """Return the entries of the legend for timelines on these axes, without stages that are not drawn."""
     panels = list(panels)
     drawn = {bars.get_label() for panel in panels for bars in panel.collections if bars.get_paths()}
-    colours = {**STAGES, "gossip": GOSSIP}
+    colours = {**STAGES, **OTHER_JOBS, "gossip": GOSSIP}
     entries: list[Patch | Line2D] = [Patch(color=colours[stage], label=stage) for stage in colours if stage in drawn]
     entries.append(Patch(color=IDLE, label="idle"))
     if any(np.size(line.get_xdata()) for panel in panels for line in panel.lines if line.get_marker() == "x"):
         entries.append(Line2D([], [], color=LOST, marker="x", linestyle="none", ms=4, mew=1.3, label="lost"))
     if "version" in drawn:
-        entries.append(Line2D([], [], color=GREY, marker="|", linestyle="none", markersize=6, label="version"))
+        entries.append(Line2D([], [], color=ink(), marker="|", linestyle="none", markersize=6, label="version"))
     return entries
 
 
@@ -209,12 +232,12 @@ def _bars(stages: pd.DataFrame, stage: str, rows: dict[int, int]) -> PolyCollect
     stages = stages[(stages["stage"] == stage) & stages["client"].isin(rows)]
     left, right = stages["begin"].to_numpy(), stages["end"].to_numpy()
     middle = np.array([rows[client] for client in stages["client"]], dtype=np.float64)
-    height = BAR_HEIGHT if stage in STAGES else BAR_HEIGHT / 2  # some peers gossip while they compute
+    height = BAR_HEIGHT / 2 if stage == "gossip" else BAR_HEIGHT  # some peers gossip while they compute
     top, bottom = middle - height / 2, middle + height / 2
     corners = [[left, top], [left, bottom], [right, bottom], [right, top]]
     boxes = np.moveaxis(np.array(corners), -1, 0)  # [bars, corners, x and y]
     # The edge keeps a message visible that takes no time, or very little.
-    colour, edge = (STAGES[stage], 0.0) if stage in STAGES else (GOSSIP, 0.6)
+    colour, edge = (GOSSIP, 0.6) if stage == "gossip" else ((STAGES | OTHER_JOBS)[stage], 0.0)
     bars = PolyCollection(list(boxes), facecolors=colour, edgecolors=colour, linewidths=edge, zorder=2)
     bars.set_label(stage)
     return bars
@@ -240,16 +263,16 @@ def _mark_versions(ax: Axes, times: Floats, first: float, last: float, rows: int
     numbers_bottom = marks_bottom - 1.2 * mark_height
     numbers_top = numbers_bottom - (0.06 * rows + 0.1)
     shown = np.flatnonzero((times >= first) & (times <= last))
-    ax.vlines(times[shown], marks_top, marks_bottom, color=GREY, linewidth=0.7, zorder=3, label="version")
+    ax.vlines(times[shown], marks_top, marks_bottom, color=ink(), linewidth=0.7, zorder=3, label="version")
     cell = ax.get_subplotspec()
     panel_inches = figure_of(ax).get_figwidth() / (1 if cell is None else cell.get_gridspec().ncols)
-    maximum_numbers = max(2.0, 4 * (panel_inches - 0.6))  # four numbers per inch of the axes
+    maximum_numbers = max(2.0, 4 * (panel_inches / magnification() - 0.6))  # four numbers per inch of the axes
     minimum_gap = (last - first) / maximum_numbers
     last_numbered = -np.inf
     for index in shown:
         time = times[index]
         if time - last_numbered >= minimum_gap:
             last_numbered = time
-            ax.vlines(time, marks_bottom, rows - 0.5, color=GREY, linewidth=0.4, linestyle=(0, (2, 2)), zorder=3)
-            ax.text(time, numbers_bottom, f"{index + 1}", fontsize=FONT - 2, color=GREY, ha="center", va="bottom")
+            ax.vlines(time, marks_bottom, rows - 0.5, color=ink(), linewidth=0.4, linestyle=(0, (2, 2)), zorder=3)
+            ax.text(time, numbers_bottom, f"{index + 1}", fontsize=note_size(), color=ink(), ha="center", va="bottom")
     ax.set_ylim(rows - 0.4, numbers_top)

@@ -16,8 +16,9 @@ from matplotlib.figure import Figure
 
 from fedsim.core.errors import one_line
 from fedsim.core.outputs import check_outputs, is_output, output
-from fedsim.plots.options import CurveOptions
-from fedsim.plots.style import FONT, literal, wrapped
+from fedsim.plots.options import FigureOptions, StyleOptions, style_of
+from fedsim.plots.style import OwnAxes, title_size
+from fedsim.plots.text import fitted, literal
 from fedsim.report.claim_texts import CLAIMS_FILE, claim_paragraphs, claim_tables, claim_title, claims_csv
 from fedsim.report.claims import ClaimResult
 from fedsim.report.figures import Panel, save_both
@@ -67,7 +68,7 @@ class BaseReport(ABC):
         """One for each comparison."""
 
     @abstractmethod
-    def figure(self, x: Sequence[Panel] = ..., **options: Unpack[CurveOptions]) -> Figure:
+    def figure(self, x: Sequence[Panel] = ..., *, ax: OwnAxes = None, **options: Unpack[FigureOptions]) -> Figure:
         """Return the curves against each of ``x``."""
 
     @abstractmethod
@@ -79,7 +80,7 @@ class BaseReport(ABC):
         """Print the verdict with this table."""
 
     @abstractmethod
-    def _write_figures(self, folder: Path, latex: bool) -> dict[str, Figure]:
+    def _write_figures(self, folder: Path, latex: bool, style: StyleOptions) -> dict[str, Figure]:
         """Write the figures besides the curves, and the report by site. Return the figures by name."""
 
     @abstractmethod
@@ -91,7 +92,7 @@ class BaseReport(ABC):
         """Return the content of ``RANKING_FILE``."""
 
     @abstractmethod
-    def _page(self, curves: Figure, others: Mapping[str, Figure], options: CurveOptions) -> str:
+    def _page(self, curves: Figure, others: Mapping[str, Figure], options: FigureOptions) -> str:
         """Return the content of ``report.html``."""
 
     @property
@@ -106,11 +107,12 @@ class BaseReport(ABC):
     def _claim_lines(self) -> list[str]:
         return [line for lines in claim_paragraphs(self.claims) for line in lines]
 
-    def _titled(self, figure: Figure) -> Figure:
-        """Return a figure with the study's title and the outcomes of its claims, for which it grows."""
+    def _titled(self, figure: Figure, ax: OwnAxes) -> Figure:
+        """Return a figure with the study's title and the outcomes of its claims, unless it has the user's axes."""
         width, height = figure.get_size_inches()
-        if lines := [wrapped(line, width - 0.3) for line in (self.title, *claim_title(self.claims)) if line]:
-            text = figure.suptitle(literal("\n".join(lines)), fontsize=FONT)
+        texts = filter(None, (self.title, *claim_title(self.claims))) if ax is None else ()
+        if lines := [fitted(literal(line), 72 * (width - 0.3), title_size()) for line in texts]:
+            text = figure.suptitle("\n".join(lines), fontsize=title_size())
             figure.set_size_inches(width, height + text.get_window_extent().height / figure.dpi + 0.08)
         return figure
 
@@ -157,7 +159,7 @@ class BaseReport(ABC):
         latex: bool = False,
         overwrite: bool = False,
         x: Sequence[Panel] | None = None,
-        **options: Unpack[CurveOptions],
+        **options: Unpack[FigureOptions],
     ) -> None:
         """Write ``report.png``, ``.pdf``, ``.csv``, ``.md``, ``_ranking.csv``, and on request ``.html`` and ``.tex``.
 
@@ -174,7 +176,7 @@ class BaseReport(ABC):
         check_outputs(folder, [*names, *[CLAIMS_FILE] * bool(self.claims)], overwrite)
         curves = self.figure(**options) if x is None else self.figure(x, **options)
         save_both(curves, folder, "report", " | ".join(f"Warning: {one_line(line)}" for line in self.warnings))
-        others = self._write_figures(folder, latex)
+        others = self._write_figures(folder, latex, style_of(options))
         markdown = markdown_lists(claim_paragraphs(self.claims)) + self._markdown()
         texts = {"report.csv": self.text("csv"), "report.md": markdown, RANKING_FILE: self._ranking_csv()}
         if self.claims:

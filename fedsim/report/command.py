@@ -12,7 +12,7 @@ from typing import Any, Unpack
 from fedsim.core.checks import check_choice, check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.outputs import check_outputs
-from fedsim.plots.options import CurveOptions, check_options
+from fedsim.plots.options import CommandOptions, check_figure_options, figure_options
 from fedsim.report.base import FORMATS, file_names
 from fedsim.report.figures import FIGURE_FILES
 from fedsim.report.making import make_report
@@ -38,7 +38,7 @@ def main(
     best: Sequence[str] | None = None,
     by: str | None = None,
     in_a_row: int | None = None,
-    **options: Unpack[CurveOptions],
+    **options: Unpack[CommandOptions],
 ) -> int:
     """Print the verdict on the runs in ``directories``, and write it to files with all tables and a figure.
 
@@ -53,7 +53,7 @@ def main(
         overwrite: also replace files that the user has written or changed. Reports of fedsim are always replaced.
         best: tuned settings, such as ``local.lr``. Only the groups with their best values are reported.
         by: what ``best`` goes by, see :data:`~fedsim.report.choice.CRITERIA`.
-        options: the band, and limits and scales of the axes.
+        options: the band, limits and scales of the axes, and the looks of methods.
 
     Returns:
         The exit status 0.
@@ -65,7 +65,7 @@ def main(
     if format is not None:
         check_choice("format", format, FORMATS)
     check_optional_int("in_a_row", in_a_row, minimum=1)
-    check_options(options)
+    drawn: dict[str, Any] = dict(figure_options(options))
     if by is not None and not best:
         raise ConfigError(f"by={by}: has no effect without --best; add --best local.lr, or leave it out")
     folder = common_folder(directories) if out is None else Path(out)
@@ -111,10 +111,9 @@ def main(
     if folder is None:
         message = "no figure: the runs have no common folder; name a folder with --out"
     else:
-        drawn: dict[str, Any] = {key: each for key, each in options.items() if each is not None}
         if is_study and not best:
             drawn = study_figure(report, _with_stored_options(Path(directories[0]), drawn, metric))
-            check_options({key: each for key, each in drawn.items() if key != "x"})
+            check_figure_options({key: each for key, each in drawn.items() if key != "x"})
         report.write(folder, html=html, latex=format == "latex", overwrite=overwrite, **drawn)
         message = f"page: {folder / 'report.html'}\n" if html else ""
         latex = ", report.tex, report_table.tex" if format == "latex" else ""

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import matplotlib
 from matplotlib.axes import Axes
@@ -14,25 +14,18 @@ from matplotlib.figure import Figure
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.outputs import is_output
-from fedsim.plots.curves import MAXIMUM_LEGEND, XAxis, draw_overview
-from fedsim.plots.estimates import Point, draw_points, draw_ratios, place_values, point_legend, row_label
-from fedsim.plots.names import shown_label
-from fedsim.plots.options import CurveOptions
+from fedsim.plots.curves import MAXIMUM_LEGEND, XAxis, draw_overview, overview_figure
+from fedsim.plots.estimates import Point, draw_points, draw_ratios, place_values, point_legend, ratio_rows, row_label
+from fedsim.plots.legends import explain, note_size
+from fedsim.plots.lines import Looks
+from fedsim.plots.options import CurveOptions, FigureOptions, StyleOptions
 from fedsim.plots.panels import PAGE, all_methods, case_curves, case_title, label_edges, panel_grid
-from fedsim.plots.style import (
-    FONT,
-    GREY,
-    MEGABYTE,
-    add_legend,
-    literal,
-    new_figure,
-    save,
-    wrapped,
-)
+from fedsim.plots.style import MEGABYTE, OwnAxes, figure_of, first_panel, ink, label_size, new_figure, own_panels, save
+from fedsim.plots.text import literal, wrapped
 from fedsim.report.measures import COSTS, WORDS
 from fedsim.report.overview import LAST_FIFTH
 from fedsim.report.paper import Outcome, _over_seeds, _period
-from fedsim.runs.grouping.groups import Groups, prefer_evaluated
+from fedsim.runs.grouping.groups import prefer_evaluated
 from fedsim.runs.grouping.paired import Estimate
 from fedsim.runs.reference import is_reference
 
@@ -57,26 +50,40 @@ def main_axis(outcomes: Sequence[Outcome], options: CurveOptions) -> XAxis:
     return found.pop() if len(found) == 1 and not options.get("xlim") else "time"
 
 
-def curves_with_ratios(outcome: Outcome, drawn: Groups, x: Sequence[Panel], options: CurveOptions) -> Figure:
-    """Return the figure of one comparison: the curves of the groups ``drawn`` against ``x``, and then the ratios."""
-    axes, target = [each for each in x if each != RATIOS], outcome.comparison.target
-    if not axes:
-        return ratio_figure([outcome])
-    height = max(2.6, _ratios_height([outcome]))
-    figure = new_figure(PAGE + 2.5 * (len(axes) - 1), height)
-    *panels, last = figure.subplots(
-        1, len(axes) + 1, width_ratios=[*[1.6] * len(axes), 1], gridspec_kw={"wspace": 0.05}
-    )
-    for panel in panels[1:]:
-        panel.sharey(panels[0])
-    levels = [each.level for each in outcome.comparison.targets if each.level is not None]
-    handles, name = draw_overview(panels, drawn, target.metric, levels, target.selection_column, axes, options)
-    _ratio_panel(last, outcome, outcome.comparison.groups, 2.2)
-    add_legend(figure, handles, f"Curves: {name or 'one seed'}. Bars: {_ratio_key([outcome])}.")
-    return figure
+def comparison_figure(outcome: Outcome, x: Sequence[Panel], options: FigureOptions, ax: OwnAxes) -> Figure:
+    """Return the figure of one comparison: the curves against ``x``, and then the ratios if ``x`` has them."""
+    comparison, target = outcome.comparison, outcome.comparison.target
+    with_ratios = not isinstance(x, str) and RATIOS in x
+    axes = [each for each in x if each != RATIOS] if with_ratios else cast("Sequence[XAxis]", x)
+    if with_ratios and not has_ratios(outcome):
+        axes, with_ratios = axes or ["time"], False
+    if with_ratios and not axes:
+        return ratio_figure([outcome], style=options, ax=ax)
+    looks = Looks(comparison.groups, options, first_panel(ax), dict.fromkeys(comparison.diverged, " (diverged)"))
+    groups = prefer_evaluated(looks.select(comparison.groups), lambda _: None, target.metric)
+    levels = [each.level for each in comparison.targets if each.level is not None]
+    curves = groups, target.metric, levels, target.selection_column, axes, options, looks
+    if not with_ratios:
+        return overview_figure(*curves, ax)
+    if ax is None:
+        figure = new_figure(PAGE + 2.5 * (len(axes) - 1), max(2.6, _ratios_height([outcome], looks)))
+        widths = [*[1.6] * len(axes), 1]
+        *panels, last = figure.subplots(1, len(widths), width_ratios=widths, gridspec_kw={"wspace": 0.05})
+        for panel in panels[1:]:
+            panel.sharey(panels[0])
+    else:
+        *panels, last = own_panels(ax, len(axes) + 1)
+    handles, note = draw_overview(panels, *curves)
+    _ratio_panel(last, outcome, looks, 2.2)
+    if ax is None:
+        explain(last, handles, f"Curves: {note or 'one seed'}. Bars: {_ratio_key([outcome])}.", True, looks.legend)
+    else:
+        explain(panels[0], handles, note, False, looks.legend)
+        explain(last, [], _ratio_key([outcome]), False, looks.legend)
+    return figure_of(last)
 
 
-def curve_panels(outcomes: Sequence[Outcome], x: Sequence[Panel] | None, options: CurveOptions) -> Figure:
+def curve_panels(outcomes: Sequence[Outcome], x: Sequence[Panel] | None, options: FigureOptions, ax: OwnAxes) -> Figure:
     """Return a panel of curves for each case and each of ``x``."""
     cases = []
     for each in outcomes:
@@ -86,7 +93,12 @@ def curve_panels(outcomes: Sequence[Outcome], x: Sequence[Panel] | None, options
     if isinstance(x, str):
         raise ConfigError(f"x={x}: must be a list of axes, such as ['time']")
     axes = [each for each in x or () if each != RATIOS] or [main_axis(outcomes, options)]
-    return case_curves(cases, axes, options, remark=_divergences(outcomes))
+    return case_curves(cases, axes, options, looks_of(outcomes, options, ax), remark=_divergences(outcomes), ax=ax)
+
+
+def looks_of(outcomes: Sequence[Outcome], style: StyleOptions | None, ax: OwnAxes = None) -> Looks:
+    """Return the looks of the methods of all cases, so that each figure of a report has the same."""
+    return Looks(all_methods([each.case for each in outcomes]), style, first_panel(ax))
 
 
 def _divergences(outcomes: Sequence[Outcome]) -> str:
@@ -95,52 +107,53 @@ def _divergences(outcomes: Sequence[Outcome]) -> str:
     return literal(f"; some runs have diverged: {'; '.join(labels)}") if labels else ""
 
 
-def ratio_figure(outcomes: Sequence[Outcome], width: float | None = None) -> Figure:
+def ratio_figure(
+    outcomes: Sequence[Outcome], width: float | None = None, style: StyleOptions | None = None, ax: OwnAxes = None
+) -> Figure:
     """Return a panel for each case, with the ratio of each method to the baseline and its interval.
 
     Raises:
         ConfigError: if no case has methods to compare.
     """
-    outcomes = [each for each in outcomes if has_ratios(each)]
+    looks, outcomes = looks_of(outcomes, style, ax), [each for each in outcomes if has_ratios(each)]
     if not outcomes:
         raise ConfigError(f"ratios: needs 2 to {2 * MAXIMUM_LEGEND} groups with a metric, other than references")
     titles = [case_title(each.case) for each in outcomes]
-    figure, panels = panel_grid(titles, width, 3.0, _ratios_height(outcomes), margin=1.1)
-    methods = all_methods([each.case for each in outcomes])
+    figure, panels = panel_grid(titles, width, 3.0, _ratios_height(outcomes, looks), margin=1.1, ax=ax)
     for panel, outcome in zip(panels, outcomes, strict=True):
-        _ratio_panel(panel, outcome, methods, 2.2)
+        _ratio_panel(panel, outcome, looks, 2.2)
     label_edges(panels)
-    add_legend(figure, [], _ratio_key(outcomes))
+    explain(panels[-1], [], _ratio_key(outcomes), ax is None, looks.legend)
     return figure
 
 
-def _ratios_height(outcomes: Sequence[Outcome]) -> float:
+def _ratios_height(outcomes: Sequence[Outcome], looks: Looks) -> float:
     heights = []
     for each in outcomes:
-        labels = each.rankings[str(each.measure)].order
-        lines = max(row_label(label, each.comparison.groups).count("\n") for label in labels)
+        labels = ratio_rows(each.rankings[str(each.measure)], looks)
+        lines = max((row_label(label, looks).count("\n") for label in labels), default=0)
         heights.append(0.85 + len(labels) * (0.2 + 0.12 * lines) + 0.14 * lines)
     return max(heights)
 
 
-def _ratio_panel(ax: Axes, outcome: Outcome, methods: Groups, inches: float) -> None:
+def _ratio_panel(ax: Axes, outcome: Outcome, looks: Looks, inches: float) -> None:
     measure, baseline = str(outcome.measure), str(outcome.baseline)
-    ranking, name = outcome.rankings[measure], shown_label(baseline, methods[baseline])
+    ranking, name = outcome.rankings[measure], looks.texts[baseline]
     is_points = outcome.in_per_cent and measure not in COSTS
-    draw_ratios(ax, ranking, baseline, methods, 100 if is_points else 1)
-    metric = ranking.name.replace("_", " ")
+    draw_ratios(ax, ranking, baseline, looks, 100 if is_points else 1)
+    metric, goal = literal(ranking.name.replace("_", " ")), literal(outcome.goal if measure in COSTS else "")
     if measure == "late":
         metric = f"mean {metric.removeprefix('late ')} over the last fifth"
     if not ranking.relative:
-        unit = "points" if is_points else ranking.unit
+        unit = "points" if is_points else literal(ranking.unit)
         lines = [f"difference from {name}", f"in {metric}{f' ({unit})' * bool(unit)}"]
     elif measure == "time":
-        lines = [f"speed-up over {name}", f"to {outcome.goal}"]
+        lines = [f"speed-up over {name}", f"to {goal}"]
     elif measure in COSTS:
-        lines = [f"saving over {name} in {WORDS[measure].word}", f"to {outcome.goal}"]
+        lines = [f"saving over {name} in {WORDS[measure].word}", f"to {goal}"]
     else:
         lines = [f"improvement factor over {name}", f"in {metric}"]
-    ax.set_xlabel(literal("\n".join(wrapped(line, 0.88 * inches) for line in lines)), fontsize=FONT)
+    ax.set_xlabel("\n".join(wrapped(line, 0.88 * inches) for line in lines), fontsize=label_size())
 
 
 def _ratio_key(outcomes: Sequence[Outcome]) -> str:
@@ -153,10 +166,10 @@ def _ratio_key(outcomes: Sequence[Outcome]) -> str:
         parts.append("no difference is tested")
     if any(each.estimates[label].bound for each in rankings for label in each.order):
         parts.append("arrow: a bound, because runs miss the target")
-    return "; ".join(parts)
+    return literal("; ".join(parts))
 
 
-def vary_figure(outcomes: Sequence[Outcome], width: float | None = None) -> Figure:
+def vary_figure(outcomes: Sequence[Outcome], width: float | None = None, style: StyleOptions | None = None) -> Figure:
     """Return a panel for each scenario, with the late metric of each method against the varied setting.
 
     Raises:
@@ -168,13 +181,14 @@ def vary_figure(outcomes: Sequence[Outcome], width: float | None = None) -> Figu
         )
     values = list(dict.fromkeys(each.case.value for each in outcomes))
 
-    def draw(ax: Axes, row: Sequence[Outcome], methods: Groups) -> bool:
+    def draw(ax: Axes, row: Sequence[Outcome], looks: Looks) -> bool:
         places, is_ordered = place_values(ax, values)
         points = _points(sorted(row, key=lambda each: places[each.case.value]), lambda each, _: places[each.case.value])
         if not is_ordered:  # without lines, points can stand side by side
+            methods = looks.select(looks.groups)
             shifts = {label: 0.5 * ((number + 0.5) / len(methods) - 0.5) for number, label in enumerate(methods)}
-            points = {label: [(x + shifts[label], y) for x, y in own] for label, own in points.items()}
-        draw_points(ax, points, methods, is_ordered, _is_relative(row))
+            points = {label: [(x + shifts[label], y) for x, y in own] for label, own in looks.select(points).items()}
+        draw_points(ax, points, looks, is_ordered, _is_relative(row))
         if not is_ordered:
             ax.set_xlim(-0.5, len(values) - 0.5)
         is_crowded = len(values) * max(map(len, values)) > 28
@@ -182,13 +196,13 @@ def vary_figure(outcomes: Sequence[Outcome], width: float | None = None) -> Figu
         texts = [literal(wrapped("∞" if each == "inf" else each, 1.0)) for each in places]
         ax.set_xticks(list(places.values()), texts, **turned)
         ax.set_xticks([], minor=True)
-        ax.set_xlabel(literal(outcomes[0].case.setting), fontsize=FONT)
+        ax.set_xlabel(literal(outcomes[0].case.setting), fontsize=label_size())
         return is_ordered
 
-    return _metric_figure(outcomes, draw, width)
+    return _metric_figure(outcomes, draw, width, style)
 
 
-def cost_figure(outcomes: Sequence[Outcome], width: float | None = None) -> Figure:
+def cost_figure(outcomes: Sequence[Outcome], width: float | None = None, style: StyleOptions | None = None) -> Figure:
     """Return a panel for each scenario, with the late metric of each method against the cost of its whole run.
 
     The cost is the traffic; or the time if the traffic is the budget. Lines join the values of a varied setting.
@@ -202,8 +216,9 @@ def cost_figure(outcomes: Sequence[Outcome], width: float | None = None) -> Figu
             return 1.0
         return total.time.mean if is_time else total.bytes.mean / MEGABYTE
 
-    def draw(ax: Axes, row: Sequence[Outcome], methods: Groups) -> bool:
-        points = _points(row, cost)
+    def draw(ax: Axes, row: Sequence[Outcome], looks: Looks) -> bool:
+        methods = looks.groups
+        points = looks.select(_points(row, cost))
         # A reference has no cost, so there is no place for one that changes with the setting.
         references = {label: own for label, own in points.items() if is_reference(methods[label][0])}
         points = {label: sorted(own) for label, own in points.items() if label not in references}
@@ -211,19 +226,19 @@ def cost_figure(outcomes: Sequence[Outcome], width: float | None = None) -> Figu
         points |= {label: own for label, own in references.items() if len({y.value for _, y in own}) == 1}
         if costs and 0 < 5 * min(costs) < max(costs):
             ax.set_xscale("log")
-        draw_points(ax, points, methods, len(row) > 1, _is_relative(row))
+        draw_points(ax, points, looks, len(row) > 1, _is_relative(row))
         # The values are written beside the first method that they change.
         varied = next((label for label, own in points.items() if len({(x, y.value) for x, y in own}) > 1), None)
         for each in row if varied else ():
             for x, y in _points([each], cost).get(str(varied), ()):
                 text = literal(wrapped(each.case.value, 1.0))
-                ax.annotate(text, (x, y.value), (4, -8), textcoords="offset points", fontsize=FONT - 2, color=GREY)
+                ax.annotate(text, (x, y.value), (4, -8), textcoords="offset points", fontsize=note_size(), color=ink())
         name = f"time ({row[0].comparison.time_unit})" if is_time else "traffic, up + down (MB)"
-        ax.set_xlabel(f"total {name}", fontsize=FONT)
+        ax.set_xlabel(f"total {name}", fontsize=label_size())
         return len(row) > 1
 
     setting = outcomes[0].case.setting
-    return _metric_figure(outcomes, draw, width, f"; a point for each value of {setting}" if setting else "")
+    return _metric_figure(outcomes, draw, width, style, f"; a point for each value of {setting}" if setting else "")
 
 
 def _points(outcomes: Sequence[Outcome], x_of: Callable[[Outcome, str], float]) -> dict[str, list[Point]]:
@@ -244,30 +259,36 @@ def _is_relative(outcomes: Sequence[Outcome]) -> bool:
 
 def _metric_figure(
     outcomes: Sequence[Outcome],
-    draw: Callable[[Axes, Sequence[Outcome], Groups], bool],
+    draw: Callable[[Axes, Sequence[Outcome], Looks], bool],
     width: float | None,
+    style: StyleOptions | None,
     remark: str = "",
 ) -> Figure:
     """Return a panel for each scenario; ``draw`` fills one, and returns whether lines join its points."""
-    outcomes = [each for each in outcomes if "late" in each.rankings]
+    looks, outcomes = looks_of(outcomes, style), [each for each in outcomes if "late" in each.rankings]
     if not outcomes:
         raise ConfigError("metric: the runs have no metric with finite values")
     scenarios = list(dict.fromkeys(each.case.scenario for each in outcomes))
     figure, panels = panel_grid(scenarios, width, 2.2, 2.2)
-    methods, is_joined = all_methods([each.case for each in outcomes]), False
+    is_joined = False
     for panel, scenario in zip(panels, scenarios, strict=True):
         row = [each for each in outcomes if each.case.scenario == scenario]
-        is_joined |= draw(panel, row, methods)
-        panel.set_ylabel(literal(wrapped(row[0].metric_name, 1.7)), fontsize=FONT)
+        is_joined |= draw(panel, row, looks)
+        panel.set_ylabel(literal(wrapped(row[0].metric_name, 1.7)), fontsize=label_size())
     label_edges(panels)
     over = _over_seeds(outcomes, "mean and 95 % confidence interval of")
     key = f"{_period(outcomes, f'averaged {LAST_FIFTH}')}; {over}"
-    key += remark + _divergences(outcomes)
-    add_legend(figure, point_legend(methods, is_joined) if len(methods) <= MAXIMUM_LEGEND else [], key)
+    key = literal(key + remark) + _divergences(outcomes)
+    lines = point_legend(looks, is_joined)
+    explain(panels[0], lines if len(lines) <= MAXIMUM_LEGEND else [], key, True, looks.legend)
     return figure
 
 
-FIGURES = {RATIOS: ratio_figure, "cost": cost_figure, "vary": vary_figure}
+FIGURES: dict[str, Callable[[Sequence[Outcome], float | None, StyleOptions | None], Figure]] = {
+    RATIOS: ratio_figure,
+    "cost": cost_figure,
+    "vary": vary_figure,
+}
 """The figures of this module, by their names in ``fedsim plot``."""
 
 VARY_FILE = "report_vary.csv"
@@ -276,7 +297,9 @@ VARY_FILE = "report_vary.csv"
 FIGURE_FILES = [*(f"report_{name}.{kind}" for name in FIGURES for kind in ("png", "pdf")), VARY_FILE]
 
 
-def write_figures(outcomes: Sequence[Outcome], folder: Path, with_ratios: bool = True) -> dict[str, Figure]:
+def write_figures(
+    outcomes: Sequence[Outcome], folder: Path, with_ratios: bool = True, style: StyleOptions | None = None
+) -> dict[str, Figure]:
     """Write and return the figures that have something to compare, and delete the others of an earlier study."""
     has_metric = any("late" in each.rankings for each in outcomes)
     wanted = {
@@ -284,7 +307,7 @@ def write_figures(outcomes: Sequence[Outcome], folder: Path, with_ratios: bool =
         "cost": has_metric and (bool(outcomes[0].case.setting) or any(map(has_ratios, outcomes))),
         "vary": has_metric and bool(outcomes[0].case.setting),
     }
-    figures = {name: draw(outcomes) for name, draw in FIGURES.items() if wanted[name]}
+    figures = {name: draw(outcomes, None, style) for name, draw in FIGURES.items() if wanted[name]}
     for name in FIGURES:
         if wanted[name]:
             save_both(figures[name], folder, f"report_{name}")

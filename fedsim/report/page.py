@@ -6,7 +6,7 @@ import base64
 from collections.abc import Mapping, Sequence
 from html import escape
 from itertools import islice
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from matplotlib.figure import Figure
 
@@ -14,17 +14,13 @@ from fedsim import plots
 from fedsim.core import __version__
 from fedsim.core.errors import FedsimError
 from fedsim.plots.curves import MAXIMUM_LEGEND
+from fedsim.plots.lines import Looks
 from fedsim.plots.style import as_png
-from fedsim.report.comparison import (
-    Comparison,
-)
+from fedsim.report.comparison import Comparison
 from fedsim.report.description import methods_table, shared_table
 from fedsim.report.tables import TextTable
 from fedsim.runs.grouping.cases import study_name
-from fedsim.runs.grouping.groups import (
-    Groups,
-    configuration_differences,
-)
+from fedsim.runs.grouping.groups import Groups, configuration_differences
 
 MAXIMUM_PANELS = 9
 """Maximum number of groups in figures with one panel per group."""
@@ -64,7 +60,7 @@ def as_page(
     warnings: Sequence[str],
     overview: Figure,
     notes: Sequence[str] = (),
-    options: plots.CurveOptions | None = None,
+    options: plots.FigureOptions | None = None,
     verdict: Sequence[str] = (),
     short_tables: Sequence[TextTable] = (),
     figures: Mapping[str, Figure] | None = None,
@@ -183,21 +179,20 @@ def _html_tables(tables: Sequence[TextTable]) -> list[str]:
     return parts
 
 
-def _other_figures(comparison: Comparison, options: plots.CurveOptions) -> list[str]:
+def _other_figures(comparison: Comparison, options: plots.FigureOptions) -> list[str]:
     """Return all figures of ``fedsim plot`` in HTML, except for those in the overview and those without data."""
-    groups, figures = comparison.groups, []
+    looks = Looks(comparison.groups, options)
+    groups, style, figures = looks.select(comparison.groups), looks.options, []
     for name, kind in plots.FIGURES.items():
         if name in ("time", "bytes"):  # part of the overview
             continue
         shown = dict(islice(groups.items(), MAXIMUM_PANELS if kind.one_group else MAXIMUM_LEGEND))
         metric = comparison.target.metric if name in ("rounds", "updates") else None
-        own: plots.CurveOptions = (
-            {**options, "xlim": None}
-            if metric
-            else {"band": options.get("band"), "smooth": options.get("smooth")}
-            if kind.x
-            else {}
-        )
+        own: dict[str, Any] = {"labels": looks.texts} if kind.one_group else dict(style)
+        if kind.x:
+            own |= {
+                key: options.get(key) for key in ("band", "smooth", *(("ylim", "xscale", "yscale") if metric else ()))
+            }
         try:
             figure = plots.draw(name, shown, metric=metric, width=5.5, **own)
         except FedsimError:  # the runs have no data for this figure, such as peers or classes

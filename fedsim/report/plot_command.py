@@ -11,12 +11,10 @@ from fedsim import plots
 from fedsim.core.checks import check_choice, check_number
 from fedsim.core.errors import ConfigError
 from fedsim.plots.command import write_figure
-from fedsim.plots.options import CurveOptions, check_options, set_limits
+from fedsim.plots.options import CommandOptions, figure_options, set_limits, style_of
 from fedsim.report.command import parse_levels
 from fedsim.report.figures import FIGURES, RATIOS
 from fedsim.report.making import make_report
-from fedsim.report.result import Report
-from fedsim.report.scenarios import ScenarioReport
 from fedsim.runs.grouping.groups import Labels
 
 __all__: list[str] = []
@@ -33,15 +31,16 @@ def main(
     labels: Labels | None = None,
     target: str | None = None,
     baseline: str | None = None,
-    **options: Unpack[CurveOptions],
+    **options: Unpack[CommandOptions],
 ) -> int:
     """Draw a figure as :func:`fedsim.plots.main` does. ``target`` and ``baseline`` are for the ratios."""
     check_choice("plot", name, [*plots.FIGURES, *FIGURES])
     unused = {} if name == RATIOS else {"target": target, "baseline": baseline}
+    given = figure_options(options)
+    style = style_of(given)
     if name in FIGURES:
-        check_options(options)
         limit = "xlim" if name == RATIOS else "ylim"
-        unused |= {key: str(value) for key, value in options.items() if key != limit and value is not None}
+        unused |= {key: str(value) for key, value in given.items() if key not in (limit, *style)}
     for key, value in unused.items():
         if value is not None:
             raise ConfigError(f"{key}={value}: has no effect on the figure {name}; leave it out")
@@ -56,9 +55,8 @@ def main(
         raise ConfigError(f"target={target}: must be one level; draw a figure for each")
 
     def draw() -> Figure:
-        report: Report | ScenarioReport
         report = make_report(directories, target=levels, metric=metric, baseline=baseline, labels=labels)
-        figure = FIGURES[name](report._outcomes if isinstance(report, ScenarioReport) else [report._outcome], width)
+        figure = FIGURES[name](report._outcomes, width, style)
         for ax in figure.axes:
             set_limits(ax, options)
         return figure

@@ -9,20 +9,20 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import compress
 from pathlib import Path
-from typing import TYPE_CHECKING, TextIO, Unpack, cast
+from typing import TYPE_CHECKING, TextIO, Unpack
 
 from matplotlib.figure import Figure
 
-from fedsim import plots
 from fedsim.core.checks import check_choice
-from fedsim.plots import CurveOptions
 from fedsim.plots.names import shown_label
+from fedsim.plots.options import FigureOptions, StyleOptions
+from fedsim.plots.style import OwnAxes
 from fedsim.report.base import FORMATS, BaseReport
 from fedsim.report.caveats import data_findings
 from fedsim.report.claim_texts import claim_tables
 from fedsim.report.claims import ClaimResult
 from fedsim.report.comparison import Comparison
-from fedsim.report.figures import RATIOS, Panel, curves_with_ratios, has_ratios
+from fedsim.report.figures import Panel, comparison_figure, looks_of
 from fedsim.report.formats import TEXT_COLUMNS, as_csv, as_markdown, ranking_csv
 from fedsim.report.latex import as_latex, as_paper_latex
 from fedsim.report.measures import OWN, WORDS, deciding_measure, rankings
@@ -35,13 +35,10 @@ from fedsim.report.tables import TextTable, text_tables
 from fedsim.report.terminal import print_verdict
 from fedsim.report.verdict import verdict
 from fedsim.runs.grouping.cases import Case
-from fedsim.runs.grouping.groups import prefer_evaluated
 from fedsim.runs.grouping.ranking import Ranking
 
 if TYPE_CHECKING:
     import pandas as pd
-
-    from fedsim.plots.curves import XAxis
 
 
 @dataclass(frozen=True, repr=False)
@@ -171,26 +168,14 @@ class Report(BaseReport):
     def _outcomes(self) -> list[Outcome]:
         return [self._outcome]
 
-    def figure(self, x: Sequence[Panel] = ("time", "bytes"), **options: Unpack[CurveOptions]) -> Figure:
+    def figure(
+        self, x: Sequence[Panel] = ("time", "bytes"), *, ax: OwnAxes = None, **options: Unpack[FigureOptions]
+    ) -> Figure:
         """Return the metric against each of ``x``, with lines at the targets; see :func:`fedsim.plots.overview`.
 
         With ``ratios`` in ``x``, a last panel ranks the groups by their ratio to the baseline, if there are several.
         """
-        comparison, target = self.comparison, self.comparison.target
-        levels = [each.level for each in comparison.targets if each.level is not None]
-        groups = {
-            f"{shown_label(label, runs)} (diverged)" if label in comparison.diverged else label: runs
-            for label, runs in prefer_evaluated(comparison.groups, lambda _: None, target.metric).items()
-        }
-        if not isinstance(x, str) and RATIOS in x:
-            if has_ratios(self._outcome):
-                return self._titled(curves_with_ratios(self._outcome, groups, x, options))
-            x = [each for each in x if each != RATIOS] or ["time"]
-        axes = cast("Sequence[XAxis]", x)
-        figure = plots.overview(
-            groups, target.metric, targets=levels, target_metric=target.selection_column, x=axes, **options
-        )
-        return self._titled(figure)
+        return self._titled(comparison_figure(self._outcome, x, options, ax), ax)
 
     def text(self, format: str = "rich") -> str:
         """Return tables and warnings as ``rich`` for a terminal, ``markdown``, ``csv`` or ``latex``."""
@@ -216,10 +201,11 @@ class Report(BaseReport):
         else:  # the notes of the overview have the guarantees of privacy, and the warnings
             self._answer._print(self._general_verdict, file, more=table.notes)
 
-    def _write_figures(self, folder: Path, latex: bool) -> dict[str, Figure]:
+    def _write_figures(self, folder: Path, latex: bool, style: StyleOptions) -> dict[str, Figure]:
+        looks = looks_of(self._outcomes, style)
         if self.sites is None:
-            return write_sites(folder, {}, "", ())
-        return write_sites(folder, {"": self.sites}, self.sites.csv(), self.sites.tables if latex else ())
+            return write_sites(folder, {}, "", (), looks)
+        return write_sites(folder, {"": self.sites}, self.sites.csv(), self.sites.tables if latex else (), looks)
 
     def _markdown(self) -> str:
         if not self._answer:
@@ -232,7 +218,7 @@ class Report(BaseReport):
     def _ranking_csv(self) -> str:
         return ranking_csv(self.comparison, self.rankings)
 
-    def _page(self, curves: Figure, others: Mapping[str, Figure], options: CurveOptions) -> str:
+    def _page(self, curves: Figure, others: Mapping[str, Figure], options: FigureOptions) -> str:
         short = [*(self._answer.short_tables if self._answer else ()), *self._short_tables]
         rest = (self.warnings, curves, self.notes, options, self._whole_verdict, short, others)
         return as_page(self.comparison, self._details, *rest, answers_sites=bool(self._answer), head=self._head)

@@ -16,7 +16,8 @@ from typing_extensions import override
 from fedsim.core.checks import check_choice, parse_scalar
 from fedsim.core.errors import one_line
 from fedsim.core.outputs import output
-from fedsim.plots.options import CurveOptions
+from fedsim.plots.options import CurveOptions, FigureOptions, StyleOptions
+from fedsim.plots.style import OwnAxes
 from fedsim.report.ablation import Ablation, ablation_csv, ablation_tables, ablation_verdict, ablations
 from fedsim.report.base import FORMATS, BaseReport
 from fedsim.report.claims import ClaimResult
@@ -27,6 +28,7 @@ from fedsim.report.figures import (
     Panel,
     curve_panels,
     has_ratios,
+    looks_of,
     main_axis,
     write_figures,
 )
@@ -157,9 +159,11 @@ class ScenarioReport(BaseReport):
         writer.writerows(rows)
         return stream.getvalue()
 
-    def figure(self, x: Sequence[Panel] | None = None, **options: Unpack[CurveOptions]) -> Figure:
+    def figure(
+        self, x: Sequence[Panel] | None = None, *, ax: OwnAxes = None, **options: Unpack[FigureOptions]
+    ) -> Figure:
         """Return a panel of curves for each case and each of ``x``; default: time, or traffic if that is the budget."""
-        return self._titled(curve_panels(self._outcomes, x, options))
+        return self._titled(curve_panels(self._outcomes, x, options, ax), ax)
 
     def text(self, format: str = "rich") -> str:
         """Return the tables as ``rich``, ``markdown`` or ``csv``; as ``latex`` without those of single cases."""
@@ -189,8 +193,8 @@ class ScenarioReport(BaseReport):
             *ablation_verdict(self._ablations),
         ]
 
-    def _write_figures(self, folder: Path, latex: bool) -> dict[str, Figure]:
-        figures = write_figures(self._outcomes, folder)
+    def _write_figures(self, folder: Path, latex: bool, style: StyleOptions) -> dict[str, Figure]:
+        figures = write_figures(self._outcomes, folder, style=style)
         if self.cases[0].setting:
             with output(folder, VARY_FILE) as draft:
                 draft.write_text(ablation_csv(self._ablations), encoding="utf-8", newline="\n")
@@ -200,7 +204,8 @@ class ScenarioReport(BaseReport):
             for label, each in self.sites.items()
             for table in each.tables
         ]
-        return figures | write_sites(folder, self.sites, site_csv, site_tables if latex else ())
+        looks = looks_of(self._outcomes, style)
+        return figures | write_sites(folder, self.sites, site_csv, site_tables if latex else (), looks)
 
     def _markdown(self) -> str:
         return "\n".join(
@@ -210,7 +215,7 @@ class ScenarioReport(BaseReport):
     def _ranking_csv(self) -> str:
         return self._joined([each._ranking_csv() for each in self.reports.values()])
 
-    def _page(self, curves: Figure, others: Mapping[str, Figure], options: CurveOptions) -> str:
+    def _page(self, curves: Figure, others: Mapping[str, Figure], options: FigureOptions) -> str:
         groups = {label_in(name, case.label): runs for case in self.cases for name, runs in case.groups.items()}
         tables, figures = [*self._summaries, *self._ablation_tables], {"curves": curves, **others}
         parts = tables, figures, self.warnings, self._details, self.notes

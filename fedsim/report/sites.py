@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, TextIO
+from typing import TYPE_CHECKING, TextIO, Unpack
 
 import numpy as np
 from matplotlib.figure import Figure
@@ -17,7 +17,10 @@ from matplotlib.figure import Figure
 from fedsim.core.errors import one_line
 from fedsim.core.outputs import is_output, output
 from fedsim.plots.fonts import families_for
+from fedsim.plots.lines import Looks
+from fedsim.plots.options import StyleOptions, check_style
 from fedsim.plots.sites import SitePanel, site_figure
+from fedsim.plots.style import OwnAxes, first_panel
 from fedsim.report.comparison import Comparison
 from fedsim.report.figures import save_both
 from fedsim.report.formats import _inert, _raw
@@ -214,9 +217,10 @@ class SiteReport:
         value, low, high = (self.results.text(each, "+") for each in gain[:3])
         return value if low == NONE else f"{value} ({low} to {high})"
 
-    def figure(self) -> Figure:
+    def figure(self, *, ax: OwnAxes = None, **style: Unpack[StyleOptions]) -> Figure:
         """Return the results and the gains of each site; of many sites their distribution."""
-        return sites_figure({"": self})
+        check_style(style, StyleOptions.__annotations__)
+        return sites_figure({"": self}, Looks(self.results.groups, style, first_panel(ax)), ax)
 
     def csv(self) -> str:
         """Return the text of ``report_sites.csv``."""
@@ -287,7 +291,7 @@ def with_findings(tables: Sequence[TextTable], findings: Sequence[str]) -> list[
     return [replace(table, notes=[*table.notes, *lines]) if not at else table for at, table in enumerate(tables)]
 
 
-def sites_figure(reports: Mapping[str, SiteReport]) -> Figure:
+def sites_figure(reports: Mapping[str, SiteReport], looks: Looks, ax: OwnAxes = None) -> Figure:
     """Return a row of panels for each report, by its title."""
     panels = []
     for title, report in reports.items():
@@ -309,11 +313,11 @@ def sites_figure(reports: Mapping[str, SiteReport]) -> Figure:
             gains = {label: [*own, results.mean_gain(label)] for label, own in gains.items()}
         estimates = {label: [Estimate(*each[:3]) for each in own] for label, own in gains.items()}
         panels.append(SitePanel(title, results.metric, results.groups, names, values, estimates, is_distribution))
-    return site_figure(panels)
+    return site_figure(panels, looks, ax)
 
 
 def write_sites(
-    folder: Path, reports: Mapping[str, SiteReport], csv_text: str, tables: Sequence[TextTable]
+    folder: Path, reports: Mapping[str, SiteReport], csv_text: str, tables: Sequence[TextTable], looks: Looks
 ) -> dict[str, Figure]:
     """Write ``SITE_FILES``, the LaTeX only if there are ``tables``, and return the figure by its caption.
 
@@ -324,7 +328,7 @@ def write_sites(
             if is_output(folder, name):
                 (folder / name).unlink(missing_ok=True)
         return {}
-    figure = sites_figure(reports)
+    figure = sites_figure(reports, looks)
     findings = list(dict.fromkeys(line for each in reports.values() for line in each.results.findings))
     save_both(figure, folder, "report_sites", " | ".join(f"Warning: {one_line(line)}" for line in findings))
     study = study_name(each.results.groups for each in reports.values())

@@ -1,0 +1,171 @@
+"""Legends and notes. They stand below the panels, so they cover nothing."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import numpy as np
+from matplotlib.artist import Artist
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.legend import Legend
+from matplotlib.text import Text
+from matplotlib.transforms import Bbox, IdentityTransform, offset_copy
+from typing_extensions import override
+
+from fedsim.plots.lines import Looks
+from fedsim.plots.style import FONT, figure_of, group_line, ink, title_size
+from fedsim.plots.text import ZERO_WIDTH_SPACE, fitted, text_width, wrapped
+from fedsim.plots.theme import font_size, magnification
+
+__all__: list[str] = []
+
+_COMPACT: dict[str, Any] = {
+    "frameon": False, "handletextpad": 0.5, "columnspacing": 1.0, "labelspacing": 0.3, "borderpad": 0.1,
+    "borderaxespad": 0.2,
+}  # fmt: skip
+
+
+def note_size() -> float:
+    """Return the size of notes, and of small texts in a panel, in points."""
+    return font_size("legend.fontsize", FONT - 1) * (FONT - 2) / (FONT - 1)
+
+
+def explain(ax: Axes, handles: Sequence[Artist], note: str, is_new: bool, legend: bool | None = None) -> None:
+    """Add a legend and a note below a figure that ``is_new``, or else below the user's axes.
+
+    ``legend`` is the option of :class:`~fedsim.plots.StyleOptions`. ``note`` is a text for matplotlib.
+    """
+    if legend is False:
+        return
+    if is_new:
+        add_legend(figure_of(ax), handles, note)
+        return
+    if legend and handles:
+        _add_panel_legend(ax, handles)
+    if note:
+        ax.add_artist(_Note(note, ax))
+    if note or (legend and handles):
+        _make_room(ax)
+
+
+def explain_lines(ax: Axes, labels: Iterable[str], looks: Looks, note: str, is_new: bool) -> None:
+    """Call :func:`explain` for a panel with a line for each group. By default, a single line has no legend."""
+    lines = [looks.line(label) for label in labels]
+    explain(ax, lines if len(lines) > 1 or looks.legend else [], note, is_new, looks.legend)
+
+
+def add_legend(figure: Figure, handles: Sequence[Artist], title: str = "") -> None:
+    """Add a legend below all panels, with a title if one is given. The figure grows by the height of the legend."""
+    if not handles and not title:
+        return
+    width, height = figure.get_size_inches()
+    size = font_size("legend.fontsize", FONT - 1)
+    labels = _labels(handles, width - 0.5 * magnification(), size)
+    legend = figure.legend(
+        handles, [" "] * len(handles), loc="outside lower center", ncols=_columns(labels, width, size, 2.0),
+        title=fitted(title, 72 * width - 12, note_size() + 0.5), fontsize=size, title_fontsize=note_size() + 0.5,
+        handlelength=2.0, **_COMPACT,
+    )  # fmt: skip
+    legend.get_title().set_color(ink())
+    _set_labels(legend, labels)
+    figure.set_size_inches(width, height + legend.get_window_extent().height / figure.dpi + 0.05)
+
+
+def add_group_legend(figure: Figure, labels: Iterable[str], title: str = "") -> None:
+    """Add a legend of the groups, if there are several, with the lines of the first panel that shows all of them."""
+    lines: Sequence[Artist] = [group_line(index, label) for index, label in enumerate(labels)]
+    drawn = (ax.get_legend_handles_labels()[0] for ax in figure.axes)
+    lines = next((handles for handles in drawn if len(handles) == len(lines)), lines)
+    add_legend(figure, lines if len(lines) > 1 else [], title)
+
+
+def _add_panel_legend(ax: Axes, handles: Sequence[Artist]) -> None:
+    figure, size = figure_of(ax), font_size("legend.fontsize", FONT - 2)
+    width, drop = ax.bbox.width / figure.dpi, (ax.bbox.y0 - _lower_edge(ax, None)) / figure.dpi
+    labels = _labels(handles, width - 0.3, size)
+    legend = ax.legend(
+        handles, [" "] * len(handles), loc="upper center", bbox_to_anchor=(0.5, 0),
+        bbox_transform=offset_copy(ax.transAxes, figure, y=-drop), ncols=_columns(labels, width, size, 1.2),
+        fontsize=size, handlelength=1.2, **_COMPACT,
+    )  # fmt: skip
+    _set_labels(legend, labels)
+
+
+def _labels(handles: Sequence[Artist], inches: float, size: float) -> list[str]:
+    texts = (str(handle.get_label()).removeprefix(ZERO_WIDTH_SPACE) for handle in handles)
+    return [wrapped(text, inches * (FONT - 1) / size) for text in texts]
+
+
+def _set_labels(legend: Legend, labels: Sequence[str]) -> None:
+    for text, label in zip(legend.get_texts(), labels, strict=True):
+        text.set_text(label)  # only now, because of labels that begin with an underscore
+
+
+def _columns(labels: Sequence[str], width: float, size: float, handle: float) -> int:
+    """Return the smallest number of columns with which a legend has as few rows as ``width`` inches allow."""
+    # In points. The gaps beside a label take 1.5 times the size of the font.
+    widths = [text_width(label, size) + (handle + 1.5) * size for label in labels]
+    for rows in range(1, len(labels)):
+        columns = math.ceil(len(labels) / rows)
+        if sum(max(column) for column in np.array_split(widths, columns)) <= 72 * width - 4:
+            return columns
+    return 1
+
+
+def _lower_edge(ax: Axes, renderer: Any) -> float:
+    """Return the lowest pixel of the frame, the x axis and the legend of axes."""
+    legend = ax.get_legend()
+    boxes = [ax.bbox, ax.xaxis.get_tightbbox(renderer), legend.get_tightbbox(renderer) if legend else None]
+    return float(min(box.y0 for box in boxes if box is not None))
+
+
+def _make_room(ax: Axes) -> None:
+    """Widen the margin or the gap below a subplot for what was added there, unless a layout engine does this."""
+    figure, cell = figure_of(ax), ax.get_subplotspec()
+    if figure.get_layout_engine() is not None or ax.figure is not figure or cell is None:
+        return
+    lowest = min([_lower_edge(ax, None), *(each.get_window_extent().y0 for each in ax.texts if type(each) is _Note)])
+    margins, cell = figure.subplotpars, cell.get_topmost_subplotspec()
+    # A position of its own would mislead a later tight_layout.
+    if cell.is_last_row():
+        needed = (ax.bbox.y0 - lowest + 2) / figure.bbox.height
+        figure.subplots_adjust(bottom=max(margins.bottom, min(needed, 0.6 * margins.top)))
+    else:
+        rows = cell.get_gridspec().nrows
+        gap = (ax.bbox.y0 - lowest + 2 * title_size() * figure.dpi / 72) / figure.bbox.height  # with room for a title
+        height = max(gap / 2, (margins.top - margins.bottom - (rows - 1) * gap) / rows)
+        figure.subplots_adjust(hspace=max(margins.hspace, gap / height))
+
+
+class _Note(Text):
+    """A text below the x axis that is never wider than the panel, whose size is only known when it is drawn."""
+
+    def __init__(self, text: str, ax: Axes) -> None:
+        super().__init__(text=text, ha="center", va="top", size=note_size(), color=ink(), clip_on=False)
+        self.set_transform(IdentityTransform())
+        self._ax = ax
+        for earlier in [each for each in ax.texts if type(each) is _Note]:  # of another call with the same axes
+            earlier.remove()
+            if (words := " ".join(earlier.get_text().split())) != text:
+                self.set_text(words if text in words else f"{words}; then {text}")
+
+    def _place(self, renderer: Any) -> None:
+        ax, pixels = self._ax, figure_of(self._ax).dpi / 72
+        # The names of rows can take most of a panel.
+        names = None if ax.get_ylabel() or ax.spines["left"].get_visible() else ax.yaxis.get_tightbbox(renderer)
+        left, right = min(ax.bbox.x0, names.x0) if names else ax.bbox.x0, ax.bbox.x1
+        self.set_text(fitted(self.get_text(), 0.95 * (right - left) / pixels, float(self.get_fontsize())))
+        self.set_position(((left + right) / 2, _lower_edge(ax, renderer) - 2 * pixels))
+
+    @override
+    def get_window_extent(self, renderer: Any = None, dpi: float | None = None) -> Bbox:
+        self._place(renderer)
+        return super().get_window_extent(renderer, dpi)
+
+    @override
+    def draw(self, renderer: Any) -> None:
+        self._place(renderer)
+        super().draw(renderer)
