@@ -16,7 +16,8 @@ Departures  The paper's quantised variant is not included. A peer that is offlin
 
 With ``local.momentum`` this is DFedAvgM of the same paper. With ``local=sam`` it is DFedSAM (Shi et al. 2023, arXiv
 2302.04083), and with Q > 1 as well DFedSAM-MGS. The authors of DFedSAM have not published their code. A port by others
-mixes the models before the local steps. Its mixing weights change the mean of the models, which those here do not.
+mixes the models before the local steps. It weights peers by their examples, which changes the mean of the models, and
+it updates BatchNorm's statistics at both gradients of a step. Here only the first does, which is at the model itself.
 
 **Single global merging** (Zhu et al. 2026, arXiv 2507.06542) is DFedAvg with rare gossip, ``topology=pull``, whose last
 round ends with the mean of all models instead of Q gossip steps. In general, this happens in the rounds from

@@ -15,6 +15,7 @@ from unittest.mock import MagicMock, patch
 
 import numpy as np
 import torch
+import yaml
 from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
@@ -23,6 +24,9 @@ import fedsim
 from experiments.authors.comparison import Weights
 from fedsim.core.randomness import Randomness
 from fedsim.data.partitions import LabelTable, Partition
+from fedsim.devices.availability import Slotted
+from fedsim.devices.compute import ConstantCompute
+from fedsim.devices.network import NoNetwork
 
 SIDE = 7
 CLASSES = 10
@@ -74,6 +78,25 @@ def problem(module: nn.Module, sizes: Sequence[int], **settings: Any) -> fedsim.
     """Return the problem in which clients with these numbers of :func:`images` train a module."""
     data = fedsim.Dataset.from_torch(images(sum(sizes)), images(50, "test"), scaling="none")
     return fedsim.Classification(data, module, InOrder(sizes), validation=0, **settings)
+
+
+class _Table(Slotted):
+    def __init__(self, table: NDArray[np.bool_]) -> None:
+        super().__init__(slot=1)
+        self.table = table
+
+    def states(self, ids: NDArray[np.int64], slot_number: int, before: NDArray[np.bool_] | None) -> NDArray[np.bool_]:
+        return self.table[slot_number % len(self.table)].copy()
+
+
+def replayed(online: NDArray[np.bool_], steps: int) -> fedsim.System:
+    """Return devices that are online as in ``online [rounds, clients]``, and need a second for a round's steps."""
+    return fedsim.System(ConstantCompute(1 / steps), NoNetwork(), _Table(online))
+
+
+def preset(name: str) -> dict[str, Any]:
+    """Return the arguments that one of fedsim's presets gives to its strategy."""
+    return yaml.safe_load((files("fedsim.conf") / "strategy" / f"{name}.yaml").read_text("utf-8"))["strategy"]
 
 
 def importable(folder: Path, unused: Iterable[str] = ()) -> None:

@@ -16,10 +16,7 @@ from torch import nn
 
 import fedsim
 from experiments.authors.comparison import Comparison, Program, Weights
-from experiments.authors.shared import flat, images, importable, loaded, mlp, positions, problem, run_script
-from fedsim.devices.availability import Slotted
-from fedsim.devices.compute import ConstantCompute
-from fedsim.devices.network import NoNetwork
+from experiments.authors.shared import flat, images, importable, loaded, mlp, positions, problem, replayed, run_script
 from fedsim.strategies.fedau import FedAU, KnownProbability
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.mifa import MIFA, FedVARP
@@ -65,21 +62,10 @@ def theirs(weighting: str, online: NDArray[np.bool_], clone: Path, make: Network
     return start, flat(network.state_dict())
 
 
-class Replayed(Slotted):
-    """Clients are online as in a table ``[rounds, clients]``, for a second per round."""
-
-    def __init__(self, table: NDArray[np.bool_]) -> None:
-        super().__init__(slot=1)
-        self.table = table
-
-    def states(self, ids: NDArray[np.int64], slot_number: int, before: NDArray[np.bool_] | None) -> NDArray[np.bool_]:
-        return self.table[slot_number % len(self.table)].copy()
-
-
 def ours(method: Method, online: NDArray[np.bool_], start: Weights, make: Network = mlp) -> Weights:
     local = fedsim.LocalSGD(lr=LR, batch_size=None, steps=STEPS)
     strategy = method(local, server_lr=SERVER_LR, round=fedsim.Round(sampling="online"))
-    system = fedsim.System(ConstantCompute(1 / STEPS), NoNetwork(), Replayed(online))
+    system = replayed(online, STEPS)
     task, stop = problem(loaded(make(), start), SIZES), fedsim.Stop(time_limit=len(online))
     return flat(fedsim.simulate(strategy, task, system, stop=stop, clients=len(SIZES), eval_every=0).model)
 
