@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fedsim.runs import Run
-from fedsim.runs.grouping.compared_settings import choice_of
+from fedsim.runs.choice_names import choice_of
 from fedsim.runs.grouping.labels import strategy_name
 
 METHOD_NAMES = {

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fedsim.core.checks import suggest
@@ -66,7 +66,7 @@ def keep_best(
 def _value(run: Run, key: str) -> Any:
     """Return the value of a setting, or the name of the choice in a group."""
     value = run.setting(key)
-    if isinstance(value, dict) and "_target_" in value:
+    if isinstance(value, Mapping) and "_target_" in value:
         return (run.manifest.get("choices") or {}).get(key, value["_target_"])
     return value
 

@@ -16,6 +16,9 @@ from fedsim.core.costs import optional_costs
 from fedsim.core.errors import FedsimError, error_text, one_line
 from fedsim.core.files import read_json, shown
 from fedsim.core.log import LINK_COLUMNS, METRIC_COLUMNS, PERSONAL, read_table
+from fedsim.legacy.group_settings import NameWithSettings
+from fedsim.runs.cells import run_html
+from fedsim.runs.choice_names import chosen_name
 from fedsim.runs.guarantee import Guarantee, guarantee_of
 from fedsim.runs.meanings import has_private_layers, metric_title
 from fedsim.runs.settings import find_setting, is_from_python, recorded_attributes, settings_view
@@ -26,6 +29,16 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 Floats = NDArray[np.floating[Any]]
+
+SUMMARY_KEYS = {
+    "stopped_by": "stopped",
+    "virtual_seconds": "time",
+    "rounds_done": "round",
+    "updates_done": "updates",
+    "up_bytes": "up_bytes",
+    "down_bytes": "down_bytes",
+}
+"""The columns of a sweep's table with values from the summaries of the runs, and the keys of these values."""
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -53,6 +66,16 @@ class Run:
         except (FedsimError, LookupError, TypeError, ValueError, AttributeError):  # no summary yet, or a damaged one
             return f"<Run {self.path}>"
 
+    def _repr_html_(self) -> str | None:
+        try:
+            summary = self.summary
+            rows = {column: summary[key] for column, key in SUMMARY_KEYS.items() if key in summary}
+            rows |= {name: "not finite" if value is None else value for name, value in summary["metrics"].items()}
+            note = "; ".join([self.describe(), *([f"hint: {summary['hint']}"] if "hint" in summary else [])])
+        except (FedsimError, LookupError, TypeError, ValueError, AttributeError):  # the notebook then shows repr()
+            return None
+        return run_html(f"{self.setting('strategy')}, seed {self.seed}", rows, note)
+
     @property
     def seed(self) -> Any:
         """The seed of the run."""
@@ -68,7 +91,16 @@ class Run:
 
         The keys of the command line work for every run, and so do the keys in its ``config``. A run from Python stores
         neither the parts that it has no use for, nor ``pool``, ``checkpoint`` and ``tracker``.
+
+        A group, such as ``strategy``, gives the name of its choice, such as ``fedbuff``.
         """
+        value = self._setting(key)
+        name = chosen_name(key, value, self.manifest)
+        if name is None or not isinstance(value, Mapping):
+            return name if value is None else value
+        return NameWithSettings(name, value)
+
+    def _setting(self, key: str) -> Any:
         stored = find_setting(self.config, key)
         if not is_from_python(self.config):
             return stored

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import json
-import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import cache
-from importlib import resources
 from typing import Any, NamedTuple
 
 from fedsim.core.checks import parse_scalar
 from fedsim.legacy.migrations import UNHASHED_DEFAULTS
 from fedsim.legacy.stored import with_file_hashes
+from fedsim.runs.choice_names import choice_of, class_text
 from fedsim.runs.grouping.arguments import add_arguments
 from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.twins import adopt_twins
@@ -228,30 +226,3 @@ def short_name(part: str, settings: ComparedSettings, run: Run) -> str:
         return name.lower()
     target = str(settings.values.get(f"{part}._target_", "none"))
     return (part != "strategy" and choice_of(part, target)) or class_text(part, target)
-
-
-def class_text(part: str, target: str) -> str:
-    """Return the short name of a part's class: ``constant`` for the network ``ConstantNetwork``."""
-    name = target.rpartition(".")[2].lower()
-    return name.removesuffix(part.rpartition(".")[2]) or name
-
-
-def choice_of(part: str, target: str) -> str | None:
-    """Return the choice that stands for one of fedsim's classes, such as ``plain`` for the server ``PlainStep``."""
-    if part not in PARTS or not target.startswith("fedsim."):
-        return None
-    found = _choices(part).get(target.rpartition(".")[2], {})
-    # Of several choices, the one without settings is the class. `none` and a method's name would claim too much.
-    plain = [name for name, has_settings in found.items() if not has_settings and name != "none" and part != "strategy"]
-    return next(iter(found if len(found) == 1 else plain), None)
-
-
-@cache
-def _choices(part: str) -> dict[str, dict[str, bool]]:
-    """Return fedsim's choices of a part by the name of their class, each with whether it has settings."""
-    found: dict[str, dict[str, bool]] = defaultdict(dict)
-    for file in sorted((resources.files("fedsim.conf") / part).iterdir(), key=lambda each: each.name):
-        keys = dict(re.findall(r"^(\w+): *(\S*)", file.read_text(), re.M)) if file.name.endswith(".yaml") else {}
-        if "_target_" in keys:
-            found[keys["_target_"].rpartition(".")[2]][file.name.removesuffix(".yaml")] = len(keys) > 1
-    return found

@@ -9,11 +9,11 @@ from typing import Any
 
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError, one_line
+from fedsim.runs.choice_names import class_text
 from fedsim.runs.grouping.compared_settings import (
     DATA_HASH,
     UNSET,
     ComparedSettings,
-    class_text,
     settings_of,
     short_name,
 )

@@ -1,0 +1,52 @@
+"""The names by which the command line chooses the parts of a run, also for runs from Python."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Mapping
+from functools import cache
+from importlib import resources
+from typing import Any
+
+from fedsim.runs.parts import PARTS
+
+
+def chosen_name(group: str, value: Any, manifest: Mapping[str, Any]) -> str | None:
+    """Return the name of a run's choice in a group, given its stored value; None if ``group`` is another key."""
+    choices = manifest.get("choices")
+    if group != "preset" and isinstance(choices, Mapping) and isinstance(name := choices.get(group), str):
+        return name
+    if group not in PARTS or not isinstance(value, Mapping) or "_target_" not in value:
+        return None
+    target = str(value["_target_"])
+    if target.startswith("fedsim.") and "none" in _choices(group).get(target.rpartition(".")[2], {}):
+        return "none"
+    return choice_of(group, target) or class_text(group, target)
+
+
+def class_text(part: str, target: str) -> str:
+    """Return the short name of a part's class: ``constant`` for the network ``ConstantNetwork``."""
+    name = target.rpartition(".")[2].lower()
+    return name.removesuffix(part.rpartition(".")[2]) or name
+
+
+def choice_of(part: str, target: str) -> str | None:
+    """Return the choice that stands for one of fedsim's classes, such as ``plain`` for the server ``PlainStep``."""
+    if part not in PARTS or not target.startswith("fedsim."):
+        return None
+    found = _choices(part).get(target.rpartition(".")[2], {})
+    # Of several choices, the one without settings is the class. `none` and a method's name would claim too much.
+    plain = [name for name, has_settings in found.items() if not has_settings and name != "none" and part != "strategy"]
+    return next(iter(found if len(found) == 1 else plain), None)
+
+
+@cache
+def _choices(part: str) -> dict[str, dict[str, bool]]:
+    """Return fedsim's choices of a part by the name of their class, each with whether it has settings."""
+    found: dict[str, dict[str, bool]] = defaultdict(dict)
+    for file in sorted((resources.files("fedsim.conf") / part).iterdir(), key=lambda each: each.name):
+        keys = dict(re.findall(r"^(\w+): *(\S*)", file.read_text(), re.M)) if file.name.endswith(".yaml") else {}
+        if "_target_" in keys:
+            found[keys["_target_"].rpartition(".")[2]][file.name.removesuffix(".yaml")] = len(keys) > 1
+    return found
