@@ -66,7 +66,6 @@ from .problems.convex import LogisticRegression as LogisticRegression
 from .problems.convex import Quadratic as Quadratic
 from .problems.features import check_features as check_features
 from .runs import Run as Run
-from .runs import load as load
 from .runs.monitoring.tracking import Tracker as Tracker
 from .runs.simulate import simulate as simulate
 from .runs.storage.checkpoint import CheckpointSchedule as CheckpointSchedule
@@ -80,5 +79,7 @@ from .strategy import Synchronous as Synchronous
 from .strategy import Workload as Workload
 from .studies import compare as compare
 from .studies import sweep as sweep
+from .tables import RunList as RunList
+from .tables import load as load
 from .topology import Ring as Ring
 from .topology import Topology as Topology

@@ -155,7 +155,7 @@ def _studies() -> str:
 
 def _show_runs(directory: str) -> int:
     """Print a line for each run in a folder, including unfinished runs and the waiting members of sweeps."""
-    from fedsim.sweeps.index import without_results
+    from fedsim.runs.loading import without_results
 
     runs = load_all([directory], unfinished=True)
     sweeps = sorted(each.parent for each in Path(directory).rglob("index.parquet"))

@@ -450,6 +450,7 @@ _FIFTH = (
     ("simulation.compatibility", "simulation.combination", "Combination"),
     ("problems.sharing", "problems.gradients.head", "private_parameters"),
     ("studies.file", "studies.study", "Method Scenario Study in_fold"),
+    ("sweeps.index", "runs.loading", "without_results"),
     ("plots.style", "plots.legends", "add_group_legend add_legend"),
     ("plots.style", "plots.text", "CHARACTERS_PER_INCH ZERO_WIDTH_SPACE wrapped"),
 )

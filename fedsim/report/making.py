@@ -18,7 +18,7 @@ from fedsim.report.overview import LAST_FIFTH
 from fedsim.report.result import Report
 from fedsim.report.scenarios import ScenarioReport
 from fedsim.report.tables import TextTable
-from fedsim.runs.grouping.cases import Case, listed_cases, relabelled_cases
+from fedsim.runs.grouping.cases import Case, cases_of_runs, listed_cases, relabelled_cases
 from fedsim.runs.grouping.groups import Labels, Runs, as_groups, prefer_evaluated, prefer_finished, relabelled
 from fedsim.runs.grouping.origins import origin_warnings
 from fedsim.runs.loading import Warn, print_warning
@@ -82,7 +82,8 @@ def make_report(
 
     runs = runs if isinstance(runs, str | Mapping) or not isinstance(runs, Iterable) else list(runs)
     only = runs[0] if isinstance(runs, list) and len(runs) == 1 else runs
-    if isinstance(only, str | os.PathLike) and (listed := listed_cases([Path(only)], warn=note)):
+    listed = cases_of_runs(runs, note) if isinstance(runs, list) else []
+    if listed or (isinstance(only, str | os.PathLike) and (listed := listed_cases([Path(only)], warn=note))):
         cases, baseline = relabelled_cases(listed, labels, baseline)
         given = {"target": target, "metric": metric, "baseline": baseline, "better": better, "in_a_row": in_a_row}
         report = report_of_cases(cases, warn, lines, notes, extra_tables=extra_tables, failed=failed or None, **given)

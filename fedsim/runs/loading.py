@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from fedsim.core.errors import ConfigError, FedsimError, one_line
 from fedsim.core.files import read_json, read_text, read_yaml
+from fedsim.core.log import read_part
 from fedsim.core.shell import override
 from fedsim.legacy.migrations import FormatError, format_of, upgrade
 from fedsim.runs.results import Run, read_mapping
@@ -127,11 +128,8 @@ def load_all(
         if not os.path.isdir(directory):
             raise ConfigError(f"{os.fspath(directory)}: no such directory")
         for folder, subfolders, files in os.walk(directory):
-            # Hydra's hidden folders have a config.yaml but no run. Tables are folders, too. os.walk() skips the folders
-            # that are removed from this list.
-            subfolders[:] = sorted(name for name in subfolders if name[0] != "." and not name.endswith(".parquet"))
-            path = Path(folder)
-            if "manifest.json" in files or ("config.yaml" in files and not _is_hydra_source(path / "config.yaml")):
+            subfolders[:] = searched(subfolders)  # os.walk() skips the folders that are removed from this list
+            if has_run(path := Path(folder), files):
                 paths.setdefault(path.resolve(), path)
     with_manifest = [path for path in paths.values() if (path / "manifest.json").exists()]
     without_manifest = [path for path in paths.values() if not (path / "manifest.json").exists()]
@@ -150,6 +148,35 @@ def load_all(
     for each in errors:
         warn(f"run left out: {each}")
     return runs
+
+
+def searched(subfolders: Iterable[str]) -> list[str]:
+    """Return the folders that may contain runs. Hydra's hidden ones have a config.yaml, and tables are folders, too."""
+    return sorted(name for name in subfolders if name[0] != "." and not name.endswith(".parquet"))
+
+
+def has_run(path: Path, files: Sequence[str]) -> bool:
+    """Return whether a folder with these files is a run directory."""
+    return "manifest.json" in files or ("config.yaml" in files and not _is_hydra_source(path / "config.yaml"))
+
+
+def member_statuses(folder: Path) -> dict[str, str]:
+    """Return the status of each member of a sweep, by name; empty for other folders."""
+    try:
+        table = read_part(folder / "index.parquet")
+        pairs = zip(table.column("member").to_pylist(), table.column("status").to_pylist(), strict=True)
+    except (FedsimError, KeyError):
+        return {}
+    return {str(name): status for name, status in pairs}
+
+
+def without_results(folder: Path) -> dict[str, str]:
+    """Return the status of the members of a sweep that have no run directory, by name; empty for other folders."""
+    return {
+        name: status
+        for name, status in member_statuses(folder).items()
+        if status in ("waiting", "running", "failed", "stopped") and not os.path.exists(f"{folder}/{name}/config.yaml")
+    }
 
 
 def readable(runs: Iterable[Run], warn: Warn = print_warning) -> list[Run]:

@@ -8,17 +8,20 @@ from typing import Any
 from fedsim.core.checks import check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.shell import quoted
-from fedsim.runs import Run, load, load_all, print_warning
+from fedsim.report.comparison import how_diverged
+from fedsim.runs import load, load_all, print_warning
+from fedsim.runs.monitoring.progress import in_notebook
 from fedsim.studies.classes import with_classes
 from fedsim.studies.launch import without_main_script
 from fedsim.studies.values import plain, value_text
 from fedsim.sweeps.command import run_sweep
+from fedsim.tables import RunList
 
 
 def sweep(
     *settings: str | Mapping[str, Any], jobs: int | None = None, allow_changes: bool = False, **more: Any
-) -> list[Run]:
-    """Run all combinations of some settings in parallel processes, and return the complete runs.
+) -> RunList:
+    """Run all combinations of some settings in parallel processes, and return the complete runs, with their tables.
 
     Runs that are complete in the folder ``out`` are kept, and stopped ones continue. Failed runs are named in a
     warning. With a launcher other than fedsim's, the result has all complete runs of the folder.
@@ -42,12 +45,16 @@ def sweep(
         words = []
         for each in named:
             words += [each] if isinstance(each, str) else [_word(key, value) for key, value in each.items()]
-        folder, outcomes, *_ = run_sweep(words, check_optional_int("jobs", jobs, minimum=1), allow_changes)
+        verbose = not in_notebook()  # there, a line for each run would push the progress bar out of view
+        folder, outcomes, *_ = run_sweep(words, check_optional_int("jobs", jobs, minimum=1), allow_changes, verbose)
     if not outcomes:
-        return load_all([folder])
+        return RunList(load_all([folder]))
     if failed := [name for name, each in outcomes.items() if each.status == "failed"]:
         print_warning(f"{len(failed)} of {len(outcomes)} runs failed: {', '.join(failed)}")
-    return [load(folder / name) for name in outcomes if name not in failed]
+    runs = {name: load(folder / name) for name in outcomes if name not in failed}
+    if not verbose and (diverged := [name for name, run in runs.items() if how_diverged(run)]):
+        print_warning(f"{len(diverged)} of {len(outcomes)} runs diverged: {', '.join(diverged)}")
+    return RunList(runs.values())
 
 
 def _word(key: str, value: Any) -> str:

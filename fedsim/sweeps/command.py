@@ -73,8 +73,10 @@ def sweep(words: Sequence[str], processes: int | None = None, allow_changes: boo
     return _print_outcome(*run_sweep(words, processes, allow_changes))
 
 
-def run_sweep(words: Sequence[str], processes: int | None = None, allow_changes: bool = False) -> SweepResult:
-    """Run a sweep and return its result; arguments and errors are those of :func:`sweep`."""
+def run_sweep(
+    words: Sequence[str], processes: int | None = None, allow_changes: bool = False, verbose: bool = True
+) -> SweepResult:
+    """Run a sweep as :func:`sweep` does, and return its result. ``verbose`` prints a line for each run that ends."""
     overrides = _prepare_overrides(read_words(words))
     config = _compose_sweep(overrides)
     overrides += _plugin_settings(config, overrides, processes)
@@ -92,7 +94,7 @@ def run_sweep(words: Sequence[str], processes: int | None = None, allow_changes:
         keys = ",".join(key for key, values in varied.items() if len(values) > 1)
         name = "${member_name:" + keys + "}"
         overrides.append(f"hydra.sweep.subdir={quoted(name)}")
-    runner = MemberRunner(allow_changes)
+    runner = MemberRunner(allow_changes, verbose=verbose)
     objective, runner.optional_keys = check_members(config, [*params, *overrides], varied, given_folder, runner)
     warn_of_own_defaults([*params, *overrides], varied)
     if plugin_choice(config, "sweeper") == "optuna" and isinstance(url := config.hydra.sweeper.storage, str):

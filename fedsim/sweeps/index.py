@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 from fedsim.configuration.choices import GROUPS
 from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.core.files import MAXIMUM_TEXT, open_plain, read_yaml, write
-from fedsim.core.log import read_part
 from fedsim.core.outputs import is_output
 from fedsim.legacy.settings import todays_key
 from fedsim.runs import find_setting, is_complete, load, print_warning
@@ -22,6 +21,7 @@ from fedsim.runs.parts import EXECUTION_KEYS
 from fedsim.runs.provenance.identity import (
     config_sha256,
 )
+from fedsim.runs.results import SUMMARY_KEYS
 from fedsim.runs.storage.directory import in_use
 
 if TYPE_CHECKING:
@@ -30,16 +30,6 @@ if TYPE_CHECKING:
 
 FIRST_COLUMNS = ("member", "status", "seed", "strategy")
 """The first columns. After them, there is a column for each setting on the command line."""
-
-SUMMARY_KEYS = {
-    "stopped_by": "stopped",
-    "virtual_seconds": "time",
-    "rounds_done": "round",
-    "updates_done": "updates",
-    "up_bytes": "up_bytes",
-    "down_bytes": "down_bytes",
-}
-"""The columns with values from the summaries of the runs, and the keys of these values."""
 
 RESULT_COLUMNS = (*SUMMARY_KEYS, "wall_seconds")
 """The columns after the settings. After them, there is a column for each final metric, such as ``final_accuracy``."""
@@ -160,20 +150,6 @@ class Index:
 def _no_formula(value: Any) -> Any:
     """Return a cell with an apostrophe before a text that a spreadsheet would run as a formula."""
     return f"'{value}" if isinstance(value, str) and value.startswith(("=", "+", "-", "@", "\t", "\r")) else value
-
-
-def without_results(folder: Path) -> dict[str, str]:
-    """Return the status of the members of a sweep that have no run directory, by name; empty for other folders."""
-    try:
-        table = read_part(folder / "index.parquet")
-        pairs = zip(table.column("member").to_pylist(), table.column("status").to_pylist(), strict=True)
-    except (FedsimError, KeyError):
-        return {}
-    return {
-        str(name): status
-        for name, status in pairs
-        if status in ("waiting", "running", "failed", "stopped") and not os.path.exists(f"{folder}/{name}/config.yaml")
-    }
 
 
 def _read_header(path: Path) -> list[str]:

@@ -14,7 +14,7 @@ from typing import Any
 
 from fedsim.core.costs import limited_costs
 from fedsim.core.errors import ConfigError
-from fedsim.runs.grouping.group_list import GROUP_LIST
+from fedsim.runs.grouping.group_list import GROUP_LIST, ListedRun
 from fedsim.runs.grouping.groups import Groups, Labels, as_groups, relabelled
 from fedsim.runs.loading import Warn, print_warning
 from fedsim.runs.results import read_mapping
@@ -126,9 +126,34 @@ def listed_cases(
     groups, cases = as_groups(folder, warn), []
     for entry in entries:
         case = Case(**{**entry, "groups": {}, "claims": [Claim(**each) for each in entry.get("claims", ())]})
-        own = {name: groups[label] for name in entry["groups"] if (label := label_in(name, case.label)) in groups}
+        own = _groups_in(case.label, entry["groups"], groups)
         cases += [replace(case, groups=own)] if own else []
     return relabelled_cases(cases, labels)[0]
+
+
+def cases_of_runs(runs: Sequence[object], warn: Warn = print_warning) -> list[Case]:
+    """Return the cases with only these runs, if all were loaded from one study; otherwise an empty list."""
+    of_study = [run for run in runs if isinstance(run, ListedRun)]
+    if len(of_study) < len(runs) or len({run.study for run in of_study}) != 1:
+        return []
+    groups, whole = as_groups(of_study, warn), listed_cases([of_study[0].study], warn=lambda line: None)
+    cases = [replace(case, groups=_groups_in(case.label, case.groups, groups)) for case in whole]
+    if sum(map(len, groups.values())) < sum(len(each) for case in whole for each in case.groups.values()):
+        cases = [replace(case, claims=()) for case in cases]  # they were planned for all runs
+    return [case for case in cases if case.groups]
+
+
+def _groups_in(case: str, methods: Iterable[str], groups: Groups) -> Groups:
+    return {name: groups[label] for name in methods if (label := label_in(name, case)) in groups}
+
+
+def methods_by_label(folder: Path) -> dict[str, tuple[str, str]]:
+    """Return the method and the scenario of each group of a study; empty if it does not list its cases."""
+    return {
+        label_in(method, Case(each["scenario"], each["setting"], each["value"]).label): (method, each["scenario"])
+        for each in _entries(folder)
+        for method in each["groups"]
+    }
 
 
 def relabelled_cases(

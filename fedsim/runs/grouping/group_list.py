@@ -2,13 +2,25 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from pathlib import Path
 
 from fedsim.core.errors import ConfigError
-from fedsim.runs.results import read_mapping
+from fedsim.runs.results import Run, read_mapping
 
 GROUP_LIST = "groups.json"
 """Name of a file with the run directories of each group, relative to the file: ``{"FedAvg": ["final/seed0"]}``."""
+
+
+@dataclass(frozen=True, eq=False, repr=False, kw_only=True)
+class ListedRun(Run):
+    """A final run of a study, which keeps its group in any list of runs."""
+
+    study: Path
+    label: str
+    """The label of its group: the method, followed by the case if there is one."""
+    method: str
+    scenario: str
 
 
 def listed_groups(folder: Path) -> dict[str, list[Path]] | None:

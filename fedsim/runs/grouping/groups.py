@@ -26,7 +26,7 @@ from fedsim.runs.grouping.compared_settings import (
     comparable_settings,
 )
 from fedsim.runs.grouping.folds import run_key
-from fedsim.runs.grouping.group_list import listed_groups
+from fedsim.runs.grouping.group_list import ListedRun, listed_groups
 from fedsim.runs.grouping.labels import (
     automatic_labels,
     distinguishing_settings,
@@ -108,7 +108,12 @@ def as_groups(runs: Runs, warn: Warn = print_warning, unfinished: bool = True) -
         runs = [runs] if isinstance(runs, str | os.PathLike | Run) else list(runs)
         lists = [None if isinstance(each, Run) else listed_groups(Path(each)) for each in runs]
         others = [each for each, listed in zip(runs, lists, strict=True) if listed is None]
-        groups = group(readable(load(others), warn), warn)
+        found = readable(load(others), warn)
+        groups = group([run for run in found if not isinstance(run, ListedRun)], warn)
+        of_studies = [run for run in found if isinstance(run, ListedRun)]
+        is_one_study = len(of_studies) == len(runs) and len({run.study for run in of_studies}) == 1
+        for run in {(run.label, run.path): run for run in of_studies}.values():  # a run counts once
+            groups.setdefault(run.label if is_one_study else f"{run.label}, {run.study}", []).append(run)
         for folder, listed in zip(runs, lists, strict=True):
             for label, sources in (listed or {}).items():
                 if loaded := readable(load(sources), warn):

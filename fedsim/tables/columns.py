@@ -1,0 +1,135 @@
+"""The columns that say which run a row belongs to, and the results of each run."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedsim.core.errors import FedsimError
+from fedsim.core.log import METRIC_COLUMNS
+from fedsim.plots.names import shown_label
+from fedsim.report.comparison import how_diverged
+from fedsim.runs import Run
+from fedsim.runs.grouping.compared_settings import DATA_HASH, comparable_settings
+from fedsim.runs.grouping.folds import fold_of
+from fedsim.runs.grouping.group_list import ListedRun
+from fedsim.runs.grouping.groups import Groups
+from fedsim.runs.grouping.labels import is_within, strategy_name
+from fedsim.runs.loading import member_statuses
+from fedsim.runs.parts import PARTS
+from fedsim.runs.reference import is_reference
+from fedsim.runs.results import SUMMARY_KEYS
+from fedsim.runs.settings import plain_value
+
+Columns = dict[str, list[Any]]
+"""A value for each run, by the name of the column."""
+
+PREFIX = "setting."
+"""Precedes the key of a setting that is also the name of a result, such as ``updates``."""
+
+_RESULTS = {*METRIC_COLUMNS, "bytes", "joules"}
+
+
+def describing_columns(runs: Sequence[Run], groups: Groups, kept: Collection[str]) -> Columns:
+    """Return the method, seed and varying settings of each run. Columns in ``kept`` need not vary."""
+    labels = {run: label for label, members in groups.items() for run in members}
+    columns: Columns = {
+        "method": [_method(run) for run in runs],
+        "label": [labels.get(run) for run in runs],
+        "strategy": [setting(run, "strategy") for run in runs],
+        "seed": [run.seed for run in runs],
+    }
+    optional: Columns = {
+        "scenario": [run.scenario or None if isinstance(run, ListedRun) else None for run in runs],
+        "fold": [fold[0] if (fold := fold_of(run)) else None for run in runs],
+        "folder": [_folder(run) for run in runs],
+    }
+    for name, values in optional.items():
+        if name in kept or len(set(values) - {None}) > (name == "folder"):
+            columns[name] = values
+    for name, values in _settings(runs, kept).items():
+        columns.setdefault(name, values)
+    columns |= {"status": _statuses(runs), "run": [str(run.path or f"#{at}") for at, run in enumerate(runs)]}
+    return columns
+
+
+def _method(run: Run) -> str:
+    return run.method if isinstance(run, ListedRun) else shown_label(strategy_name(run), [run])
+
+
+def _folder(run: Run) -> str | None:
+    return str(run.study) if isinstance(run, ListedRun) else str(run.path.parent) if run.path else None
+
+
+def setting(run: Run, key: str) -> Any:
+    """Return a setting as a plain value, also one that does not vary."""
+    value = run.setting(key)
+    return str(value) if isinstance(value, str) else plain_value(value)
+
+
+def _settings(runs: Sequence[Run], kept: Collection[str]) -> Columns:
+    """Return the settings that have several values among the runs that use them."""
+    found: dict[str, dict[int, Any]] = defaultdict(dict)
+    for at, (run, own) in enumerate(zip(runs, comparable_settings(runs), strict=True)):
+        unused = run.manifest.get("unused")
+        unused = set(map(str, unused)) if isinstance(unused, list) else set()
+        for key, value in own.values.items():
+            part, _, name = key.partition(".")
+            if part in PARTS and name == "_target_":
+                found[part][at] = setting(run, part)
+            elif key == DATA_HASH:
+                found[key][at], found["data.path"][at] = value, setting(run, "data.path")
+            elif key != "strategy.name" and not (part in unused or key in unused):
+                found[key][at] = setting(run, key) if key.endswith(".path") else own.texts.get(key, value)
+    names = {key: PREFIX + key if key in _RESULTS else key for key in found}
+    varying = [key for key, values in found.items() if names[key] in kept or len(set(map(text, values.values()))) > 1]
+    if any(is_within(key, ("data", "problem")) for key in varying):  # they say more than the hash
+        varying = [key for key in varying if key != DATA_HASH]
+    parts = [key.partition(".")[0] for key in varying]
+    varying.sort(key=lambda key: (parts.index(key.partition(".")[0]), "." in key))  # a choice, then its settings
+    return {names[key]: [found[key].get(at) for at in range(len(runs))] for key in varying}
+
+
+def _statuses(runs: Sequence[Run]) -> list[str]:
+    folders = {run.path.parent for run in runs if run.path and not run.finished}
+    failed = {each / name for each in folders for name, status in member_statuses(each).items() if status == "failed"}
+    return ["complete" if run.finished else "failed" if run.path in failed else "unfinished" for run in runs]
+
+
+def results(run: Run) -> dict[str, Any]:
+    """Return the results of a run, named as in ``index.csv``. An unfinished run has no final metrics."""
+    try:
+        summary, diverged = run.summary, how_diverged(run) is not None
+    except FedsimError:  # grouping has named the run in a warning
+        return {"reference": is_reference(run), "diverged": False}
+    row: dict[str, Any] = {"reference": is_reference(run), "diverged": diverged}
+    row |= {column: summary.get(key) for column, key in SUMMARY_KEYS.items()}
+    row["wall_seconds"] = run.manifest.get("wall_seconds")
+    if run.finished and isinstance(metrics := summary.get("metrics"), Mapping):
+        row |= {f"final_{name}": math.nan if value is None else value for name, value in metrics.items()}
+    return row
+
+
+def text(value: Any) -> str:
+    """Return a text that is equal for equal settings, such as 1 and 1.0, or a list and a tuple."""
+    value = value.tolist() if isinstance(value, np.generic | np.ndarray) else value
+    if isinstance(value, str | Path):
+        return str(os.fspath(value))
+    if isinstance(value, float) and math.isnan(value):  # as a table shows None
+        value = None
+    return json.dumps(plain_value(list(value) if isinstance(value, tuple) else value), default=str)
+
+
+def with_one_type(values: list[Any]) -> list[Any]:
+    """Return values that pandas can group and sort: lists and mixed types become texts. None stays."""
+    types = {type(value) for value in values if value is not None}
+    if types <= {int, float} or types == {bool}:
+        return values
+    return [None if value is None else text(value) for value in values]

@@ -1,0 +1,68 @@
+"""``fedsim.load``: reads a run, or the runs of a sweep, of a study, or of any folder."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from fedsim.core.errors import ConfigError
+from fedsim.runs import Run, loading, print_warning
+from fedsim.runs.grouping.group_list import GROUP_LIST, ListedRun, listed_groups
+from fedsim.tables.run_list import RunList
+
+
+def load(path: str | os.PathLike[str]) -> Run | RunList:
+    """Read a run, finished or not, from its directory; or all runs below a folder, as a :class:`RunList`.
+
+    Of a study, these are the final runs that its report shows. Runs that cannot be read are named in a warning.
+
+    Raises:
+        FedsimError: if there is no run in ``path``, or the configuration or manifest of a single run cannot be read.
+    """
+    if not isinstance(path, str | os.PathLike) or not os.path.isdir(path) or _is_run(Path(path)):
+        return loading.load(path)
+    if runs := _runs_below(Path(path)):
+        return RunList(runs)
+    raise ConfigError(f"{os.fspath(path)}: no run found (a run has a config.yaml)")
+
+
+def _is_run(path: Path) -> bool:
+    return (path / loading.MARKER).exists() or loading.has_run(path, os.listdir(path))
+
+
+def _runs_below(root: Path) -> list[Run]:
+    of_studies: list[Run] = []
+    paths: list[Path] = []
+    for name, subfolders, files in os.walk(root):
+        folder = Path(name)
+        subfolders[:] = loading.searched(subfolders)
+        if loading.has_run(folder, files):
+            paths.append(folder)
+            subfolders.clear()  # load_all searches them
+        elif GROUP_LIST in files:
+            of_studies += _final_runs(folder)
+            subfolders.clear()
+        elif all((folder / stage / "multirun.yaml").exists() for stage in ("tuning", "final")):
+            print_warning(f"{folder}: is an unfinished study; its tuning runs are left out, see {folder / 'tuning'}")
+            subfolders.remove("tuning")
+        elif "index.parquet" in files and (missing := loading.without_results(folder)):
+            members = ", ".join(f"{member} ({status})" for member, status in missing.items())
+            print_warning(f"{folder}: has no files of {members}")
+    return [*loading.load_all(paths, unfinished=True), *of_studies]
+
+
+def _final_runs(study: Path) -> list[Run]:
+    from fedsim.runs.grouping.cases import methods_by_label  # imports scipy, which a single run does not need
+
+    runs: list[Run] = []
+    methods = methods_by_label(study)
+    for label, paths in (listed_groups(study) or {}).items():
+        for path in paths:
+            if not path.is_dir():
+                print_warning(f"run left out: {path}: no such directory; run the study again to make it")
+                continue
+            for run in loading.load_all([path], unfinished=True):
+                method, scenario = methods.get(label, (label, ""))
+                stored = run.path, run.config, run.manifest, run.finished
+                runs.append(ListedRun(*stored, study=study, label=label, method=method, scenario=scenario))
+    return runs
