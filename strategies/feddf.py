@@ -10,13 +10,13 @@ Server      x_a <- sum_{k in S_a} w_k x_k, w_k = n_k / sum_{j in S_a} n_j (``sam
             KL( softmax(mean_{k in S} f(x_k, d)) || softmax(f(x_a, d)) ). No label is read.
 State       none on clients, sum_a d_a on the server
 Traffic     d_a down, d_a up per client and round
-Defaults    Adam with the learning rate 0.001, annealed by a cosine in each round, and batches of 128, as in the
-            authors' code (github.com/epfml/federated-learning-public-code). Sample weights, as in FedAvg; their code
-            weights clients equally, which is ``weighting=uniform``.
+Defaults    Adam with the learning rate 0.001, annealed by a cosine in each round, as in the authors' code
+            (github.com/epfml/federated-learning-public-code). Sample weights, as in FedAvg; their code weights clients
+            equally, which is ``weighting=uniform``. Batches of 128; their code takes the clients' batch size.
 Departures  The authors make up to 10,000 steps, and stop early by a validation set. Here the server never sees
             validation examples, so the number of steps is fixed. Their code clips gradients to the norm 5. Here x_a is
-            in evaluation mode, so its BatchNorm statistics stay the mean of its clients'; their code trains it
-            in training mode.
+            in evaluation mode, so its BatchNorm statistics stay the mean of its clients'; their code begins with
+            those of the last client, and trains x_a in training mode.
 
 With steps = 0 this is FedAvg within each architecture.
 """

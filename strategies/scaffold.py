@@ -16,8 +16,10 @@ Defaults    option II, eta_g = 1 and uniform weights, as in the paper's experime
 Departures  The paper computes option II from the change of y, as c_i - c + (x^t - y_K) / (K_i eta_l). For plain steps
             this is the same mean gradient. But momentum, weight decay, clipping or a proximal term also change y, and
             would become part of c_i. The gradient of option I only takes virtual time if time follows from FLOPs. If an
-            update is not used, the client keeps its old c_i. NIID-Bench weights models by samples and control variates
-            equally, and adds c - c_i after the optimizer's step, so it differs with unequal clients or momentum.
+            update is not used, the client keeps its old c_i.
+
+NIID-Bench's SCAFFOLD differs with unequal clients, momentum or partial participation: it weights models by samples and
+control variates equally, adds c - c_i after the optimizer's step, and starts c and all c_i at random weights.
 """
 
 from __future__ import annotations
