@@ -1,8 +1,8 @@
 """FedProto: clients share the mean features of their classes, and no weights (Tan et al. 2022, arXiv 2105.00243).
 
-Symbols     l(x): the problem's loss of an example x with the class y; h(x): its F features, the input of the head;
-            C: number of classes; C_i: those of client i, with n_ic examples of class c; P_c: the global prototype of
-            class c; S: the clients whose updates have arrived in this round
+Symbols     l(x): the problem's loss of an example x with the class y; h(x): its F features, the input of the head
+            before its dropout; C: number of classes; C_i: those of client i, with n_ic examples of class c; P_c: the
+            global prototype of class c; S: the clients whose updates have arrived in this round
 Objective   min sum_i mean_x [ l(x) + lambda mean_F (h(x) - P_y)^2 ] over the clients' own models
 Client i    makes its local steps on this loss, from its own model; a class without a prototype has no second term.
             Then P_ic = the mean of h(x) over its examples of class c; sends P_ic and n_ic for its classes
@@ -14,8 +14,6 @@ Defaults    lambda = 1 as in the authors' code (github.com/yuetan031/FedProto), 
             code weights clients equally
 Departures  A client predicts by its head, and not by the nearest prototype. The authors' code averages the features
             that its last epoch has computed; here they come from a further forward pass of the final model.
-
-As in the authors' code, h(x) is taken before a dropout that precedes the head.
 
 There is no global model, so all metrics are those of each client's model on its own held-out examples. With lambda = 0
 each client trains alone.
@@ -90,7 +88,8 @@ class PrototypeSteps(LocalSGD):
         """Return l(x) + lambda mean_F (h(x) - P_y)^2."""
         if "prototypes" not in client.message:
             return super().client_loss(module, batch, client)
-        h, p_y = client.current.features(self.layer).flatten(1).float(), client.message["prototypes"][batch.targets]
+        h = client.current.features(self.layer, before_dropout=self.layer is None).flatten(1).float()
+        p_y = client.message["prototypes"][batch.targets]
         distance = mse_loss(h, torch.where(p_y.isnan(), h.detach(), p_y))
         return super().client_loss(module, batch, client) + self.proto_weight * distance
 
@@ -108,7 +107,7 @@ class FedProto(Synchronous):
 
     Args:
         proto_weight: lambda, the factor of the distance from the prototypes in the loss.
-        layer: name of the submodule whose output the features are; None takes the input of the head.
+        layer: name of the submodule whose output the features are; None takes the head's input before its dropout.
         weighting: weights of the clients' prototypes: samples or uniform.
     """
 

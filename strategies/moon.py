@@ -1,7 +1,7 @@
 """MOON: clients keep their features near those of the server's model (Li, He, Song 2021, arXiv 2103.16257).
 
 Symbols     N: clients that have examples; n_i, n: examples of client i, of all clients; l(x): the problem's loss of an
-            example; z(x): its features, the input of the head before any dropout; x^t: the server's model after t
+            example; z(x): its features, the input of the head before its dropout; x^t: the server's model after t
             rounds; x_i: the model with which the last task of client i ended; eta_l: ``local.lr``; d: number of
             parameters
 Objective   none in common: the loss of a client changes with x^t and x_i
@@ -74,7 +74,9 @@ class ContrastiveSteps(LocalSGD):
     def client_loss(self, module: nn.Module, batch: Any, client: LossContext) -> Tensor:
         """Return l(x) - mu log(e^a / (e^a + e^b)), which is l(x) + mu log(1 + e^(b - a))."""
         models = client.current, client.downloaded, client.previous
-        z, z_server, z_previous = (model.features(self.layer).flatten(1) for model in models)
+        z, z_server, z_previous = (
+            model.features(self.layer, before_dropout=self.layer is None).flatten(1) for model in models
+        )
         b_minus_a = (cosine_similarity(z, z_previous) - cosine_similarity(z, z_server)) / self.temperature
         return super().client_loss(module, batch, client) + self.mu * softplus(b_minus_a).mean()
 
@@ -85,7 +87,7 @@ class Moon(FedAvg):
     Args:
         mu: factor of the contrastive term in the loss.
         temperature: tau, by which the cosine similarities are divided.
-        layer: name of the submodule whose output the features are; None takes the input of the head.
+        layer: name of the submodule whose output the features are; None takes the head's input before its dropout.
     """
 
     def __init__(

@@ -26,13 +26,14 @@ class ModelOnBatch(ABC):
         """The problem's mean loss over the batch, one number."""
 
     @abstractmethod
-    def features(self, layer: str | None = None) -> Tensor:
+    def features(self, layer: str | None = None, *, before_dropout: bool = False) -> Tensor:
         """Return what the model computes for the batch before its outputs, ``[examples, ...]``.
 
         Args:
             layer: name of a submodule, whose output is returned; None for the input of the head, the layer that makes
-                the outputs, without dropout directly before it. A name takes another forward pass if the model's
-                first one has been made without it.
+                the outputs. A name takes another forward pass if the model's first one has been made without it.
+            before_dropout: True leaves out the dropout after the last layer with weights before these features, so
+                that a loss of features does not punish its noise. Like a name, this may take another forward pass.
 
         Raises:
             ConfigError: if the module has no such layer, or does not call it.

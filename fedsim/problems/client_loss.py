@@ -102,6 +102,8 @@ class TaskLoss:
 class _Model(ModelOnBatch):
     """A model on a batch. Subclasses define the context in which the module is this model."""
 
+    _is_training = False
+
     def __init__(self, task: TaskLoss, batch: Batch) -> None:
         self._task, self._batch = task, batch
         self._first: Forward | None = None
@@ -136,18 +138,20 @@ class _Model(ModelOnBatch):
         return self._batch.loss_of(self.forward)
 
     @override
-    def features(self, layer: str | None = None) -> Tensor:
-        place = feature_layer(self._task.problem, layer)
+    def features(self, layer: str | None = None, *, before_dropout: bool = False) -> Tensor:
+        plain = feature_layer(self._task.problem, layer)
+        place = plain._replace(skips_dropout=before_dropout and self._is_training)
         if place not in self._features:
-            self._pass(place, self._task.head)
-        if place not in self._features:
+            self._pass(place, plain, self._task.head)
+        if plain not in self._features:
             raise ConfigError(f"layer={layer}: the model does not call this layer, or it returns no tensor")
-        return self._features[place]
+        return self._features.setdefault(place, self._features[plain])
 
 
 class _Current(_Model):
     """The model that is being trained."""
 
+    _is_training = True
     _random_states: list[Tensor] | None = None
     """The states of torch's generators before the first pass, for the CPU and for a GPU in use."""
 

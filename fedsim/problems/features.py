@@ -28,7 +28,7 @@ class FeatureLayer(NamedTuple):
     name: str
     is_input: bool = False
     skips_dropout: bool = False
-    """Whether the input comes from dropout, and is read as it would be without it."""
+    """Whether they are read as they would be without the dropout from which they come."""
 
 
 _DROPOUTS = (
@@ -107,21 +107,9 @@ def _find_head(module: nn.Module, batch: Batch) -> FeatureLayer | None:
         has_matrix = any(id(each) in head and each.ndim > 1 for each in part.parameters(recurse=False))
         is_layer = next(part.children(), None) is None
         if has_matrix and is_layer and not isinstance(part, nn.Embedding):
-            return FeatureLayer(name, is_input=True, skips_dropout=_follows_dropout(module, part, batch))
+            return FeatureLayer(name, is_input=True)
     # The head is no submodule, for example a product with the embeddings: take the last submodule before it.
     return next((FeatureLayer(name) for name, part in calls if head.isdisjoint(map(id, part.parameters()))), None)
-
-
-def _follows_dropout(module: nn.Module, part: nn.Module, batch: Batch) -> bool:
-    """Return whether an input of ``part`` comes from dropout, which is also called in evaluation mode."""
-    inputs: list[Any] = []
-
-    def record(_: nn.Module, args: Any, kwargs: Any) -> None:
-        inputs[:] = *args, *kwargs.values()
-
-    with _Dropouts() as dropouts, part.register_forward_pre_hook(record, with_kwargs=True):
-        batch.outputs(module)
-    return any(id(each) in dropouts.without for each in inputs)
 
 
 def _trial_batch(problem: Supervised) -> Batch:
@@ -155,7 +143,10 @@ def feature_layer(problem: Supervised, layer: str | None, setting: str = "layer"
 
 @contextmanager
 def reading(module: nn.Module, layers: set[FeatureLayer]) -> Iterator[dict[FeatureLayer, Tensor]]:
-    """A context with a dict, into which forward passes write the features of ``layers``, each from its last call."""
+    """A context with a dict, into which forward passes write the features of ``layers``, each from its last call.
+
+    A layer that skips dropout gets no entry if its features do not come from dropout.
+    """
     found: dict[FeatureLayer, Tensor] = {}
     dropouts = _Dropouts()
 
@@ -163,13 +154,14 @@ def reading(module: nn.Module, layers: set[FeatureLayer]) -> Iterator[dict[Featu
         value = (*args, *kwargs.values()) if layer.is_input else output
         while isinstance(value, (tuple, list, dict)) and value:  # such as the outputs and states of an LSTM
             value = next(iter(value.values() if isinstance(value, dict) else value))
-        if layer.skips_dropout and id(value) in dropouts.without:
-            value = dropouts.without[id(value)][1]()
+        if layer.skips_dropout:
+            value = dropouts.without[id(value)][1]() if id(value) in dropouts.without else None
+            found.pop(layer, None)
         if isinstance(value, Tensor):
             found[layer] = value if layer.is_input else value.clone()  # the next layer may work in place
 
     with ExitStack() as hooks:
-        if any(layer.skips_dropout for layer in layers) and any(part.training for part in module.modules()):
+        if any(layer.skips_dropout for layer in layers):
             hooks.enter_context(dropouts)
         for layer in layers:
             hook: Callable[..., None] = partial(store, layer)

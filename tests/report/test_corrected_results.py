@@ -5,19 +5,24 @@ from __future__ import annotations
 import csv
 import io
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 from support.releases import unpacked
+from support.small_federation import FEATURES, problem, simulate, small
 from support.written_runs import write_run
 
 import fedsim
+from fedsim.problems.models import Mlp
 from fedsim.report import make_report
 from fedsim.runs.grouping.corrections import correction_warnings
 from fedsim.strategies.fedasync import FedAsync
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
+from fedsim.strategies.fedproto import FedProto
+from fedsim.strategies.moon import Moon
 
 
 def of(release: str, run: fedsim.Run, **more: Any) -> fedsim.Run:
@@ -74,6 +79,27 @@ def test_times_that_were_right_get_no_warning_about_the_clock(name: str) -> None
     lines = across(fedsim.load(unpacked("0.3.0") / "complete" / name), "0.3.0", "0.4.0")
     assert "FLOPs" not in lines
     assert "server's step" not in lines
+
+
+class OwnMoon(Moon):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("strategy", "models", "is_corrected"),
+    [
+        (OwnMoon, Mlp(FEATURES, dropout=0.5), True),
+        (FedProto, [Mlp(FEATURES), Mlp([4, FEATURES], dropout=0.5)], True),
+        (FedProto, [Mlp(FEATURES), small], True),
+        (FedProto, Mlp(FEATURES), False),
+        (partial(Moon, layer="1"), small, False),
+        (FedAvg, small, False),
+    ],
+)
+def test_features_after_dropout_are_named_where_a_model_may_have_it(
+    strategy: Any, models: Any, is_corrected: bool
+) -> None:
+    assert ("dropout" in across(simulate(strategy(), problem(models), 1), "0.4.0", "0.5.0")) == is_corrected
 
 
 @pytest.mark.slow

@@ -32,6 +32,7 @@ from fedsim.local_rules import Ditto
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedproto import FedProto
 from fedsim.strategies.local import Local
+from fedsim.strategies.moon import Moon
 
 
 def own_models(strategy, made, rounds, out):
@@ -82,6 +83,17 @@ def test_only_prototypes_of_own_classes_travel(attack):
     assert classes.min() < CLASSES
     assert list(events.up_bytes) == [4 * classes[each] * (FEATURES + 1) for each in events.client]
     assert list(events.down_bytes) == [0] * CLIENTS + [4 * CLASSES * FEATURES] * CLIENTS
+
+
+@pytest.mark.parametrize("method", [FedProto, Moon])
+def test_the_default_features_are_those_before_the_dropout(method):
+    def dropping():
+        return nn.Sequential(nn.Linear(8, FEATURES), nn.Tanh(), nn.Dropout(0.5), nn.Linear(FEATURES, CLASSES))
+
+    runs = (simulate(method(layer=layer), problem(dropping)) for layer in (None, "1", "2"))
+    default, before, after = (run.metrics.loss.iloc[-1] for run in runs)
+    assert default == pytest.approx(before, rel=1e-6)
+    assert default != pytest.approx(after, rel=1e-4)
 
 
 def test_what_cannot_work_is_named():

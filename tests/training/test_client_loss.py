@@ -292,9 +292,9 @@ def test_the_previous_model_under_lora_contains_the_adapters() -> None:
 
 def test_features_of_a_layer_after_the_first_pass_have_its_dropout_and_leave_the_statistics() -> None:
     def loss(module: Any, batch: Any, client: fedsim.LossContext) -> Tensor:
-        first = client.current.outputs
+        first = client.current.features()
         assert (client.current.features("body.2") < 0).any()  # before the ReLU, which works in place
-        assert torch.equal(module.head(client.current.features("body")), first)
+        assert torch.equal(client.current.features("body"), first)
         return client.loss_of(module.head(client.current.features("body")))
 
     module = network(nn.BatchNorm1d(6), nn.Dropout(0.5), nn.ReLU(inplace=True))
@@ -304,7 +304,7 @@ def test_features_of_a_layer_after_the_first_pass_have_its_dropout_and_leave_the
 
 class FunctionalDropout(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
-        return nn.functional.dropout(x, training=self.training)
+        return nn.functional.dropout(x) if self.training else x
 
 
 @pytest.mark.parametrize(
@@ -319,10 +319,11 @@ class FunctionalDropout(nn.Module):
         [nn.Unflatten(1, (6, 1, 1)), nn.Dropout2d(0.5), nn.AdaptiveAvgPool2d(1), nn.Flatten()],
     ],
 )
-def test_features_are_taken_without_the_dropout_before_the_head(layers: list[nn.Module]) -> None:
+def test_features_have_the_dropout_before_the_head_unless_the_rule_leaves_it_out(layers: list[nn.Module]) -> None:
     def loss(module: Any, batch: Any, client: fedsim.LossContext) -> Tensor:
-        features = client.current.features()
+        features = client.current.features(before_dropout=True)
         assert features.requires_grad
+        assert torch.equal(module.head(client.current.features()), client.current.outputs)
         if client.step == 0:  # the downloaded model is the same, in evaluation mode
             torch.testing.assert_close(features, client.downloaded.features())
             are_dropped.append(not torch.allclose(client.current.outputs, client.downloaded.outputs))
@@ -331,6 +332,21 @@ def test_features_are_taken_without_the_dropout_before_the_head(layers: list[nn.
     are_dropped: list[bool] = []
     simulate(FedAvg(hooked(loss, **WHOLE)), problem_of(network(nn.Linear(6, 6), *layers)))
     assert any(are_dropped)
+
+
+@pytest.mark.parametrize("layer", [None, "body"])
+@pytest.mark.parametrize("has_dropout", [False, True])
+def test_features_before_dropout_can_be_read_after_the_loss(layer: str | None, has_dropout: bool) -> None:
+    def loss(module: Any, batch: Any, client: fedsim.LossContext) -> Tensor:
+        first, plain = client.current.loss, client.current.features(layer)
+        features = client.current.features(layer, before_dropout=True)
+        assert (features is plain) != has_dropout
+        assert torch.equal(features, client.current.features("body.1").tanh())
+        return first
+
+    module = network(nn.BatchNorm1d(6), *[nn.Dropout(0.5)] * has_dropout)
+    rules = hooked(loss, **WHOLE), fedsim.LocalSGD(**WHOLE)
+    assert difference(*(simulate(FedAvg(each), problem_of(module)).model for each in rules)) < 1e-12
 
 
 @pytest.mark.slow

@@ -144,11 +144,11 @@ def _counted_other_replies(run: Run) -> bool:
 
 
 def _may_have_dropped_features(run: Run) -> bool:
-    """Return whether a loss may have used the input of the head, in a model that may have dropout before it."""
-    has_dropout = run.setting("model.dropout")
-    if _uses(run, "FedProto", "Moon"):
-        return not _values(run, "layer") and bool(has_dropout or _has_foreign_module(run))
-    return bool(has_dropout) and _has_own_code(run)
+    """Return whether FedProto or MOON took the input of the head, in a model that may have dropout before it."""
+    if not _uses(run, "FedProto", "PrototypeSteps", "Moon", "ContrastiveSteps") or _values(run, "layer"):
+        return False
+    models = [each for _, each in sections(_values(run, "model")) if "_target_" in each]
+    return any(each.get("dropout") or not each["_target_"].startswith("fedsim.problems.models.") for each in models)
 
 
 CORRECTIONS = (
@@ -253,7 +253,7 @@ CORRECTIONS = (
     CorrectedResult(
         "0.5.0",
         _may_have_dropped_features,
-        "a loss of features, as in FedProto and MOON, took them after the dropout before the head, if there is one",
+        "FedProto and MOON took their features after the dropout before the head, if there is one",
     ),
 )  # fmt: skip
 
