@@ -22,13 +22,14 @@ import seaborn as sns
 
 import fedsim
 from fedsim import plots
+from fedsim.report import make_report
 
-folder = tempfile.mkdtemp()
+folder = f"{tempfile.mkdtemp()}/stragglers"
 runs = fedsim.sweep(
-    {"compute.sigma": 1.2, "partition": "iid", "model": "logistic"},
+    {"compute.sigma": 1.2, "model": "logistic", "local.lr": 0.01, "strategy.weighting": "uniform"},
     strategy=["fedavg", "fedasync", "fedbuff"],
     seed=range(3),
-    rounds=20,
+    rounds=30,
     out=folder,
 )
 runs
@@ -53,12 +54,14 @@ runs.filter(strategy=["fedasync", "fedbuff"]).events.groupby("method")["stalenes
 
 # %%
 colors = {"FedAvg": "#444444", "FedAsync": "#1b9e77", "FedBuff": "#d95f02"}
+style = {"colors": colors, "order": list(colors), "markers": False, "legend": False, "ylim": (0, 0.85)}
+plt.rcParams["font.size"] = 8
 
 figure, (left, right) = plt.subplots(1, 2, figsize=(7, 2.6), sharey=True, layout="constrained")
-plots.metric_against_time(runs, left, colors=colors, legend=False)
-plots.metric_against_rounds(runs, right, colors=colors, legend=False)
+plots.metric_against_time(runs, left, **style)
+plots.metric_against_rounds(runs, right, **style)
 right.set_ylabel("")
-right.legend(title="mean and range of 3 seeds", frameon=False, fontsize=8, title_fontsize=8)
+right.legend(title="mean and range of 3 seeds", frameon=False)
 figure.savefig(f"{folder}/figure.pdf")
 plt.show()
 
@@ -66,20 +69,24 @@ plt.show()
 # ## With seaborn
 #
 # Each seed is evaluated at other times, so seaborn cannot average `runs.metrics` over seeds. `curves` puts the seeds of
-# a method on a common grid, by the rule of the figure above.
+# a method on a common grid, by the rule of the figure above. If a method has several settings, take `hue="label"`.
 
 # %%
-style = {"hue": "method", "palette": colors, "errorbar": ("pi", 100), "err_kws": {"linewidth": 0}}
-steps = {"drawstyle": "steps-post", "err_kws": {"linewidth": 0, "step": "post"}}
+style = {"hue": "method", "palette": colors, "hue_order": list(colors), "errorbar": ("pi", 100)}
+steps = {"drawstyle": "steps-post", "err_kws": {"step": "post"}}
 
 figure, (left, right) = plt.subplots(1, 2, figsize=(7, 2.6), sharey=True, layout="constrained")
-sns.lineplot(runs.curves("time"), x="time", y="accuracy", ax=left, legend=False, **style | steps)
+sns.lineplot(runs.curves("time"), x="time", y="accuracy", ax=left, legend=False, **style, **steps)
 sns.lineplot(runs.curves("round"), x="round", y="accuracy", ax=right, **style)
-left.set_xlabel("virtual time (s)")
-right.locator_params(axis="x", integer=True)
+left.set(xlabel="virtual time (s)", ylabel="accuracy on the test set", ylim=(0, 0.85))
 sns.move_legend(right, "lower right", title="mean and range of 3 seeds", frameon=False)
 sns.despine(figure)
 plt.show()
 
 # %% [markdown]
-# `fedsim.report.make_report(runs)` tests the differences, paired by seed.
+# ## Is the difference significant?
+#
+# A report compares the times to a target, paired by seed.
+
+# %%
+make_report(runs, target=0.6)

@@ -1,10 +1,12 @@
-"""Short tables in HTML, by which a notebook shows a run and a list of runs."""
+"""The short tables by which a notebook shows a run and a list of runs."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
 from typing import TYPE_CHECKING, Any
+
+from fedsim.core.errors import one_line
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -20,6 +22,17 @@ def run_html(title: str, rows: Mapping[str, Any], note: str) -> str:
 
 def runs_html(table: pd.DataFrame) -> str:
     """Return the first rows and the main columns of :attr:`fedsim.RunList.table`."""
+    title, shown, note = _shortened(table)
+    return _cell(title, list(shown.columns), shown.to_numpy().tolist(), note)
+
+
+def runs_text(table: pd.DataFrame) -> str:
+    """Return the content of :func:`runs_html` as plain text."""
+    title, shown, note = _shortened(table)
+    return "\n".join([title, shown.map(lambda value: one_line(_text(value))).to_string(index=False), note])
+
+
+def _shortened(table: pd.DataFrame) -> tuple[str, pd.DataFrame, str]:
     names = [str(name) for name in table.columns]
     settings = names[names.index("seed") : names.index("status")]
     finals = [name for name in names if name.startswith("final_") and not name.startswith("final_val_")][:2]
@@ -29,13 +42,13 @@ def runs_html(table: pd.DataFrame) -> str:
     title = ", ".join([f"{len(table)} run{'s' * (len(table) > 1)}", *(f"{n} {key}" for key, n in counts.items() if n)])
     note = f"The first {MAXIMUM_ROWS} runs. " * (len(table) > MAXIMUM_ROWS)
     note += "Data frames: .table, .metrics, .events, .clients, .curves()"
-    return _cell(title, list(shown.columns), shown.astype(object).fillna("").to_numpy().tolist(), note)
+    return title, shown.astype(object).fillna(""), note
 
 
 def _cell(title: str, columns: Sequence[str], rows: Iterable[Sequence[Any]], note: str) -> str:
-    head = f"<thead><tr>{''.join(f'<th>{_text(name)}</th>' for name in columns)}</tr></thead>" if columns else ""
-    body = "".join(f"<tr>{''.join(f'<td>{_text(value)}</td>' for value in row)}</tr>" for row in rows)
-    inner = f"<p><strong>{_text(title)}</strong></p><table>{head}<tbody>{body}</tbody></table><p>{escape(note)}</p>"
+    head = f"<thead><tr>{''.join(f'<th>{escape(name)}</th>' for name in columns)}</tr></thead>" if columns else ""
+    body = "".join(f"<tr>{''.join(f'<td>{escape(_text(value))}</td>' for value in row)}</tr>" for row in rows)
+    inner = f"<p><strong>{escape(title)}</strong></p><table>{head}<tbody>{body}</tbody></table><p>{escape(note)}</p>"
     # The classes keep MathJax from reading the text between two dollar signs as a formula.
     return f'<div class="tex2jax_ignore mathjax_ignore">{inner}</div>'
 
@@ -44,4 +57,4 @@ def _text(value: Any) -> str:
     if isinstance(value, float):
         value = f"{value:,.0f}" if 1e3 <= abs(value) < 1e12 else f"{value:.4g}"
     text = str(value)
-    return escape(text if len(text) <= MAXIMUM_LENGTH else text[:MAXIMUM_LENGTH] + "…")
+    return text if len(text) <= MAXIMUM_LENGTH else text[:MAXIMUM_LENGTH] + "…"

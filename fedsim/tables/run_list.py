@@ -9,7 +9,7 @@ from typing_extensions import override
 
 from fedsim.core.errors import ConfigError
 from fedsim.runs import Run
-from fedsim.runs.cells import runs_html
+from fedsim.runs.cells import runs_html, runs_text
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -118,6 +118,11 @@ class RunList(list[Run]):
     def __getstate__(self) -> dict[str, Any]:
         return {"_kept": self._kept}
 
+    def _has_table(self) -> bool:
+        return bool(self) and all(isinstance(each, Run) for each in self)
+
     def _repr_html_(self) -> str | None:
-        has_runs = self and all(isinstance(each, Run) for each in self)
-        return runs_html(self._frames.own_table) if has_runs else None
+        return runs_html(self._frames.own_table) if self._has_table() else None
+
+    def _repr_pretty_(self, printer: Any, cycle: bool) -> None:
+        printer.text(runs_text(self._frames.own_table) if self._has_table() else repr(self))

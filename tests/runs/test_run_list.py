@@ -9,6 +9,7 @@ import shutil
 import numpy as np
 import pandas as pd
 import pytest
+from IPython.lib.pretty import pretty
 from matplotlib.figure import Figure
 from support.releases import unpacked
 
@@ -121,6 +122,7 @@ def test_cells_show_text_as_text(folder):
     runs = fedsim.load(folder)
     assert "&lt;script&gt;" in runs[0]._repr_html_()
     assert "strategy.buffer_size" in runs._repr_html_()
+    assert len(pretty(runs + runs + runs).splitlines()) == 15  # a title, a header, twelve rows and a note
     assert all(
         "<script>" not in html and "mathjax_ignore" in html for html in (runs._repr_html_(), runs[0]._repr_html_())
     )
