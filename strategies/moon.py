@@ -1,9 +1,8 @@
 """MOON: clients keep their features near those of the server's model (Li, He, Song 2021, arXiv 2103.16257).
 
 Symbols     N: clients that have examples; n_i, n: examples of client i, of all clients; l(x): the problem's loss of an
-            example; z(x): its features, the input of the head before its dropout; x^t: the server's model after t
-            rounds; x_i: the model with which the last task of client i ended; eta_l: ``local.lr``; d: number of
-            parameters
+            example; z(x): its features, the input of the head; x^t: the server's model after t rounds; x_i: the model
+            with which the last task of client i ended; eta_l: ``local.lr``; d: number of parameters
 Objective   none in common: the loss of a client changes with x^t and x_i
 Client i    K_i steps x_{k+1} = x_k - eta_l g_i(x_k) from x_0 = x^t;  Delta_i = x_K - x^t;  x_i <- x_K
             g_i is the gradient of the mean over a mini-batch of
@@ -74,9 +73,7 @@ class ContrastiveSteps(LocalSGD):
     def client_loss(self, module: nn.Module, batch: Any, client: LossContext) -> Tensor:
         """Return l(x) - mu log(e^a / (e^a + e^b)), which is l(x) + mu log(1 + e^(b - a))."""
         models = client.current, client.downloaded, client.previous
-        z, z_server, z_previous = (
-            model.features(self.layer, before_dropout=self.layer is None).flatten(1) for model in models
-        )
+        z, z_server, z_previous = (model.features(self.layer).flatten(1) for model in models)
         b_minus_a = (cosine_similarity(z, z_previous) - cosine_similarity(z, z_server)) / self.temperature
         return super().client_loss(module, batch, client) + self.mu * softplus(b_minus_a).mean()
 
@@ -87,7 +84,7 @@ class Moon(FedAvg):
     Args:
         mu: factor of the contrastive term in the loss.
         temperature: tau, by which the cosine similarities are divided.
-        layer: name of the submodule whose output the features are; None takes the head's input before its dropout.
+        layer: name of the submodule whose output the features are; None takes the input of the head.
     """
 
     def __init__(

@@ -81,19 +81,19 @@ def test_times_that_were_right_get_no_warning_about_the_clock(name: str) -> None
     assert "server's step" not in lines
 
 
-class OwnMoon(Moon):
+class OwnFedProto(FedProto):
     pass
 
 
 @pytest.mark.parametrize(
     ("strategy", "models", "is_corrected"),
     [
-        (OwnMoon, Mlp(FEATURES, dropout=0.5), True),
+        (OwnFedProto, Mlp(FEATURES, dropout=0.5), True),
         (FedProto, [Mlp(FEATURES), Mlp([4, FEATURES], dropout=0.5)], True),
         (FedProto, [Mlp(FEATURES), small], True),
         (FedProto, Mlp(FEATURES), False),
-        (partial(Moon, layer="1"), small, False),
-        (FedAvg, small, False),
+        (partial(FedProto, layer="1"), small, False),
+        (Moon, small, False),
     ],
 )
 def test_features_after_dropout_are_named_where_a_model_may_have_it(

@@ -85,15 +85,15 @@ def test_only_prototypes_of_own_classes_travel(attack):
     assert list(events.down_bytes) == [0] * CLIENTS + [4 * CLASSES * FEATURES] * CLIENTS
 
 
-@pytest.mark.parametrize("method", [FedProto, Moon])
-def test_the_default_features_are_those_before_the_dropout(method):
+@pytest.mark.parametrize(("method", "same", "other"), [(FedProto, "1", "2"), (Moon, "2", "1")])
+def test_fedproto_takes_its_features_before_the_dropout_and_moon_after_it(method, same, other):
     def dropping():
         return nn.Sequential(nn.Linear(8, FEATURES), nn.Tanh(), nn.Dropout(0.5), nn.Linear(FEATURES, CLASSES))
 
-    runs = (simulate(method(layer=layer), problem(dropping)) for layer in (None, "1", "2"))
-    default, before, after = (run.metrics.loss.iloc[-1] for run in runs)
-    assert default == pytest.approx(before, rel=1e-6)
-    assert default != pytest.approx(after, rel=1e-4)
+    runs = (simulate(method(layer=layer), problem(dropping)) for layer in (None, same, other))
+    default, equal, different = (run.metrics.loss.iloc[-1] for run in runs)
+    assert default == pytest.approx(equal, rel=1e-6)
+    assert default != pytest.approx(different, rel=1e-4)
 
 
 def test_what_cannot_work_is_named():

@@ -144,8 +144,8 @@ def _counted_other_replies(run: Run) -> bool:
 
 
 def _may_have_dropped_features(run: Run) -> bool:
-    """Return whether FedProto or MOON took the input of the head, in a model that may have dropout before it."""
-    if not _uses(run, "FedProto", "PrototypeSteps", "Moon", "ContrastiveSteps") or _values(run, "layer"):
+    """Return whether FedProto took the input of the head, in a model that may have dropout before it."""
+    if not _uses(run, "FedProto", "PrototypeSteps") or _values(run, "layer"):
         return False
     models = [each for _, each in sections(_values(run, "model")) if "_target_" in each]
     return any(each.get("dropout") or not each["_target_"].startswith("fedsim.problems.models.") for each in models)
@@ -253,7 +253,7 @@ CORRECTIONS = (
     CorrectedResult(
         "0.5.0",
         _may_have_dropped_features,
-        "FedProto and MOON took their features after the dropout before the head, if there is one",
+        "FedProto took its features after the dropout before the head, if there is one",
     ),
 )  # fmt: skip
 
