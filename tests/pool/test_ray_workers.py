@@ -124,7 +124,7 @@ def test_a_worker_that_cannot_start_ends_the_run(
     opened: Callable[..., RayPool], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Stillborn:
-        def __init__(self, *given: object) -> None:
+        def __init__(self, *given: object, **named: object) -> None:
             raise OSError("no such library")
 
         def info(self, address: object) -> None: ...
