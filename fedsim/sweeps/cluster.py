@@ -87,6 +87,8 @@ def run_on_cluster(
     """
     ray, waiting, failed = import_ray(), deque(runs), []
     nodes = {gpus: NodeWait(ray, gpus) for gpus in {run.gpus for run in runs}}
+    if waiting:
+        nodes[waiting[0].gpus].has_node()  # says at once that the first run must wait
     tasks = {fresh: ray.remote(num_cpus=1, max_calls=int(fresh))(_run_on_node) for fresh in (False, True)}
     surroundings = os.getcwd(), given_code(), process_settings(), inputs.readings
     head, (_, this_node) = ray.get_runtime_context().gcs_address, endpoints(ray)
