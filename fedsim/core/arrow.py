@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -47,6 +48,14 @@ def from_numpy(values: NDArray[Any]) -> pa.Array:
     if values.ndim != 1 or values.dtype.kind not in "iuf" or not values.dtype.isnative:
         return pa.array(values)
     return pa.Array.from_buffers(pa.from_numpy_dtype(values.dtype), len(values), [None, pa.py_buffer(values.tobytes())])
+
+
+def from_lists(rows: Sequence[Sequence[float]]) -> pa.Array:
+    """Return ``pa.array(rows, pa.list_(pa.float64()))``."""
+    import pyarrow as pa
+
+    ends = np.cumsum([0, *map(len, rows)], dtype=np.int32)
+    return pa.ListArray.from_arrays(from_numpy(ends), from_values(list(chain(*rows)), pa.float64()))
 
 
 def to_numpy(column: pa.ChunkedArray) -> NDArray[Any]:

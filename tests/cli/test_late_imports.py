@@ -28,6 +28,15 @@ fedsim.simulate, fedsim.Classification
 look("in python")
 fedsim.cli.main.main(["run", "problem=quadratic", "clients=8", "cohort=2", "rounds=4", "strategy=fedbuff", "out=run"])
 look("inline run")
+import torch
+from torch.utils.data import TensorDataset
+from fedsim.data.partitions import Natural
+from fedsim.strategies.fedavg import FedAvg
+x, y = torch.randn(20, 3), torch.arange(20) % 2
+data = fedsim.Dataset.from_clients([TensorDataset(x, y)] * 2, [TensorDataset(-x, y)] * 2)
+problem = fedsim.Classification(data, partition=Natural())
+fedsim.simulate(FedAvg(), problem, stop=fedsim.Stop(rounds=1), clients=2, cohort=2, out="sites")
+look("run with sites")
 print(json.dumps(loaded))
 """
 
@@ -55,8 +64,9 @@ def test_inline_never_imports_ray(loaded: dict[str, list[str]], stage: str) -> N
 
 
 @pytest.mark.slow
-def test_a_run_is_written_without_pandas(loaded: dict[str, list[str]]) -> None:
-    assert "pandas" not in loaded["inline run"]
+@pytest.mark.parametrize("stage", ["inline run", "run with sites"])
+def test_a_run_is_written_without_pandas(loaded: dict[str, list[str]], stage: str) -> None:
+    assert "pandas" not in loaded[stage]
 
 
 def test_tensorboard_is_not_imported_unless_asked_for(loaded: dict[str, list[str]]) -> None:

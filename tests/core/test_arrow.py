@@ -8,7 +8,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from fedsim.core.arrow import from_numpy, from_values, to_numpy
+from fedsim.core.arrow import from_lists, from_numpy, from_values, to_numpy
 
 
 @pytest.mark.parametrize(
@@ -34,3 +34,10 @@ def test_numpy_arrays(dtype: str) -> None:
     assert array.equals(pa.array(values))
     if dtype in ("int64", "float64", "bool"):
         assert to_numpy(pa.chunked_array([array[2:5], array[:0], array])).tolist() == [*values[2:5], *values]
+
+
+@pytest.mark.parametrize("rows", [[], [[], []], [[0.5, float("nan")], [], [np.float64(2), 3, -0.0]]])
+def test_lists(rows):
+    array, expected = from_lists(rows), pa.array(rows, pa.list_(pa.float64()))
+    array.validate(full=True)
+    assert (array.type, repr(array.to_pylist())) == (expected.type, repr(expected.to_pylist()))

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.core.arrow import from_numpy, from_values
+from fedsim.core.arrow import from_lists, from_numpy, from_values
 from fedsim.data.summary import WARNING, listed
 from fedsim.problems import Problem
 from fedsim.problems.architectures import architectures_of, with_architecture
@@ -105,7 +105,7 @@ def site_table(sim: Simulation) -> pa.Table | None:
     )
     columns = {"natural_client": from_values(sites.names, pa.string())}
     columns |= {name: from_numpy(values) for name, values in numbers.items()}
-    columns |= {f"jackknife_{name}": pa.array(each, pa.list_(pa.float64())) for name, each in partial.items()}
+    columns |= {f"jackknife_{name}": from_lists(each) for name, each in partial.items()}
     table = pa.Table.from_arrays(list(columns.values()), list(columns))
     return table.slice(count - len(sites.held_out)) if sites.of_client is None else table
 
