@@ -170,6 +170,13 @@ def member_statuses(folder: Path) -> dict[str, str]:
     return {str(name): status for name, status in pairs}
 
 
+def run_statuses(runs: Sequence[Run]) -> list[str]:
+    """Return ``complete``, ``unfinished`` or ``failed`` for each run. Only the index of a sweep records a failure."""
+    folders = {run.path.parent for run in runs if run.path and not run.finished}
+    failed = {each / name for each in folders for name, status in member_statuses(each).items() if status == "failed"}
+    return ["complete" if run.finished else "failed" if run.path in failed else "unfinished" for run in runs]
+
+
 def without_results(folder: Path) -> dict[str, str]:
     """Return the status of the members of a sweep that have no run directory, by name; empty for other folders."""
     return {

@@ -21,7 +21,7 @@ from fedsim.runs.grouping.compared_settings import DATA_HASH, comparable_setting
 from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.group_list import ListedRun
 from fedsim.runs.grouping.labels import is_within, strategy_name
-from fedsim.runs.loading import member_statuses
+from fedsim.runs.loading import run_statuses
 from fedsim.runs.parts import PARTS
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import SUMMARY_KEYS
@@ -54,7 +54,7 @@ def describing_columns(runs: Sequence[Run], labels: Mapping[Run, str | None], ke
             columns[name] = values
     for name, values in _settings(runs, kept).items():
         columns.setdefault(name, values)
-    columns |= {"status": _statuses(runs), "run": [str(run.path or f"#{at}") for at, run in enumerate(runs)]}
+    columns |= {"status": run_statuses(runs), "run": [str(run.path or f"#{at}") for at, run in enumerate(runs)]}
     return columns
 
 
@@ -93,12 +93,6 @@ def _settings(runs: Sequence[Run], kept: Collection[str]) -> Columns:
     parts = [key.partition(".")[0] for key in varying]
     varying.sort(key=lambda key: (parts.index(key.partition(".")[0]), "." in key))  # a choice, then its settings
     return {names[key]: [found[key].get(at) for at in range(len(runs))] for key in varying}
-
-
-def _statuses(runs: Sequence[Run]) -> list[str]:
-    folders = {run.path.parent for run in runs if run.path and not run.finished}
-    failed = {each / name for each in folders for name, status in member_statuses(each).items() if status == "failed"}
-    return ["complete" if run.finished else "failed" if run.path in failed else "unfinished" for run in runs]
 
 
 def results(run: Run) -> dict[str, Any]:

@@ -20,6 +20,7 @@ import pandas as pd
 import pytest
 from support import wait_until
 
+import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
@@ -288,6 +289,15 @@ def test_a_member_whose_code_exits_has_failed(folder: Path, capsys: pytest.Captu
     assert main(["run", "-m", *QUICK[:4], "strategy=faulty", "strategy.how=exits", "out=sweep"]) == 1
     assert "0: its process exited before the run ended" in capsys.readouterr().err
     assert pd.read_csv("sweep/index.csv")["status"].tolist() == ["failed"]
+
+
+@pytest.mark.slow
+def test_lists_and_tables_name_a_failed_run(folder, capsys):
+    assert main(["run", "-m", *QUICK[:4], "strategy=faulty", "strategy.how=raises,well", "out=sweep"]) == 1
+    capsys.readouterr()
+    assert main(["list", "sweep"]) == 0
+    assert ["failed, see" in line for line in sorted(capsys.readouterr().out.splitlines())] == [True, False]
+    assert fedsim.load("sweep").table.sort_values("run")["status"].tolist() == ["failed", "complete"]
 
 
 def test_a_member_that_ends_well_is_complete_however_its_process_dies(folder: Path) -> None:
