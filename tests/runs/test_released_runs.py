@@ -163,6 +163,14 @@ def test_a_resume_across_a_correction_warns_and_reports_mark_the_run(
     assert not correction_warnings({"complete": [fedsim.load(f"complete/{name}")]})
 
 
+@pytest.mark.parametrize("is_stated", [False, True])
+@pytest.mark.parametrize("model", ["mine.Net", "fedsim.problems.models.Mlp"])
+def test_only_own_modules_with_thread_safe_are_marked_for_checkpoints(model, is_stated):
+    config = {"model": {"_target_": model}, "pool": {"thread_safe": is_stated}}
+    found = corrections.corrections_since(fedsim.Run(None, config, {"fedsim": "0.4.0"}))
+    assert any("checkpoints" in each.text for each in found) == (is_stated and model == "mine.Net")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", token_runs.LABELS)
 def test_a_stopped_run_on_tokens_keeps_its_head_and_its_loss(

@@ -264,6 +264,11 @@ CORRECTIONS = (
         "a copy of a module did not train a layer that it calls through a lambda or a hook, and other processes lacked "
         "values that a script had changed, which a run does not record",
     ),
+    CorrectedResult(
+        "0.5.0",
+        lambda run: bool(run.setting("pool.thread_safe")) and _has_foreign_module(run),
+        "with pool.thread_safe, a module's gradient checkpoints, if it has any, disturbed random numbers",
+    ),
     CorrectedResult("0.5.0", _counted_other_replies, "a Flower app's evaluations and queries counted as updates"),
     CorrectedResult(
         "0.5.0",
