@@ -18,7 +18,7 @@ from typing_extensions import override
 from fedsim.client.context import Context, Correction, StepTerms, TensorSpec
 from fedsim.client.loss import LossContext
 from fedsim.client.work import PlannedTask, Work
-from fedsim.core.arguments import Recorded
+from fedsim.core.arguments import OWN_PREFIX, Recorded
 from fedsim.core.checks import (
     check_bool,
     check_choice,
@@ -137,6 +137,8 @@ class LocalSGD(Overridable, Recorded):
     """The arguments of :meth:`narrowed`; None for a rule that trains the whole model."""
     _architecture = cast(Any, None)
     """The number of the architecture that the rule trains; None if the problem has one model."""
+    _fedsim_drops_last_itself = False
+    """True for a user's class that both declares ``drop_last`` and acts on it."""
 
     def __post_init__(self) -> None:
         # In a subclass, `lr = 0.5` without a type creates a class attribute, but the dataclass still sets `self.lr` to
@@ -224,7 +226,7 @@ class LocalSGD(Overridable, Recorded):
         """Return the number of mini-batches ``[k]`` in one pass over ``samples [k]`` examples."""
         if self.batch_size is None:
             return np.minimum(samples, 1)
-        if self.drop_last:
+        if self.drop_last and not self._fedsim_drops_last_itself:
             return np.maximum(samples // self.batch_size, np.minimum(samples, 1))
         return -(-samples // self.batch_size)  # rounded up
 
@@ -528,9 +530,10 @@ class LocalSGD(Overridable, Recorded):
         """
         other = copy.copy(self)
         for name, value in changes.items():
-            if name not in vars(self):
+            key = OWN_PREFIX + name if OWN_PREFIX + name in vars(self) else name
+            if key not in vars(self):
                 raise ConfigError(f"{name}={value}: {type(self).__name__} has no such setting")
-            setattr(other, name, value)
+            setattr(other, key, value)
         other.__post_init__()
         return other
 

@@ -7,7 +7,8 @@ For programs:
 - :mod:`~fedsim.legacy.imports`, the import hook, and :mod:`~fedsim.legacy.lookup`: modules, and the names in them.
 - :mod:`~fedsim.legacy.members` and :mod:`~fedsim.legacy.aliases`: arguments, methods and attributes.
 - :mod:`~fedsim.legacy.subclasses`: overrides under old names.
-- :mod:`~fedsim.legacy.own_names`: members of users' classes whose names fedsim has taken since.
+- :mod:`~fedsim.legacy.own_names`: members of users' classes whose names fedsim has taken since, which
+  :mod:`~fedsim.legacy.later_names` lists.
 - :mod:`~fedsim.legacy.results`: the old arguments of ``Run``, ``load`` and ``metric_against``.
 - :mod:`~fedsim.legacy.defaults`: the warning about defaults that have changed.
 - :mod:`~fedsim.legacy.frames`: keeps all these wrappers out of tracebacks.

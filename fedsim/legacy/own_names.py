@@ -1,7 +1,8 @@
-"""Keeps a user's attribute or method apart from one of the same name that fedsim has added to its base class.
+"""Keeps a user's attribute or method apart from one of the :mod:`~fedsim.legacy.later_names` of its base class.
 
-A member that can take the place of fedsim's overrides it. Any other is the user's own. The name then has two members:
-the user's code gets its own, and fedsim's code gets fedsim's, as with the names that Python mangles.
+A member that can take the place of fedsim's overrides it. So does a public method with wrong arguments, whose call
+then fails, unless its own class calls it. Any other is the user's own. The name then has two members: the user's code
+gets its own, and fedsim's code gets fedsim's, as with the names that Python mangles.
 """
 
 from __future__ import annotations
@@ -13,81 +14,47 @@ from abc import ABC
 from collections.abc import Iterator
 from functools import cache
 from itertools import pairwise
-from numbers import Real
 from types import CodeType
 from typing import Any
 
 from fedsim.core.arguments import OWN_PREFIX
 from fedsim.core.errors import warn_once
 from fedsim.legacy.frames import unseen
-
-_NONE = type(None)
-
-VALUES: dict[str, dict[str, tuple[type, ...]]] = {
-    "FedCompass": dict.fromkeys(("late_updates", "staleness_at"), (str,)),
-    "LabelledProblem": dict.fromkeys(("encoding", "findings", "has_groups", "sites", "tested"), ()),
-    "LocalSGD": {"drop_last": (bool,), "sent_as_statistics": (tuple, list, set, frozenset, str)},
-    "Problem": {"to_predictions": (object,)},
-    "Supervised": {
-        **dict.fromkeys(("call", "interface", "output", "server_examples"), ()),
-        "intervals": (Real, list, tuple, _NONE),
-        "micro_batch": (Real, _NONE),
-        "monitor": (str,),
-        "positive": (str, Real, _NONE),
-    },
-}
-"""Values that classes have gained, each with the types by which a subclass can replace it."""
-
-FIRST_METHODS = {
-    "Attack": "attackers poison change",
-    "Availability": "prepare next_change advance",
-    "Compression": "encode decode compress decompress nbytes corrected next_feedback",
-    "Compute": "prepare durations expected",
-    "Faults": "prepare",
-    "LocalSGD": "check batches_per_epoch local_steps examples rate payload_spec initial_state run origin begin "
-    "direction finish",
-    "Mean": "check",
-    "Network": "prepare down up link",
-    "Optimizer": "start direction",
-    "Partition": "split spread holders",
-    "Problem": "prepare initial gradient descend evaluate evaluate_clients class_counts client_table",
-    "Selection": "prepare choose on_used",
-    "Strategy": "check check_federation rounds start on_reply on_timer on_lost on_online on_message on_exchange "
-    "message views own_models",
-    "Synchronous": "aggregate local_steps",
-    "Topology": "mixing_matrix check adjacency",
-}
-"""Methods that are as old as their class. An override with other arguments is a mistake, and fails."""
+from fedsim.legacy.later_names import NAMES, VALUES
 
 _MISSING: Any = object()
 
 _ANY = 99
 """A number of arguments that only a method with ``*args`` or ``**kwargs`` takes."""
 
+_STEP_METHODS = ("batches_per_epoch", "local_steps", "run", "make_steps", "one_step")
+"""The methods by which a local rule can leave out a batch."""
 
-def separate(cls: type) -> None:
-    """Give a user's class two members for each name that it and its bases in fedsim use for different things."""
-    bases = [each for each in cls.__mro__ if _is_fedsim(each.__module__)]
-    users = user_classes(cls)
-    first = {name for each in bases for name in FIRST_METHODS.get(each.__name__, "").split()}
-    assigned = {name for each in users for code in codes_of(each) for name in _assigned(code)}
+
+def separate(cls: Any) -> None:
+    """Give a user's class two members for each of the later names that it uses for something else than fedsim."""
+    bases, users = [each for each in cls.__mro__ if _is_fedsim(each.__module__)], user_classes(cls)
+    later = {name for each in bases for name in NAMES.get(each.__name__, "").split()}
+    assigned = {name for each in users for code in codes_of(each) for name in _of_self(code, "STORE_ATTR")}
     # These may also be assigned from outside the class, or by `setattr`.
     assigned |= {name for each in bases for name, types in VALUES.get(each.__name__, {}).items() if not types}
-    for name in {*assigned, *(name for each in users for name in vars(each))} - first:
-        if name.startswith(("__", "_fedsim", "_abc_", "_is_protocol")) or isinstance(vars(cls).get(name), _TwoMembers):
+    defined = {name for each in users for name in vars(each)}
+    for name in sorted(later & (assigned | defined)):
+        if isinstance(vars(cls).get(name), _TwoMembers):
             continue
         ours = next((vars(each)[name] for each in bases if name in vars(each)), _MISSING)
-        codes = (code for each in bases for code in codes_of(each) if name in code.co_names)
-        is_assigned = any(name in _assigned(code) for code in codes)
-        if (ours is _MISSING and not is_assigned) or type(ours).__module__.startswith("fedsim.legacy."):  # an old name
-            continue
         two = _TwoMembers(cls, name, ours)
+        if name == "drop_last" and _reads(cls, name) and not defined.isdisjoint(_STEP_METHODS):
+            cls._fedsim_drops_last_itself = True
+            two.types = two.types if name in defined else ()  # our constructor would reset the attribute
         own = next((each for each in two.members(cls) if each is not ours), _MISSING)
         is_own = own is not _MISSING and two.is_own(own, in_class=True)
+        if is_own and _is_method(own) and _is_method(ours) and not name.startswith("_"):
+            if not _reads(cls, name):
+                continue
+            warn_once(f"{cls.__name__}.{name}: has other arguments than fedsim's {name}, so fedsim does not call it")
         if is_own or (name in assigned and two.is_own(_MISSING, in_class=False)):
             setattr(cls, name, two)
-        if is_own and _is_method(own) and _is_method(ours) and not (name.startswith("_") or is_used(cls, name)):
-            warn_once(f"{cls.__name__}.{name}: has other arguments than fedsim's {name}, so fedsim does not call it")
 
 
 class _TwoMembers:
@@ -208,12 +175,17 @@ def is_used(cls: type, name: str) -> bool:
     return any(name in code.co_names for each in user_classes(cls) for code in codes_of(each, without=name))
 
 
+def _reads(cls: type, name: str) -> bool:
+    """Return whether the user's code in a class and its bases reads ``self.name``, other than in this member."""
+    codes = (code for each in user_classes(cls) for code in codes_of(each, without=name))
+    written = (code for code in codes if code.co_name not in ("__repr__", "__eq__"))  # those of a dataclass read all
+    return any(name in _of_self(code, "LOAD_ATTR", "LOAD_METHOD") for code in written)
+
+
 @cache
-def _assigned(code: CodeType) -> frozenset[str]:
-    """Return the attributes that code assigns to ``self``."""
-    pairs = [
-        (first.argval, then) for first, then in pairwise(dis.get_instructions(code)) if then.opname == "STORE_ATTR"
-    ]
+def _of_self(code: CodeType, *operations: str) -> frozenset[str]:
+    """Return the attributes of ``self`` to which code applies one of these operations."""
+    pairs = [(first.argval, then) for first, then in pairwise(dis.get_instructions(code)) if then.opname in operations]
     # Since Python 3.13, one instruction may load two variables.
     return frozenset(
         then.argval for owner, then in pairs if "self" in (owner[-1:] if type(owner) is tuple else [owner])

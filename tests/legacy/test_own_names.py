@@ -9,18 +9,16 @@ from dataclasses import dataclass
 
 import numpy as np
 import pytest
-from support import TESTS
 from torch import nn
 
 import fedsim
 from fedsim.communication.attacks import SignFlip
-from fedsim.core.arguments import Recorded
-from fedsim.data.partitions import Iid
+from fedsim.data.partitions import Pathological
 from fedsim.devices import Faults
 from fedsim.devices.availability import Markov
 from fedsim.devices.compute import LognormalCompute
 from fedsim.devices.network import ConstantNetwork
-from fedsim.legacy.own_names import FIRST_METHODS, VALUES
+from fedsim.legacy.later_names import NAMES, VALUES
 from fedsim.legacy.table import MEMBERS
 from fedsim.optimizers import AdamW
 from fedsim.runs.grouping.groups import group
@@ -51,7 +49,7 @@ PARTS = {
     fedsim.Adam: lambda kind: {"strategy": FedAvg(server=kind())},
     fedsim.Classification: problem,
     fedsim.Quadratic: lambda kind: {"problem": kind()},
-    Iid: lambda kind: problem(partition=kind()),
+    Pathological: lambda kind: problem(partition=kind()),
     LognormalCompute: lambda kind: {"system": fedsim.System(compute=kind())},
     ConstantNetwork: lambda kind: {"system": fedsim.System(network=kind())},
     Markov: lambda kind: {"system": fedsim.System(availability=kind())},
@@ -79,20 +77,6 @@ def subclass(base, lines):
     return space["Own"]
 
 
-def later_names(base):
-    """Return all names of a class and of its objects after a run, but not those that are as old as the class."""
-    objects = []
-
-    def noting(*args, **kwargs):
-        objects.append(base(*args, **kwargs))
-        return objects[-1]
-
-    run = simulate(PARTS[base](noting))
-    first = {name for each in base.__mro__ for name in FIRST_METHODS.get(each.__name__, "").split()}
-    first.add("to_predictions")  # any function can replace it
-    return run, [name for name in dir(objects[0]) if not re.match("__|_fedsim|_abc_", name) and name not in first]
-
-
 def is_code(base, name):
     member = inspect.getattr_static(base, name, None)
     return inspect.isfunction(getattr(member, "__func__", member)) or (
@@ -103,8 +87,12 @@ def is_code(base, name):
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("base", PARTS, ids=lambda each: each.__name__)
 def test_every_name_can_be_an_own_method_or_attribute(base):
-    expected, names = later_names(base)
-    methods = subclass(base, [f"def {name}(self, {', '.join('abcdefghijklmnop')}): return p" for name in names])
+    expected = simulate(PARTS[base](base))
+    names = [name for each in base.__mro__ for name in NAMES.get(each.__name__, "").split()]
+    calling = f"def helpers(self): return [{', '.join(f'self.{name}' for name in names)}]"
+    methods = subclass(
+        base, [calling, *(f"def {name}(self, {', '.join('abcdefghijklmnop')}): return p" for name in names)]
+    )
     names_of_attributes = [each for each in names if is_code(base, each) or each[0] == "_" or each in DECLARED]
     assigning = [f"    self.{name} = range(3)" for name in names_of_attributes]
     lines = ["def __init__(self, *args, **more):", "    super().__init__(*args, **more)", *assigning]
@@ -124,17 +112,54 @@ def test_a_later_name_is_free_in_a_class_of_type_and_from_outside(name):
     assert_same(simulate(problem(type("Own", (fedsim.Classification,), {name: lambda self: 7}))), expected)
 
 
-def test_a_new_public_value_of_a_class_is_declared():
-    """A user's attribute of this name would pass for an override. Begin it with `_`, or add it to ``VALUES``."""
-    lines = (TESTS / "releases/0.4.0/names.txt").read_text().splitlines()
-    released = {line.partition("(")[0].rpartition(".")[2] for line in lines}
-    classes, old = [Recorded], {name for each in MEMBERS.values() for name in each}
-    for each in classes:
-        classes += [kind for kind in each.__subclasses__() if kind.__module__.startswith("fedsim.")]
-    public = [each for each in classes if each.__name__ in released]
-    values = {name for each in public for name in vars(each) if name[0] != "_" and not is_code(each, name)}
-    assert "has_server" in values
-    assert values - released - old - DECLARED == set()
+def test_a_name_outside_the_list_means_what_python_says(monkeypatch):
+    monkeypatch.setattr(FedAvg, "newer", lambda self, fed: 1, raising=False)
+    own = subclass(FedAvg, ["def newer(self): pass", "def use(self): self.newer(); self.on_timer = 3"])
+    assert inspect.isfunction(vars(own)["newer"])
+    assert "on_timer" not in vars(own)
+
+
+@pytest.mark.parametrize(
+    ("base", "method"),
+    [
+        (fedsim.LocalSGD, "client_loss(self, module, batch): return super().client_loss(module, batch)"),
+        (fedsim.LocalSGD, "client_loss(self, module, batch, client, more): pass"),
+        (fedsim.LocalSGD, "one_step(self): pass"),
+        (fedsim.LocalSGD, "prepare(self): pass"),
+        (FedAvg, "metrics(self): pass"),
+        (FedBuff, "schedule(self): pass"),
+    ],
+)
+def test_an_override_with_wrong_arguments_fails(base, method):
+    own = subclass(base, [f"def {method}", "def show(self, run): return run.metrics"])
+    with pytest.raises((TypeError, fedsim.FedsimError), match=rf"Own\.{method.partition('(')[0]}\(\)"):
+        simulate({"strategy": FedAvg(own()) if base is fedsim.LocalSGD else own(), **problem()})
+
+
+@pytest.mark.parametrize(
+    "declaration",
+    [
+        "drop_last: bool = True",
+        "drop_last = True",
+        "def __init__(self, **more): super().__init__(**more); self.drop_last = True",
+        "def __init__(self, **more): self.drop_last = True; super().__init__(**more)",
+    ],
+)
+def test_an_own_drop_last_drops_one_batch(declaration):
+    dropping = "def batches_per_epoch(self, n): return super().batches_per_epoch(n) - (self.drop_last & (n % 4 > 0))"
+    own = subclass(fedsim.LocalSGD, [declaration, dropping])
+    rule = (dataclass(own) if "bool" in declaration else own)(batch_size=4)
+    for each in (rule, *Scaffold(rule).jobs.values()):
+        assert each.local_steps(np.arange(2), np.array([12, 14])).tolist() == [3, 3]
+    if declaration != "drop_last = True":
+        assert rule.replace(drop_last=False).batches_per_epoch(np.array([14])) == 4
+
+
+def test_a_subclass_can_change_the_default_of_drop_last():
+    own = dataclass(
+        subclass(fedsim.LocalSGD, ["drop_last: bool = True", "def run(self, ctx): return super().run(ctx)"])
+    )
+    assert subclass(own, ["pass"])(batch_size=4).batches_per_epoch(np.array([14])) == 3
 
 
 def test_own_state_under_a_later_name_is_resumed_and_is_no_setting(tmp_path):
@@ -158,13 +183,16 @@ def test_own_state_under_a_later_name_is_resumed_and_is_no_setting(tmp_path):
     assert len(group([simulate(problem(WithProxySet), seed=seed) for seed in (0, 1)])) == 1
 
 
-def test_overrides_still_override_and_a_mistaken_one_is_reported(caplog):
+def test_overrides_still_override_and_a_helper_in_their_place_is_reported(caplog):
     class Assigning(FedAvg):
         def __init__(self):
             super().__init__()
             self.metrics = lambda fed: {"answer": 42.0}
 
-    class Mistaken(FedAvg):
+    class Helped(FedAvg):
+        def show(self):
+            return self.metrics()
+
         def metrics(self):
             return {"answer": 42.0}
 
@@ -173,7 +201,7 @@ def test_overrides_still_override_and_a_mistaken_one_is_reported(caplog):
         planned_work: int = 3
 
     assert simulate({"strategy": Assigning()}).metrics["answer"].iloc[-1] == 42
-    assert "Mistaken.metrics: has other arguments" in caplog.text
+    assert "Helped.metrics: has other arguments" in caplog.text
     assert Field(planned_work=4).planned_work == 4
     assert_same(simulate({"strategy": FedAvg(Field())}), simulate({}))
 
