@@ -456,6 +456,8 @@ _FIFTH = (
     ("cli.deploy", "cli.deploy_flags", "DESCRIPTION EPILOG add_arguments"),
 )
 
+_SIXTH: tuple[tuple[str, ...], ...] = ()
+
 
 class Row(NamedTuple):
     """A name or a module that has moved."""
@@ -486,6 +488,7 @@ ROWS = (
     *_rows("f47e8e9", False, _THIRD),
     *_rows("f10fe811", False, _FOURTH),
     *_rows("85a9794d", False, _FIFTH),
+    *_rows("28fa2ce1", False, _SIXTH),
 )
 """The table, the oldest release first."""
 

@@ -58,7 +58,7 @@ from fedsim.strategies.heterofl import HeteroFL
 from fedsim.strategies.hierfavg import HierFAVG
 from fedsim.strategies.scaffold import Scaffold
 from fedsim.studies.launch import Launch
-from support import text_tasks
+from support import own_method, text_tasks
 from support.releases import ARCHIVE, pack
 
 SIZE = "clients=6 rounds=6"
@@ -106,6 +106,8 @@ COMMANDS = {
     "hazard": f"{SURVIVAL} data.fill=median problem.loss=discrete_hazard",
     "planned": f"{TABLE} cohort=3 strategy=hierfavg edges.count=2 privacy=examples privacy.epsilon=8 "
     "local.batch_size=4",
+    "full_batches": f"{TABLE} cohort=3 local.batch_size=4 local.drop_last=true compute=devices compute.mix={{pi4:1}}",
+    "compass": f"{QUADRATIC} {UNEQUAL} cohort=3 strategy=fedcompass_released",
 }
 """Runs from the command line: the words after ``fedsim run``."""
 
@@ -190,6 +192,7 @@ PROGRAMS: dict[str, Callable[[], dict[str, Any]]] = {
             TableFile("survival.csv", duration="days", event="died", client="site", fill="median"), Mlp(3), Natural()
         ),
     },
+    "python_own": lambda: {"strategy": own_method.Damped(0.25, milestones=[4]), "problem": own_method.problem()},
 }
 """Runs from Python: the arguments of ``simulate``."""
 
