@@ -1,7 +1,8 @@
 """Gives a worker the user's Python modules as the driver has them, because a script may have changed their values.
 
 Sending all of them would also send every data set in a global variable. So a worker stops its work at the first import
-of a module that it lacks, gets the module, and begins again.
+of a module that it lacks, gets the module, and begins again. It runs a module's file only for a variable that cannot
+be sent, such as a lock.
 """
 
 from __future__ import annotations
@@ -12,10 +13,11 @@ from contextlib import contextmanager
 from functools import partial
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.pool.transport import OF_THE_PROCESS, Parts, pack_with_code, unpack_with_code, user_modules
 
 __all__: list[str] = []
@@ -26,25 +28,24 @@ class ModuleWantedError(Exception):
 
 
 def pack_module(name: str) -> Parts:
-    """Return the variables of one of the driver's modules, and for those that cannot be sent the reasons."""
+    """Return the variables of one of the driver's modules, and the names of those that cannot be sent."""
     variables = {key: each for key, each in vars(sys.modules[name]).items() if key not in OF_THE_PROCESS}
+    if parts := _packed((variables, [])):
+        return parts
+    unsent = [key for key, each in variables.items() if not _packed(each)]
+    warn_once(f"pool=ray: cannot send {', '.join(unsent)} of the module {name}; workers get them from its file")
+    return pack_with_code(({key: each for key, each in variables.items() if key not in unsent}, unsent))
+
+
+def _packed(value: Any) -> Parts | None:
     try:
-        return pack_with_code((variables, {}))
+        return pack_with_code(value)
     except ConfigError:
-        reasons = {key: reason for key, each in variables.items() if (reason := _why_not_sent(each))}
-        return pack_with_code(({key: each for key, each in variables.items() if key not in reasons}, reasons))
-
-
-def _why_not_sent(value: Any) -> str:
-    try:
-        pack_with_code(value)
-    except ConfigError as error:
-        return str(error).partition("workers: ")[2]
-    return ""
+        return None
 
 
 class DriversModules(MetaPathFinder, Loader):
-    """Imports the modules with these ``names`` from what the driver has sent, and never from their files.
+    """Imports the modules with these ``names`` from what the driver has sent.
 
     Attributes:
         received: results of :func:`pack_module` by name.
@@ -77,17 +78,23 @@ class DriversModules(MetaPathFinder, Loader):
         return ModuleSpec(fullname, self)
 
     def exec_module(self, module: ModuleType) -> None:
-        variables, reasons = unpack_with_code(self.received[module.__name__])
+        variables, unsent = unpack_with_code(self.received[module.__name__])
         vars(module).update(variables)
-        if reasons:
-            vars(module)["__getattr__"] = partial(self._missing, module.__name__, reasons, variables.get("__getattr__"))
+        if unsent:
+            vars(module)["__getattr__"] = partial(self._missing, module, unsent, variables.get("__getattr__"))
 
-    def _missing(self, module: str, reasons: dict[str, str], own_lookup: Any, name: str) -> Any:
-        if name in reasons:
-            text = f"pool=ray: {module}.{name} cannot be sent to workers ({reasons[name]}); create it in a function"
-            raise self._failing(ConfigError(text))
+    def _missing(self, module: ModuleType, unsent: list[str], own_lookup: Any, name: str) -> Any:
+        if name in unsent:
+            sent, file = dict(vars(module)), Path(str(module.__file__))
+            if file.is_file():
+                exec(compile(file.read_bytes(), file, "exec", dont_inherit=True), vars(module))
+                vars(module).update(sent)
+            if vars(module).get(name) is None:  # the script has made it, or the file is on another machine
+                text = f"pool=ray: {module.__name__}.{name} cannot be sent to workers; create it in a function"
+                raise self._failing(ConfigError(text))
+            return vars(module)[name]
         if own_lookup is None:
-            raise AttributeError(f"module '{module}' has no attribute '{name}'")
+            raise AttributeError(f"module '{module.__name__}' has no attribute '{name}'")
         return own_lookup(name)
 
     def _failing(self, error: Exception) -> Exception:

@@ -28,7 +28,8 @@ from fedsim.strategies.fedavg import FedAvg
 pytestmark = [pytest.mark.xdist_group("ray"), pytest.mark.usefixtures("no_task_is_short")]
 
 FILES = {
-    "flat_settings.py": "FACTOR = 1.0\nROWS = (each for each in ())\nclass Of:\n    factor = 1.0\n",
+    "flat_settings.py": "FACTOR = 1.0\nROWS = (each for each in ())\nclass Of:\n    factor = 1.0\n"
+    "import threading\nLOCK = threading.Lock()\ndef locked():\n    with LOCK:\n        return FACTOR\n",
     "own_package/__init__.py": "",
     "own_package/values.py": "import types, own_package\nof = types.SimpleNamespace(factor=1.0)\n",
     "late_settings.py": "FACTOR = 1.0\n",
@@ -111,14 +112,16 @@ def test_workers_have_the_settings_and_modules_of_the_script(modules: list[Any],
 
 
 @pytest.mark.slow
-def test_a_variable_that_cannot_be_sent_is_an_error(modules: list[Any]) -> None:
-    def factor() -> float:
+def test_a_variable_that_cannot_be_sent_comes_from_the_file_or_is_an_error(modules: list[Any]) -> None:
+    def factor(name: str) -> float:
         import flat_settings
 
-        return 1.0 + hasattr(flat_settings, "ROWS")
+        return flat_settings.locked() + hasattr(flat_settings, name)
 
-    with pytest.raises(ConfigError, match=r"flat_settings\.ROWS cannot be sent to workers .*generator"):
-        short(RayPool(workers=1), scaled(factor))
+    modules[0].FACTOR, modules[0].OF_THE_SCRIPT = 3.0, (each for each in ())
+    assert_same(short(RayPool(workers=1), scaled(partial(factor, "ROWS"))), short(InlinePool(), scaled(lambda: 4.0)))
+    with pytest.raises(ConfigError, match=r"flat_settings\.OF_THE_SCRIPT cannot be sent to workers"):
+        short(RayPool(workers=1), scaled(partial(factor, "OF_THE_SCRIPT")))
 
 
 @pytest.mark.slow
