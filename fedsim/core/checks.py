@@ -142,6 +142,30 @@ def check_path(key: str, value: Any) -> Path:
     return path
 
 
+def is_omegaconf(value: Any) -> bool:
+    """Return whether a value is a list or mapping of OmegaConf, without importing it."""
+    return issubclass(type(value), getattr(sys.modules.get("omegaconf"), "Container", ()))
+
+
+def without_omegaconf(value: Any) -> Any:
+    """Return a value with lists and dictionaries in place of OmegaConf's containers, which are resolved.
+
+    Raises:
+        ConfigError: if one of their values is missing or cannot be resolved.
+    """
+    if type(value) is dict:
+        return {key: without_omegaconf(each) for key, each in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(map(without_omegaconf, value))
+    if not is_omegaconf(value):
+        return value
+    omegaconf = sys.modules["omegaconf"]
+    try:
+        return omegaconf.OmegaConf.to_container(value, resolve=True, throw_on_missing=True, enum_to_str=True)
+    except omegaconf.errors.OmegaConfBaseException as error:
+        raise ConfigError(f"{error.full_key}: {str(error).splitlines()[0]}; give it a value") from None
+
+
 def parse_scalar(value: Any) -> Any:
     """Convert a text such as ``"08"`` or ``"true"`` to a number or a truth value; return other values unchanged."""
     text = value.strip() if isinstance(value, str) else ""

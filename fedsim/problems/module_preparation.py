@@ -139,7 +139,7 @@ def build_module(problem: Any, data: Dataset) -> nn.Module:
     model = problem.model
     if isinstance(model, nn.Module):
         module = in_main_memory(model)
-        return copy_module(module, share_frozen=True) if module is model else module
+        return copy_module(module, share_frozen=True, stands_in=True) if module is model else module
     if isinstance(model, Model):
         check = getattr(model, "check", None)
         if check is not None:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import copy
 import logging
+from argparse import Namespace
+from collections import defaultdict
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
+from omegaconf import OmegaConf
 from support import referring_modules
 from support.referring_modules import WAYS, Net, uncopyable
 from support.threaded import all_threads_work, assert_same, run
@@ -76,6 +79,52 @@ def test_a_copy_shares_what_does_not_lead_to_the_module(monkeypatch: pytest.Monk
     assert seen == [False, False]
     monkeypatch.setattr(referring_modules, "Any", "changed")
     assert other.late() == (other, "changed")
+
+
+@pytest.mark.parametrize("make", [lambda layers: dict.fromkeys(layers, 0), lambda _: {}, lambda _: defaultdict(int)])
+def test_hooks_of_a_copy_record_its_values_under_the_users_layers(make: Any) -> None:
+    net = Net()
+    layer, scale = net.head, net.scale
+    records = make([layer, scale])
+    layer.register_forward_hook(lambda *_, layer=layer: records.update({layer: layer.bias[0].item()}))
+    scale.register_hook(lambda _: records.update({scale: records.get(scale, 0) + 1}))
+    for count in (1, 2):
+        gradients(other := copy_module(copy_module(net)))
+        assert (len(records), records[layer], records[scale]) == (2, -1, count)
+    torch.testing.assert_close(
+        gradients(unpack_with_code(pack_with_code(FlatModule(copy_module(other)))).module), gradients(Net())
+    )
+
+
+def test_a_run_records_in_the_variables_of_the_script() -> None:
+    net, kept, given = Net(), [], []
+    layer, experiment = net.head, SimpleNamespace(calls={net.head: 0})
+    names, net.kept = {layer: "head"}, kept
+    layer.register_forward_hook(lambda *_: experiment.calls.update({layer: experiment.calls[layer] + 1}))
+    layer.register_forward_hook(lambda module, *_: kept.append(names[module]))
+    layer.register_forward_hook(partial(lambda to, *_: to.append("head"), given))
+    assert_same_model(short(net), short(Net))
+    assert min(experiment.calls[layer], kept.count("head"), len(given)) > 8
+
+
+@pytest.mark.parametrize("make", [dict, Namespace, SimpleNamespace, lambda **values: OmegaConf.create(values)])
+def test_a_copy_sees_changed_settings(make: Any) -> None:
+    net, settings = Net(), make(heat=1)
+    state = {"model": net, "heat": 1}
+    net.settings, net.read = settings, lambda: (settings, state["heat"], state["model"])
+    net.args, net.counts = Namespace(heat=1), {"calls": 0}
+    other, state["heat"] = copy_module(copy_module(net)), 2
+    assert other.read()[1:] == (2, other)
+    assert other.read()[0] is other.settings is settings
+    assert other.args is net.args
+    assert other.counts is not net.counts
+
+
+def test_copies_beside_each_other_keep_their_activations_apart() -> None:
+    net = Net(WAYS["scratch"])
+    assert copy_module(net).kept is not net.kept
+    net.kept.update(output=X, calls=1)
+    assert copy_module(net).kept is not net.kept
 
 
 @pytest.mark.slow

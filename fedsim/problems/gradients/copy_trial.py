@@ -21,7 +21,7 @@ from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.scoring.measures import Measure
 from fedsim.problems.torch_modules.frozen import shared_weights
 from fedsim.problems.torch_modules.modules import copy_module, global_hooks, parameter_hooks, train_mode
-from fedsim.problems.torch_modules.references import is_users, parts_of, put, reachable
+from fedsim.problems.torch_modules.references import SharedDict, is_users, parts_of, put, reachable
 
 __all__: list[str] = []
 
@@ -149,6 +149,8 @@ def _restoring(module: nn.Module, batch: Batch) -> Iterator[None]:
 def _variables(value: Any) -> dict[Any, Any]:
     """Return the parts of an object, where the user's classes and Python modules have parts, too."""
     kind = type(value)
+    if kind is SharedDict:
+        return dict(vars(value))
     if issubclass(kind, (type, ModuleType)):
         if not is_users(value):
             return {}

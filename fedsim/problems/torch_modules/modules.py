@@ -101,7 +101,7 @@ def computing_in(precision: str, device: torch.device) -> AbstractContextManager
     return torch.autocast(device.type, torch.bfloat16) if precision == "bfloat16" else nullcontext()
 
 
-def copy_module(module: nn.Module, share_frozen: bool = False) -> nn.Module:
+def copy_module(module: nn.Module, share_frozen: bool = False, stands_in: bool = False) -> nn.Module:
     """A copy of a module by :func:`copy_with`.
 
     With ``share_frozen``, both modules use the same memory for their frozen weights, which must then not be changed.
@@ -110,7 +110,7 @@ def copy_module(module: nn.Module, share_frozen: bool = False) -> nn.Module:
         ConfigError: if the module cannot be copied.
     """
     try:
-        return copy_with(module, shared_weights(module) if share_frozen else {})
+        return copy_with(module, shared_weights(module) if share_frozen else {}, stands_in)
     except Exception as error:  # user code may raise anything
         reason = error_text(error).partition(". ")[0]
         raise ConfigError(
@@ -118,13 +118,14 @@ def copy_module(module: nn.Module, share_frozen: bool = False) -> nn.Module:
         ) from error
 
 
-def copy_with(module: nn.Module, tensors: dict[int, Any]) -> nn.Module:
+def copy_with(module: nn.Module, tensors: dict[int, Any], stands_in: bool = False) -> nn.Module:
     """A copy of a module with ``tensors`` in place of those with these ids. All copies of modules are made here.
 
-    Unlike a deep copy, it has the hooks on parameters, and its functions use its own layers.
+    Unlike a deep copy, it has the hooks on parameters, and its functions use its own layers. If it ``stands_in``
+    for the module, its hooks also record in the same attributes.
     """
     other: nn.Module
-    other, hooks = deep_copy(module, computed_tensors(module) | tensors, parameter_hooks(module))
+    other, hooks = deep_copy(module, computed_tensors(module) | tensors, parameter_hooks(module), stands_in)
     for part, its_copy in zip(module.modules(), other.modules(), strict=False):
         if isinstance(part, torch.jit.ScriptModule):  # it ignores the memo, and passes gradients on to the original
             for name, each in (*part.named_parameters(recurse=False), *part.named_buffers(recurse=False)):

@@ -6,13 +6,16 @@ import copy
 import sys
 import weakref
 from argparse import Namespace
-from collections import defaultdict, deque
-from collections.abc import Callable, Iterable
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, MutableMapping
 from contextlib import suppress
 from functools import partial
 from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
+from torch import Tensor, nn
+
+from fedsim.core.checks import is_omegaconf
 from fedsim.core.introspection import attributes_of, global_names, is_user_code
 
 __all__: list[str] = []
@@ -20,6 +23,10 @@ __all__: list[str] = []
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes})
 _REBUILT = (tuple, partial, MethodType, BuiltinMethodType, weakref.ref)
 """Objects whose parts cannot be assigned."""
+_DICTS = (dict, defaultdict, OrderedDict)
+
+Found = dict[int, tuple[Any, dict[Any, Any]]]
+"""Objects by their ids, each with its parts."""
 
 
 def is_users(value: type | ModuleType) -> bool:
@@ -46,6 +53,8 @@ def parts_of(value: Any) -> dict[Any, Any]:
         return dict(enumerate((value.func, value.args, value.keywords, vars(value))))
     if kind in (MethodType, BuiltinMethodType):
         return {0: getattr(value, "__func__", None), 1: value.__self__}
+    if kind is SharedDict:
+        return {"copies": value.copies}
     if kind is weakref.ref:
         return {0: value()}
     if issubclass(kind, (type, ModuleType, *weakref.ProxyTypes)):
@@ -61,11 +70,9 @@ def put(holder: Any, key: Any, part: Any) -> None:
         object.__setattr__(holder, key, part)
 
 
-def reachable(
-    roots: Iterable[Any], parts: Callable[[Any], dict[Any, Any]] = parts_of
-) -> dict[int, tuple[Any, dict[Any, Any]]]:
+def reachable(roots: Iterable[Any], parts: Callable[[Any], dict[Any, Any]] = parts_of) -> Found:
     """Return all objects that can be reached from ``roots`` by their ids, each with its ``parts``."""
-    found: dict[int, tuple[Any, dict[Any, Any]]] = {}
+    found: Found = {}
     waiting = list(roots)
     while waiting:
         if type(value := waiting.pop()) not in _PLAIN and id(value) not in found:
@@ -74,20 +81,98 @@ def reachable(
     return found
 
 
-def deep_copy(value: Any, memo: dict[int, Any], outside: Any = None) -> tuple[Any, Any]:
+def _leading_to(targets: Iterable[int], through: Found) -> set[int]:
+    """Return the ids ``targets``, and those of the objects in ``through`` that lead to one of them."""
+    holders = defaultdict(list)
+    for key, (_, parts) in through.items():
+        for part in parts.values():
+            holders[id(part)].append(key)
+    waiting = list(targets)
+    for key in waiting:
+        waiting += holders.pop(key, ())
+    return set(waiting)
+
+
+def deep_copy(module: nn.Module, memo: dict[int, Any], outside: Any = None, stands_in: bool = False) -> tuple[Any, Any]:
     """Return a deep copy in which functions and weak references refer to the copy instead of the original.
 
     Closures, default arguments, the global variables that a function names, and containers in them are followed. Those
-    that do not lead back to ``value``, such as a list in which a hook records, stay shared.
+    that do not lead back to ``module``, such as a list in which a hook records, stay shared.
 
     Args:
-        value: what is copied.
+        module: what is copied.
         memo: as for ``copy.deepcopy``.
-        outside: functions, or containers of them, that may refer to ``value``. Their versions for the copy are the
+        outside: functions, or containers of them, that may refer to ``module``. Their versions for the copy are the
             second result.
+        stands_in: whether the copy runs in place of the original, and not beside it.
     """
-    other = copy.deepcopy(value, memo)
-    return other, _Redirection(reachable([value, outside]), memo).translated(outside)
+    found = reachable([module, outside])
+    layers = {id(each) for each in (*module.modules(), *module.parameters(), *module.buffers())}
+    memo = _shared_variables(found, layers, stands_in) | memo
+    other = copy.deepcopy(module, memo)
+    return other, _Redirection(found, memo, layers).translated(outside)
+
+
+def _keys(value: Any) -> set[int]:
+    return set(map(id, value)) if type(value) in (*_DICTS, set) else set()
+
+
+def _shared_variables(found: Found, layers: set[int], stands_in: bool) -> dict[int, Any]:
+    """Return the program's settings and the variables of functions, which are shared even if they are attributes."""
+    functions = [each for each, _ in found.values() if type(each) in (FunctionType, partial)]
+    named = reachable(functions, lambda each: {} if id(each) in layers else found[id(each)][1])
+    shared = {key: each for key, (each, _) in found.items() if type(each) is Namespace or is_omegaconf(each)}
+    for key, (each, parts) in named.items():
+        # Modules that run beside each other need their own place for activations, which is empty or has tensors.
+        is_empty = all(part is None for part in parts.values())
+        if not callable(each) and (not is_empty or (stands_in and type(each) in (*_DICTS, list, deque, set))):
+            shared[key] = each
+    own = [key for key, (each, _) in named.items() if _keys(each) & layers]
+    own += [key for key, (each, _) in named.items() if issubclass(type(each), Tensor) and not stands_in]
+    return {key: shared[key] for key in shared.keys() - _leading_to([*layers, *own], found)} if shared else {}
+
+
+class SharedDict(MutableMapping[Any, Any]):
+    """The user's dictionary as a copy's functions read and write it: with ``copies`` in place of ``originals``."""
+
+    def __init__(self, shared: Any, originals: list[Any], copies: list[Any]) -> None:
+        self.shared, self.originals, self.copies = shared, originals, copies
+
+    def _original(self, value: Any) -> Any:
+        return next((self.originals[at] for at, each in enumerate(self.copies) if each is value), value)
+
+    def _copy(self, value: Any) -> Any:
+        return next((self.copies[at] for at, each in enumerate(self.originals) if each is value), value)
+
+    def __getitem__(self, key: Any) -> Any:
+        return self._copy(self.shared[self._original(key)])
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        self.shared[self._original(key)] = self._original(value)
+
+    def __delitem__(self, key: Any) -> None:
+        del self.shared[self._original(key)]
+
+    def __contains__(self, key: Any) -> bool:
+        return self._original(key) in self.shared
+
+    def get(self, key: Any, default: Any = None) -> Any:  # the inherited one would fill a defaultdict
+        return self._copy(self.shared.get(self._original(key), default))
+
+    def __iter__(self) -> Iterator[Any]:
+        return map(self._copy, self.shared)
+
+    def __len__(self) -> int:
+        return len(self.shared)
+
+    def copy(self) -> dict[Any, Any]:
+        return dict(self)
+
+    def __copy__(self) -> SharedDict:
+        return SharedDict(self.shared, self.originals, self.copies)
+
+    def __reduce__(self) -> Any:  # another process gets the entries, without the original module
+        return defaultdict, (getattr(self.shared, "default_factory", None),), None, None, iter(self.items())
 
 
 class _Globals(dict[str, Any]):
@@ -110,25 +195,30 @@ class _Redirection:
     Args:
         found: the result of :func:`reachable` for the original.
         memo: the copies of its parts, by their ids.
+        layers: the ids of its layers, parameters and buffers.
     """
 
-    def __init__(self, found: dict[int, tuple[Any, dict[Any, Any]]], memo: dict[int, Any]) -> None:
+    def __init__(self, found: Found, memo: dict[int, Any], layers: set[int]) -> None:
         self._found = found
         copied = {key: memo[key] for key, (each, _) in found.items() if memo.get(key, each) is not each}
         self._copies = {key: each for key, each in copied.items() if not isinstance(each, _REBUILT)}
-        holders = defaultdict(list)
-        for key, (each, parts) in found.items():
-            # Another object, such as an experiment that has the model, stays shared: its settings may change.
-            if callable(each) or isinstance(each, (dict, list, tuple, deque, CellType)):
-                for part in parts.values():
-                    holders[id(part)].append(key)
-        self._stale: set[int] = set()
-        waiting = list(self._copies)
-        while waiting:
-            new = {key for key in holders[waiting.pop()] if key not in self._copies} - self._stale
-            self._stale |= new
-            waiting += new
-        for key, holder in list(self._copies.items()):
+        holders = dict(self._copies)
+        self._layers = [found[key][0] for key in layers & holders.keys()]
+        others = {key: each for key, each in found.items() if key not in holders}
+        # Another object, such as an experiment that has the model, stays shared: its settings may change.
+        kinds = (dict, list, tuple, deque, CellType, SharedDict)
+        followed = {key: each for key, each in others.items() if callable(each[0]) or isinstance(each[0], kinds)}
+        records = {key for key, (each, _) in followed.items() if _keys(each) & layers}
+        attributes = {id(part) for key in holders for part in found[key][1].values()}
+        for key, (each, parts) in others.items():
+            variables = _variables_of(parts) if type(each) is FunctionType else []
+            if named := layers & set(map(id, variables)):  # the function may record by these layers
+                records |= {id(one) for one in variables if type(one) in _DICTS and not one} - attributes
+                objects = [one for one in variables if id(one) in others and id(one) not in followed]
+                if any(named <= _keys(part) for one in objects for part in (one, *parts_of(one).values())):
+                    del followed[key]  # it needs the original layers as keys, because these objects stay as they are
+        self._stale = _leading_to([*holders, *records], followed) - holders.keys()
+        for key, holder in holders.items():
             for name, part in found[key][1].items():
                 # A class may have made the part anew in `__setstate__`, or left it out.
                 if id(part) in self._stale and parts_of(holder).get(name) is copied.get(id(part), part):
@@ -143,6 +233,11 @@ class _Redirection:
             return self._function(value, parts)
         if isinstance(value, _REBUILT):
             return self._copies.setdefault(id(value), _rebuilt(value, [*map(self.translated, parts.values())]))
+        if type(value) in _DICTS:
+            originals = self._layers + [each for each in parts.values() if type(each) not in _PLAIN]
+            view = self._copies[id(value)] = SharedDict(value, originals, [])
+            view.copies += map(self.translated, originals)
+            return view
         other = self._copies[id(value)] = CellType() if isinstance(value, CellType) else copy.copy(value)
         if other is not value:
             for name, part in parts.items():
@@ -160,9 +255,16 @@ class _Redirection:
             function.__code__, variables, function.__name__, None, closure
         )
         other.__module__, other.__qualname__ = function.__module__, function.__qualname__
-        other.__defaults__, other.__kwdefaults__, other.__dict__ = (self.translated(parts[at]) for at in (1, 2, 3))
+        other.__defaults__ = self.translated(parts[1])
+        other.__kwdefaults__, other.__dict__ = (dict(self.translated(parts[at]) or {}) for at in (2, 3))
         variables.update({name: self.translated(parts[name]) for name in own})
         return other
+
+
+def _variables_of(parts: dict[Any, Any]) -> list[Any]:
+    """Return the values that a function with these parts has in its closure, its defaults and global variables."""
+    cells = [each for cell in parts[0] or () for each in parts_of(cell).values()]
+    return [*cells, *(parts[1] or ()), *(parts[2] or {}).values(), *(parts[at] for at in parts if isinstance(at, str))]
 
 
 def _rebuilt(value: Any, parts: list[Any]) -> Any:
