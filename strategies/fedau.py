@@ -23,7 +23,7 @@ and :class:`KnownProbability` has the weights 1 / p_n.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import MutableSequence, Sequence
 from typing import Any
 
 import numpy as np
@@ -155,7 +155,7 @@ class KnownProbability(FedAvg):
             )
         self.probability: list[float] | None = None
         if probability is not None:
-            numbers = probability if isinstance(probability, list) else [probability]
+            numbers = probability if isinstance(probability, MutableSequence) else [probability]
             self.probability = [check_number("probability", each, above=0, maximum=1) for each in numbers]
 
     @override

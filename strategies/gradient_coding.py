@@ -36,7 +36,7 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, MutableSequence, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -187,7 +187,11 @@ class GradientCoding(Strategy):
     ) -> None:
         self.late = check_int("late", late, minimum=0)
         self.patience = check_number("patience", patience, minimum=0)
-        rates = lr if isinstance(lr, list) else [check_number("lr", lr, above=0) / 2**m for m in range(self.delay + 1)]
+        rates = (
+            lr
+            if isinstance(lr, MutableSequence)
+            else [check_number("lr", lr, above=0) / 2**m for m in range(self.delay + 1)]
+        )
         self.lr = [check_number("lr", each, above=0) for each in rates]
         if len(self.lr) <= self.delay:
             raise ConfigError(

@@ -36,7 +36,7 @@ NVFlare implements it. The clients' steps are in ``lora_steps.py``.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, MutableSequence, Sequence
 from typing import Any
 
 import numpy as np
@@ -81,7 +81,7 @@ def _names(key: str, value: Any) -> list[str] | None:
     """Return a setting with one or several names of layers as a list. Layers of a sequence have numbers as names."""
     if value is None:
         return None
-    names = list(value) if isinstance(value, (list, tuple)) else [value]
+    names = list(value) if isinstance(value, (MutableSequence, tuple)) else [value]
     if not all(type(name) in (str, int) for name in names):
         raise ConfigError(f"{key}={value}: must be a list of names of layers, such as [query,value]")
     return [str(name) for name in names]
@@ -91,7 +91,7 @@ def _checked_ranks(ranks: Any, rank: int, merge: str) -> list[int] | None:
     """Return the setting ``ranks`` as a list in ascending order, if it fits the other two."""
     if ranks is None:
         return None
-    ranks = list(ranks) if isinstance(ranks, (list, tuple, range, np.ndarray)) else [ranks]
+    ranks = list(ranks) if isinstance(ranks, (MutableSequence, tuple, range, np.ndarray)) else [ranks]
     if not ranks:
         raise ConfigError(f"ranks={ranks}: must be a list of ranks, such as [4,8,16]")
     checked = sorted(check_int("ranks", each, minimum=1, maximum=10_000) for each in ranks)

@@ -31,7 +31,7 @@ from typing_extensions import override
 
 from fedsim.aggregation.robust import distances
 from fedsim.core.arguments import Recorded
-from fedsim.core.checks import check_choice, check_int, check_number, check_optional_number
+from fedsim.core.checks import check_choice, check_int, check_number, check_optional_number, without_omegaconf
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import Draw, Randomness
@@ -74,6 +74,7 @@ class Attack(Overridable, Recorded):
 
     def __post_init__(self) -> None:
         check_number("share", self.share, minimum=0, maximum=1)
+        object.__setattr__(self, "clients", without_omegaconf(self.clients))
         if isinstance(self.clients, (int, str)):
             raise ConfigError(f"clients={self.clients!r}: must be a list of client ids or None")
 

@@ -438,12 +438,19 @@ def _old_choice(config_path: str) -> str:
     return config_path.removesuffix(".yaml").replace("/", "=")
 
 
+def is_our_search(search_path: ConfigSearchPath) -> bool:
+    """Return whether Hydra composes fedsim's files. It also calls our plugins for a program's own configuration."""
+    places = [each.path.removeprefix("file://") for each in search_path.get_path()]
+    return any(each == f"pkg://{CONFIG_MODULE}" or Path(each).resolve() == CONFIG_FOLDER.resolve() for each in places)
+
+
 class ChoiceSearchPath(SearchPathPlugin):
     """Adds :class:`ChoiceSource` to the places where Hydra searches for files, as the first one."""
 
     @override
     def manipulate_search_path(self, search_path: ConfigSearchPath) -> None:
-        search_path.prepend("fedsim", f"{ChoiceSource.scheme()}://{Path.cwd()}")
+        if is_our_search(search_path):
+            search_path.prepend("fedsim", f"{ChoiceSource.scheme()}://{Path.cwd()}")
 
 
 @cache

@@ -51,7 +51,7 @@ from fedsim.configuration.choices import (
 )
 from fedsim.configuration.constructors import convert, parameters
 from fedsim.configuration.experiments import as_command, for_hydra
-from fedsim.configuration.hydra_versions import VERSION_BASE, plugin_choice, without_parent_folders
+from fedsim.configuration.hydra_versions import VERSION_BASE, new_singletons, plugin_choice, without_parent_folders
 from fedsim.configuration.model_lists import with_listed_models
 from fedsim.configuration.other_files import is_own_group, own_choices
 from fedsim.configuration.own_defaults import adapter_overrides, own_default_overrides, with_experiment
@@ -240,12 +240,10 @@ def expand(overrides: Sequence[str]) -> list[list[str]]:
 
 @contextlib.contextmanager
 def initialized_hydra() -> Iterator[Any]:
-    """Within the block, Hydra is initialised, and finds the choices of fedsim and of the current folder."""
-    GlobalHydra.instance().clear()
-    with initialize_config_module(CONFIG_MODULE, job_name="fedsim", **VERSION_BASE):
-        hydra = GlobalHydra.instance().hydra
-        assert hydra is not None
-        yield hydra
+    """Within the block, Hydra finds the choices of fedsim and of the current folder. The caller's then returns."""
+    with new_singletons():
+        initialize_config_module(CONFIG_MODULE, job_name="fedsim", **VERSION_BASE)
+        yield GlobalHydra.instance().hydra
 
 
 def compose(overrides: Sequence[str], mode: RunMode = RunMode.RUN) -> DictConfig:

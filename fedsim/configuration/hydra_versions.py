@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import hydra
 from hydra.core.config_store import ConfigStore
+from hydra.core.global_hydra import GlobalHydra
+from hydra.core.hydra_config import HydraConfig
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.core.plugins import Plugins
+from hydra.core.utils import JobRuntime
 from omegaconf import OmegaConf
 
 from fedsim.core.shell import quoted
@@ -35,6 +39,20 @@ for _group, _settings in {
     "hydra/sweeper": {"_target_": _target("fedsim.sweeps.sweeper.GridSweeper"), "params": {}},
 }.items():
     ConfigStore.instance().store("fedsim", _settings, group=_group, provider="fedsim")
+
+
+@contextmanager
+def new_singletons() -> Iterator[None]:
+    """Within the block, Hydra is not initialised. Afterwards it has its search path, job and version base again."""
+    kinds: list[Any] = [GlobalHydra, HydraConfig, JobRuntime, *([hydra.version.VersionBase] if _IS_1_3 else [])]
+    before = [dict(vars(kind())) for kind in kinds]
+    GlobalHydra().clear()
+    JobRuntime().conf = OmegaConf.create()
+    try:
+        yield
+    finally:
+        for kind, attributes in zip(kinds, before, strict=True):
+            vars(kind()).update(attributes)
 
 
 def register_plugin(plugin: type) -> None:

@@ -17,7 +17,15 @@ from hydra.plugins.search_path_plugin import SearchPathPlugin
 from omegaconf import OmegaConf
 from typing_extensions import override
 
-from fedsim.configuration.choices import CONFIG_FOLDER, CONFIG_NAME, GROUPS, ChoiceSearchPath, ChoiceSource, package_of
+from fedsim.configuration.choices import (
+    CONFIG_FOLDER,
+    CONFIG_NAME,
+    GROUPS,
+    ChoiceSearchPath,
+    ChoiceSource,
+    is_our_search,
+    package_of,
+)
 from fedsim.configuration.yaml_files import SUFFIXES, read_settings
 
 
@@ -80,7 +88,8 @@ class OtherSearchPath(SearchPathPlugin):
 
     @override
     def manipulate_search_path(self, search_path: ConfigSearchPath) -> None:
-        search_path.append("fedsim", f"{OtherFiles.scheme()}://{Path.cwd()}")
+        if is_our_search(search_path):
+            search_path.append("fedsim", f"{OtherFiles.scheme()}://{Path.cwd()}")
 
 
 def register_sources() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Set
+from collections.abc import Collection, Mapping, Sequence, Set
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -97,7 +97,7 @@ def _as_mapping(clients: Any, count: int) -> Mapping[Any, Any] | None:
         clients = clients.tolist()  # np.save wraps a mapping, or lists of different lengths, in an array of objects
     if isinstance(clients, Mapping):
         return clients
-    is_list = isinstance(clients, (list, tuple)) and 0 < len(clients) != count
+    is_list = isinstance(clients, Sequence) and 0 < len(clients) != count
     return dict(enumerate(clients)) if is_list and all(map(_is_collection, clients)) else None
 
 

@@ -19,7 +19,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.core.checks import check_choice, check_int, suggest
+from fedsim.core.checks import check_choice, check_int, suggest, without_omegaconf
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.data.arrays import as_inputs
 from fedsim.data.assignment import assign_test, assign_training, check_test_clients, known_test_clients
@@ -547,6 +547,7 @@ class Dataset:
             options.get("name", "data"),
             [each.copy(deep=False) for each in (train, test) if each is not None],
         )
+        label, options = without_omegaconf((label, options))
         features = None if features is None else as_list(features)
         remake = partial(cls.from_frame, frames[0], label, *frames[1:], client=client, features=features, **options)
         duration, event = options.pop("duration", None), options.pop("event", None)

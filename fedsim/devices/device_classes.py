@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.checks import check_choice, check_number
+from fedsim.core.checks import check_choice, check_number, without_omegaconf
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Draw
 from fedsim.devices.flop_compute import FlopCompute
@@ -72,8 +72,8 @@ class DeviceCompute(FlopCompute):
         **more: Any,
     ) -> None:
         super().__init__(jitter, jitter_law, **more)
-        self.mix = mix
-        _shares(mix)
+        self.mix = without_omegaconf(mix)
+        _shares(self.mix)
 
     @override
     def draw_gflops(self, clients: int, draw: Draw) -> NDArray[np.float64]:

@@ -13,7 +13,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.core.arguments import Recorded
-from fedsim.core.checks import check_choice, check_int, check_number, check_optional_int, check_seconds, two_spellings
+from fedsim.core.checks import (
+    check_choice,
+    check_int,
+    check_number,
+    check_optional_int,
+    check_seconds,
+    two_spellings,
+    without_omegaconf,
+)
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Randomness
 from fedsim.devices.availability.base import ClassCounts
@@ -43,7 +51,7 @@ class Edges(Recorded):
     ) -> None:
         self.count = check_optional_int("count", count, minimum=1)
         self.by: str | list[int | str]
-        if isinstance(by, (list, tuple, range, np.ndarray)):
+        if isinstance(without_omegaconf(by), (list, tuple, range, np.ndarray)):
             self.by = [str(each) if isinstance(each, str) else check_int("by", each) for each in by]
         else:
             self.by = check_choice("by", by, ("random", "label", "trace"))

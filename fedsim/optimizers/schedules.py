@@ -11,7 +11,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.core.arguments import Recorded
-from fedsim.core.checks import check_int, check_number
+from fedsim.core.checks import check_int, check_number, without_omegaconf
 from fedsim.core.errors import ConfigError
 
 
@@ -159,7 +159,7 @@ class RefinedDecay(Schedule):
     smoothing: float = 0.1
 
     def __post_init__(self) -> None:
-        if not isinstance(self.norms, list) or len(self.norms) < 2:
+        if not isinstance(without_omegaconf(self.norms), list) or len(self.norms) < 2:
             raise ConfigError(f"norms={self.norms}: must be a list of two numbers or more, one per round")
         self.norms = [check_number("norms", each, above=0) for each in self.norms]
         self.smoothing = check_number("smoothing", self.smoothing, minimum=0, maximum=1)

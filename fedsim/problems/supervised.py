@@ -31,7 +31,7 @@ from typing_extensions import override
 
 from fedsim.client import LocalSGD
 from fedsim.client.context import ExampleChange
-from fedsim.core.checks import check_bool, check_choice, check_number, check_optional_int
+from fedsim.core.checks import check_bool, check_choice, check_number, check_optional_int, without_omegaconf
 from fedsim.core.directions import assume_direction, check_better, direction_of_target
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Draw, Randomness, needs_seeding
@@ -314,6 +314,7 @@ class Supervised(LabelledProblem):
             targets = data.default_targets
         if not targets and isinstance(data, Dataset) and data.targets == "survival":
             targets = data.targets
+        metrics, class_weights, better = without_omegaconf((metrics, class_weights, better))
         self.intervals = check_intervals(intervals)
         self.micro_batch = check_optional_int("micro_batch", micro_batch, minimum=1)
         self.targets = check_choice("targets", targets or self.allowed_targets[0], self.allowed_targets)

@@ -19,7 +19,7 @@ from fedsim.communication.attacks import Attack
 from fedsim.communication.compression import Compression
 from fedsim.communication.privacy import Privacy
 from fedsim.core.budget import MemoryBudget
-from fedsim.core.checks import check_int, check_path
+from fedsim.core.checks import check_int, check_path, without_omegaconf
 from fedsim.core.errors import ConfigError, Interrupted, PoolLostError, SimulationError
 from fedsim.core.process import SignalHandler
 from fedsim.devices import System
@@ -155,6 +155,7 @@ def simulate(
         Interrupted: after a signal; this is a KeyboardInterrupt.
     """
     out = out if out is None or callable(out) else check_path("out", Path(out) if isinstance(out, PathLike) else out)
+    config, choices = without_omegaconf((config, choices))
     _check_execution(checkpoint, tracker, observer)
     _check_strategy(strategy, out, resume)
     if problem is None and initial is None:

@@ -11,6 +11,7 @@ from types import FunctionType
 from typing import Any
 
 from fedsim.configuration.choices import GROUPS, choices, extra_choices, is_ours
+from fedsim.core.checks import without_omegaconf
 from fedsim.core.errors import ConfigError
 from fedsim.legacy.choices import LATER_CHOICES
 from fedsim.legacy.names import stored_name
@@ -61,6 +62,6 @@ def with_classes(settings: Any) -> Iterator[Any]:
             raise ConfigError(f"{key}={name}: there is another {key} of this name; rename yours")
         return name
 
-    plain = named(settings, "")
+    plain = named(without_omegaconf(settings), "")
     with giving(without_file), extra_choices(targets):
         yield plain

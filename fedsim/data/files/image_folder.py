@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.core.checks import check_bool, check_choice, check_int, check_path
+from fedsim.core.checks import check_bool, check_choice, check_int, check_path, without_omegaconf
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import EARLIER, SCALINGS, Encoding
@@ -160,7 +160,7 @@ def check_size(size: Any) -> list[int] | None:
     """Check the ``size`` of images, one number or two, and return height and width."""
     if size is None:
         return None
-    sizes = list(size) if isinstance(size, (list, tuple)) else [size, size]
+    sizes = list(size) if isinstance(without_omegaconf(size), (list, tuple)) else [size, size]
     if len(sizes) != 2:
         raise ConfigError(f"size={size}: must be one number, or height and width")
     return [check_int("size", each, minimum=1, maximum=10_000) for each in sizes]

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.core.checks import check_choice, check_optional_int, check_path
+from fedsim.core.checks import check_choice, check_optional_int, check_path, without_omegaconf
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.data.assignment import assign_test
 from fedsim.data.dataset import Dataset
@@ -72,7 +72,7 @@ class Leaf(ImageSource):
         self.size = check_size(size)
         if size is not None and images is None:
             raise ConfigError(f"size={size}: is for images; give their folder, images")
-        self.shape = shape
+        self.shape = without_omegaconf(shape)
         self.scaling = check_choice("scaling", scaling, SCALINGS)
 
     def load(self, targets: str = "classes", encoding: Encoding | None = None) -> Dataset:

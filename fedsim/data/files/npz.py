@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.core.checks import check_choice, check_path
+from fedsim.core.checks import check_choice, check_path, without_omegaconf
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.data.assignment import known_test_clients
 from fedsim.data.dataset import ARRAYS, Dataset
@@ -61,7 +61,7 @@ class NpzFile(ImageSource):
         if not Path(self.path).is_file():
             raise ConfigError(f"path={self.path}: no such file")
         self.scaling = check_choice("scaling", scaling, SCALINGS)
-        self.shape = shape
+        self.shape = without_omegaconf(shape)
 
     def load(self, targets: str = "classes", encoding: Encoding | None = None) -> Dataset:
         """Read the examples. The arguments are those of :meth:`fedsim.Dataset.from_arrays`."""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
-from fedsim.core.checks import check_bool, check_choice, check_int, check_path
+from fedsim.core.checks import check_bool, check_choice, check_int, check_path, without_omegaconf
 from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import EARLIER, SCALINGS, Encoding
@@ -169,9 +169,9 @@ class TableFile:
         self.path = str(check_path("path", path))
         if not matches(self.path):
             raise ConfigError(f"path={self.path}: no such file")
-        self.label, self.client, self.features = label, client, features
+        self.label, self.client, self.features = without_omegaconf((label, client, features))
         self.scaling = check_choice("scaling", scaling, SCALINGS)
-        self.shape, self.text = shape, text
+        self.shape, self.text = without_omegaconf((shape, text))
         self.exclude, self.categories = _check_names("exclude", exclude), _check_names("categories", categories)
         self.missing, self.columns = _check_names("missing", missing), _check_names("columns", columns)
         self.fill = None if fill is None else check_choice("fill", fill, FILLS)
@@ -300,7 +300,7 @@ def _check_names(key: str, names: Any) -> Any:
     """Require None, a text or number, or a list of them."""
     if not all(isinstance(each, (str, int, float)) and each == each for each in as_list(names)):  # NaN is unequal
         raise ConfigError(f"{key}={names!r}: must be a text or a number, or a list of them")
-    return names
+    return without_omegaconf(names)
 
 
 def _check_charset(charset: Any) -> str | None:

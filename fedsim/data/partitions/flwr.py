@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from typing_extensions import override
 
-from fedsim.core.checks import suggest
+from fedsim.core.checks import suggest, without_omegaconf
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.randomness import Randomness
 from fedsim.data.partitions.base import Indices, LabelTable, Partition
@@ -39,7 +39,7 @@ class FlwrDatasets(Partition):
         if settings is not None and not isinstance(settings, Mapping):
             raise ConfigError(f"settings={settings}: must be names and values, {{alpha: 0.5}}, or null")
         self.partitioner = str(partitioner)
-        self.settings = dict(settings or {})
+        self.settings = dict(without_omegaconf(settings) or {})
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:

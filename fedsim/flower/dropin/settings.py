@@ -21,6 +21,7 @@ from fedsim.core.checks import (
     check_optional_int,
     check_optional_number,
     check_path,
+    without_omegaconf,
 )
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.problems import Problem, ScheduleOnly
@@ -141,7 +142,7 @@ class DropInSettings:
         if self.initial_parameters is not None and not hasattr(self.initial_parameters, "tensors"):
             kind = type(self.initial_parameters).__name__
             raise ConfigError(f"initial_parameters: must be the result of ndarrays_to_parameters, got a {kind}")
-        if not isinstance(self.statistics, list | tuple | None):
+        if not isinstance(without_omegaconf(self.statistics), list | tuple | None):
             raise ConfigError(f"statistics={self.statistics!r}: must be a list with names of arrays")
         if not isinstance(self.privacy, Privacy):
             raise ConfigError(f"privacy={self.privacy!r}: must be a Privacy object")

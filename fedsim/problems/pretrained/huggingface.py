@@ -19,7 +19,7 @@ import torch
 from torch import nn
 from typing_extensions import override
 
-from fedsim.core.checks import check_bool, check_choice, check_optional_int, check_optional_number
+from fedsim.core.checks import check_bool, check_choice, check_optional_int, check_optional_number, without_omegaconf
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.batches import map_tensors
 from fedsim.data.dataset import Dataset
@@ -148,7 +148,7 @@ class HuggingFace(Model):
         self.name, self.revision = str(name), None if revision is None else str(revision)
         self.lora = check_optional_int("lora", lora, minimum=1, maximum=10_000)
         self.train = None if train is None else check_choice("train", train, ("all", "head", "layers"))
-        names = layers if isinstance(layers, (list, tuple)) else [layers]
+        names: Any = layers if isinstance(without_omegaconf(layers), (list, tuple)) else [layers]
         self.layers = None if layers is None else [str(each) for each in names]
         self.alpha = check_optional_number("alpha", alpha, above=0)
         self.length = check_optional_int("length", length, minimum=2) or saved_length(self.name) or DEFAULT_LENGTH
