@@ -10,9 +10,11 @@ from __future__ import annotations
 
 import hashlib
 import math
+import reprlib
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from numbers import Real
 from typing import Any
 
 import numpy as np
@@ -101,6 +103,9 @@ class Evaluation:
         """Whether code of the problem may draw from the global random generators."""
         self._first: dict[str, float] = {}
         """The first value of each metric that can show an explosion."""
+        self._has_own_views = sim.strategy.redefines(Strategy, "views")
+        self._global: tuple[Moment, Tensor | None] | None = None
+        """A moment, and a copy of the view ``global`` if it was another model than the published one."""
 
     def disable(self) -> int:
         """Stop all scheduled evaluations, for a strategy that calls :meth:`add_row` itself, and return ``every``."""
@@ -160,6 +165,18 @@ class Evaluation:
         if len(metrics) > len(self.latest):  # the last row lacks the held-out examples of clients
             self.log.pop()
             self.add_row(self.progress(), metrics)
+
+    def global_model(self) -> Tensor:
+        """Return the model ``[d]`` that the last metrics describe, which the run saves. It is never changed."""
+        if self._global is None or self._global[0] != self._moment():
+            self._keep_global(self.sim.strategy.views(self.sim) if self._has_own_views else {})
+        assert self._global is not None
+        return self.sim.saved_model if self._global[1] is None else self._global[1]
+
+    def _keep_global(self, views: Mapping[str, Tensor]) -> None:
+        """Keep the view ``global``, because another call of ``views`` may give another model, as by a random draw."""
+        model = self._kept(views) if self._has_own_views else self.sim.current
+        self._global = self._moment(), None if model is self.sim.current else model
 
     def per_client(self) -> Columns:
         """Return the metrics of each client on its held-out examples, ``[clients]`` each.
@@ -325,8 +342,9 @@ class Evaluation:
             name = type(sim.strategy).__name__
             raise SimulationError(f"{name}.views() must return a dict of models, tensors [{size}] or [k, {size}]")
         self._evaluated_at, key = self._moment(), self._views_key(views)
+        self._keep_global(views)
         other_metrics = sim.channel.metrics()
-        _add_metrics(other_metrics, sim.strategy.metrics(sim), f"{type(sim.strategy).__name__}.metrics()")
+        _add_metrics(other_metrics, _strategy_metrics(sim), f"{type(sim.strategy).__name__}.metrics()")
         for call in sim.accounts.metrics:
             other_metrics |= call(sim)
         is_personal = include_clients or self._is_always_personal
@@ -379,7 +397,27 @@ class Evaluation:
         """Return the evaluated model ``[d]`` as a tensor that never changes, if possible without a copy."""
         current = self.sim.current
         model = views.get("global", current)
-        return current if model.ndim == 2 or model.equal(current) else model.clone()
+        return current if model.ndim == 2 or model.equal(current) else model.detach().to(current, copy=True)
+
+
+def _strategy_metrics(sim: RunState) -> dict[str, float]:
+    """Return the strategy's metrics as plain numbers, without those that are None because they have no value yet."""
+    returned: Any = sim.strategy.metrics(sim)
+    source, metrics = f"{type(sim.strategy).__name__}.metrics()", dict[str, float]()
+    if not hasattr(returned, "items") or not all(isinstance(name, str) for name, _ in returned.items()):
+        raise SimulationError(f"{source} must return a dict of numbers by name, got {reprlib.repr(returned)}")
+    for name, value in returned.items():
+        is_array = isinstance(value, Tensor | np.ndarray | np.generic)
+        if is_array and math.prod(value.shape) != 1:
+            raise SimulationError(
+                f"metric '{name}' of {source}: has the shape {list(value.shape)}, must be one number, such as its mean"
+            )
+        number = value.item() if is_array else value
+        if isinstance(number, int | Real):
+            metrics[name] = int(number) if isinstance(number, int) else float(number)
+        elif number is not None:
+            raise SimulationError(f"metric '{name}' of {source}: is {reprlib.repr(number)}, must be one number")
+    return metrics
 
 
 def _add_metrics(metrics: dict[str, float], more: Mapping[str, float], source: str) -> None:

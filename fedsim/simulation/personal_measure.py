@@ -83,7 +83,10 @@ def personal_models(sim: RunState) -> Iterator[tuple[int, Tensor]]:
     Personal models are the strategy's :meth:`~fedsim.Strategy.own_models`. If there are none, they are the current
     model, completed with the private parameters of each client that has trained such parameters.
     """
-    models = own_models(sim) or dict.fromkeys(sim.states_on_demand(PRIVATE), sim.current)
+    shared = sim.strategy.views(sim).get("global", sim.current)
+    models = own_models(sim) or dict.fromkeys(
+        sim.states_on_demand(PRIVATE), shared if shared.ndim == 1 else sim.current
+    )
     for _, clients, model in clients_and_models(sim, models):
         yield int(clients[0]), model
 

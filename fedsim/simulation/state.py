@@ -133,7 +133,7 @@ class RunState(Federation):
 
     @property
     def saved_model(self) -> Tensor:
-        """The model ``[d]`` that the run saves and returns; like :attr:`current`, it is never changed."""
+        """The published model ``[d]`` as a run saves it; like :attr:`current`, it is never changed."""
         return self._measured() if self.strategy.measures_statistics else self.current
 
     def _measured(self) -> Tensor:

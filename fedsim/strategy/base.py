@@ -286,7 +286,7 @@ class Strategy(Overridable, Recorded):
         """Return the models to evaluate, by name: vectors ``[d]`` or stacks of vectors ``[k, d]``.
 
         The metrics of ``"global"`` have plain names, such as ``loss``. All others have the name of their view as a
-        prefix, such as ``mean_loss``.
+        prefix, such as ``mean_loss``. If ``"global"`` is one model, the run saves it as its final model.
 
         The rows of a stack are evaluated one by one. For a stack called ``"nodes"``, ``nodes_accuracy`` is their mean
         accuracy, ``nodes_accuracy_std`` its standard deviation, and ``nodes_accuracy_worst`` the mean of the lowest
@@ -296,7 +296,7 @@ class Strategy(Overridable, Recorded):
         return {"global": fed.model}
 
     def metrics(self, fed: Federation) -> Mapping[str, float]:
-        """Return further metrics, by name. Each becomes a column of the evaluations."""
+        """Return further metrics, by name: numbers, or tensors with one element. Each is a column of ``metrics``."""
         return {}
 
     def hint_after_run(self, fed: Federation) -> str | None:

@@ -196,7 +196,10 @@ def _warn_of_kept_layers(initial: str | Path, problem: Problem) -> None:
     if file.name not in ("model.safetensors", "best_model.safetensors"):
         return
     with suppress(FedsimError, OSError, ValueError, LookupError, TypeError):  # the folder may be no run's
-        kept = set(read_json(file.with_name("summary.json"))["initial_in_model"])
+        summary = read_json(file.with_name("summary.json"))
+        if "global_consensus" in summary["metrics"]:
+            warn_once(f"initial={initial}: was not evaluated; the metrics of its run are those of the clients' models")
+        kept = set(summary["initial_in_model"])
         if names := [name for name in layout.names if name in kept]:
             warn_of_untrained(f"initial={initial}", () if len(names) == len(layout.names) else names)
 

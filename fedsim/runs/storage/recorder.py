@@ -12,6 +12,7 @@ import logging
 import os
 import shlex
 import time
+import traceback
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -396,6 +397,9 @@ class Recorder:
         with contextlib.suppress(Exception):  # an evaluation may have caused the error
             sim.evaluation.finish_deferred()
         sim.finish(getattr(error, "task", None))  # so that the table `events` shows which task has failed
+        if self._log_file is not None and isinstance(error, Exception):
+            text = "".join(traceback.format_exception(error)).rstrip()
+            self._log_file.handle(logging.makeLogRecord({"levelname": "ERROR", "msg": text}))
         if self.directory is not None:
             logger.error("run failed at %.6g s: %s: %s", sim.now, type(error).__name__, error_text(error))
             with contextlib.suppress(OSError):  # the disk may have caused the error
@@ -476,7 +480,7 @@ class Recorder:
             **{key: value for key, value in self.identity.items() if key not in ("code", STARTED_IN)},
             "strategy": choices.get("strategy", type(sim.strategy).__name__.lower()),
             "problem": choices.get("problem", type(sim.problem).__name__.lower()),
-            "model_sha256": vector_sha256(sim.saved_model),
+            "model_sha256": vector_sha256(sim.evaluation.global_model()),
             "events_sha256": sim.tasks.log.sha256(),
             "clock": sim.clock,
             "wall_seconds": round(seconds, 3),

@@ -51,14 +51,15 @@ class SavedModels:
     def write_all(self) -> None:
         """Write all files of the final and of the best model, at the end of the run."""
         assert self.folder is not None
-        sim, best = self.sim, self.sim.evaluation.best
-        self.write_current()
-        write_pretrained(self.folder / "pretrained", sim.problem, sim.saved_model)
+        sim, best, final = self.sim, self.sim.evaluation.best, self.sim.evaluation.global_model()
+        self._write("", final)
+        self.write_best()
+        write_pretrained(self.folder / "pretrained", sim.problem, final)
         if best.model is not None:
             write_pretrained(self.folder / f"{BEST}pretrained", sim.problem, best.model, self.folder / "pretrained")
         elif best.row:
             logger.warning("the best model is not saved: an earlier fedsim trained it, in round %d", best.row["round"])
-        self._write_architectures("", sim.saved_model)
+        self._write_architectures("", final)
         if best.model is not None:
             self._write_architectures(BEST, best.model)
         if self.own_models:
@@ -70,10 +71,10 @@ class SavedModels:
 
     def in_memory(self) -> dict[str, dict[str, Tensor]]:
         """Return the state dicts ``model`` and ``best_model``, unless the latter is large and in a file."""
-        models = {"model": self.sim.saved_model, f"{BEST}model": self.sim.evaluation.best.model}
+        models = {"model": self.sim.evaluation.global_model(), f"{BEST}model": self.sim.evaluation.best.model}
         tensors: dict[str, dict[str, Tensor]] = {}
         for name, model in models.items():
-            if tensors and model is self.sim.saved_model:
+            if tensors and model is models["model"]:
                 tensors[name] = tensors["model"]
             elif model is not None and not (tensors and self.folder and model.nbytes > COPIED_BYTES):
                 file = self.folder and self.folder / f"{name}.safetensors"
