@@ -10,6 +10,7 @@ import contextlib
 import os
 import sys
 import warnings
+from bdb import BdbQuit
 from collections.abc import Iterator, Sequence
 from importlib import import_module
 from importlib.util import find_spec
@@ -20,7 +21,7 @@ from fedsim.cli import deploy_flags
 from fedsim.cli.report_flags import add_figure_flags
 from fedsim.core import __version__
 from fedsim.core.checks import check_path
-from fedsim.core.errors import ConfigError, FedsimError, Interrupted, one_line
+from fedsim.core.errors import ConfigError, FedsimError, Interrupted, one_line, user_frames, user_traceback
 from fedsim.core.process.memory import lasting_objects
 from fedsim.legacy.table import FedsimDeprecationWarning
 
@@ -137,9 +138,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         with _old_names_as_lines():
             return _run_subcommand(given)
     except ConfigError as error:
-        print(f"fedsim: {error}", file=sys.stderr)
+        places = [f"{Path(file).name} line {line}" for file, line, *_ in user_frames(error)[-3:]]
+        where = "" if all(each in str(error) for each in places) else f" (in your code: {', '.join(places)})"
+        print(f"fedsim: {error}{one_line(where)}", file=sys.stderr)
         return 2
     except FedsimError as error:
+        sys.stderr.write(user_traceback(error))
         # The message may contain lines of a log and names from untrusted files, so print no control characters.
         print("\n".join(map(one_line, f"fedsim: {error}".split("\n"))), file=sys.stderr)
         return 1
@@ -156,7 +160,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except Interrupted as interruption:
         print(f"fedsim: {interruption}", file=sys.stderr)
         return 128 + interruption.signal
-    except KeyboardInterrupt:
+    except (KeyboardInterrupt, BdbQuit):
         print("fedsim: interrupted", file=sys.stderr)
         return 130
     except BrokenPipeError:  # `fedsim list | head`: discard the rest of the output

@@ -94,6 +94,11 @@ def extra_choices(targets: Mapping[tuple[str, str], str]) -> Iterator[None]:
             del _EXTRA_FOLDERS[before:]
 
 
+def is_extra_choice(group: str, name: str) -> bool:
+    """Return whether a choice only exists within :func:`extra_choices`."""
+    return any(path.stem == name for folder in _EXTRA_FOLDERS for path in (folder / group).glob("*.yaml"))
+
+
 def choices(group: str, folder: Path) -> dict[str, Path]:
     """Return the yaml file of each choice in a group, by its name, as :func:`choice_file` chooses it.
 

@@ -1,10 +1,18 @@
-"""Errors and warnings, with messages of one line."""
+"""Errors and warnings, with messages of one line, and the lines of the user's code that have caused an error."""
 
 from __future__ import annotations
 
 import logging
+import os
 import re
+import traceback
 from functools import cache
+from typing import Any
+
+from fedsim.core.introspection import is_fedsim, is_user_code
+
+Frame = tuple[str, int, str, None]
+"""File, line and function of a call, in the form that :func:`traceback.format_list` takes."""
 
 
 class FedsimError(Exception):
@@ -43,9 +51,20 @@ class TaskError(SimulationError):
         super().__init__(text)
         self.task = task
         self.fatal = fatal
+        self._frames: list[Frame] = []
+        """The user's frames, if the error comes from another process."""
 
-    def __reduce__(self) -> tuple[type[TaskError], tuple[str, int, bool]]:
-        return type(self), (str(self), self.task, self.fatal)
+    def __copy__(self) -> TaskError:
+        other = type(self)(str(self), self.task, self.fatal)
+        vars(other).update(vars(self))
+        return other
+
+    def __reduce__(self) -> tuple[type[TaskError], tuple[str, int, bool], dict[str, Any]]:
+        # Pickling drops the cause and all tracebacks. Python prints a note below the error.
+        state = vars(self) | {"_frames": user_frames(self)}
+        if self.__cause__ is not None:
+            state["__notes__"] = ["".join(traceback.format_exception(self.__cause__))]
+        return type(self), (str(self), self.task, self.fatal), state
 
 
 class Interrupted(KeyboardInterrupt):
@@ -82,6 +101,36 @@ def error_text(error: BaseException) -> str:
         text = ""
     first = re.sub(r"\x1b\[[0-9;]*m", "", text).strip().partition("\n")[0]
     return first or type(error).__name__
+
+
+def user_frames(error: BaseException) -> list[Frame]:
+    """Return the calls in the user's files that have led to an error, or to the exception that it reports."""
+    frames: list[Frame] = []
+    current: BaseException | None = error
+    while isinstance(current, ConfigError):  # a user's class that rejects a setting has no bug
+        current = current.__cause__ or current.__context__
+    while current is not None:
+        for frame, line in traceback.walk_tb(current.__traceback__):
+            file, module = frame.f_code.co_filename, str(frame.f_globals.get("__name__"))
+            if file.endswith(".py") and is_user_code(file) and not is_fedsim(module):
+                frames.append((file, line, frame.f_code.co_name, None))
+        frames += current._frames if isinstance(current, TaskError) else []
+        current = current.__cause__ if isinstance(current, FedsimError) else None
+    return frames
+
+
+def user_traceback(error: BaseException) -> str:
+    """Return :func:`user_frames` as whole lines, to precede the error's message; empty without any."""
+    lines = "".join(traceback.format_list(user_frames(error))).splitlines()
+    heading = ["In your code (most recent call last):"] if lines else []
+    return "".join(f"{one_line(line)}\n" for line in (*heading, *lines))
+
+
+def with_place(text: str, error: BaseException) -> str:
+    """Return a message of one line that begins with the last of the :func:`user_frames`, if there are any."""
+    for file, line, function, _ in user_frames(error)[-1:]:
+        text = f"{os.path.basename(file)}, line {line}, in {function}: {text}"
+    return text
 
 
 @cache

@@ -20,6 +20,7 @@ next tasks start from it.
 from __future__ import annotations
 
 import secrets
+import sys
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -33,7 +34,7 @@ from fedsim.client import TensorSpec
 from fedsim.client.sgd import MAX_STEPS
 from fedsim.core import __version__
 from fedsim.core.checks import check_int, check_seconds
-from fedsim.core.errors import FedsimError
+from fedsim.core.errors import FedsimError, user_traceback, with_place
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import all_finite
 from fedsim.devices.step_terms import STEP_TIMES
@@ -91,7 +92,9 @@ def _reply(message: Message, context: Context, handle: Callable[[RecordDict, Con
     try:
         return Message(handle(content_of(message), context), reply_to=message)
     except FedsimError as error:
-        return Message(Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, str(error)), reply_to=message)
+        if frames := user_traceback(error):  # folders and source lines stay at the node
+            print(f"{frames}fedsim: {error}", file=sys.stderr, flush=True)
+        return Message(Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, with_place(str(error), error)), reply_to=message)
 
 
 def _describe_node(content: RecordDict, context: Context) -> RecordDict:

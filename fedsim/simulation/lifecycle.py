@@ -59,7 +59,7 @@ from fedsim.client import TensorSpec
 from fedsim.communication import Channel
 from fedsim.communication.privacy import PrivateMean
 from fedsim.core.budget import loaded
-from fedsim.core.errors import SimulationError, TaskError
+from fedsim.core.errors import SimulationError, TaskError, with_place
 from fedsim.core.event_queue import NS, Phase, to_ns
 from fedsim.core.log import EVENT_COLUMNS, Log
 from fedsim.core.vectors import RunningSum, all_finite, widened
@@ -484,7 +484,7 @@ class Lifecycle:
             shown = copy.copy(error)  # `release` takes the cause from the original
             shown.__cause__ = error.__cause__
             raise TaskError(text, task.id) from shown
-        self.sim.warn(f"a task is lost, {text}", "client code that raised")
+        self.sim.warn(with_place(f"a task is lost, {text}", error), "client code that raised")
         self._errors.pop(task.id, None)
         error.__cause__ = None  # its traceback would keep the tensors of all tasks that were trained together
         task.stops_at, task.why_lost = task.uploads_at, "failed"  # the client trains to the end, but uploads nothing

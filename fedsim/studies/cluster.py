@@ -40,7 +40,10 @@ class ClusterLaunch:
             PoolLostError: if the cluster's head is gone.
         """
         paths, index, inputs = folders_of(runs, folder), Index(folder, columns), Inputs()
-        waiting = [ClusterRun(paths[run.name], run.config, run.choices) for run in _incomplete(runs, paths, inputs)]
+        waiting = [
+            ClusterRun(paths[run.name], run.config, run.choices, run.overrides)
+            for run in _incomplete(runs, paths, inputs)
+        ]
         if not waiting:
             return
         try:

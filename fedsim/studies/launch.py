@@ -17,7 +17,7 @@ from omegaconf import open_dict
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import PLUGINS, compose, initialized_hydra
 from fedsim.configuration.hydra_versions import plugin_choice
-from fedsim.core.errors import error_text
+from fedsim.core.errors import error_text, user_traceback
 from fedsim.core.shell import quoted
 from fedsim.runs import Run, is_complete, load, print_warning
 from fedsim.studies.plan import PlannedRun
@@ -27,6 +27,7 @@ from fedsim.sweeps.internals import Callbacks
 from fedsim.sweeps.loader import MemberLoader
 from fedsim.sweeps.members import MemberRunner
 from fedsim.sweeps.naming import existing_names, member_key
+from fedsim.sweeps.repeating import print_repetition
 
 
 class Launch:
@@ -68,7 +69,9 @@ class Launch:
             launcher = Plugins.instance().instantiate_launcher(context, runner, config)
             for run, result in zip(runs, launcher.launch(members, initial_job_idx=0), strict=False):
                 if result.status is JobStatus.FAILED:  # fedsim's launcher has printed its errors
-                    print_warning(f"{run.name}: {error_text(_error_of(result))}")
+                    sys.stderr.write(user_traceback(error := _error_of(result)))
+                    print_warning(f"{run.name}: {error_text(error)}")
+                    print_repetition(run.name, [*self._overrides, *run.overrides], run.choices["pool"])
 
 
 def _error_of(result: JobReturn) -> BaseException:

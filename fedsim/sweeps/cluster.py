@@ -11,6 +11,7 @@ import contextlib
 import json
 import os
 import shutil
+import sys
 import tempfile
 import time
 from collections import deque
@@ -19,7 +20,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedsim.configuration.assemble import Assembly
-from fedsim.core.errors import ConfigError, FedsimError, PoolLostError, error_text
+from fedsim.core.errors import ConfigError, FedsimError, PoolLostError, error_text, one_line, user_traceback
 from fedsim.core.files import read_yaml, shown, yaml_text
 from fedsim.core.process.settings import adopt_settings, process_settings
 from fedsim.core.process.threads import limit_threads
@@ -35,6 +36,7 @@ from fedsim.runs.provenance.identity import PROCESSOR, data_identity, identify, 
 from fedsim.sweeps.checks import changed_files
 from fedsim.sweeps.index import Index
 from fedsim.sweeps.members import data_key
+from fedsim.sweeps.repeating import print_repetition
 
 __all__: list[str] = []
 
@@ -46,11 +48,12 @@ CHECKS = 3
 
 
 class ClusterRun(NamedTuple):
-    """The folder of a run, its configuration as plain values, and the name of the choice in each group."""
+    """The folder of a run, its configuration as plain values, the choice in each group, and its overrides."""
 
     path: Path
     config: Mapping[str, Any]
     choices: Mapping[str, str]
+    overrides: Sequence[str] = ()
 
     @property
     def gpus(self) -> int:
@@ -117,6 +120,7 @@ def run_on_cluster(
                 index.set(run.path.name, status="complete" if is_complete else "failed")
                 if not is_complete:
                     failed.append(run)
+                    print_repetition(run.path.name, run.overrides, run.choices["pool"])
                 elif verbose:
                     print(load(run.path).describe())
                 progress.show((ended + 1) / len(runs), f"{ended + 1} of {len(runs)} ended")
@@ -173,7 +177,7 @@ def _run_on_node(
     config: Mapping[str, Any], choices: Mapping[str, str], start_folder: str, code: GivenCode | None = None,
     settings: Mapping[str, Any] | None = None, readings: Readings | None = None,
 ) -> dict[str, bytes] | str:  # fmt: skip
-    """Make a run, and return the content of its files by relative path; or the message if it fails."""
+    """Make a run, and return the content of its files by relative path; or the user's frames and the error."""
     limit_threads(1)  # the task has reserved one core
     with contextlib.suppress(OSError):  # only runs with the user's data or code need the folder
         os.chdir(start_folder)
@@ -185,8 +189,9 @@ def _run_on_node(
             assembly = Assembly({**config, "out": str(out)}, choices)
             (readings or Readings()).choose(assembly, None)
             assembly.run()
-        except FedsimError as error:
-            return str(error)
+        except Exception as error:  # user code may raise anything
+            text = str(error) if isinstance(error, FedsimError) else f"{type(error).__name__}: {error_text(error)}"
+            return user_traceback(error) + one_line(text)
         return {str(path.relative_to(out)): path.read_bytes() for path in out.rglob("*") if path.is_file()}
 
 
@@ -209,7 +214,9 @@ def _receive(files: Mapping[str, bytes] | str, run: ClusterRun, inputs: Inputs) 
     if not isinstance(files, str) and (others := inputs.differences(run, json.loads(files["manifest.json"]))):
         files = f"is rejected, because its node has another version of {', '.join(others)}; copy yours to all nodes"
     if isinstance(files, str):
-        print_warning(f"{path.name}: {files}")
+        frames, end, message = files.rpartition("\n")
+        sys.stderr.write(frames + end)
+        print_warning(f"{path.name}: {message}")
         return False
     try:
         with tempfile.TemporaryDirectory(prefix=".draft-", dir=path.parent) as temporary:

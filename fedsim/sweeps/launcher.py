@@ -47,7 +47,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import Composer, choice_names, resolved
 from fedsim.configuration.hydra_versions import plugin_choice
 from fedsim.core.checks import check_optional_int
-from fedsim.core.errors import ConfigError, FedsimError, Interrupted, warn_once
+from fedsim.core.errors import ConfigError, FedsimError, Interrupted, user_traceback, warn_once
 from fedsim.core.files import write
 from fedsim.core.process import cores, ending_signals, print_signal_help, release_terminal
 from fedsim.core.process.threads import limit_threads
@@ -72,6 +72,7 @@ from fedsim.sweeps.members import (
 )
 from fedsim.sweeps.naming import existing_names, has_default_name, member_key, method_prefix, prefixed, subdir
 from fedsim.sweeps.processes import ALL_SIGNALS, process_context, start_process
+from fedsim.sweeps.repeating import print_repetition
 from fedsim.sweeps.shared_settings import fit, naming_the_method
 
 if TYPE_CHECKING:
@@ -108,6 +109,12 @@ class Member:
     objective: Objective | None = None
     complete: bool = False
     wait: bool = False
+
+
+def _words_of(member: Member) -> list[str]:
+    """Return all overrides of a member, without those that only other members can use."""
+    overrides: Any = OmegaConf.to_container(member.config.hydra.overrides)
+    return [*overrides["hydra"], *overrides["task"]]
 
 
 def _device_of(member: Member) -> str:
@@ -278,7 +285,9 @@ class ProcessLauncher(Launcher):
         }
         if not members:
             return
-        runs = [ClusterRun(self.folder / name, each.values, each.choices) for name, each in members.items()]
+        runs = [
+            ClusterRun(self.folder / name, each.values, each.choices, _words_of(each)) for name, each in members.items()
+        ]
         with join(address):
             failed = run_on_cluster(runs, self.index, Inputs(self.runner.readings), self.processes, self.runner.verbose)
         for run, (name, member) in zip(runs, members.items(), strict=True):
@@ -370,6 +379,8 @@ class ProcessLauncher(Launcher):
             print_warning(f"{member.name}: its process exited before the run ended")
         elif exit_status < 0 and not succeeded and not self._stop_signal:
             print_warning(f"{member.name}: its process was killed ({signal.strsignal(-exit_status)})")
+        if not succeeded and not self._stop_signal:
+            print_repetition(member.name, _words_of(member), member.choices["pool"])
         self._set_status(member.name, "complete" if succeeded else "stopped" if self._stop_signal else "failed")
         self.progress.end(member.name, succeeded)
         self.runner.outcomes[member.name] = Outcome(member.overrides, "complete" if succeeded else "failed")
@@ -450,6 +461,7 @@ def _run_member(
         except InUseError:
             return IN_USE
         except (FedsimError, MemoryError) as error:
+            sys.stderr.write(user_traceback(error))
             print_warning(f"{name}: {error}")
         except Exception:  # probably an error in the user's code, for which the whole traceback is useful
             traceback.print_exc()

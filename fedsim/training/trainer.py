@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import copy
 import math
+from bdb import BdbQuit
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
@@ -255,6 +256,8 @@ class GroupTrainer(Trainer):
             if not drawn:
                 return self._make_results(tasks, payload, context)
             info.draws_globally = True
+        except BdbQuit:  # otherwise each task would stop at the breakpoint again
+            raise
         except (Exception, SystemExit) as error:
             if len(tasks) == 1:
                 return [self._failed_result(tasks[0], context.step + 1, error)]
@@ -453,6 +456,8 @@ class GroupTrainer(Trainer):
         try:
             first, again = self._last_result(rule, with_copy), self._last_result(rule, with_copy)
             with_others = self._last_result(rule, [other, other, task]) if self.engines else first
+        except BdbQuit:
+            raise
         except (Exception, SystemExit):  # the rule will raise again when the task is trained
             return False
         if not self._exact:

@@ -233,3 +233,15 @@ def test_a_node_that_rests_is_asked_by_nobody_in_the_instant_of_its_answer(tmp_p
     mine = run.events[run.events["client"] == 0]
     assert (mine["dispatched"].to_numpy()[1:] - mine["arrived"].to_numpy()[:-1] >= 3.0 - 1e-6).all()
     assert len(mine) > 2
+
+
+def test_an_error_in_the_users_code_at_a_node_names_her_line(tmp_path, monkeypatch, capsys):
+    def slip(self, ctx):
+        if 1 in ctx.clients:
+            raise KeyError("c")
+
+    monkeypatch.setattr("fedsim.LocalSGD.begin", slip)
+    deployed(grid_of(tmp_path, "rounds=1", speeds=(0.1, 0.1, 0.1)))
+    place = f"test_deployment_losses.py, line {slip.__code__.co_firstlineno + 2}, in slip: LocalSGD raised KeyError"
+    assert place in (tmp_path / "out" / "run.log").read_text()
+    assert 'raise KeyError("c")' in capsys.readouterr().err

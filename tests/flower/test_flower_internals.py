@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tomllib
 from collections.abc import Iterator
+from functools import partial
 from importlib import import_module, metadata
 from pathlib import Path
 from unittest import mock
@@ -104,7 +105,7 @@ def undone(tmp_path: Path) -> Iterator[None]:
 def test_no_server_starts_without_the_guard(program: str, change: str, undone, monkeypatch, capsys) -> None:
     module, cli = import_module(f"flwr.{program}.main"), import_module(f"flwr.{program}.cli")
     create = module.create_app
-    monkeypatch.setattr(cli, f"flower_{program}", lambda: uvicorn.run(object(), host="127.0.0.1", port=0))
+    monkeypatch.setattr(cli, f"flower_{program}", partial(uvicorn.run, object(), host="127.0.0.1", port=0))
     if change == "renamed":
         monkeypatch.delattr(module, "create_app")
     elif change == "imported early":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import html
+import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -98,13 +99,22 @@ class LiveProgress:
             self._progress = Progress(*columns, console=self.console, transient=True)
             self._task = self._progress.add_task(self.title, total=1.0, state="starting")
             self._progress.start()
+            if sys.breakpointhook is sys.__breakpointhook__ and not os.environ.get("PYTHONBREAKPOINT"):
+                sys.breakpointhook = self._debug
         return self
+
+    def _debug(self, **_: Any) -> None:
+        """Do what ``breakpoint()`` does, after removing the bar, which would overwrite the debugger's prompt."""
+        self.__exit__(None, None, None)
+        import_module("pdb").Pdb().set_trace(sys._getframe(1))
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._progress is not None:
             self._progress.stop()
+        if sys.breakpointhook == self._debug:
+            sys.breakpointhook = sys.__breakpointhook__
         if self.cell is not None:
             self.cell.clear()
 
