@@ -21,6 +21,7 @@ from fedsim.devices.network import ConstantNetwork
 from fedsim.legacy.later_names import NAMES, VALUES
 from fedsim.legacy.table import MEMBERS
 from fedsim.optimizers import AdamW
+from fedsim.runs.grouping.corrections import corrections_since
 from fedsim.runs.grouping.groups import group
 from fedsim.simulation.selection import Selection
 from fedsim.strategies.fedavg import FedAvg
@@ -153,6 +154,14 @@ def test_an_own_drop_last_drops_one_batch(declaration):
         assert each.local_steps(np.arange(2), np.array([12, 14])).tolist() == [3, 3]
     if declaration != "drop_last = True":
         assert rule.replace(drop_last=False).batches_per_epoch(np.array([14])) == 4
+
+
+@pytest.mark.parametrize(("release", "is_own", "count"), [("0.5.0", True, 1), ("0.5.0", False, 0), ("0.4.0", True, 0)])
+def test_only_runs_that_may_have_lost_a_batch_are_marked(release, is_own, count):
+    rule = subclass(fedsim.LocalSGD, ["pass"]) if is_own else fedsim.LocalSGD
+    run = simulate({"strategy": FedAvg(rule(drop_last=True)), **problem()})
+    run.manifest["fedsim"] = release
+    assert sum("drop_last" in each.text for each in corrections_since(run)) == count
 
 
 def test_a_subclass_can_change_the_default_of_drop_last():

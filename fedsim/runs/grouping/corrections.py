@@ -55,6 +55,11 @@ def _has_foreign_module(run: Run) -> bool:
     return any(not each.startswith("fedsim.problems.models.") for each in models)
 
 
+def _may_have_dropped_twice(run: Run) -> bool:
+    rules = [str(each.get("_target_", "fedsim.")) for _, each in sections(run.config) if each.get("drop_last") is True]
+    return began_in(run) >= (0, 5) and any(not each.startswith("fedsim.") for each in rules)
+
+
 def _is_private(run: Run) -> bool:
     return guarantee_of(run.config, run.summary) is not None
 
@@ -277,6 +282,7 @@ CORRECTIONS = (
     ),
     CorrectedResult("0.5.0", _had_other_numbers, "clients that the data number got other numbers for each seed"),
     CorrectedResult("0.5.0", _had_free_outputs, "the times of pi4 and pi5 left out memory traffic"),
+    CorrectedResult("0.6.0", _may_have_dropped_twice, "a local rule lost a full batch if it has its own drop_last"),
 )  # fmt: skip
 
 
