@@ -92,11 +92,14 @@ def pytest_collection() -> Generator[None, Any, Any]:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for item in items:
         # The tests that need Ray run in one suite and one process, one after the other, so that they share a cluster.
-        if needs_cluster(item):
+        if needs_cluster(item) and not item.get_closest_marker("oracle"):
             item.add_marker(pytest.mark.slow)
             if not item.get_closest_marker("xdist_group"):
                 item.add_marker(pytest.mark.xdist_group("ray"))
     _mark_all_but_samples(items)
+    for item in items:
+        if item.get_closest_marker("oracle") and item.get_closest_marker("slow"):
+            raise pytest.UsageError(f"{item.nodeid}: an oracle belongs in `make test`; remove `slow` or `sample`")
     if config.getoption("brief"):
         items[:] = _brief([item for item in items if item.get_closest_marker("slow")])
     items.sort(key=lambda item: (item.path.name not in FIRST, not needs_cluster(item)))

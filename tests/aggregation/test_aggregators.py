@@ -199,7 +199,7 @@ def distance(strategy: fedsim.Strategy, rounds: int = 15) -> float:
     return float(run.metrics.distance.iloc[-1])
 
 
-@pytest.mark.sample(2)
+@pytest.mark.oracle
 @pytest.mark.parametrize(
     "rule", [each for each in RULES if not isinstance(each, (Flag, NormBound, CentredClipping))], ids=repr
 )

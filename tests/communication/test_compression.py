@@ -72,7 +72,7 @@ def test_a_codec_without_chance_gives_what_its_formula_says(
         assert float(((got - X) ** 2).sum()) == pytest.approx(error, abs=1e-12)
 
 
-@pytest.mark.slow
+@pytest.mark.oracle
 def test_random_k_has_the_error_of_its_formula() -> None:
     """(1 - share) ||x||^2, and (1 / share - 1) ||x||^2 for the unbiased one."""
     mean, error = moments(RandomK(0.5), X)
@@ -239,7 +239,7 @@ def distance(run: fedsim.Run) -> float:
     return float(run.metrics.distance.iloc[-1])
 
 
-@pytest.mark.slow
+@pytest.mark.oracle
 @pytest.mark.parametrize(
     "codec",
     [TopK(0.2, feedback="difference"), TopK(0.2, feedback="difference", direction="both")],
@@ -264,7 +264,7 @@ def test_peers_agree_on_the_optimum_with_compressed_changes() -> None:
     assert compressed < 20 * full + 1e-3
 
 
-@pytest.mark.slow
+@pytest.mark.oracle
 def test_a_gossip_step_keeps_the_mean_and_ends_in_agreement() -> None:
     """A ring of 5 with weights 1/3, 10 numbers, the largest of each."""
     way = channel(TopK(0.1, consensus=0.2), 10, 5)

@@ -81,7 +81,7 @@ def test_the_server_divides_by_the_planned_number() -> None:
     assert mean(updates, [0.5, 0.5], [1.0, 0.5]).tolist() == pytest.approx([0.125, 0.125])
 
 
-@pytest.mark.slow
+@pytest.mark.oracle
 def test_the_clipping_norm_follows_the_updates() -> None:
     """It ends near the median of the norms, from either side."""
     norms = np.exp(0.5 * Randomness(0)("norms").normal(200))

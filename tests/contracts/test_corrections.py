@@ -32,7 +32,7 @@ from fedsim.strategies.scaffold_m import ScaffoldMomentumVR
 CORRECTED = ["scaffold-I", "scaffold-II", "scaffold_m", "scaffold_m_vr"]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.oracle
 @pytest.mark.parametrize(("name", "rho"), [*((name, 0.0) for name in METHODS), ("scaffold-II", 0.3), ("fedavg_m", 0.3)])
 def test_every_model_is_that_of_a_second_computation(name: str, rho: float) -> None:
     """Three of eight clients a round, of 1 to 8 steps each; eta = 0.2 with decay 0.95 a round, beta 0.3, eta_g 0.7.
@@ -65,7 +65,7 @@ def test_both_gradients_of_a_step_share_their_noise() -> None:
         np.testing.assert_allclose(model, 0.3 * plain, rtol=1e-12)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.oracle
 @pytest.mark.parametrize("name", CORRECTED)
 def test_control_variates_reach_the_optimum_with_a_quarter_of_the_clients(name: str) -> None:
     """eta = 0.2, 5 steps, beta = 0.2."""

@@ -29,7 +29,7 @@ from fedsim.topology import (
 )
 
 
-@pytest.mark.sample(1)
+@pytest.mark.oracle
 @pytest.mark.parametrize("graph", GRAPHS, ids=NAMES)
 def test_the_three_methods_equal_plain_loops(graph: Topology) -> None:
     nodes, rounds, eta, theta = 9, 7, 0.2, 0.8

@@ -105,7 +105,7 @@ def test_fedprox_with_mu_zero_is_fedavg() -> None:
     assert not torch.equal(flat(runs[0]), flat(runs[2]))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.oracle
 @pytest.mark.parametrize(
     ("clients", "staleness"),
     [(1, "constant"), (2, "constant"), (5, "constant"), (12, "constant"), (5, "polynomial"), (12, "hinge")],
@@ -200,7 +200,7 @@ def test_fedavg_with_one_client_and_all_data_is_gradient_descent_by_torch() -> N
     torch.testing.assert_close(flat(run), x.detach(), rtol=1e-4, atol=1e-6)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.oracle
 @pytest.mark.parametrize("clients", [1, 6])
 def test_fedasync_that_takes_whole_models_one_by_one_is_sequential_sgd(clients: int) -> None:
     # Here the server takes over the client's model itself, so that this is plain SGD without any difference formed.
@@ -340,7 +340,7 @@ def settled(lr: float, rounds: int) -> tuple[Quadratic, NDArray[np.float64]]:
     return problem, flat(run).numpy()
 
 
-@pytest.mark.slow
+@pytest.mark.oracle
 def test_fedavg_stops_at_its_biased_fixed_point_which_nears_the_optimum_with_the_rate() -> None:
     distance = {}
     for lr, rounds in ((0.2, 60), (0.02, 400)):

@@ -43,7 +43,7 @@ METHODS: dict[str, Callable[..., fedsim.Strategy]] = {
 }
 
 
-@pytest.mark.sample(2)
+@pytest.mark.oracle
 @pytest.mark.parametrize("name", METHODS)
 def test_with_weights_by_samples_a_method_ends_at_the_optimum_of_that_objective(name: str) -> None:
     """Three clients with 4 to 60 examples and unlike optima, one whole gradient each per round."""

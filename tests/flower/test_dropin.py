@@ -53,7 +53,7 @@ def at_server(number: int, model: ArrayRecord) -> MetricRecord | None:
     return None if number == 2 else MetricRecord({"mean": float(model.to_numpy_ndarrays()[0].mean())})
 
 
-@pytest.mark.sample(1)
+@pytest.mark.oracle
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize("weights", [(10, 20, 70), (0.1, 0.25, 0.05)])
 def test_fedavg_equals_flowers(model: str, weights: tuple) -> None:

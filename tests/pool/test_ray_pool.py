@@ -353,3 +353,16 @@ def test_a_model_in_half_precision_runs_to_its_end_with_the_same_bits() -> None:
     inline = go(InlinePool())
     assert hashes(go(RayPool(1))) == hashes(inline)
     assert next(iter(inline.model.values())).dtype == torch.bfloat16
+
+
+@pytest.mark.oracle
+def test_each_client_of_a_group_gets_its_own_result(cluster: None) -> None:
+    def simulate(pool: Pool) -> fedsim.Run:
+        rule = fedsim.LocalSGD(steps=[2, 5, 1, 6, 3, 4])  # a group is sorted by steps
+        strategy, stop = FedBuff(rule, buffer_size=2), fedsim.Stop(rounds=3)
+        return fedsim.simulate(strategy, fedsim.Quadratic(), pool=pool, stop=stop, clients=6, cohort=6)
+
+    pool = RayPool(workers=1, group=3)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delattr(RayPool, "_train_inline")
+        assert hashes(simulate(pool)) == hashes(simulate(InlinePool()))

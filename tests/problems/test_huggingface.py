@@ -174,7 +174,7 @@ def test_a_deployment_trains_the_model_of_its_simulation(tmp_path):
     assert difference(deployed(grid).model, simulated(grid, (1.0, 1.0, 1.0)).model) <= 1e-6
 
 
-@pytest.mark.sample(1)
+@pytest.mark.oracle
 @pytest.mark.parametrize("merge", ["naive", "frozen_a", "exact"])
 @pytest.mark.parametrize(("kind", "layers"), [("bert", ["query", "value"]), ("gpt2", ["c_attn"])])
 def test_a_round_of_a_lora_strategy_is_that_of_peft(kind, layers, merge):

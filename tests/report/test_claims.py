@@ -8,6 +8,7 @@ from scipy import stats
 from support.written_runs import write_run
 
 from fedsim.core.errors import ConfigError
+from fedsim.report.claims import claim_results
 from fedsim.report.making import report_of_cases
 from fedsim.runs import load
 from fedsim.runs.grouping.cases import Case, Claim
@@ -85,3 +86,23 @@ def test_a_report_from_python_draws_the_figure_that_its_study_states(tmp_path):
     (ax,) = report.figure(["time"]).axes
     assert ax.get_xlim() != (0, 7)
     assert ax.get_ylim() == (0.2, 0.6)
+
+
+def test_claims_share_their_level_and_need_all_their_comparisons(tmp_path):
+    def run(label, seed, value):
+        return load(
+            write_run(tmp_path / f"{label}{seed}", seed=seed, table={"accuracy": [value] * 2, "time": [0.0, 1.0]})
+        )
+
+    finals = {"A": [0.8, 0.81, 0.83], "far": [0.5, 0.52, 0.51], "near": [0.76, 0.75, 0.75], "above": [0.95, 0.97, 0.98]}
+    groups = {label: [run(label, *each) for each in enumerate(values)] for label, values in finals.items()}
+
+    def results(*rivals):
+        return claim_results([Case(groups=groups, claims=[Claim("Better", "A", each, "final") for each in rivals])])
+
+    near = stats.ttest_rel(finals["A"], finals["near"])
+    assert 0.05 / 3 < near.pvalue < 0.05
+    assert results(["near"])[0].outcome == "confirmed"
+    found = results(["far"], ["far", "near"], ["far", "above"])
+    assert [each.outcome for each in found] == ["confirmed", "undecided", "contradicted"]
+    assert found[1].comparisons[1].judgement.effect[1:3] == pytest.approx(near.confidence_interval(1 - 0.05 / 3))

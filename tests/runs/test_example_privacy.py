@@ -45,7 +45,7 @@ def from_events(run):
     return [Releases(count, noise, min(1, 4 / max(n, 1))) for count, noise, n in columns]
 
 
-@pytest.mark.slow
+@pytest.mark.oracle
 @pytest.mark.parametrize(("n", "batch", "noise", "steps"), ORACLES)
 def test_epsilon_is_that_of_opacus(n, batch, noise, steps):
     accountant = pytest.importorskip("opacus.accountants").RDPAccountant()

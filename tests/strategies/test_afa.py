@@ -87,7 +87,7 @@ def replayed(done: fedsim.Run, method: type[fedsim.Strategy], size: int, server_
     return models[-1]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.oracle
 @pytest.mark.parametrize("method", [AfaCd, AfaCs])
 @pytest.mark.parametrize("size", [1, 3, 5])
 @pytest.mark.parametrize("pause", [0.0, 0.7])
@@ -185,7 +185,7 @@ def test_twice_the_steps_are_not_twice_the_weight() -> None:
 # ---- what they become ------------------------------------------------------------------------------------
 
 
-@pytest.mark.sample(1)
+@pytest.mark.oracle
 @pytest.mark.parametrize("method", [AfaCd, AfaCs])
 def test_with_everybody_in_every_step_it_is_fedavg_of_server_rate_eta_over_local_rate_and_steps(method: Any) -> None:
     rule, alike = fedsim.LocalSGD(lr=0.1, steps=7), Given(*[0.1] * 6)

@@ -62,7 +62,7 @@ def computed_again(graph: Topology, nodes: int, run: fedsim.Run) -> tuple[NDArra
     return state, len(events)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.oracle
 @pytest.mark.parametrize("graph", [Grid(), Exponential()])
 def test_it_is_the_method_of_the_paper_whatever_the_devices(graph: Topology) -> None:
     nodes = 7

@@ -49,7 +49,7 @@ class Scattered(DFedAvg):
         self.history.append(models)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.oracle
 @pytest.mark.parametrize("graph", GRAPHS, ids=NAMES)
 def test_gossip_keeps_the_mean_and_contracts_at_the_second_eigenvalue(graph: Topology) -> None:
     nodes, rounds = 20, 12

@@ -20,7 +20,7 @@ from fedsim.strategies.fedavg import FedAvg
 from fedsim.topology import Exponential, Full, Grid, Ring, Topology, second_eigenvalue
 
 
-@pytest.mark.sample(2)
+@pytest.mark.oracle
 @pytest.mark.parametrize("graph", GRAPHS, ids=NAMES)
 @pytest.mark.parametrize("gossip", [1, 3])
 def test_it_equals_a_plain_loop_whose_mixing_is_w_to_the_q(graph: Topology, gossip: int) -> None:

@@ -64,7 +64,7 @@ def errors(run: fedsim.Run) -> Vector:
 UNRELIABLE = plain_system(LognormalCompute(jitter=0.3), faults=Faults(0.2, "any"))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.oracle
 @pytest.mark.parametrize("rho_sam", [0.0, 0.3])
 @pytest.mark.parametrize("warm", [False, True])
 @pytest.mark.parametrize("eta", [None, 0.4])
@@ -95,7 +95,7 @@ def test_it_is_the_papers_loop_when_clients_are_sampled_late_and_lost(
     np.testing.assert_allclose(run.model["x"], theta, rtol=0, atol=1e-10)
 
 
-@pytest.mark.slow
+@pytest.mark.oracle
 def test_theta_is_always_the_mean_of_all_augmented_models_whatever_is_refused() -> None:
     seen = []
 
@@ -129,7 +129,7 @@ def test_at_full_participation_and_solved_exactly_it_is_textbook_admm() -> None:
     np.testing.assert_allclose(run.model["x"], z, rtol=0, atol=1e-12)
 
 
-@pytest.mark.slow
+@pytest.mark.oracle
 def test_in_the_limit_each_dual_is_minus_its_clients_gradient_at_the_optimum() -> None:
     duals: dict[int, torch.Tensor] = {}
     simulate(

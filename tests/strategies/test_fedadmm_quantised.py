@@ -76,6 +76,7 @@ def test_a_round_costs_the_bytes_of_the_codes_both_ways() -> None:
         assert (done.down_bytes == 10 * bits // 8).all()
 
 
+@pytest.mark.oracle
 def test_all_that_travels_is_on_the_grid_and_the_server_knows_every_augmented_model() -> None:
     grid, rho, gaps = 0.03, 0.5, []
     strategy = FedADMM(

@@ -20,6 +20,7 @@ from fedsim import LocalSGD, Quadratic
 from fedsim.strategies.fedamd import FedAMD
 
 
+@pytest.mark.oracle
 def test_fedamd_is_that_of_a_second_computation() -> None:
     """First all of eight clients, then three a round, of 1 to 8 sharpness-aware steps each; eta_g 0.7."""
     steps = [3, 1, 8, 5, 2, 7, 4, 6]

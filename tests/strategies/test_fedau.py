@@ -228,6 +228,7 @@ def test_with_cutoff_one_fedau_is_average_all_to_the_bit_whoever_comes() -> None
     assert once.model["x"].abs().min() > 0
 
 
+@pytest.mark.oracle
 def test_the_models_are_those_of_a_second_computation() -> None:
     """20 rounds of two steps, by the recursion and by the definitions, from who took part as the records have it."""
     rule, n = LocalSGD(lr=0.1, steps=2), 4

@@ -41,7 +41,7 @@ def test_feddyn_and_fedspeed_follow_their_papers(correction: str, rho: float) ->
     assert len(watch.models) == 26
 
 
-@pytest.mark.slow
+@pytest.mark.oracle
 def test_feddyn_reaches_the_optimum_unless_the_server_forgets_the_clients_that_are_absent() -> None:
     """eta = 0.2, 5 steps, alpha = 1; the second rule is that of FedSpeed's paper."""
     local = LocalSGD(lr=0.2, steps=5)

@@ -73,6 +73,7 @@ def simulate(strategy: FedPE, rounds: int, **more: Any) -> fedsim.Run:
     )
 
 
+@pytest.mark.oracle
 @pytest.mark.parametrize("method", ["FEDPE", "grassmann", "stiefel"])
 def test_rounds_of_all_clients_are_those_of_the_paper(method: str) -> None:
     made, rho, eta, identity = problem(), 0.5, 0.1, np.eye(K)

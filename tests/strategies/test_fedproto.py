@@ -40,7 +40,7 @@ def own_models(strategy, made, rounds, out):
     return run, [load_file(out / f"own_models/{client}.safetensors") for client in range(CLIENTS)]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.oracle
 @pytest.mark.parametrize("models", [small, THREE])
 def test_without_its_term_clients_train_alone(models, tmp_path):
     ours, kept = own_models(FedProto(proto_weight=0), problem(models), 3, tmp_path / "ours")
@@ -49,7 +49,7 @@ def test_without_its_term_clients_train_alone(models, tmp_path):
     assert ours.metrics.accuracy.iloc[-1] == pytest.approx(alone.metrics.personal_accuracy.iloc[-1])
 
 
-@pytest.mark.sample(1)
+@pytest.mark.oracle
 @pytest.mark.parametrize("weighting", ["samples", "uniform"])
 def test_two_rounds_equal_a_plain_loop(weighting, tmp_path):
     made, strategy = problem(THREE), FedProto(LocalSGD(steps=2, batch_size=None), 3.0, weighting=weighting)

@@ -105,7 +105,7 @@ CODES = {
 }
 
 
-@pytest.mark.sample(1)
+@pytest.mark.oracle
 @pytest.mark.parametrize("name", CODES)
 def test_models_are_those_of_gradient_descent(name: str) -> None:
     """Also with workers that are slow for several rounds, go offline and drop out."""

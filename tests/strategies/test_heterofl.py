@@ -181,7 +181,7 @@ def assert_is_the_loop(name: str, change: Any, local: LocalSGD = STEPS, problem:
     torch.testing.assert_close(dict(done.model), plain_loop(start, problem, change, mask))
 
 
-@pytest.mark.sample(4)
+@pytest.mark.oracle
 @pytest.mark.parametrize("way", ["auto", "torch", "autograd"])
 @pytest.mark.parametrize("name", MODELS)
 def test_rounds_are_those_of_a_plain_loop(name: str, way: str) -> None:
@@ -233,7 +233,7 @@ def test_the_memory_of_a_kept_optimizer_stays_with_its_numbers() -> None:
 # ---- laws and counts -----------------------------------------------------------------------------------
 
 
-@pytest.mark.sample(2)
+@pytest.mark.oracle
 @pytest.mark.parametrize("model", [Mlp(5), Mlp(5, batch_norm=True), Net()], ids=["mlp", "batch norm", "class"])
 @pytest.mark.parametrize("method", [HeteroFL, FedRolex, FederatedDropout])
 def test_with_all_rates_1_it_is_fedavg(method: type[HeteroFL], model: Any) -> None:

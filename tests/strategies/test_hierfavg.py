@@ -84,7 +84,7 @@ def test_a_buffered_cloud_discounts_a_stale_edge():
     assert done.model["x"].item() == pytest.approx(x)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.oracle
 @pytest.mark.parametrize(
     ("k1", "k2", "point"), [(2, 3, 2.4717236810), (1, 1, 2.7619047619), (2, 1, 2.6666666667), (6, 1, 2.4044024750)]
 )

@@ -129,7 +129,7 @@ def test_local_steps_are_those_of_adapters_in_a_module(merge: str) -> None:
         assert (done.model[f"{at}.weight"] - module[at].layer.weight).abs().max() > 1e-3
 
 
-@pytest.mark.sample(2)
+@pytest.mark.oracle
 @pytest.mark.parametrize("name", MERGES)
 def test_adapters_travel_as_the_table_says(name: str) -> None:
     clients, s, r = 6, 3, 2

@@ -67,7 +67,7 @@ def assert_is_saved(module: nn.Module, file: Path) -> None:
             torch.testing.assert_close(saved[name], tensor, rtol=1e-9, atol=1e-9)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.oracle
 @pytest.mark.parametrize("batch_norm", [False, True])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 def test_centralized_is_a_plain_loop_over_all_training_examples(
@@ -85,7 +85,7 @@ def test_centralized_is_a_plain_loop_over_all_training_examples(
     assert is_reference(done.config)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.oracle
 @pytest.mark.parametrize(("optimizer", "batch_norm"), [*((name, False) for name in OPTIMIZERS), ("momentum", True)])
 def test_local_is_each_client_alone(optimizer: str, batch_norm: bool, tmp_path: Path) -> None:
     problem, module = small_problem(batch_norm)

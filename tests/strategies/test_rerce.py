@@ -202,7 +202,7 @@ def test_every_consensus_is_a_fixed_point(kind: Any) -> None:
             torch.testing.assert_close(done.state["x"], point, rtol=0, atol=1e-14)
 
 
-@pytest.mark.slow
+@pytest.mark.oracle
 def test_many_steps_are_the_exact_solver() -> None:
     # With rho = 1 the curvature is between 1 and 1 / 0.08: 400 steps leave at most (1 - 0.08)^400 = 3e-15 of the way.
     assert np.linalg.eigvalsh(normal_equations()[0]).max() + 1 < 1 / 0.08
@@ -215,7 +215,7 @@ def test_many_steps_are_the_exact_solver() -> None:
         torch.testing.assert_close(near, exact, rtol=0, atol=1e-10)
 
 
-@pytest.mark.slow
+@pytest.mark.oracle
 def test_what_inexact_steps_leave_over_is_made_good() -> None:
     """sum_k v_k = rho K (z^n - z^{n-1}) whatever the steps do, so that where z rests the gradients sum to zero."""
     rho, gaps = 0.7, []
@@ -232,7 +232,7 @@ def test_what_inexact_steps_leave_over_is_made_good() -> None:
     np.testing.assert_allclose(done.model["x"], normal_equations()[2], rtol=0, atol=1e-8)
 
 
-@pytest.mark.slow
+@pytest.mark.oracle
 def test_a_start_that_is_not_zero_shifts_everything() -> None:
     class Shifted(Quadratic):
         def initial(self) -> torch.Tensor:

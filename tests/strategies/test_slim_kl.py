@@ -183,7 +183,7 @@ def test_both_ends_compute_the_same_duals_and_all_that_is_sent_is_on_the_grid() 
     assert set(applied[["down_bytes", "up_bytes"]].to_numpy().flat) == {10 * 2}
 
 
-@pytest.mark.slow
+@pytest.mark.oracle
 def test_the_error_is_of_the_order_of_the_grid() -> None:
     def error(grid: float) -> float:
         models: list[torch.Tensor] = []

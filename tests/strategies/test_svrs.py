@@ -28,7 +28,7 @@ class Similar(Quadratic):
         self.curvature = np.geomspace(self.mu, 1, 6) + np.where(even, 1.0, -1.0)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.oracle
 @pytest.mark.parametrize("method", [SVRS, AccSVRS])
 def test_every_exchange_of_svrs_is_that_of_the_paper(method: type[SVRS]) -> None:
     """Its server steps in closed form, its vectors counted; the clients come from the records of the run."""

@@ -122,7 +122,7 @@ METHODS: dict[str, tuple[Any, Any, dict[str, float], Loss]] = {
 }
 
 
-@pytest.mark.sample(2)
+@pytest.mark.oracle
 @pytest.mark.parametrize(
     "features",
     ["", "adam", "sam norm", "scaffold", "norm", "norm local", "norm private", "private scaffold sam"],
@@ -184,7 +184,7 @@ def test_the_problems_loss_changes_no_rule(rule: str) -> None:
     assert difference(plain.model, hooked.model) < 1e-10
 
 
-@pytest.mark.sample(1)
+@pytest.mark.oracle
 @pytest.mark.parametrize("more", [{}, {"class_weights": [1.0, 2.0, 0.5], "label_smoothing": 0.1}])
 def test_without_their_terms_the_methods_are_fedavg(more: dict[str, Any]) -> None:
     """With dropout and BatchNorm, and with a last batch of one example."""
@@ -215,7 +215,7 @@ def test_fedlc_ends_at_the_logits_that_undo_its_margins() -> None:
     torch.testing.assert_close(bias.diff(), (counts.log() + 2 * counts**-0.25).diff())
 
 
-@pytest.mark.slow
+@pytest.mark.oracle
 def test_fedlc_with_one_logit_is_fedlc_with_their_difference() -> None:
     class TwoLogits(nn.Module):
         def forward(self, logit: Tensor) -> Tensor:
@@ -234,7 +234,7 @@ def hooked(function: Callable[[Any, Any, Any], Any], **settings: Any) -> fedsim.
     return rule
 
 
-@pytest.mark.slow
+@pytest.mark.oracle
 @pytest.mark.parametrize("sent", [False, True])
 def test_a_penalty_on_parameters_is_fedprox(sent: bool) -> None:
     class Sending(FedAvg):

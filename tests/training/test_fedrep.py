@@ -45,7 +45,7 @@ def trained(rule: FedRep, clients: int = 1, **more: Any) -> tuple[Tensor, Tensor
     return problem.layout.join(run.model), heads[0], problem.examples(0)
 
 
-@pytest.mark.sample(3)
+@pytest.mark.oracle
 @pytest.mark.parametrize(("steps", "share", "of_head"), [(2, 10 / 11, 1), (5, 10 / 11, 4), (3, 0.1, 1), (6, 0.5, 3)])
 @pytest.mark.parametrize(
     ("settings", "kind", "arguments"),

@@ -80,7 +80,7 @@ def alone(rate: float, steps: int) -> list[float]:
 # ---- closed forms and reductions -----------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.oracle
 def test_ditto_ends_at_its_closed_form() -> None:
     w, own = ends(Ditto(0.1, steps=1, pull=2.0), 400)
     assert w == pytest.approx((A * B).sum() / A.sum())
@@ -88,7 +88,7 @@ def test_ditto_ends_at_its_closed_form() -> None:
     np.testing.assert_allclose([w, *own], [4.285714, 2.857143, 3.642857, 5.428571], atol=1e-6)
 
 
-@pytest.mark.slow
+@pytest.mark.oracle
 def test_pfedme_ends_at_its_closed_form() -> None:
     w, own = ends(PFedMe(0.2, steps=1, pull=2.0, inner_steps=30, inner_lr=0.15), 150)
     h = 2 * A / (A + 2)

@@ -256,7 +256,7 @@ def test_adam_with_single_local_steps_finds_the_median_of_the_clients(keep: bool
 # ---- under strategies, and from the command line -------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.oracle
 def test_scaffold_stores_the_mean_of_the_gradients_under_any_optimizer() -> None:
     """So it reaches the optimum of unlike clients, where local Adagrad alone does not."""
 

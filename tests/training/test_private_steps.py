@@ -71,7 +71,7 @@ def trained(module, x, y, strategy=None, privacy=None, kind=Classification, **se
     return torch.cat([(run.model[name] - each).flatten() for name, each in module.state_dict().items()])
 
 
-@pytest.mark.slow
+@pytest.mark.oracle
 @pytest.mark.filterwarnings("ignore:Full backward hook")
 @pytest.mark.parametrize("name", ["chain", "convolution"])
 @pytest.mark.parametrize("clip", [0.1, 2.0])
