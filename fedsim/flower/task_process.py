@@ -2,6 +2,7 @@
 
 ``fedsim supernode`` lets Flower start this module instead of its program ``flwr-clientapp``. It runs the same function,
 but does not import the supernode's web server and database, and collects no garbage during imports and at the exit.
+On Linux, :mod:`fedsim.flower.forked_tasks` also saves the imports.
 """
 
 from __future__ import annotations
@@ -9,16 +10,20 @@ from __future__ import annotations
 import contextlib
 import gc
 import os
+import secrets
 import sys
 import time
 from collections.abc import Callable
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from fedsim.core.files import write_draft
-from fedsim.flower import internals, node_clock
+from fedsim.flower import forked_tasks, internals, node_clock
 
 _PYTHON_VARIABLE = "FEDSIM_NODE_PYTHON"
+
+_PIPE_VARIABLE = "FEDSIM_NODE_PIPE"
 
 _SCRIPT = f'#!/bin/sh\nexec "${_PYTHON_VARIABLE}" -P -m fedsim.flower.task_process "$@"\n'
 
@@ -36,6 +41,7 @@ def install(folder: Path) -> None:
         draft.replace(script)
         if os.pathsep not in str(folder):
             os.environ[_PYTHON_VARIABLE] = sys.executable
+            os.environ[_PIPE_VARIABLE] = str(folder / f"tasks-{secrets.token_hex(8)}")
             os.environ["PATH"] = os.pathsep.join([str(folder), os.environ.get("PATH", os.defpath)])
 
 
@@ -64,6 +70,9 @@ class ShortWaits:
 def main() -> None:
     """Handle one message, as ``flwr-clientapp`` does."""
     gc.disable()
+    # The system libraries of macOS do not survive a fork.
+    if sys.platform == "linux" and _PIPE_VARIABLE in os.environ and os.environ.get("FEDSIM_NODE_FORK") != "0":
+        forked_tasks.continue_in_fork(Path(os.environ[_PIPE_VARIABLE]), _import_libraries)
     internals.skip_node_programs()
     node_clock.follow_supernode()
     internals.wrap_here("loader_of_apps", lambda make: lambda **options: _then_collecting(make(**options)))
@@ -71,6 +80,14 @@ def main() -> None:
         internals.flwr_clientapp()
     finally:
         gc.freeze()
+
+
+def _import_libraries() -> None:
+    """Import what most tasks need. No code of an app is imported, because the next run may have another one."""
+    internals.skip_node_programs()
+    internals.require("flwr_clientapp")
+    for name in ("fedsim.flower.client_app", "pandas"):
+        import_module(name)
 
 
 def _then_collecting(load: Callable[..., Any]) -> Callable[..., Any]:
