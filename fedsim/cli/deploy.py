@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import os
 import re
 import shutil
+import sys
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -20,19 +22,22 @@ from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from fedsim.cli.deploy_flags import PORT
+from fedsim.cli.deploy_source import ONE_RUN, settings_of, trusted_run, warn_of_changed_code
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_command, warn_of_repeated_keys
 from fedsim.core.checks import check_int, check_path
-from fedsim.core.errors import ConfigError, Interrupted
+from fedsim.core.errors import ConfigError, Interrupted, one_line, warn_once
 from fedsim.core.process import interruptible
+from fedsim.flower.app_files import app_files, read_project, write_app
 from fedsim.flower.certificates import check_host
-from fedsim.flower.commands import check_app, instructions, write_deployment
+from fedsim.flower.commands import SERVER_COMMANDS, instructions, write_deployment, write_run_config
 from fedsim.flower.deployable import check_deployable, is_pool_of_nodes
+from fedsim.flower.federation_folder import further_instructions, next_run_folder, read_federation
 from fedsim.flower.guard import STATE_VARIABLE
 from fedsim.flower.internals import require_supported
 from fedsim.flower.local import HOST, LocalDeployment, free_ports
 from fedsim.flower.messages import LOADER_KEY, DeploymentConfig, DeploymentSettings, largest_reply
-from fedsim.runs import load
+from fedsim.runs import Run, load
 from fedsim.runs.preparation.prepare import starting_model
 
 MAX_LOCAL_NODES = 64
@@ -56,11 +61,12 @@ def main(options: argparse.Namespace) -> int:
         SimulationError: if the run fails.
         Interrupted: after a signal, when all processes have been stopped.
     """
-    overrides = [each for each in options.overrides if not each.startswith(SETTING_PREFIX)]
+    options = argparse.Namespace(**{"method": None, "trust": False, **vars(options)})  # callers before 0.6 lack them
+    run, overrides = _run_and_overrides(options)
     if "strategy=flower" in overrides:
         raise ConfigError("strategy=flower: simulates a Flower app; to deploy the app itself, use Flower: flwr run DIR")
     require_supported()
-    app = None if options.app is None else check_app(options.app)
+    read_project(options.app)
     if options.loader and not re.fullmatch(r"[\w.]+:\w+", options.loader):
         raise ConfigError(f"--loader={options.loader}: must be package.module:function")
     if options.local is not None:
@@ -70,12 +76,73 @@ def main(options: argparse.Namespace) -> int:
                 raise ConfigError(
                     f"--{name}={getattr(options, name)}: is for deployments on several machines, not --local"
                 )
-        if not any(each.startswith("clients=") for each in overrides):
-            overrides.insert(0, f"clients={options.local}")
+    folder, nodes = options.folder or FOLDER, options.local
+    if is_further := options.local is None and os.path.isfile(folder / SERVER_COMMANDS):
+        given = {"host": options.host, "port": options.port, "tls": options.tls or None}
+        nodes = read_federation(folder, given, options.trust)["clients"]
+    if nodes is not None and not any(each.startswith("clients=") for each in overrides):
+        overrides.insert(0, f"clients={nodes}")
     warn_of_repeated_keys([each for each in options.overrides if each.startswith(SETTING_PREFIX)])
-    config, choices = compose_command(overrides, "and a deployment is one run")
-    if options.local not in (None, config["clients"]):
-        raise ConfigError(f"clients={config['clients']}: each supernode is a client; leave clients out with --local")
+    with _importing_from(options.app):
+        config, choices = compose_command(overrides, ONE_RUN) if run is None else settings_of(run, overrides)
+        if nodes not in (None, config.get("clients")):
+            remedy = f"{folder} has {nodes}, give a new --folder" if is_further else "leave clients out with --local"
+            raise ConfigError(f"clients={config['clients']}: each supernode is a client; {remedy}")
+        assembly = _checked_assembly(config, choices)
+        reply_bytes = largest_reply(assembly.strategy.jobs, assembly.problem.layout)
+    out = assembly.out or Path("runs") / datetime.now().strftime("%Y-%m-%d_%H-%M-%S")
+    launch: dict[str, Any] = {"app": options.app and str(options.app), "reply_bytes": reply_bytes}
+    launch |= {"folder": str(folder.absolute())} if options.local is None else {"nodes": nodes, "tls": options.tls}
+    run_config = _run_config(assembly, out, options, launch)
+    if run is not None:
+        _warn_of_differences(run, DeploymentConfig.parse(run_config), options.app)
+    if options.local is not None:
+        run_locally(launch, run_config, out)
+        return 0
+    files = app_files(options.app, DeploymentConfig.parse(run_config))
+    place = next_run_folder(folder) if is_further else folder
+    with _whole_or_not_at_all(place):
+        if is_further:
+            place.mkdir()
+            write_run_config(place / "run.toml", run_config)
+            text = further_instructions(folder, place, out)
+        else:
+            text = _write_federation(options, folder, assembly.clients, reply_bytes, run_config, out)
+        write_app(place / "app", files)
+    if run is not None:
+        print(one_line(f"# The settings come from {run.path}."))
+    print(one_line(f"# The nodes get the files in {place / 'app'}: {', '.join(sorted(files))}"), text, sep="\n")
+    return 0
+
+
+def _run_and_overrides(options: argparse.Namespace) -> tuple[Run | None, list[str]]:
+    """Return the stored run that the command names, if any, and the overrides without ``deployment.*``."""
+    words = [each for each in options.overrides if not each.startswith(SETTING_PREFIX)]
+    # The folders of a sweep have "=" in their names.
+    paths = [each for each in words if os.path.exists(each) and ("=" not in each or os.sep in each)]
+    paths = paths or [each for each in words[:1] if "=" not in each and not each.startswith("~")]
+    if len(paths) > 1:
+        raise ConfigError(f"{paths[0]} {paths[1]}: a deployment is one run; give one folder")
+    if not paths and options.method is not None:
+        raise ConfigError(f"--method={options.method}: needs the folder of a study: fedsim deploy STUDY --method ...")
+    run = trusted_run(Path(paths[0]), options.method, options.trust) if paths else None
+    return run, [each for each in words if each not in paths]
+
+
+@contextlib.contextmanager
+def _importing_from(app: Path | None) -> Iterator[None]:
+    """Within the block, imports search the app's folder first, as they will in Flower's processes."""
+    folders = [] if app is None else [str(app.resolve())]
+    sys.path[:0] = folders
+    try:
+        yield
+    finally:
+        for each in folders:
+            sys.path.remove(each)
+
+
+def _checked_assembly(config: Mapping[str, Any], choices: Mapping[str, str]) -> Assembly:
+    """Build the parts of a run and load its data, to find errors before any process starts."""
     assembly = Assembly(config, choices)
     assembly.check_out()
     if not is_pool_of_nodes(config["pool"]):
@@ -83,18 +150,16 @@ def main(options: argparse.Namespace) -> int:
     assembly.prepare()
     starting_model(assembly.initial, assembly.problem)  # raises an error if `initial` is wrong
     check_deployable(assembly)
-    out = assembly.out or Path("runs") / datetime.now().strftime("%Y-%m-%d_%H-%M-%S")
-    reply_bytes = largest_reply(assembly.strategy.jobs, assembly.problem.layout)
-    if options.local is None:
-        launch: dict[str, Any] = {"folder": str((options.folder or FOLDER).absolute())}
-    else:
-        launch = {"nodes": options.local, "tls": options.tls, "app": app and str(app), "reply_bytes": reply_bytes}
-    run_config = _run_config(assembly, out, options, launch)
-    if options.local is None:
-        _print_commands(options, assembly.clients, reply_bytes, run_config, app, out)
-    else:
-        run_locally(launch, run_config, out)
-    return 0
+    return assembly
+
+
+def _warn_of_differences(run: Run, deployed: DeploymentConfig, app: Path | None) -> None:
+    """Warn of what a deployment does not take over from its stored run."""
+    warn_of_changed_code(run, app)
+    if (clients := deployed.config["clients"]) != run.config.get("clients"):
+        warn_once(f"clients={clients}: the settings of {run.path} were made for {run.config.get('clients')} clients")
+    if run.manifest.get("clock") == "wall" and not (deployed.loader or deployed.settings.node_data):
+        warn_once(f"{run.path}: a run does not store --app, --loader and deployment.*; give them again if it had any")
 
 
 def _run_config(assembly: Assembly, out: Path, options: argparse.Namespace, launch: dict[str, Any]) -> dict[str, str]:
@@ -116,17 +181,25 @@ def _run_config(assembly: Assembly, out: Path, options: argparse.Namespace, laun
     return run_config
 
 
-def _print_commands(
-    options: argparse.Namespace, clients: int, reply_bytes: int, run_config: dict[str, str], app: Path | None, out: Path
-) -> None:
-    """Write the folder of a deployment, and print the commands that start it."""
+def _write_federation(
+    options: argparse.Namespace, folder: Path, clients: int, reply_bytes: int, run_config: dict[str, str], out: Path
+) -> str:
+    """Write the folder of a new federation, and return the commands that start it and its first run."""
     host = check_host("--host", HOST if options.host is None else options.host)
     port = check_int("--port", PORT if options.port is None else options.port, minimum=1, maximum=65535)
-    folder = options.folder or FOLDER
     ports = range(NODE_PORT, NODE_PORT + clients)
+    commands = write_deployment(folder, host, port, ports, reply_bytes, run_config, None, options.tls, True)
+    return instructions(commands, folder, out)
+
+
+@contextlib.contextmanager
+def _whole_or_not_at_all(folder: Path) -> Iterator[None]:
+    """Context in which a new folder is written. After an error or a signal, it is removed."""
     try:
+        if os.path.lexists(folder):  # so that no other error can remove it
+            raise FileExistsError
         with interruptible():
-            commands = write_deployment(folder, host, port, ports, reply_bytes, run_config, app, options.tls, True)
+            yield
     except FileExistsError:
         raise ConfigError(f"--folder={folder}: exists already, give a new one") from None
     except BaseException as error:
@@ -136,7 +209,6 @@ def _print_commands(
         if isinstance(error, Interrupted):
             raise Interrupted(f"{error}: nothing has been written", error.signal) from None
         raise
-    print(instructions(commands, folder, out))
 
 
 def run_locally(launch: Mapping[str, Any], run_config: dict[str, str], out: Path, resume: bool = False) -> None:
@@ -148,14 +220,15 @@ def run_locally(launch: Mapping[str, Any], run_config: dict[str, str], out: Path
         out: the run directory.
         resume: whether the run configuration continues the run in ``out``.
     """
-    app = None if launch["app"] is None else Path(launch["app"])
+    files = app_files(launch["app"] and Path(launch["app"]), DeploymentConfig.parse(run_config))
     states = out.absolute() / "checkpoint"  # the nodes' own folders are temporary
     try:
         with interruptible(), tempfile.TemporaryDirectory(prefix="fedsim-") as temporary:
             folder, (port, *ports) = Path(temporary, "deployment"), free_ports(1 + launch["nodes"])
             commands = write_deployment(
-                folder, HOST, port, ports, launch["reply_bytes"], run_config, app, launch["tls"]
+                folder, HOST, port, ports, launch["reply_bytes"], run_config, None, launch["tls"]
             )
+            write_app(folder / "app", files)
             with LocalDeployment(folder, {STATE_VARIABLE: str(states)}) as deployment:
                 deployment.start(commands)
                 deployment.run(commands.run, out, resume)

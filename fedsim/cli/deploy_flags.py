@@ -11,7 +11,8 @@ PORT = 8000
 DESCRIPTION = """\
 Run a configuration on Flower. Without --local this writes a folder with everything that the deployment needs and
 prints the commands to paste into shells: superlink, supernodes, run. With --local N it runs these commands on this
-machine, with N supernodes, and stops them at the end of the run.
+machine, with N supernodes, and stops them at the end of the run. The folder of a run or study gives its settings,
+which key=value can change. If --folder has a federation already, the run is added to it.
 """
 
 EPILOG = """\
@@ -19,6 +20,8 @@ examples:
   fedsim deploy strategy=fedavg rounds=2 --local 2 --tls          everything on this machine, encrypted
   fedsim deploy clients=2 --host server.example.org --tls         commands for three machines
   fedsim deploy clients=2 --app my_app                            your Flower app
+  fedsim deploy runs/tuned --app . --tls                          a stored run, with the code of this folder
+  fedsim deploy runs/study --method FedAvg --tls                  a study's method, with its chosen values
 """
 
 
@@ -27,10 +30,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description, parser.epilog = DESCRIPTION, EPILOG
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     add = parser.add_argument
-    add("overrides", nargs="*", metavar="key=value", help="overrides, as for fedsim run")
+    add("overrides", nargs="*", metavar="key=value", help="overrides, as for fedsim run, or a run's or study's folder")
+    add("--method", metavar="LABEL", help="the method of the study, as its report names it")
+    add("--trust", action="store_true", help="run the code that another user's run or federation names")
     add("--local", type=int, metavar="N", help="run on this machine, with N supernodes; each is a client")
     add("--tls", action="store_true", help="encrypt connections, and accept only nodes with a key from this command")
-    add("--app", type=Path, metavar="DIR", help="folder of your Flower app, such as experiments/flower_app")
+    add("--app", type=Path, metavar="DIR", help="folder with the code for the nodes, or with your Flower app")
     add(
         "--loader",
         metavar="module:function",
@@ -38,4 +43,4 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add("--host", metavar="NAME", help="name or address of the superlink for the nodes; default: this machine")
     add("--port", type=int, metavar="P", help=f"port of the superlink ({PORT}; with --local a free one)")
-    add("--folder", type=Path, metavar="DIR", help="new folder for certificates and other files (./deployment)")
+    add("--folder", type=Path, metavar="DIR", help="folder for the federation's keys and files (./deployment)")

@@ -357,7 +357,7 @@ def _add_deployment(commands: argparse._SubParsersAction[_Parser]) -> None:
             description=f"Run Flower's flower-{name} with access control. For its options, see flower-{name} --help.",
         )
         if name == "superlink":
-            program.add_argument("--largest-reply", metavar="BYTES", help="the largest reply that a node may send")
+            program.add_argument("--largest-reply", metavar="BYTES", help="limit of a reply, unless its run needs more")
 
 
 def _add_calibrate(commands: argparse._SubParsersAction[_Parser]) -> None:

@@ -18,9 +18,11 @@ from typing_extensions import override
 from fedsim.cli.deploy import run_locally
 from fedsim.core.errors import ConfigError, Interrupted
 from fedsim.core.process import interruptible
+from fedsim.flower.app_files import app_files, write_app
 from fedsim.flower.commands import read_server_commands, write_run_config
 from fedsim.flower.deployable import is_pool_of_nodes
 from fedsim.flower.local import GRACE_SECONDS, LocalDeployment, is_listening
+from fedsim.flower.messages import DeploymentConfig
 from fedsim.flower.restarts import read_start
 from fedsim.runs import load
 from fedsim.runs.storage.directory import in_use
@@ -67,7 +69,11 @@ def _resume_on_superlink(folder: Path, run_config: Mapping[str, str], out: Path)
     with interruptible(), tempfile.TemporaryDirectory(prefix="fedsim-") as temporary:
         config_file = Path(temporary, "run.toml")
         write_run_config(config_file, run_config)
-        superlink, run = read_server_commands(folder, config_file)
+        config = DeploymentConfig.parse(run_config)
+        # Before 0.6, only the command of the run named the user's app.
+        app = config.launch.get("app", read_server_commands(folder, config_file)[1].words[2])
+        write_app(Path(temporary, "app"), app_files(app and Path(app), config))  # the present code, as in a simulation
+        superlink, run = read_server_commands(folder, config_file, Path(temporary, "app"))
         has_superlink = is_listening(superlink)
         if not has_superlink:
             _kill_orphans(superlink.home)
@@ -78,7 +84,8 @@ def _resume_on_superlink(folder: Path, run_config: Mapping[str, str], out: Path)
                     print(f"superlink (process {server.start_superlink(superlink).popen.pid})", file=sys.stderr)
                 server.run(run, out, resume=True)
         except Interrupted as interruption:
-            state = "the run continues at its superlink" if has_superlink else "the superlink has been stopped"
+            at_superlink = "the run continues at its superlink" if in_use(out) else "the superlink keeps running"
+            state = at_superlink if has_superlink else "the superlink has been stopped"
             raise Interrupted(f"{interruption}: {state}", interruption.signal) from None
     print(load(out).describe())
 

@@ -18,6 +18,8 @@ Superlink and supernode are programs of Flower. Server app and client app are co
 - ``messages`` defines what the two apps send each other;
 - ``commands`` writes the files of a deployment, and returns the commands that start it. ``fedsim deploy`` prints these
   commands, and ``local`` runs them on this machine;
+- ``app_files`` chooses what travels to the nodes; ``federation_folder`` adds further runs; ``mods`` adds Flower's mods;
+- ``watched_grid`` notices ``flwr stop`` and restarted nodes;
 - ``guard`` and ``certificates`` restrict who can connect; ``reply_filter`` and ``lost_answers`` handle their requests;
 - ``transfer_times`` measures downloads and uploads at the superlink; ``task_process`` starts a node's tasks quickly;
 - ``node_clock`` gives a node the superlink's time;
@@ -30,6 +32,9 @@ import lazy_loader
 
 if TYPE_CHECKING:
     from fedsim.flower.dropin import as_strategy as as_strategy
+    from fedsim.flower.mods import with_mods as with_mods
 
 # On first use, because a superlink and its supernodes import this package, and need no torch.
-__getattr__, __dir__, __all__ = lazy_loader.attach(__name__, submod_attrs={"dropin": ["as_strategy"]})
+__getattr__, __dir__, __all__ = lazy_loader.attach(
+    __name__, submod_attrs={"dropin": ["as_strategy"], "mods": ["with_mods"]}
+)

@@ -38,6 +38,7 @@ from fedsim.core.errors import FedsimError, user_traceback, with_place
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import all_finite
 from fedsim.devices.step_terms import STEP_TIMES
+from fedsim.flower.app_files import use_named_code
 from fedsim.flower.client_store import ClientStore, store_for
 from fedsim.flower.internals import ErrorCode
 from fedsim.flower.learner import Learner, has_local_data, learner_for, seconds_per_gradient
@@ -89,6 +90,7 @@ def _reply(message: Message, context: Context, handle: Callable[[RecordDict, Con
         context: the node's settings and state, and the configuration of the run.
         handle: a function that returns the records of the reply, given the records of the message.
     """
+    use_named_code()
     try:
         return Message(handle(content_of(message), context), reply_to=message)
     except FedsimError as error:

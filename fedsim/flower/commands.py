@@ -22,6 +22,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.flower import proxies
 from fedsim.flower.certificates import issue_node_key, issue_server
 from fedsim.flower.messages import CONFIG_KEY, LOADER_KEY
+from fedsim.runs.trust import settings_signature
 
 APP_PROJECT = f"""\
 [project]
@@ -155,7 +156,9 @@ def write_deployment(
             registrations.append(Command(f"register {name}", register, home))
         supernodes.append(Command(f"supernode {node}", words, folder / "nodes" / name))
     run = ["flwr", "run", str(app), CONNECTION, "--run-config", str(folder / "run.toml"), "--stream"]
-    (folder / SERVER_COMMANDS).write_text(json.dumps({"superlink": superlink, "run": run}))
+    programs = {"superlink": superlink, "run": run}
+    record = {**programs, **settings_signature(programs), "host": host, "clients": len(node_ports)}
+    (folder / SERVER_COMMANDS).write_text(json.dumps(record))
     return Commands(Command("superlink", superlink, home), registrations, supernodes, Command("run", run, home))
 
 
@@ -164,8 +167,10 @@ def write_run_config(path: Path, run_config: Mapping[str, str]) -> None:
     path.write_text("".join(f"{key} = {_toml(value)}\n" for key, value in run_config.items()))
 
 
-def read_server_commands(folder: Path, run_config: Path) -> tuple[Command, Command]:
+def read_server_commands(folder: Path, run_config: Path, app: Path | None = None) -> tuple[Command, Command]:
     """Return the commands of the superlink and of the run in a deployment's folder, with another run configuration.
+
+    ``app`` replaces the app of the first run.
 
     Raises:
         ConfigError: if the folder does not have them.
@@ -173,6 +178,7 @@ def read_server_commands(folder: Path, run_config: Path) -> tuple[Command, Comma
     try:
         words = json.loads((folder / SERVER_COMMANDS).read_text())
         words["run"][words["run"].index("--run-config") + 1] = str(run_config)
+        words["run"][2] = str(app or words["run"][2])
         return Command("superlink", words["superlink"], folder / "home"), Command("run", words["run"], folder / "home")
     except (OSError, ValueError, LookupError, TypeError):
         raise ConfigError(
@@ -216,12 +222,18 @@ def instructions(commands: Commands, folder: Path, out: Path) -> str:
         lines.append(f"# Another machine needs {folder}/authority.pem and its node's key, at the same paths.")
     for supernode in commands.supernodes:
         lines += [supernode.export(), supernode.in_shell(), ""]
-    lines += ["# 4. The run, in the second terminal.", f"# Its records are written to {out}.", commands.run.in_shell()]
-    lines += [
+    return "\n".join([*lines, "# 4. The run, in the second terminal.", *run_instructions(commands.run, out)])
+
+
+def run_instructions(run: Command, out: Path) -> list[str]:
+    """Return the lines that say how to start, stop and continue a run."""
+    return [
+        f"# Its records are written to {out}.",
+        run.in_shell(),
         "",
-        f"# If the run or the superlink is killed, continue with: {shlex.join(['fedsim', 'resume', str(out)])}",
+        f"# To stop and save it, with the number that flwr run has printed: flwr stop NUMBER {CONNECTION}",
+        f"# After a stop or a crash, continue with: {shlex.join(['fedsim', 'resume', str(out)])}",
     ]
-    return "\n".join(lines)
 
 
 def check_app(folder: Path) -> Path:

@@ -29,9 +29,9 @@ from typing import Any
 
 from fedsim.core.checks import check_optional_int
 from fedsim.flower import internals, node_clock, task_process
-from fedsim.flower.lost_answers import RepeatedAnswers, retrying_lost_connections, waiting_for_uploads
+from fedsim.flower.lost_answers import RepeatedAnswers, retrying_lost_connections, waiting_for_uploads, waiting_to_join
 from fedsim.flower.proxies import without_proxy
-from fedsim.flower.reply_filter import ReplyFilter
+from fedsim.flower.reply_filter import ReplyFilter, with_headers
 from fedsim.flower.transfer_times import TransferClock
 
 logger = logging.getLogger("flwr")
@@ -42,6 +42,8 @@ Scope = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
 Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 AsgiApp = Callable[[Scope, Receive, Send], Awaitable[None]]
+
+_Limit = int | Callable[[], int | None] | None
 
 Endpoint = tuple[str, int]
 """An IP address and a port."""
@@ -71,7 +73,7 @@ def superlink(arguments: Iterable[str]) -> int:
 
     Args:
         arguments: the arguments of ``flower-superlink``, and optionally ``--largest-reply BYTES``: the largest reply
-            that a node may send.
+            that a node may send, unless a run of ``fedsim deploy`` needs more.
     """
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--largest-reply", nargs="?", const="")  # the check below rejects a missing number
@@ -81,18 +83,19 @@ def superlink(arguments: Iterable[str]) -> int:
     _prepare("flower-superlink", flower_arguments)
     program = internals.flower_superlink
     internals.require(*internals.USED_WHILE_SERVING)
+    replies, chunk_bytes = ReplyFilter(largest_reply and with_headers(largest_reply)), internals.ARRAY_CHUNK_BYTES
+
     # Flower sends arrays in chunks. The guard must forward a whole chunk even if the largest valid reply is smaller,
     # because only the ReplyFilter removes the node that has sent it.
-    max_bytes = None
-    if largest_reply is not None:
-        max_bytes = max(largest_reply, internals.ARRAY_CHUNK_BYTES) + REQUEST_BYTES
+    def max_bytes() -> int | None:
+        return largest_reply and max(largest_reply, chunk_bytes, *replies.needed_bytes.values()) + REQUEST_BYTES
+
     _install_guard("superlink_app", SUPERLINK_PATHS, max_bytes)  # imports the modules that call the handlers
     for name in internals.REPLY_HANDLERS:
         internals.require_replaceable(name)
     # First, so that the times of a reply are written before the filter lets the server have it.
     TransferClock(_home() / "fedsim-transfers").install(internals.fleet_handlers)
-    with_headers = largest_reply and largest_reply + largest_reply // 1000  # about 200 bytes for each piece
-    ReplyFilter(with_headers).install(internals.fleet_handlers, internals.runtime_handlers)
+    replies.install(internals.fleet_handlers, internals.runtime_handlers)
     RepeatedAnswers().install(internals.fleet_handlers)
     program()
     return 0
@@ -109,6 +112,7 @@ def supernode(arguments: Iterable[str]) -> int:
     os.environ.setdefault(internals.CHUNK_VARIABLE, str(UPLOAD_CHUNK_BYTES))
     task_process.install(_home() / "fedsim-programs")
     node_clock.follow_superlink(_home() / "fedsim-clock")
+    internals.wrap_here("node_signs", waiting_to_join)
     program()
     return 0
 
@@ -130,7 +134,7 @@ def _prepare(program: str, arguments: Iterable[str]) -> None:
         os.environ.pop(name, None)
 
 
-def _install_guard(factory: str, public_paths: str, max_bytes: int | None = None) -> None:
+def _install_guard(factory: str, public_paths: str, max_bytes: _Limit = None) -> None:
     """Make sure that this process serves Flower's application within a :class:`Guard`, or not at all.
 
     Args:
@@ -158,10 +162,10 @@ class Guard:
         app: the other application.
         public_paths: the paths that are open to all machines and users, as a regular expression. All other paths are
             only for processes of this user on this machine.
-        max_bytes: size of the largest request to the public paths; None for no limit.
+        max_bytes: size of the largest request to the public paths, or a function that returns it; None for no limit.
     """
 
-    def __init__(self, app: AsgiApp, public_paths: str, max_bytes: int | None = None) -> None:
+    def __init__(self, app: AsgiApp, public_paths: str, max_bytes: _Limit = None) -> None:
         self.app, self.public_paths, self.max_bytes = app, re.compile(public_paths), max_bytes
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -185,7 +189,8 @@ class Guard:
 
         If more bytes arrive than allowed, the other application gets the event for a closed connection.
         """
-        allowed_bytes = math.inf if self.max_bytes is None else self.max_bytes
+        limit = self.max_bytes() if callable(self.max_bytes) else self.max_bytes
+        allowed_bytes = math.inf if limit is None else limit
 
         async def limited_receive() -> MutableMapping[str, Any]:
             nonlocal allowed_bytes

@@ -33,6 +33,9 @@ SUPPORTED = ">=1.41,<1.43"
 NAMES = {
     "ErrorCode": "flwr.common.constant:ErrorCode",
     "Run": "flwr.supercore.run:Run",
+    "RunNotRunning": "flwr.supercore.run:RunNotRunningException",
+    "APP_FILES": "flwr.common.constant:FAB_INCLUDE_PATTERNS",
+    "NO_APP_FILES": "flwr.common.constant:FAB_EXCLUDE_PATTERNS",
     "TaskIdentity": "flwr.supercore.task_identity:TaskIdentity",
     "parameters_to_arrayrecord": "flwr.compat.common.recorddict_compat:parameters_to_arrayrecord",
     "now": "flwr.supercore.date:now",
@@ -85,6 +88,7 @@ NAMES = {
     "get_nodes": "flwr.superlink.grid.http_grid:HttpGrid.get_nodes",
     "get_node_info": "flwr.server.superlink.linkstate:LinkState.get_node_info",
     "delete_node": "flwr.server.superlink.linkstate:LinkState.delete_node",
+    "get_run_info": "flwr.server.superlink.linkstate:LinkState.get_run_info",
     "get_run_status": "flwr.server.superlink.linkstate:LinkState.get_run_status",
     "get_message_ids": "flwr.server.superlink.linkstate:LinkState.get_message_ids_from_run_id",
 }
@@ -98,6 +102,7 @@ REPLY_HANDLERS = (
 
 USED_WHILE_SERVING = (
     "PUSH_SESSION_SECONDS", "PushObjectResponse", "get_node_info", "delete_node", "get_run_status", "get_message_ids",
+    "get_run_info",
 )  # fmt: skip
 """The names that these replacements need later. A superlink checks them at its start."""
 

@@ -31,6 +31,7 @@ from fedsim.flower.commands import Command, Commands
 from fedsim.flower.proxies import without_proxy
 from fedsim.runs import is_complete
 from fedsim.runs.loading import DEPLOYMENT_FILE, MARKER
+from fedsim.runs.storage.directory import in_use
 
 HOST = "127.0.0.1"
 """The address at which the programs reach each other."""
@@ -49,6 +50,8 @@ CHECK_SECONDS = 0.5
 
 STARTED = "the run starts with"
 """Text that :mod:`fedsim.flower.server_app` writes to the run's log when it no longer waits for nodes."""
+
+_STOPPED = "run interrupted at"
 
 
 @dataclass(frozen=True)
@@ -137,7 +140,7 @@ class LocalDeployment:
                 the run has started.
         """
         earlier_creation = None if resume else _creation_time(out)
-        earlier_starts = _count_starts(out) if resume else 0
+        earlier_starts, earlier_stops = (_count(out, text) if resume else 0 for text in (STARTED, _STOPPED))
 
         def is_created() -> bool:  # False for the directory of an earlier run, which this run will replace
             return _creation_time(out) not in (None, earlier_creation)
@@ -146,11 +149,13 @@ class LocalDeployment:
         try:
             with process.log.open("rb") as output:
                 while process.status is None:
-                    self._check_programs(has_started=lambda: is_created() and _count_starts(out) > earlier_starts)
+                    self._check_programs(has_started=lambda: is_created() and _count(out, STARTED) > earlier_starts)
                     _print_messages(output)
                     time.sleep(CHECK_SECONDS)
                 _print_messages(output)
             if process.status or not is_created() or not is_complete(out):
+                if not process.status and is_created() and _was_stopped(out, earlier_stops):
+                    raise Interrupted("the run was stopped and saved", signal.SIGINT)
                 error = _error_of_run(process)
                 is_refused = resume and isinstance(error, ConfigError)  # the same command would be refused again
                 raise error
@@ -280,10 +285,18 @@ def _creation_time(out: Path) -> int | None:
         return None
 
 
-def _count_starts(out: Path) -> int:
-    """Return how often the log of a run says that the run has started, or has continued after a restart."""
+def _was_stopped(out: Path, earlier_stops: int) -> bool:
+    """Return whether ``flwr stop`` has ended a run. Its server saves it some seconds after ``flwr run`` has exited."""
+    end = time.monotonic() + GRACE_SECONDS
+    while in_use(out) and time.monotonic() < end:
+        time.sleep(CHECK_SECONDS)
+    return _count(out, _STOPPED) > earlier_stops
+
+
+def _count(out: Path, text: str) -> int:
+    """Return how often the log of a run has a text."""
     try:
-        return (out / "run.log").read_text(errors="replace").count(STARTED)
+        return (out / "run.log").read_text(errors="replace").count(text)
     except OSError:
         return 0
 

@@ -7,12 +7,19 @@ repeated uploads.
 
 from __future__ import annotations
 
+import logging
 import re
 import time
 from collections.abc import Callable
 from functools import partial
+from http import HTTPStatus
 from types import ModuleType
 from typing import Any
+
+logger = logging.getLogger("flwr")
+
+_JOIN_PAUSES = (3.0,) * 30
+"""Seconds between a node's attempts to join. A superlink counts a node as online for 60 s after its last heartbeat."""
 
 LOST_CONNECTION = re.compile(r"timed out|unexpected.eof|eof occurred|bad.record.mac", re.IGNORECASE)
 """Errors of TLS that a bad network causes, unlike a wrong certificate."""
@@ -76,6 +83,27 @@ def waiting_for_uploads(intercept: Callable[..., Any]) -> Callable[..., Any]:
     def patient(interceptor: Any, context: Any, send: Callable[..., Any]) -> Any:
         if context.request.url.path.endswith("/push-object"):
             context.request.extensions["timeout"] |= {"read": UPLOAD_SECONDS, "write": UPLOAD_SECONDS}
+        return intercept(interceptor, context, send)
+
+    return patient
+
+
+def waiting_to_join(intercept: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap the same function, so that a node waits while the superlink counts its killed process as online."""
+
+    def patient(interceptor: Any, context: Any, send: Callable[..., Any]) -> Any:
+        for attempt, pause in enumerate(_JOIN_PAUSES if context.request.url.path.endswith("/activate-node") else ()):
+            unsigned = context.request.headers.copy()
+            response = intercept(interceptor, context, send)
+            if response.status_code != HTTPStatus.PRECONDITION_FAILED:
+                return response
+            if not attempt:
+                logger.warning(
+                    "the superlink does not accept this key yet: its last node still counts as online, or it is not "
+                    "registered; trying for %.0f s", sum(_JOIN_PAUSES),
+                )  # fmt: skip
+            context.request.headers = unsigned
+            time.sleep(pause)
         return intercept(interceptor, context, send)
 
     return patient

@@ -186,13 +186,17 @@ class DeploymentConfig:
 
 Plain = TypeVar("Plain", bound="PlainRecord")
 
+_NO_IDS = [-1]
+"""Sent for an empty list, whose bytes Flower's mods cannot count. Nodes of earlier releases ignore an unknown id."""
+
 
 class PlainRecord:
     """Base class of dataclasses that are sent as a ``ConfigRecord``, Flower's record for plain values."""
 
     def pack(self) -> ConfigRecord:
         """Return the record to send."""
-        return ConfigRecord({key: list(each) if isinstance(each, tuple) else each for key, each in vars(self).items()})
+        lists = {key: list(each or _NO_IDS) for key, each in vars(self).items() if isinstance(each, tuple)}
+        return ConfigRecord(vars(self) | lists)
 
     @classmethod
     def unpack(cls: type[Plain], content: RecordDict, name: str) -> Plain:
@@ -225,7 +229,7 @@ def _check_value(name: str, value: Any, expected: str) -> Any:
     """
     # Flower's records have lists instead of tuples.
     if expected == "tuple[int, ...]" and isinstance(value, list) and all(type(each) is int for each in value):
-        return tuple(value)
+        return () if value == _NO_IDS else tuple(value)
     if expected == "float" and type(value) in (int, float) and math.isfinite(value):
         return float(value)
     if expected != "float" and type(value).__name__ == expected:  # not `isinstance`: True is no valid int

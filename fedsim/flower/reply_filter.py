@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import threading
 import time
@@ -37,6 +38,8 @@ class IncompleteReply:
     """Size of these objects, and of the requests that have announced objects."""
     sessions: set[str] = field(default_factory=set)
     """The ids of the sessions in which the node sends the reply. A node that begins a reply again gets a new one."""
+    max_bytes: int | None = None
+    """The size that the reply may have; None for no limit."""
 
 
 class ReplyFilter:
@@ -53,11 +56,13 @@ class ReplyFilter:
     - The run's server only gets complete replies. Otherwise it would wait for a node that has stopped sending.
 
     Args:
-        max_bytes: size of the largest reply; None for no limit.
+        max_bytes: size of the largest reply, unless its run needs more; None for no limit.
     """
 
     def __init__(self, max_bytes: int | None) -> None:
         self.max_bytes = max_bytes
+        self.needed_bytes: dict[int, int] = {}
+        """The size of the largest valid reply by the id of the run; 0 if the run does not state it."""
         self._replies: dict[str, IncompleteReply] = {}
         """The replies by the id of the message that they reply to. A node may begin the same reply several times, each
         time with other objects, so the objects of all attempts count."""
@@ -80,13 +85,14 @@ class ReplyFilter:
             response = original(request=request, state=state)
             if response.objects_to_push:
                 new = IncompleteReply(head.reply_to_message_id, set(), head.created_at + head.ttl, 0.0)
+                new.max_bytes = self.max_bytes and max(self.max_bytes, self._needed_by(head.run_id, state))
                 reply = self._of_session[response.session_id] = self._replies.setdefault(new.message_id, new)
                 reply.sessions.add(response.session_id)
                 reply.last_object = time.time()
                 if not reply.missing.issuperset(response.objects_to_push):
                     reply.missing.update(response.objects_to_push)
                     reply.nbytes += request.ByteSize()
-                    self._check_size(reply.nbytes, request.node.node_id, state)
+                    self._check_size(reply.nbytes, reply.max_bytes, request.node.node_id, state)
         return response
 
     def push_object(self, original: Callable[..., Any], request: Any, state: Any) -> Any:
@@ -99,7 +105,7 @@ class ReplyFilter:
             if request.object_id in reply.stored and request.object_id not in reply.missing:
                 return internals.PushObjectResponse(stored=True)
             nbytes = reply.nbytes + len(request.object_content)
-            self._check_size(nbytes, request.node.node_id, state)
+            self._check_size(nbytes, reply.max_bytes, request.node.node_id, state)
             response = original(request=request, state=state)
             if response.stored:
                 reply.nbytes, reply.last_object = nbytes, time.time()
@@ -107,13 +113,24 @@ class ReplyFilter:
                 reply.stored.add(request.object_id)
             return response
 
-    def _check_size(self, nbytes: int, node: int, state: Any) -> None:
+    def _needed_by(self, run_id: int, state: Any) -> int:
+        """Return the size that ``fedsim deploy`` has put into a run's configuration, which no node can change."""
+        if run_id not in self.needed_bytes:
+            try:
+                (run,) = state.get_run_info(run_ids=[run_id])
+                stated = int(json.loads(run.override_config["fedsim"])["launch"]["reply_bytes"])
+            except (LookupError, TypeError, ValueError):  # another app, or a run of an earlier release
+                stated = 0
+            self.needed_bytes[run_id] = with_headers(stated)
+        return self.needed_bytes[run_id]
+
+    def _check_size(self, nbytes: int, max_bytes: int | None, node: int, state: Any) -> None:
         """If a reply of this size is too large, remove its node and raise an error."""
-        if self.max_bytes is not None and nbytes > self.max_bytes:
-            logger.warning("removed node %s: its reply is larger than %s bytes", node, self.max_bytes)
+        if max_bytes is not None and nbytes > max_bytes:
+            logger.warning("removed node %s: its reply is larger than %s bytes", node, max_bytes)
             for info in state.get_node_info(node_ids=[node]):
                 state.delete_node(info.owner_aid, node)
-            raise _http_error(413, f"a reply has at most {self.max_bytes} bytes")
+            raise _http_error(413, f"a reply has at most {max_bytes} bytes")
 
     def pull_messages(self, original: Callable[..., Any], request: Any, state: Any, task: Any) -> Any:
         """Return the replies that the run's server has requested, without those that are still arriving.
@@ -137,6 +154,11 @@ class ReplyFilter:
                 for session in self._replies.pop(message_id).sessions:
                     del self._of_session[session]
             return response
+
+
+def with_headers(nbytes: int) -> int:
+    """Return the size of a reply on its way. Each of its pieces has a header of about 200 bytes."""
+    return nbytes + nbytes // 1000
 
 
 def _http_error(status: int, reason: str) -> Exception:

@@ -9,15 +9,18 @@ import logging
 import time
 from collections.abc import Callable
 from importlib import metadata
+from typing import cast
 
 from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
 from fedsim.configuration.assemble import Assembly, new_folder
+from fedsim.flower.app_files import use_named_code
 from fedsim.flower.deployable import check_deployable
 from fedsim.flower.deployment import Deployment
 from fedsim.flower.messages import DeploymentConfig
 from fedsim.flower.restarts import DeploymentRecorder
+from fedsim.flower.watched_grid import WatchedGrid
 from fedsim.problems import LabelledProblem
 from fedsim.runs import Run
 from fedsim.runs.monitoring.progress import LiveProgress
@@ -32,6 +35,7 @@ from fedsim.runs.simulate import (
 )
 from fedsim.runs.storage.resuming import check_resumable
 from fedsim.runs.trained.saved_encoding import read_as, read_saved, recorded_model
+from fedsim.simulation.engine import Simulation
 
 logger = logging.getLogger("fedsim")
 
@@ -49,6 +53,7 @@ def main(grid: Grid, context: Context) -> None:
     warnings.setLevel(logging.WARNING)
     warnings.setFormatter(logging.Formatter("fedsim: %(message)s"))
     logger.addHandler(warnings)
+    use_named_code()
     run = deploy(grid, DeploymentConfig.parse(context.run_config), LiveProgress("fedsim"))
     print(run.describe(), flush=True)
 
@@ -75,8 +80,16 @@ def deploy(
     Raises:
         ConfigError: if the configuration is wrong or cannot be deployed. No file is written in this case.
         SimulationError: if the run fails; its records so far are in ``out``.
-        Interrupted: after a signal.
+        Interrupted: after a signal or ``flwr stop``.
     """
+    watched = WatchedGrid(grid)
+
+    def observe(sim: Simulation) -> None:
+        watched.check()
+        if observer is not None:
+            observer(sim)
+
+    vars(observe)["begin"] = getattr(observer, "begin", lambda sim: None)
     assembly = Assembly(config.config, config.choices)
     if not config.resume:
         assembly.check_out()
@@ -91,7 +104,7 @@ def deploy(
                 assembly.problem, assembly.clients, assembly.seed, assembly.initial, resumed, strategy=assembly.strategy
             )
         check_deployable(assembly)
-        deployment = Deployment(grid, assembly, config, read_clock, sleep)
+        deployment = Deployment(cast(Grid, watched), assembly, config, read_clock, sleep)
         complete(deployment, assembly.out if config.resume else None)
         inherit_privacy(deployment, assembly.initial, resumed)
         identity = identity_of(deployment, assembly.config, assembly.choices, assembly.initial)
@@ -103,6 +116,6 @@ def deploy(
         try:
             directory = open_directory(assembly.out or new_folder, assembly.overwrite, config.resume)
             recorder = DeploymentRecorder(directory, assembly.config, identity, assembly.checkpoint, config)
-            return run_recorded(deployment, recorder, assembly.tracker, observer, config.resume)
+            return run_recorded(deployment, recorder, assembly.tracker, observe, config.resume)
         finally:
             deployment.pool.close()

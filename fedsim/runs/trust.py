@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import hmac
+import json
 import os
 import re
 from collections.abc import Iterator, Mapping
@@ -130,6 +131,21 @@ def is_trusted(path: Path) -> bool:
     except (OSError, ValueError):
         return False
     return bool(signature) and hmac.compare_digest(sign(config).encode(), signature.encode())
+
+
+def settings_signature(config: Mapping[str, Any]) -> dict[str, str]:
+    """Return the entry of a manifest that vouches for all settings but pool, checkpoint, tracker and ``out``."""
+    settings = {key: value for key, value in config.items() if key not in EXECUTION_KEYS}
+    return {"signature": sign("settings " + json.dumps(settings, default=str))}
+
+
+def has_signed_settings(config: Mapping[str, Any], manifest: Mapping[str, Any]) -> bool:
+    """Return whether a manifest has the :func:`settings_signature` of this user for the current folder."""
+    try:
+        expected = settings_signature(config)["signature"]
+        return bool(expected) and hmac.compare_digest(expected, manifest.get("signature", ""))
+    except (TypeError, ValueError):  # values that fedsim never writes
+        return False
 
 
 def sign(text: str) -> str:

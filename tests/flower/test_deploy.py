@@ -175,7 +175,7 @@ def test_the_commands_of_the_apps_readme(capsys: pytest.CaptureFixture[str], fol
     assert main(several[1:]) == 0
     printed = [shlex.split(line) for line in capsys.readouterr().out.splitlines() if line[:1] != "#"]
     (run,) = [words for words in printed if words[:2] == ["flwr", "run"]]
-    assert run[2] == "experiments/flower_app"
+    assert Path(run[2], "client_app.py").read_text() == Path("experiments/flower_app/client_app.py").read_text()
 
 
 # ---- apps -----------------------------------------------------------------------------------------
@@ -190,7 +190,8 @@ def test_the_app_to_copy_is_an_app_and_is_taken_as_it_is(capsys: pytest.CaptureF
     assert load_and_validate(app / "pyproject.toml")[1] == []
     assert build_fab_from_disk(app)
     commands = printed(capsys, "clients=2", "--app", str(app))
-    assert next(each for each in of("flwr", commands) if each[0] == "run")[1] == str(app)
+    copy = Path(next(each for each in of("flwr", commands) if each[0] == "run")[1])
+    assert build_fab_from_disk(copy) == build_fab_from_disk(app)
     overrides = parse_config_args([str(folder / "deployment/run.toml")])
     assert DeploymentConfig.parse(get_fused_config_from_dir(app, overrides)).loader == ""
     printed(capsys, "clients=2", "--app", str(app), "--loader", "mine:load", "--folder", "other")

@@ -36,6 +36,7 @@ from flwr.superlink.servicer.runtime import runtime_handlers
 from fedsim.flower import guard
 from fedsim.flower.guard import SUPERLINK_PATHS, Guard, ReplyFilter, is_same_user
 from fedsim.flower.lost_answers import RepeatedAnswers, retrying_lost_connections
+from fedsim.flower.messages import DeploymentConfig
 
 OTHER_USER = 54321
 
@@ -190,11 +191,11 @@ def test_a_long_request_is_refused_before_it_is_read_or_cut_off() -> None:
 class Link:
     """Flower's own state of a superlink with one run and two nodes, and its handlers within our checks."""
 
-    def __init__(self, max_bytes: int) -> None:
+    def __init__(self, max_bytes: int, run_config: dict | None = None) -> None:
         manager = get_federation_manager(is_simulation=False)
         self.state = get_objectstore_linkstate_factories(FLWR_IN_MEMORY_DB_NAME, manager)[1].state()
         self.run = self.state.create_run(
-            None, None, None, {}, NOOP_FEDERATION_ID, None, NOOP_FLWR_AID, TaskType.SERVER_APP
+            None, None, None, run_config or {}, NOOP_FEDERATION_ID, None, NOOP_FLWR_AID, TaskType.SERVER_APP
         )
         (self.task,) = self.state.task_store.values()
         self.state.claim_task(self.task.task_id)
@@ -348,3 +349,13 @@ def test_the_server_is_told_the_name_that_a_key_is_registered_under() -> None:
     link.state.activate_node(node, 30.0)
     found = runtime_handlers.get_nodes(GetNodesRequest(), link.state, link.task)
     assert {each.node_id: each.name for each in found.nodes}[node] == "node-7"
+
+
+def test_a_run_with_a_larger_model_has_its_own_limit() -> None:
+    link = Link(2000, DeploymentConfig({}, {}, launch={"reply_bytes": 20_000}).run_config())
+    first, second = link.nodes
+    task = link.ask(first)
+    list(link.answer(first, reply_to(task, first, 2000)))
+    assert link.pulled(task) == [task.metadata.message_id]
+    with pytest.raises(HTTPException, match="at most 20020 bytes"):
+        list(link.answer(second, reply_to(link.ask(second), second, 3000)))

@@ -46,7 +46,7 @@ from fedsim.runs.storage.serialization import CheckpointError
 from fedsim.runs.storage.summary import client_table, hint_entry, summarise
 from fedsim.runs.trained.saved_encoding import encoding_files
 from fedsim.runs.trained.trained_model import remember
-from fedsim.runs.trust import SIGNATURE_FILE, is_trusted, sign
+from fedsim.runs.trust import SIGNATURE_FILE, foreign_code, is_trusted, settings_signature, sign
 from fedsim.simulation.engine import Simulation
 
 logger = logging.getLogger("fedsim")
@@ -449,6 +449,8 @@ class Recorder:
             directory.write_table(name, table)
         self._models.write_all()
         logger.info("run ends: %s at %.6g s of %s time", sim.stopped, sim.now, sim.clock)
+        if manifest.get("choices") and foreign_code(self.config) and is_trusted(directory.path):
+            manifest |= settings_signature(self.config)  # for `fedsim deploy`; the other one goes with the checkpoints
         directory.write_json("manifest.json", manifest)
         if not self._has_final_state:
             directory.delete_checkpoints()

@@ -1,0 +1,132 @@
+"""``fedsim deploy RUN``: the configuration of a stored run, or of a study's method, with the command's overrides."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from fedsim.configuration.choices import EXECUTION, GROUPS, choice_file
+from fedsim.configuration.compose import compose_command, out_path, parse, read_words
+from fedsim.configuration.stored import completed, reject_foreign_code
+from fedsim.configuration.yaml_files import read_settings
+from fedsim.core.checks import suggest
+from fedsim.core.errors import ConfigError, FedsimError, warn_once
+from fedsim.flower.app_files import named_files
+from fedsim.runs import Run, load, preset_values
+from fedsim.runs.grouping.group_list import listed_groups
+from fedsim.runs.parts import sections
+from fedsim.runs.trust import has_signed_settings, is_trusted
+
+ONE_RUN = "and a deployment is one run"
+
+_OF_THE_COMMAND = (*EXECUTION, "costs")
+"""The groups that a deployment does not take from the run."""
+
+_REFERRED_TO = ("rounds", "cohort")
+"""The settings that files of choices refer to, as in ``rounds: ${rounds}``."""
+
+
+def trusted_run(path: Path, method: str | None, trust: bool) -> Run:
+    """Return the run in a folder, or the first final run of a study's method. Nothing is imported.
+
+    Raises:
+        ConfigError: if there is no such run, or if it names code that the user has not trusted.
+    """
+    path = path.parent if path.name == "config.yaml" else path
+    try:
+        path = _run_folder(path, method)
+        run = load(path)
+    except FedsimError as error:
+        raise ConfigError(str(error)) from None
+    if not (isinstance(choices := run.manifest.get("choices"), dict) and choices):
+        raise ConfigError(f"{path}: was built from Python objects; give its settings as key=value, as for fedsim run")
+    if not (trust or is_trusted(path) or has_signed_settings(run.config, run.manifest)):
+        reject_foreign_code(path, run.config)
+    return run
+
+
+def _run_folder(path: Path, method: str | None) -> Path:
+    groups = {label: runs for label, runs in (listed_groups(path) or {}).items() if runs}
+    if not groups:
+        if not (path / "config.yaml").is_file():
+            raise ConfigError(f"{path}: must be key=value, or the folder of one run or of a complete study")
+        if method is not None:
+            raise ConfigError(f"--method={method}: is for a study, and {path} is one run; leave it out")
+        return path
+    if method is None and len(groups) > 1:
+        raise ConfigError(f"{path}: has several methods; add --method with one of {', '.join(map(repr, groups))}")
+    if method is not None and method not in groups:
+        raise ConfigError(f"--method={method}: {path} has no such method, {suggest(method, groups)}")
+    return groups[method or next(iter(groups))][0]
+
+
+def settings_of(run: Run, words: Sequence[str]) -> tuple[dict[str, Any], dict[str, str]]:
+    """Return the configuration and the choices of a trusted run, changed by overrides.
+
+    A choice, such as ``privacy=examples``, replaces all settings of its group.
+
+    Raises:
+        ConfigError: naming the wrong override.
+    """
+    config = completed({key: value for key, value in run.config.items() if key not in _OF_THE_COMMAND})
+    config |= {"out": None, "overwrite": False}
+    choices, overrides = dict(run.manifest["choices"]), parse(read_words(words))
+    groups = {*_OF_THE_COMMAND, *(each.key_or_group for each in overrides if each.key_or_group in GROUPS)}
+    of_groups, values = [], {}
+    for each in overrides:
+        key, text = each.key_or_group, str(each.input_line)
+        if each.is_sweep_override():
+            raise ConfigError(f"{text}: several values are a sweep, {ONE_RUN}")
+        if key in ("strategy", "experiment") or (key in GROUPS and key in preset_values(choices)):
+            raise ConfigError(f"{text}: would replace the method of {run.path}; leave out one of them")
+        if key.partition(".")[0] in groups:
+            of_groups.append(text)
+        elif each.is_delete() or "${" in text:
+            raise ConfigError(f"{text}: must set a plain value, because the settings come from {run.path}")
+        else:
+            values[key] = each.value()
+    for key, value in (_following(run, values) | values).items():
+        _set(config, key, value)
+    referred = [f"{key}={json.dumps(config[key])}" for key in _REFERRED_TO if isinstance(config.get(key), int | None)]
+    composed, names = compose_command([*referred, *of_groups], ONE_RUN)
+    if config.get("time_limit") is not None and "time_limit" not in values:
+        warn_once(
+            f"time_limit={config['time_limit']}: now counts real seconds; for a number of rounds, add time_limit=null "
+            "rounds=N"
+        )
+    config |= {group: composed[group] for group in groups} | {"out": out_path(config["out"])}
+    return config, choices | {group: names[group] for group in groups}
+
+
+def _following(run: Run, values: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings that change with ``values``, such as the length of a schedule with ``rounds``."""
+    changed, found = {f"${{{key}}}": key for key in _REFERRED_TO if key in values}, {}
+    for group in GROUPS if changed else ():
+        if path := choice_file(group, str(run.manifest["choices"].get(group)), Path.cwd()):
+            content = read_settings(path)
+            for place, section in sections({group: content} if "_target_" in content else content):
+                for name, text in section.items():
+                    if (key := changed.get(str(text))) and run.setting(f"{place}.{name}") == run.config.get(key):
+                        found[f"{place}.{name}"] = values[key]
+    return found
+
+
+def _set(config: dict[str, Any], key: str, value: Any) -> None:
+    """Set a value. An unknown name in a known section is rejected when the section is built."""
+    *parents, name = key.split(".")
+    for parent in parents:
+        if not isinstance(config.get(parent), dict):
+            raise ConfigError(f"{key}={value}: unknown key, {suggest(parent, config)}")
+        config = config[parent]
+    config[name] = value
+
+
+def warn_of_changed_code(run: Run, app: Path | None) -> None:
+    """Warn if the user's files differ from those with which a run was made."""
+    before = run.manifest.get("own_code")
+    for name, path in named_files(run.config, app).items():
+        if isinstance(before, dict) and before.get(name) not in (None, hashlib.sha256(path.read_bytes()).hexdigest()):
+            warn_once(f"{name}: has changed since {run.path} was made; the deployment runs the present code")

@@ -1,0 +1,155 @@
+"""Chooses the files that travel to the nodes in a deployment's Flower app.
+
+Flower would pack every json, yaml and Markdown file below the app's folder, with runs, data and its own copies of the
+app. So ``flwr run`` gets a folder with copies of the chosen files.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import sys
+import tomllib
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import tomli_w
+from pathspec import GitIgnoreSpec
+
+from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.introspection import is_user_code
+from fedsim.core.outputs import OUTPUT_LIST
+from fedsim.flower import internals
+from fedsim.flower.commands import APP_PROJECT, check_app
+from fedsim.flower.messages import DeploymentConfig
+from fedsim.runs.loading import MARKER
+from fedsim.runs.parts import named_code, sections
+from fedsim.runs.provenance.imported_files import imported_files
+
+PROJECT = "pyproject.toml"
+
+NAMED_CODE = "fedsim_named_code"
+"""The folder in an app with the modules that the configuration names, and that lie outside of ``--app``."""
+
+_MARKERS = (MARKER, OUTPUT_LIST, "multirun.yaml", "home/config.toml", "pyvenv.cfg", "conda-meta")
+"""What the folder of a run, a report or study, a sweep, a federation or a Python environment contains."""
+
+_CODE = ("*.py", "/LICENSE", "/LICENSE.md")
+_TEXTS = ("*.toml", "*.md", "*.yaml", "*.yml", "*.json")
+
+
+def app_files(app: Path | None, run: DeploymentConfig) -> dict[str, bytes]:
+    """Return the files of the app of a run by their names. ``app`` is the user's folder, if there is one.
+
+    Raises:
+        ConfigError: if a file cannot be read.
+    """
+    project = read_project(app)
+    # They are applied here, and Flower rejects a pattern that matches no file of the copy.
+    include, exclude = (project["tool"]["flwr"]["app"].pop(key, []) for key in ("fab-include", "fab-exclude"))
+    try:
+        files = {} if app is None else _chosen(app.resolve(), include, exclude, _data_paths(run))
+        for name, path in named_files(run.config, app).items():
+            if app is None or not (app / name).exists() or (name not in files and path.is_symlink()):
+                files[f"{NAMED_CODE}/{name}"] = path
+            elif name not in files:
+                warn_once(f"--app={app}: {name} is excluded from the app, so each machine needs its own copy")
+        return {name: path.read_bytes() for name, path in files.items()} | {PROJECT: tomli_w.dumps(project).encode()}
+    except OSError as error:
+        raise ConfigError(f"{error.filename}: cannot be read for the app: {error.strerror}") from None
+
+
+def write_app(folder: Path, files: Mapping[str, bytes]) -> None:
+    """Write the result of :func:`app_files` to a folder."""
+    for name, content in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(content)
+
+
+def use_named_code() -> None:
+    """In a process of an app, let imports find ``NAMED_CODE``.
+
+    A machine's own copy of a module comes first, because it may read files beside it that have not travelled.
+    """
+    if found := [str(Path(each, NAMED_CODE)) for each in sys.path if os.path.isdir(Path(each, NAMED_CODE))]:
+        sys.path += [each for each in (os.getcwd(), *found) if each not in sys.path]
+
+
+def read_project(app: Path | None) -> dict[str, Any]:
+    """Return the ``pyproject.toml`` of an app; fedsim's own for a folder of code that is no Flower app.
+
+    Raises:
+        ConfigError: if the file is damaged, or its app cannot run fedsim.
+    """
+    if app is None or (app.is_dir() and not (app / PROJECT).exists()):
+        return tomllib.loads(APP_PROJECT)
+    try:
+        if "flwr" not in tomllib.loads((app / PROJECT).read_text()).get("tool", {}):
+            return tomllib.loads(APP_PROJECT)
+    except (OSError, ValueError, TypeError):
+        pass  # `check_app` has the message
+    project = tomllib.loads((check_app(app) / PROJECT).read_text())
+    for key in ("fab-include", "fab-exclude"):
+        patterns = project["tool"]["flwr"]["app"].get(key, [])
+        if not isinstance(patterns, list) or not all(isinstance(each, str) for each in patterns):
+            raise ConfigError(f'--app={app}: {key}={patterns}: must be a list of patterns, such as ["*.py"]')
+    return project
+
+
+def named_files(config: Mapping[str, Any], app: Path | None) -> dict[str, Path]:
+    """Return the user's files that a configuration names, and those that they import. None of them is run."""
+    roots = [Path(each).absolute() for each in (*([app] if app else []), *sys.path, ".")]
+    found: dict[str, Path] = {}
+    for words in (dotted.split(".")[:-1] for _, dotted in named_code(config) if not dotted.startswith("fedsim.")):
+        names = [f"{'/'.join(words[: end + 1])}/__init__.py" for end in range(len(words))] + [f"{'/'.join(words)}.py"]
+        root = next((each for each in roots if any(os.path.isfile(each / name) for name in names[-2:])), None)
+        for name in names:
+            if root is not None and (root / name).is_file() and is_user_code(str(root / name)):
+                found |= {name: root / name, **imported_files(name, root / name)}
+    return found
+
+
+def _chosen(app: Path, include: list[str], exclude: list[str], data: set[Path]) -> dict[str, Path]:
+    """Return the files of the user's folder that travel, given the patterns of its ``pyproject.toml``."""
+    # Any text in the folder in which the user works may be data or a key. A folder apart was filled for the nodes.
+    default = _CODE if Path.cwd().is_relative_to(app) else _CODE + _TEXTS
+    ignored = (app / ".gitignore").read_text(errors="replace").splitlines() if (app / ".gitignore").is_file() else []
+    patterns = include or default, internals.APP_FILES, internals.NO_APP_FILES, ignored, exclude
+    try:
+        wanted, possible, *unwanted = map(GitIgnoreSpec.from_lines, patterns)
+    except ValueError as error:
+        raise ConfigError(f"--app={app}: {error}; correct it in {PROJECT} or .gitignore") from None
+    files, undeclared = {}, []
+    for path in _files_below(app):
+        name = path.relative_to(app).as_posix()
+        is_data = path.suffix != ".py" and not data.isdisjoint([path, *path.parents])
+        if possible.match_file(name) and not is_data and not any(each.match_file(name) for each in unwanted):
+            if wanted.match_file(name):
+                files[name] = path
+            elif not (include or name.startswith("conf/") or path.suffix == ".md"):
+                undeclared.append(name)
+    if undeclared and (app / PROJECT).exists():  # Flower itself would send them
+        warn_once(
+            f"--app: {', '.join(undeclared[:3])}{', ...' * (len(undeclared) > 3)}: not sent to the nodes; if your code "
+            f'reads such a file, list it and "*.py" in fab-include of {PROJECT}'
+        )
+    return files
+
+
+def _files_below(folder: Path) -> Iterator[Path]:
+    """Yield the files of a folder at any depth, without links, hidden files and the folders of ``_MARKERS``."""
+    for path in sorted(folder.iterdir()):
+        if path.name.startswith(".") or path.is_symlink():
+            continue
+        if path.is_file():
+            yield path
+        elif path.is_dir() and os.access(path, os.R_OK | os.X_OK) and not any((path / x).exists() for x in _MARKERS):
+            yield from _files_below(path)
+
+
+def _data_paths(run: DeploymentConfig) -> set[Path]:
+    """Return the files and folders that a run's settings name as data or traces, also those of the nodes."""
+    named = [each.get(key) for _, each in sections(run.config) for key in ("path", "server_examples")]
+    named += glob.glob(glob.escape(run.settings.node_data).replace("{client}", "[0-9]*"))
+    return {Path(os.path.expanduser(each)).resolve() for each in named if each and isinstance(each, str)}
