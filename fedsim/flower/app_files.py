@@ -99,7 +99,7 @@ def read_project(app: Path | None) -> dict[str, Any]:
 
 def named_files(config: Mapping[str, Any], app: Path | None) -> dict[str, Path]:
     """Return the user's files that a configuration names, and those that they import. None of them is run."""
-    roots = [Path(each).absolute() for each in (*([app] if app else []), *sys.path, ".")]
+    roots = [Path(each).absolute() for each in (*([str(app)] if app else []), *sys.path, ".")]
     found: dict[str, Path] = {}
     for words in (dotted.split(".")[:-1] for _, dotted in named_code(config) if not dotted.startswith("fedsim.")):
         names = [f"{'/'.join(words[: end + 1])}/__init__.py" for end in range(len(words))] + [f"{'/'.join(words)}.py"]

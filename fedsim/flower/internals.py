@@ -40,6 +40,7 @@ NAMES = {
     "parameters_to_arrayrecord": "flwr.compat.common.recorddict_compat:parameters_to_arrayrecord",
     "now": "flwr.supercore.date:now",
     "recorddict_compat": "flwr.compat.common.recorddict_compat",
+    "older_mods": "flwr.client.mod",
     "fit_clients": "flwr.server.server:fit_clients",
     "evaluate_clients": "flwr.server.server:evaluate_clients",
     "update_client_manager": "flwr.server.compat.app_utils:_update_client_manager",

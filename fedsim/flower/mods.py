@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from flwr.app import Context, Error, Message
-from flwr.client import mod as older
 from flwr.clientapp import ClientApp, mod
 from typing_extensions import override
 
 from fedsim.flower import client_app, internals
+from fedsim.flower.internals import older_mods as older
 
 _Mod = Callable[[Message, Context, Callable[[Message, Context], Message]], Message]
 
@@ -39,7 +39,7 @@ class _FailedTaskError(Exception):
 class _ModifiedApp(ClientApp):
     def __init__(self, mods: Sequence[_Mod]) -> None:
         super().__init__()
-        self._handle = older.make_ffn(_reply_or_raise, list(mods))
+        self._handle: Callable[[Message, Context], Message] = older.make_ffn(_reply_or_raise, list(mods))
         self._refusals = [
             f"the mod {getattr(known, '__name__', known)} cannot work: {reason}"
             for known, reason in _REASONS.items()

@@ -246,4 +246,4 @@ def test_what_clients_keep_at_their_nodes_is_what_they_keep_in_the_simulation(tm
         orders = [each.content["task"] for each in grid.pushed if each.metadata.message_type == TRAIN]
         told = [task for order in orders if order["client"] == client for task in order["accepted"]]
         used = run.events[(run.events["client"] == client) & (run.events["outcome"] == "applied")]
-        assert set(told) | set(member.accepted) == set(used["task"])
+        assert set(told) - {-1} | set(member.accepted) == set(used["task"])  # -1 stands for an empty list
