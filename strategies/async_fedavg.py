@@ -44,6 +44,8 @@ class AsyncFedAvg(Strategy):
         server_lr: eta_g, the server learning rate on each weighted update.
     """
 
+    _trains_at_once = "all"
+
     def __init__(
         self,
         local: LocalSGD | None = None,

@@ -43,6 +43,9 @@ from fedsim import (
     weighted_sum,
 )
 
+TIERS = 5
+"""The default of M."""
+
 
 @dataclass
 class Tier:
@@ -95,7 +98,7 @@ class FedAT(Strategy):
         """Divide the clients into tiers."""
         seconds = expected_task_seconds(fed, self.jobs["train"])
         clients = np.flatnonzero(fed.samples)
-        tiers = self.M or min(5, len(clients))
+        tiers = self.M or min(TIERS, len(clients))
         fastest_first = clients[np.argsort(seconds[clients], kind="stable")]
         self.tiers = [Tier(each, fed.model, fed.model) for each in np.array_split(fastest_first, tiers)]
 
@@ -128,3 +131,7 @@ class FedAT(Strategy):
         rounds = [each.rounds for each in self.tiers]
         weights = [mirrored / sum(rounds) for mirrored in reversed(rounds)]
         fed.publish(weighted_sum([each.model for each in self.tiers], weights), used=replies)
+
+    @override
+    def _allowed_clients(self, fed: Federation) -> tuple[int, str, float]:
+        return (self.M or TIERS) * fed.cohort, "cohort", self.M or TIERS

@@ -144,3 +144,7 @@ class FedBuff(Asynchronous):
             fed.dispatch(fed.idle())
         else:
             super().schedule(fed)
+
+    @override
+    def _allowed_clients(self, fed: Federation) -> tuple[int, str, float]:
+        return (fed.clients, "", 1) if self.unbiased else super()._allowed_clients(fed)

@@ -302,6 +302,7 @@ class FedCompass(Strategy):
         late_updates: all count; or latest, as in APPFL: a client's next update replaces a late one that still waits.
     """
 
+    _trains_at_once = "all"
     needs_local_steps = True
     staleness_at, late_updates = "arrival", "all"  # checkpoints of earlier releases lack them
 

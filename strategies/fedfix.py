@@ -48,6 +48,8 @@ class FedFix(Strategy):
         server_lr: eta_g, the server learning rate on the weighted sum.
     """
 
+    _trains_at_once = "all"
+
     def __init__(
         self,
         local: LocalSGD | None = None,

@@ -265,6 +265,8 @@ class FZooS(Strategy):
         server_lr: eta_g, the server learning rate.
     """
 
+    _trains_at_once = "cohort"
+
     def __init__(
         self,
         local: LocalSGD | None = None,

@@ -88,6 +88,7 @@ class HierFAVG(Strategy):
         server_lr: eta_g, the cloud's learning rate.
     """
 
+    _trains_at_once = "cohort"
     works_at_edges = True
     sends_other_models = True  # y
     no_aggregator_reason = "averages twice, and a few attackers can take over a robust rule of robust rules"

@@ -208,6 +208,7 @@ class RERCE(Strategy):
         running: True if the current step has tasks.
     """
 
+    _trains_at_once = "cohort"
     no_server_reason = "takes the mean of models and adds no step"
     sends_other_models = True
     local_rule: ClassVar[type[ProximalStep]] = ProximalStep

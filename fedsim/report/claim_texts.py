@@ -138,7 +138,7 @@ def _limits(result: ClaimResult, each: PlannedComparison) -> list[str]:
         lines.append(f"Left out: {_count(judgement.both_missed)} with which both miss the target")
     if math.isnan(judgement.effect.low) and (telling := judgement.seeds - judgement.both_missed):
         lines.append(f"{'One seed gives' if telling == 1 else 'Two seeds with the same gap give'} no interval")
-    return lines
+    return [*lines, *each.remarks]
 
 
 def _level(each: PlannedComparison) -> str:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from fedsim.core.directions import largest_difference
 from fedsim.report.comparison import Target, by_seed, choose_target, cost_to_target, how_diverged
+from fedsim.report.concurrency import concurrency_warnings
 from fedsim.report.measures import OWN, _metric, _over_folds, spans_decades
 from fedsim.runs.grouping.cases import CLAIM_COSTS, Case, Claim
 from fedsim.runs.grouping.folds import seed_of
@@ -35,6 +36,8 @@ class PlannedComparison(NamedTuple):
     """For each of the two labels that cannot win, the reason, such as ``has diverged``."""
     is_share: bool = False
     """Whether the numbers are a metric between 0 and 1."""
+    remarks: Sequence[str] = ()
+    """Sentences on unequal concurrency, and on why the general ranking has another result."""
 
 
 @dataclass(frozen=True)
@@ -103,7 +106,8 @@ def _compare(groups: Groups, by: str, target: Target | None, comparisons: int) -
     most = largest_difference(metric, (each.value for sample in samples for each in sample.values()))
     low, high = (min(max(end, -most), most) if math.isfinite(end) else end for end in judgement.effect[1:3])
     judgement = judgement._replace(effect=judgement.effect._replace(low=low, high=high))
-    return PlannedComparison("", rival, by, target, judgement, flaws, is_share=most == 1)
+    remarks = [f"The {line}" for line in concurrency_warnings(groups)] if all(groups.values()) else []
+    return PlannedComparison("", rival, by, target, judgement, flaws, most == 1, remarks)
 
 
 def _values(groups: Groups, by: str, target: Target) -> tuple[dict[str, dict[str, Value]], str]:

@@ -17,6 +17,7 @@ from fedsim.report.comparison import (
     Target,
     backhaul_of,
 )
+from fedsim.report.concurrency import WORK_FIELDS, work_of
 from fedsim.report.energy import ENERGY_FIELDS, energy_of, has_energy
 from fedsim.report.measures import COSTS, cost_ranking
 from fedsim.report.overview import compared_with
@@ -109,6 +110,9 @@ def as_csv(comparison: Comparison, for_spreadsheets: bool = True, warnings: Sequ
     energy = ENERGY_FIELDS[: None if comparison.baselines else -1] if has_energy(comparison) else ()
     backhaul = backhaul_of(comparison, next(iter(comparison.groups)), comparison.target)
     columns += [column for name in (*energy, *backhaul) for column in (name, f"{name}_half_width")]
+    work = {label: work_of(runs) for label, runs in comparison.groups.items()}
+    if any(each.n for means in work.values() for each in means.values()):
+        columns += WORK_FIELDS
     if warnings:
         columns.append("warnings")
     stream = io.StringIO()
@@ -123,6 +127,7 @@ def as_csv(comparison: Comparison, for_spreadsheets: bool = True, warnings: Sequ
                 row |= _fields(name, value)
             for name, value in backhaul_of(comparison, label, target).items():
                 row |= _fields(name, value)
+            row |= {name: _raw(value.mean) for name, value in work[label].items() if value.n}
             if label in comparison.baselines:
                 row["baseline"] = comparison.baselines[label]
                 for name, value in differences[label]._asdict().items():

@@ -13,6 +13,7 @@ from fedsim.core.checks import check_int
 from fedsim.report.caveats import divergence_warnings, run_warnings, spacing_warnings
 from fedsim.report.claims import claim_results
 from fedsim.report.comparison import check_level, choose_target, compare, find_baselines, unequal_conditions
+from fedsim.report.concurrency import concurrency_warnings
 from fedsim.report.measures import COSTS, WORDS
 from fedsim.report.overview import LAST_FIFTH
 from fedsim.report.result import Report
@@ -103,13 +104,14 @@ def make_report(
         note(f"in_a_row={in_a_row}: some runs have stopped at their own target, and may miss it; run them without")
     targets = [first, *(replace(first, level=check_level(complete, first.metric, level)) for level in levels[1:])]
     # Groups that a study or the user has set were not compared by `as_groups`.
-    for line in (*origin_warnings(found), *unequal_conditions(complete), *run_warnings(groups)):
+    caveats = concurrency_warnings(complete, are_methods=isinstance(runs, Mapping))
+    for line in (*caveats, *origin_warnings(found), *unequal_conditions(complete), *run_warnings(groups)):
         note(line)
     comparison = compare(groups, targets, {} if baseline is None else find_baselines(complete, baseline, note))
     for line in (*divergence_warnings(comparison), *spacing_warnings(comparison)):
         note(line)
     prefer_evaluated(groups, note, first.metric)  # names the groups that the figure lacks
-    return Report(comparison, lines, notes, extra_tables, failed)
+    return Report(comparison, lines, notes, extra_tables, failed, caveats=caveats)
 
 
 def report_of_cases(

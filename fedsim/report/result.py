@@ -66,6 +66,8 @@ class Report(BaseReport):
     """The key of the ranking that the study has chosen for the verdict."""
     figure_options: Mapping[str, Any] = field(default_factory=dict)
     """What the study states under ``figure``."""
+    caveats: Sequence[str] = ()
+    """The warnings that the verdict repeats, because they may explain it."""
 
     @cached_property
     def rankings(self) -> dict[str, Ranking]:
@@ -93,7 +95,8 @@ class Report(BaseReport):
     def _ranking_verdict(self) -> list[str]:
         if self._answer and len(self._answer.results.methods) == 1 and not (self.failed or self.comparison.diverged):
             return []  # the comparison with training alone is the only one
-        return verdict(self.comparison, self.rankings, self.measure, self.failed)
+        sentences = verdict(self.comparison, self.rankings, self.measure, self.failed)
+        return [*sentences, *(f"However, {line}." for line in self.caveats)]
 
     @property
     def _answer(self) -> SiteReport | None:

@@ -191,6 +191,7 @@ class ScenarioReport(BaseReport):
     @property
     def _short_verdict(self) -> list[str]:
         firsts = [f"{label}: {each.verdict[0]}" for label, each in self.reports.items()]
+        firsts += dict.fromkeys(f"However, {line}." for each in self.reports.values() for line in each.caveats)
         return [
             *(self._general_verdict if len(self.cases) <= WHOLE_VERDICTS else firsts),
             *ablation_verdict(self._ablations),

@@ -15,6 +15,7 @@ from fedsim.report.comparison import (
     backhaul_of,
     cost_difference,
 )
+from fedsim.report.concurrency import work_of
 from fedsim.report.energy import energy_of, has_energy
 from fedsim.runs import Run
 from fedsim.runs.grouping.folds import seed_count
@@ -147,7 +148,13 @@ def _totals_table(comparison: Comparison) -> TextTable:
         if is_reference(comparison.groups[row[0]][0]):  # its time and traffic mean nothing
             row[1] = row[5] = NONE
     caption = f"whole runs, {_MEAN} over seeds"
-    return TextTable(caption, [*columns, "weighting"], rows)
+    columns.append("weighting")
+    work = [work_of(runs).values() for runs in comparison.groups.values()]
+    if any(each.n for means in work for each in means):
+        caption += "; concurrency: mean number of clients that train or transfer; training: sum over all clients"
+        columns += ["concurrency", "training [s]"]
+        rows = [[*row, *map(_seconds, means)] for row, means in zip(rows, work, strict=True)]
+    return TextTable(caption, columns, rows)
 
 
 def _difference_table(comparison: Comparison) -> TextTable:

@@ -41,6 +41,10 @@ class Asynchronous(Strategy):
             if len(clients):
                 fed.dispatch(clients, steps=self.local_steps(fed, clients))
 
+    @override
+    def _allowed_clients(self, fed: Federation) -> tuple[int, str, float]:
+        return self.concurrency or fed.cohort, "strategy.concurrency", 1
+
     def local_steps(self, fed: Federation, clients: Integers) -> Integers | None:
         """Return how many local steps the next tasks of clients have, ``[k]``; None if the local rule decides it."""
         return None

@@ -57,6 +57,8 @@ class Strategy(Overridable, Recorded):
     mean. A subclass that overrides one of these methods must state it again."""
     all_clients_participate: ClassVar[bool] = False
     """True if every client takes part in every round, so that the run's ``cohort`` has no effect."""
+    _trains_at_once: ClassVar[str] = ""
+    """``all`` or ``cohort``: the clients that may have a task at the same time; empty if this is not stated."""
     clients_compute_model: ClassVar[bool] = False
     """True if clients do not download the model, but compute it from all earlier messages of the server. They cannot
     miss a round, so devices that go offline or drop out are rejected."""
@@ -171,6 +173,12 @@ class Strategy(Overridable, Recorded):
     def updates_at_once(self, fed: Federation) -> int:
         """Return how many updates the strategy usually combines into one model."""
         return fed.cohort
+
+    def _allowed_clients(self, fed: Federation) -> tuple[int, str, float] | None:
+        """Return the fields of :class:`~fedsim.core.concurrency.Allowance`; None if they are not stated."""
+        if self.all_clients_participate or self._trains_at_once == "all":
+            return fed.clients, "", 1
+        return (fed.cohort, "cohort", 1) if self._trains_at_once == "cohort" else None
 
     def planned_workload(self, rounds: int, cohort: int, clients: Integers, edge_of: Integers | None) -> Workload:
         """Return the work of a run, for which ``privacy.epsilon`` chooses the noise of ``privacy=examples``.

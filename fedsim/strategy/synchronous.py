@@ -184,6 +184,12 @@ class Synchronous(Strategy, ABC):
         workload = super().planned_workload(rounds, asked, clients, edge_of)
         return workload._replace(steps_vary=self.round.partial_work > 0)
 
+    @override
+    def _allowed_clients(self, fed: Federation) -> tuple[int, str, float]:
+        if self.sampling == "online" or self.all_clients_participate:
+            return fed.clients, "", 1
+        return self._over_selected(fed.cohort), "cohort", self.round.over_selection
+
     def _over_selected(self, cohort: int) -> int:
         # 10 * 1.1 is 11.000000000000002: round the product before taking the ceiling.
         return math.ceil(round(self.round.over_selection * cohort, 9))

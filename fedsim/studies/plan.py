@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import Composer, choice_names, resolved
+from fedsim.core.concurrency import Allowance, unequal_concurrency
 from fedsim.core.costs import JOULES, limited_costs
 from fedsim.core.errors import ConfigError
 from fedsim.core.log import PERSONAL
@@ -86,7 +87,9 @@ class Plan:
         self.printed: list[str] = []
         """The warnings that the constructor has printed, for the report."""
         self.findings: set[str] = set()
-        """The findings of the data check, which were printed when the data were loaded."""
+        """The findings on data and concurrency that were printed, and that the report will make again."""
+        self._allowed: dict[tuple[str, int], dict[str, Allowance]] = {}
+        """The largest concurrency in each method's grid, by case and number of clients, and by label."""
         self._splits = {case.label: brought_splits(alone) for case, alone in self.cases}
         points = [(method, point) for method in self.methods for point in method.points]
         with LiveProgress("study") as progress:
@@ -96,6 +99,7 @@ class Plan:
                     self._check(method, point)
         self._checks.forget_data()
         self._check_shared()
+        self._check_concurrency()
 
     def runs(
         self, method: Method, point: Mapping[str, Any], seeds: Sequence[int], fold: int | None = None
@@ -152,6 +156,16 @@ class Plan:
         for key, values in study.vary.items():
             if key not in LIMITS:
                 self._check_varied(key, values)
+
+    def _check_concurrency(self) -> None:
+        """Warn of methods that may train more clients than their rivals. The report finds them in the final runs."""
+        places: dict[str, list[str]] = {}
+        for (case, _), allowed in self._allowed.items():
+            for line in unequal_concurrency(allowed):
+                places.setdefault(line, []).append(case)
+        for line, cases in places.items():
+            self.findings.add(line)
+            print_warning(line if len(cases) == len(self.cases) else f"{'; '.join(cases)}: {line}")
 
     def _check_use(self, where: str, key: str, value: Any, cases: Sequence[Case]) -> None:
         override, labels = f"{key}={value_text(value)}", {case.label for case in cases}
@@ -236,7 +250,9 @@ class Plan:
         check_metric(study, assembly, self._metrics[key], is_tuned and study.tuning_metric is None)
         if is_tuned and study.tuning_metric is not None:
             check_metric(replace(study, metric=study.tuning_metric, targets=()), assembly, self._metrics[key], True)
-        self._checks.check(assembly)
+        if (allowed := self._checks.check(assembly)) and not is_reference:
+            rivals = self._allowed.setdefault((method.case, assembly.clients), {})
+            rivals[method.label] = max(allowed, rivals.get(method.label, allowed))
         for claim in next(case.claims for case, _ in self.cases):
             is_compared = method.case in claim.cases and method.label in (claim.method, *claim.against)
             if claim.by == JOULES and is_compared and not isinstance(assembly.system.costs, Energy):

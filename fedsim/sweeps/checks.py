@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.configuration.assemble import Assembly
+from fedsim.core.concurrency import Allowance
 from fedsim.core.errors import ConfigError
 from fedsim.problems import Problem
 from fedsim.runs.parts import objects_of
@@ -16,6 +17,7 @@ from fedsim.runs.preparation.prepare import prepare
 from fedsim.runs.provenance.identity import data_identity, identify
 from fedsim.runs.reference import prepare_training
 from fedsim.runs.simulate import check_final_state, check_own_models
+from fedsim.runs.storage.summary import allowance_of
 from fedsim.simulation.program import ServerProgram
 from fedsim.sweeps.members import Action, MemberRunner, data_key, next_action
 
@@ -33,7 +35,7 @@ class MemberChecks:
         """Results of :func:`~fedsim.runs.provenance.identity.data_identity`, by :func:`data_key`."""
         self._latest: dict[tuple[str, int], Problem] = {}
         """The latest problem, by :func:`data_key` and seed. Others are not kept, because data may be large."""
-        self._kinds: set[str] = set()
+        self._kinds: dict[str, Allowance | None] = {}
 
     def problem_of(self, assembly: Assembly) -> Problem:
         """Return a problem with the data of a member, which other members share."""
@@ -55,20 +57,23 @@ class MemberChecks:
             self._data[key] = data_identity(self.problem_of(assembly))
         return self._data[key]
 
-    def check(self, assembly: Assembly, resumed: Path | None = None) -> None:
+    def check(self, assembly: Assembly, resumed: Path | None = None) -> Allowance | None:
         """Prepare a member as its run will. Its parts cannot be used for a run afterwards.
 
         Args:
             assembly: the parts of the member.
             resumed: its folder if it is resumed, otherwise None.
 
+        Returns:
+            How many clients it may train at once; None if unknown.
+
         Raises:
             ConfigError: if a single run with these settings would be rejected.
         """
         kind = repr([data_key(assembly), resumed is None, {**assembly.config, "seed": None}])
         if kind in self._kinds:
-            return
-        strategy = assembly.strategy
+            return self._kinds[kind]
+        strategy, allowed = assembly.strategy, None
         check_final_state(strategy, assembly.checkpoint, out=Path())  # every member gets a folder
         if not isinstance(strategy, ServerProgram):  # it would import its app, whose modules other apps may share
             problem = copy.copy(self.problem_of(assembly))  # an attack replaces the examples
@@ -78,7 +83,9 @@ class MemberChecks:
                 gigabytes = assembly.checkpoint.client_gigabytes
                 check_memory(sim, None if gigabytes is None else 1e9 * gigabytes)
             prepare_training(sim)
-        self._kinds.add(kind)
+            allowed = allowance_of(sim)
+        self._kinds[kind] = allowed
+        return allowed
 
     def action_for(
         self,

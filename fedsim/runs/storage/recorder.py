@@ -20,6 +20,7 @@ from typing import Any
 from fedsim.core import __version__
 from fedsim.core.arrow import to_numpy
 from fedsim.core.budget import MemoryBudget
+from fedsim.core.concurrency import ALLOWANCE
 from fedsim.core.errors import ConfigError, FedsimError, SimulationError, error_text
 from fedsim.core.files import (
     DISK_FULL_ERRORS,
@@ -43,7 +44,7 @@ from fedsim.runs.storage.checkpoint import RESERVE, CheckpointFolder, Checkpoint
 from fedsim.runs.storage.directory import RunDirectory
 from fedsim.runs.storage.saved_models import SavedModels
 from fedsim.runs.storage.serialization import CheckpointError
-from fedsim.runs.storage.summary import client_table, hint_entry, summarise
+from fedsim.runs.storage.summary import allowance_of, client_table, hint_entry, summarise
 from fedsim.runs.trained.saved_encoding import encoding_files
 from fedsim.runs.trained.trained_model import remember
 from fedsim.runs.trust import SIGNATURE_FILE, foreign_code, is_trusted, settings_signature, sign
@@ -490,6 +491,7 @@ class Recorder:
             "peak_memory_bytes": peak_memory(),
             "pool": dict(pool),
             "group_sizes": group_sizes,
+            ALLOWANCE: allowed._asdict() if (allowed := allowance_of(sim)) else None,
             **({FINAL_STATE: True} if self._has_final_state else {}),
         }
 

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.core.arrow import from_numpy, from_values, to_numpy
+from fedsim.core.concurrency import Allowance
+from fedsim.core.introspection import is_fedsim
 from fedsim.core.log import METRIC_COLUMNS
 from fedsim.federation import SERVER
 from fedsim.runs.preparation.privacy import privacy_summary
@@ -51,6 +53,15 @@ def hint_entry(sim: Simulation) -> dict[str, str]:
     is_cut_short = sim.stopped == "rounds" and sim.limits.time_limit is not None  # which has a warning of its own
     hint = None if sim.stopped == "target" or is_cut_short else sim.strategy.hint_after_run(sim)
     return {"hint": hint} if hint else {}
+
+
+def allowance_of(sim: Simulation) -> Allowance | None:
+    """Return how many clients the strategy may train at once; None if unknown, as with a user's own ``schedule``."""
+    is_stated = is_fedsim(str(getattr(sim.strategy.schedule, "__module__", "")))
+    if not is_stated or (fields := sim.strategy._allowed_clients(sim)) is None:
+        return None
+    # The number of clients with examples may depend on the seed.
+    return Allowance(sim.clients) if fields[0] >= np.count_nonzero(sim.samples) else Allowance(*fields)
 
 
 def _best(sim: Simulation) -> dict[str, Any] | None:

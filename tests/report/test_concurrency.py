@@ -1,0 +1,78 @@
+"""Reports show how many clients each method has used, and warn if methods were allowed different numbers."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.every_strategy import NAMES, WALKING, assembled
+
+import fedsim
+from fedsim.core.concurrency import Allowance
+from fedsim.report import make_report
+from fedsim.strategies.fedbuff import FedBuff
+from fedsim.studies.file import read_study
+from fedsim.studies.plan import Plan
+
+SMALL = "problem=quadratic", "clients=12", "cohort=2", "rounds=4"
+
+
+class Greedy(FedBuff):
+    def schedule(self, fed: fedsim.Federation) -> None:
+        fed.dispatch(fed.idle())
+
+
+class Modest(FedBuff):
+    def schedule(self, fed: fedsim.Federation) -> None:
+        super().schedule(fed)
+
+
+def run(strategy: fedsim.Strategy, **options: Any) -> fedsim.Run:
+    options = {"clients": 6, "cohort": 2} | options
+    return fedsim.simulate(strategy, fedsim.Quadratic(), stop=fedsim.Stop(time_limit=3), **options)
+
+
+@pytest.mark.sample(4)
+@pytest.mark.parametrize("name", sorted(set(NAMES) - WALKING))
+def test_a_strategy_trains_as_many_clients_as_it_states(name: str, tmp_path: Path) -> None:
+    busy, more = [], ["edges.count=2"] * (name == "hierfavg")
+    done = assembled(name, *SMALL, *more, out=tmp_path).run(lambda sim: busy.append((sim.version, sim.in_flight)))
+    later = [count for version, count in busy if version > 1 or name == "fedat"]  # some begin with all clients
+    assert done.manifest["allowed_concurrency"]["clients"] == max(later)
+
+
+def test_clients_that_never_rest_train_for_the_whole_run() -> None:
+    report = make_report({"Two": run(FedBuff()), "Five": run(FedBuff(concurrency=5))})
+    assert report.frame.mean_concurrency.tolist() == pytest.approx([2, 5])
+    assert report.frame.total_train_seconds.tolist() == pytest.approx([2 * 3, 5 * 3])
+    assert report.tables[1].rows[1][-2:] == ["5.00", "15.0"]
+    assert report.verdict[-1].endswith("(Five: 5; Two: 2); for equal concurrency, set strategy.concurrency=5 for Two.")
+
+
+def test_an_own_schedule_is_measured() -> None:
+    rival = run(FedBuff())
+    assert "(Ours: 6; Rival: 2)" in make_report({"Ours": run(Greedy()), "Rival": rival}).verdict[-1]
+    assert not make_report({"Ours": run(Modest()), "Rival": rival}).caveats
+
+
+def test_a_sweep_over_cohorts_or_sizes_is_fair() -> None:
+    assert not make_report([run(FedBuff()), run(FedBuff(), cohort=3)]).caveats
+    assert not make_report({"Small": run(FedBuff(), clients=4), "Large": run(FedBuff(), cohort=3)}).caveats
+
+
+def test_the_remedy_allows_for_over_selection() -> None:
+    assert [Allowance(2, "cohort", factor).value_for(11) for factor in (1, 1.1, 5)] == [11, 10, 3]
+
+
+def test_a_study_warns_before_it_runs_and_its_remedy_works(capsys: Any) -> None:
+    methods = {name: {"strategy": name} for name in ("fedavg", "fedbuff", "fedcompass")}
+    settings = {"problem": "quadratic", "clients": 30, "cohort": 10}
+    study = {"settings": settings, "budget": {"time_limit": 1}, "methods": methods}
+    Plan(read_study(study, {}), [], True, False)
+    assert "(fedcompass: 30; fedavg, fedbuff: 10)" in (said := capsys.readouterr().err)
+    for key, value, label in re.findall(r"(\S+)=(\d+) for (\w+)", said):
+        methods[label][key] = int(value)
+    Plan(read_study(study, {}), [], True, False)
+    assert not capsys.readouterr().err
