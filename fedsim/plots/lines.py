@@ -17,6 +17,7 @@ from fedsim.plots.style import COLOURS, DASHES, figure_of, ink
 from fedsim.plots.text import for_legend, literal
 from fedsim.plots.theme import own_cycle, setting
 from fedsim.runs import Run
+from fedsim.runs.grouping.group_list import ListedRun
 from fedsim.runs.grouping.groups import Groups
 from fedsim.runs.grouping.labels import strategy_name
 from fedsim.runs.reference import REFERENCES, reference_of
@@ -86,7 +87,7 @@ class Looks:
         names = _names(groups)
         self._order = in_order(style.get("order"), names)
         own = own_labels(style.get("labels"), self._names_for(style.get("labels"), names))
-        self.texts = {label: literal(shown_label(label, runs)) for label, runs in groups.items()} | _distinct(own)
+        self.texts = _texts(groups, ax) | _distinct(own)
         """The label of each group, as a text for matplotlib."""
         names = {label: [*each, own.get(label, label)] for label, each in names.items()}
         compared = [label for label in self._order if not reference_of(groups[label][0])]
@@ -131,7 +132,9 @@ class Looks:
         drawn = {} if ax is None else _drawn_colours(ax, [self._label(label) for label in compared])
         kept = {label: drawn[self._label(label)] for label in compared if self._label(label) in drawn}
         methods = {label: _method(self.groups[label][0]) for label in self.groups if label in compared}
-        defaults = _defaults(methods, kept, {*given.values(), *drawn.values()})
+        # "FedBuff" keeps its colour also if a variant, such as "Ours", precedes it.
+        named = [label for label in methods if _in_study(label, self.groups[label][0]) == method_name(methods[label])]
+        defaults = _defaults(methods, kept, {*given.values(), *drawn.values()}, named)
         has_markers = 1 < len(compared) + len(drawn.keys() - map(self._label, compared)) <= 2 * len(PALETTE)
         width, uses, lines = setting("lines.linewidth", 1.1), Counter[str](), {}
         for label in self._order:
@@ -159,12 +162,27 @@ def group_lines(groups: Groups) -> dict[str, Line2D]:
     return {label: looks.line(label) for label in groups}
 
 
+def _in_study(label: str, run: Run) -> str:
+    """Return the label that a study has given to a group's method, without the case; otherwise the group's label."""
+    return run.method if isinstance(run, ListedRun) and label in (run.label, f"{run.label}, {run.study}") else label
+
+
+def _texts(groups: Groups, ax: Axes | None) -> dict[str, str]:
+    """Return the default label of each group. The case of a study is left out if the panel shows no other."""
+    methods = {label: _in_study(label, runs[0]) for label, runs in groups.items()}
+    texts = {label: literal(shown_label(methods[label], runs)) for label, runs in groups.items()}
+    drawn = set() if ax is None else {line.get_label() for line in ax.lines}
+    if len({label.removeprefix(each) for label, each in methods.items()}) == 1 and drawn.isdisjoint(texts.values()):
+        return texts
+    return {label: literal(shown_label(label, runs)) for label, runs in groups.items()}
+
+
 def _names(groups: Groups) -> dict[str, list[str]]:
-    """Return the names of each group: its label as tables and as figures spell it, and then those of its strategy.
+    """Return the names of each group: its label as tables, figures and its study spell it, and then those of its strategy.
 
     A label names only its own group, so "FedAvg" does not also mean "FedAvg, deadline".
     """
-    names = {label: [label, shown_label(label, runs)] for label, runs in groups.items()}
+    names = {label: [label, shown_label(label, runs), _in_study(label, runs[0])] for label, runs in groups.items()}
     labels = {name for own in names.values() for name in own}
     for label, (run, *_) in groups.items():
         method = _method(run)
@@ -203,7 +221,7 @@ def _drawn_colours(ax: Axes, labels: Collection[str]) -> dict[str, str]:
 
 
 def _defaults(
-    methods: Mapping[str, str], kept: Mapping[str, str], taken: Collection[str]
+    methods: Mapping[str, str], kept: Mapping[str, str], taken: Collection[str], named: Collection[str] = ()
 ) -> dict[str, tuple[str, Any]]:
     """Return an entry of ``PALETTE`` for each group, given its method. They differ as long as there are enough.
 
@@ -211,12 +229,13 @@ def _defaults(
         methods: by label, see :func:`_method`.
         kept: the colours that some groups already have.
         taken: colours that other lines have.
+        named: the groups that have the first choice among those of one method.
     """
     entries = {each[0].lower(): each for each in PALETTE}
     styles = {label: entries[colour] for label, colour in kept.items()}
     free = [each for colour, each in entries.items() if colour not in taken]
     ranks = {method: rank for rank, method in enumerate([*METHOD_STYLES, ""])}
-    for label in sorted(methods, key=lambda label: ranks.get(methods[label], len(ranks))):
+    for label in sorted(methods, key=lambda label: (ranks.get(methods[label], len(ranks)), label not in named)):
         if label not in styles and (wish := method_style(methods[label])) in free:
             styles[label] = wish
             free.remove(wish)

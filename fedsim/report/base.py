@@ -19,7 +19,7 @@ from fedsim.core.outputs import check_outputs, is_output, output
 from fedsim.plots.options import FigureOptions, StyleOptions, check_options, style_of
 from fedsim.plots.style import OwnAxes, title_size
 from fedsim.plots.text import fitted, literal
-from fedsim.report.claim_texts import CLAIMS_FILE, claim_paragraphs, claim_tables, claim_title, claims_csv
+from fedsim.report.claim_texts import CLAIMS_FILE, claim_paragraphs, claim_tables, claims_csv
 from fedsim.report.claims import ClaimResult
 from fedsim.report.figures import Panel, save_both
 from fedsim.report.formats import as_markdown, markdown_lists
@@ -126,11 +126,10 @@ class BaseReport(ABC):
         return drawn.pop("x", None), cast("FigureOptions", drawn)
 
     def _titled(self, figure: Figure, ax: OwnAxes) -> Figure:
-        """Return a figure with the study's title and the outcomes of its claims, unless it has the user's axes."""
+        """Return a figure with the study's title, unless it has the user's axes."""
         width, height = figure.get_size_inches()
-        texts = filter(None, (self.title, *claim_title(self.claims))) if ax is None else ()
-        if lines := [fitted(literal(line), 72 * (width - 0.3), title_size()) for line in texts]:
-            text = figure.suptitle("\n".join(lines), fontsize=title_size())
+        if self.title and ax is None:
+            text = figure.suptitle(fitted(literal(self.title), 72 * (width - 0.3), title_size()), fontsize=title_size())
             figure.set_size_inches(width, height + text.get_window_extent().height / figure.dpi + 0.08)
         return figure
 
@@ -160,7 +159,7 @@ class BaseReport(ABC):
     def print(self, format: str | None = None) -> None:
         """Print the verdict and one table; or all tables, in one of the formats of :meth:`text`."""
         if format in (None, "rich"):
-            sys.stdout.write(paragraphs_text(claim_paragraphs(self.claims)))
+            sys.stdout.write(paragraphs_text(claim_paragraphs(self.claims), bold=sys.stdout.isatty()))
         if format is None:
             table = self._with_warnings(self.overview) if _prints_to_own_file() else self.overview
             self._print_short(table, sys.stdout)

@@ -1,4 +1,4 @@
-"""The results of claims as sentences, tables for LaTeX, a figure's title and CSV."""
+"""The results of claims as sentences, tables for LaTeX, and CSV."""
 
 from __future__ import annotations
 
@@ -16,15 +16,12 @@ from fedsim.report.overview import LAST_FIFTH, number_text
 from fedsim.report.tables import NONE
 from fedsim.report.verdict import _QUALIFIERS, _count, _name
 from fedsim.runs.grouping.cases import CLAIM_COSTS
-from fedsim.runs.grouping.paired import ALPHA
+from fedsim.runs.grouping.paired import ALPHA, Estimate
 from fedsim.runs.own_rows import OWN_ROWS
 
 __all__: list[str] = []
 
 CLAIMS_FILE = "report_claims.csv"
-
-LONGEST_TITLE = 240
-"""If the claims have more characters, the title of a figure has only their outcomes."""
 
 
 def claim_paragraphs(results: Sequence[ClaimResult]) -> list[list[str]]:
@@ -47,21 +44,13 @@ def claim_tables(results: Sequence[ClaimResult], name: str = "claim") -> list[Pa
             lead = NONE if math.isnan(judgement.effect.value) else f"{judgement.effect.bound} {value}".lstrip()
             texts = each.against, judgement.outcome, lead, interval or NONE, f"{judgement.wins}/{judgement.seeds}"
             sections.setdefault(each.case, []).append(list(map(Cell, texts)))
-            kind = "as the rival's ratio to it" if judgement.relative else "as a difference"
-            notes[f"Lead of {result.claim.method} in {_measure(each)}, {kind}."] = None
+            kind, even = ("ratio", 1) if judgement.relative else ("difference", 0)
+            notes[f"Effect: the {kind} in {_measure(each)}; above {even}, {result.claim.method} is ahead."] = None
             notes |= dict.fromkeys(f"{f'{each.case}: ' * bool(each.case)}{line}." for line in _limits(result, each))
         caption = " ".join([_headline(result), *notes, _correction(result)])
-        columns = ["Against", "Outcome", "Lead", f"{_level(result.comparisons[0])} interval", "Wins"]
+        columns = ["Against", "Outcome", "Effect", f"{_level(result.comparisons[0])} interval", "Wins"]
         tables.append(PaperTable(f"{name}-{number}", caption, columns, sections))
     return tables
-
-
-def claim_title(results: Sequence[ClaimResult]) -> list[str]:
-    """Return the lines above a figure."""
-    headlines = [_headline(each, with_changes=False) for each in results]
-    if sum(map(len, headlines)) <= LONGEST_TITLE:
-        return [line for pair in zip(headlines, map(_leads, results), strict=True) for line in pair if line]
-    return ["; ".join(f"Claim {number} {each.outcome}" for number, each in enumerate(results, 1))]
 
 
 def claims_csv(results: Sequence[ClaimResult]) -> str:
@@ -82,24 +71,10 @@ def claims_csv(results: Sequence[ClaimResult]) -> str:
     return stream.getvalue()
 
 
-def _headline(result: ClaimResult, with_changes: bool = True) -> str:
+def _headline(result: ClaimResult) -> str:
     claim = result.claim
-    where = " in a changed setting" * bool(claim.changed)
-    where += f" ({', '.join(claim.changed)})" * (with_changes and bool(claim.changed))
+    where = f" in a changed setting ({', '.join(claim.changed)})" * bool(claim.changed)
     return f"Claim {result.outcome}{where}: {claim.text}{'.' * (not claim.text.endswith(('.', '?', '!')))}"
-
-
-def _leads(result: ClaimResult) -> str:
-    """Return the effects of a claim in one line; nothing if it would be too long for a title."""
-    parts, has_cases = [], len({each.case for each in result.comparisons}) > 1
-    for each in result.comparisons:
-        if not math.isnan(each.judgement.effect.value):
-            value, interval = _numbers(each)
-            lead = f"{each.judgement.effect.bound} {value}{' times' * each.judgement.relative}".lstrip()
-            details = f" ({_level(each)} interval {interval})" * bool(interval)
-            parts.append(f"over {_name(each.against)}{f' in {each.case}' * has_cases}: {lead}{details}")
-    line = f"Lead {'; '.join(parts)}."
-    return line if parts and len(line) <= LONGEST_TITLE else ""
 
 
 def _correction(result: ClaimResult) -> str:
@@ -116,16 +91,26 @@ def _sentence(result: ClaimResult, each: PlannedComparison) -> str:
     limits = [f"{line}." for line in _limits(result, each)]
     if math.isnan(judgement.effect.value):
         return " ".join([start, *limits])
-    value, interval = _numbers(each)
-    value = _QUALIFIERS[judgement.effect.bound] + value
+    is_behind = judgement.effect.value < judgement.relative
+    shown, ahead, behind = (_for_the_rival(each), rival, method) if is_behind else (each, method, rival)
+    value, interval = _numbers(shown)
+    value = _QUALIFIERS[shown.judgement.effect.bound] + value
     if each.by in CLAIM_COSTS and judgement.relative:
         multiple = WORDS[each.by].multiple if each.by in WORDS else f"as many {each.by}"
-        effect = f"{rival} needs {value} times {multiple} as {method} to reach {_goal(each)}"
+        effect = f"{behind} needs {value} times {multiple} as {ahead} to reach {_goal(each)}"
     else:
-        effect = f"The lead of {method} is {'a factor of ' * judgement.relative}{value} in {_measure(each)}"
+        effect = f"The lead of {ahead} is {'a factor of ' * judgement.relative}{value} in {_measure(each)}"
     details = [f"{_level(each)} confidence interval {interval}"] if interval else []
     details.append(f"{method} wins {judgement.wins} of {_count(judgement.seeds)}")
     return " ".join([start, f"{effect} ({'; '.join(details)}).", *limits])
+
+
+def _for_the_rival(each: PlannedComparison) -> PlannedComparison:
+    """Return a comparison whose effect is the lead of the rival."""
+    effect, relative = each.judgement.effect, each.judgement.relative
+    value, high, low = (-number if not relative else 1 / number if number else math.inf for number in effect[:3])
+    turned = Estimate(value, low, high, ">" if effect.bound == "<" else "<" if effect.bound == ">" else effect.bound)
+    return each._replace(judgement=each.judgement._replace(effect=turned))
 
 
 def _limits(result: ClaimResult, each: PlannedComparison) -> list[str]:

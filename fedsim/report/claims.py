@@ -16,6 +16,7 @@ from fedsim.runs.grouping.folds import seed_of
 from fedsim.runs.grouping.groups import Groups, prefer_finished
 from fedsim.runs.grouping.paired import Value
 from fedsim.runs.grouping.planned import Finding, Judgement, claim_outcome, judge
+from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.own_rows import own_means
 
 __all__: list[str] = []
@@ -72,6 +73,28 @@ def claim_results(cases: Sequence[Case]) -> list[ClaimResult]:
         ClaimResult(each, [compared(each, case, rival) for case in each.cases for rival in each.against])
         for each in claims
     ]
+
+
+def with_disagreements(result: ClaimResult, deciding: Mapping[str, tuple[str, Ranking]]) -> ClaimResult:
+    """Add the reason wherever the general ranking judges a pair differently, given its measure and itself by case."""
+
+    def explained(each: PlannedComparison) -> PlannedComparison:
+        (measure, ranking), pair = deciding.get(each.case, ("", Ranking({}))), (result.claim.method, each.against)
+        ranked = "confirmed" if ranking.beats(*pair) else "contradicted" if ranking.beats(*pair[::-1]) else "undecided"
+        if ranked == each.judgement.outcome or not set(pair) <= set(ranking.order):
+            return each
+        if measure != each.by:
+            why = f"it compares the {ranking.name}{'' if measure else ' with other options'}"
+        elif ranked == "undecided":
+            why = "it corrects for all pairs of methods"
+        elif each.flaws or each.judgement.effect.bound:
+            why = "it does not rule out a win after a missed target or a failed run"
+        else:
+            why = "Holm's correction, which it uses, is less strict here than Bonferroni's"
+        found = "does not separate the two" if ranked == "undecided" else "finds a significant difference"
+        return each._replace(remarks=[*each.remarks, f"The general ranking {found}, because {why}"])
+
+    return replace(result, comparisons=list(map(explained, result.comparisons)))
 
 
 def _target(case: Case) -> Target:

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 from fedsim.core.checks import check_int
 from fedsim.report.caveats import divergence_warnings, run_warnings, spacing_warnings
-from fedsim.report.claims import claim_results
+from fedsim.report.claims import ClaimResult, claim_results, with_disagreements
 from fedsim.report.comparison import check_level, choose_target, compare, find_baselines, unequal_conditions
 from fedsim.report.concurrency import concurrency_warnings
 from fedsim.report.measures import COSTS, WORDS
@@ -135,12 +135,22 @@ def report_of_cases(
         own |= {"baseline": baseline, "in_a_row": case.in_a_row, "failed": case.failed}
         return replace(make_report(case.groups, **own | given, **more), rank_by=case.rank_by)
 
-    of_study: dict[str, Any] = {"claims": claim_results(cases), "title": cases[0].title, "name": cases[0].name}
+    def claims(reports: Mapping[str, Report]) -> list[ClaimResult]:
+        is_as_stated = not given.keys() & {"target", "metric", "better", "in_a_row"}
+        deciding = {
+            label: (each.measure if is_as_stated else "", each.rankings[each.measure])
+            for label, each in reports.items()
+            if cases[0].claims and each.measure
+        }
+        return [with_disagreements(each, deciding) for each in claim_results(cases)]
+
+    of_study: dict[str, Any] = {"title": cases[0].title, "name": cases[0].name}
     # The limits and the scale of the y axis belong to the study's metric.
     stated = cases[0].figure.items()
     of_study["figure_options"] = {key: each for key, each in stated if not ("metric" in given and key.startswith("y"))}
     if not cases[0].label:
-        only = replace(report(cases[0], warn=warn, warnings=warnings, notes=notes), **of_study)
+        only = report(cases[0], warn=warn, warnings=warnings, notes=notes)
+        only = replace(only, claims=claims({"": only}), **of_study)
         return replace(only, remarks=remarks) if (remarks := _tuning_remarks(cases[0], only)) else only
     reports = {case.label: _without_automatic_target(report(case, warn=_ignore)) for case in cases}
     if all(each.comparison.target.level is None for each in reports.values()):
@@ -156,6 +166,7 @@ def report_of_cases(
     for line in lines:
         warn(line)
     remarks = [line for case in cases for line in _tuning_remarks(case, reports[case.label])]
+    of_study["claims"] = claims(reports)
     return ScenarioReport(cases, reports, [*warnings, *lines], notes, list(dict.fromkeys(remarks)), **of_study)
 
 

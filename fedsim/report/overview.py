@@ -89,7 +89,11 @@ def _heading(comparison: Comparison, ranking: Ranking, measure: str, has_tests: 
         parts.append(f"Late: mean {metric_title(target.metric, runs)} {LAST_FIFTH}")
     if ranking.is_tested and ranking.first != ranking.best:
         parts.append("Not decided: the seeds do not separate it from the best, however large the gap")
-    return ". ".join([*parts, *["The p-values have Holm's correction for all pairs"] * has_tests]) + "."
+        if has_tests and set(comparison.baselines.values()) - {ranking.order[0]}:
+            parts.append("Wins and p compare with the baseline, not with the best")
+    if has_tests:
+        parts.append("The p-values have Holm's correction for all pairs, and the intervals have none")
+    return ". ".join(parts) + "."
 
 
 def cost_text(ranking: Ranking, label: str) -> str:

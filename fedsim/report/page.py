@@ -43,6 +43,8 @@ tbody tr + tr td { border-top: 1px solid #e4e7eb; }
 figure { margin: 1.4rem 0; } figure img { max-width: 100%; width: 44rem; height: auto; }
 figcaption { color: #5a6370; font-size: .9rem; }
 code { font-size: .85em; } .verdict { font-size: 1.1rem; font-weight: 600; }
+.claim { font-size: 1.6rem; line-height: 1.3; margin: 1.2rem 0 .4rem; }
+.claim ~ .verdict { font-size: 1rem; font-weight: 400; } h1:has(~ .claim) { font-size: 1.1rem; }
 """
 
 
@@ -134,7 +136,8 @@ def _html_lists(paragraphs: Sequence[Sequence[str]]) -> list[str]:
     parts = []
     for first, *others in paragraphs:
         items = "".join(f"<li>{escape(line)}</li>" for line in others)
-        parts.append(f"<p><strong>{escape(first)}</strong></p><ul>{items}</ul>" if items else f"<p>{escape(first)}</p>")
+        claim = f'<p class="claim"><strong>{escape(first)}</strong></p><ul>{items}</ul>'
+        parts.append(claim if items else f"<p>{escape(first)}</p>")
     return parts
 
 
@@ -163,7 +166,8 @@ def as_cell(
     The ``claims`` and the ``verdict`` are at the top, and the tables in ``details`` are folded away at the end.
     """
     parts = _html_lists(claims)
-    parts += [f"<p><strong>{escape(' '.join(verdict))}</strong></p>"] if verdict else []
+    if text := escape(" ".join(verdict)):
+        parts.append(f"<p>{text}</p>" if claims else f"<p><strong>{text}</strong></p>")
     parts += [*_html_tables(tables), *(f"<p>{escape(note)}</p>" for note in notes), _html_image(figure, "curves", 120)]
     parts += ["<details><summary>all tables</summary>", *_html_tables(details), "</details>"] if details else []
     inner = "".join(parts)

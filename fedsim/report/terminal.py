@@ -15,6 +15,7 @@ from typing import TextIO
 from rich import box
 from rich.cells import cell_len
 from rich.console import Console
+from rich.style import Style
 from rich.table import Table
 from rich.text import Text
 
@@ -50,15 +51,16 @@ def as_text(tables: Sequence[TextTable]) -> str:
     return stream.getvalue()
 
 
-def paragraphs_text(paragraphs: Sequence[Sequence[str]]) -> str:
-    """Return paragraphs with line breaks. In each, the lines after the first are a list."""
+def paragraphs_text(paragraphs: Sequence[Sequence[str]], bold: bool = False) -> str:
+    """Return paragraphs with line breaks. In each, the lines after the first are a list, whose heading may be ``bold``."""
     width = min(shutil.get_terminal_size().columns, OVERVIEW_WIDTH) if sys.stdout.isatty() else OVERVIEW_WIDTH
     lines = []
     for paragraph in paragraphs:
         for number, line in enumerate(paragraph):
             first, others = ("- ", "  ") if number else ("", "")
             text = printable(one_line(line))
-            lines += textwrap.wrap(text, width, initial_indent=first, subsequent_indent=others, break_on_hyphens=False)
+            parts = textwrap.wrap(text, width, initial_indent=first, subsequent_indent=others, break_on_hyphens=False)
+            lines += map(Style(bold=True).render, parts) if bold and not number and paragraph[1:] else parts
         lines.append("")
     return "".join(f"{line}\n" for line in lines)
 
@@ -142,7 +144,7 @@ def fitted(table: TextTable, width: int, gap: int) -> list[tuple[TextTable, list
 
 def _words(text: str) -> list[str]:
     """Return the pieces between which a line may break. Numbers with intervals, and [units], stay whole."""
-    if re.fullmatch(r"([*†+]?[<>~] )?\S+( (±|\+/-) \S+)?( \((\d+(/\d+)?|\S+ to \S+)\))?|\d+ of \d+", text):
+    if re.fullmatch(r"([*†+]?[<>~] )?\S+( (±|\+/-) \S+)?( \((\d+(/\d+)?|\S+ to \S+)\))?|\d+ of \d+|not decided", text):
         return [text]
     return re.findall(r"\[[^]]{,20}](?!\S)|[\d.]+ [a-z]{,12}(?:,|$)(?!\S)|\S+", text) or [""]
 

@@ -107,6 +107,8 @@ class _Sentences:
         else:
             claim = f"is behind {best} by a factor of {value}"
         doubt = ", which is not significant" if other in self.undecided and ranking.is_tested else ""
+        if doubt and not pair.estimate.bound and pair.estimate.low > ranking.relative:
+            doubt += " after the correction for all pairs"
         return f"{name} {claim}{doubt} ({'; '.join(details)})"
 
     def outlook(self) -> str:
