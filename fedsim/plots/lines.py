@@ -178,7 +178,7 @@ def _texts(groups: Groups, ax: Axes | None) -> dict[str, str]:
 
 
 def _names(groups: Groups) -> dict[str, list[str]]:
-    """Return the names of each group: its label as tables, figures and its study spell it, and then those of its strategy.
+    """Return the names of each group: its label in tables, figures and its study, and then those of its strategy.
 
     A label names only its own group, so "FedAvg" does not also mean "FedAvg, deadline".
     """

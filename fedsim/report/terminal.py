@@ -52,7 +52,7 @@ def as_text(tables: Sequence[TextTable]) -> str:
 
 
 def paragraphs_text(paragraphs: Sequence[Sequence[str]], bold: bool = False) -> str:
-    """Return paragraphs with line breaks. In each, the lines after the first are a list, whose heading may be ``bold``."""
+    """Return paragraphs with line breaks. The lines after the first are a list, whose heading may be ``bold``."""
     width = min(shutil.get_terminal_size().columns, OVERVIEW_WIDTH) if sys.stdout.isatty() else OVERVIEW_WIDTH
     lines = []
     for paragraph in paragraphs:
@@ -74,13 +74,14 @@ def print_verdict(verdict: Sequence[str], table: TextTable, file: TextIO, all_co
         console.print(Text(printable(one_line(sentence)), style="bold"))
     # The files have all columns. Here the less important ones make way, so that the table stays in one piece.
     late = [name for name in table.columns[3:] if name.startswith("late ")]
-    costs = [name for name in reversed(table.columns) if re.match(r"\w+ to -?\d", name)]  # these lose their intervals
-    for name in (*late, *costs, "wins", "p"):
+    costs = [name for name in reversed(table.columns) if re.match(r"\w+ to -?\d", name)]
+    steps = [(late, r" ± \S+"), (late, ""), (costs, r" \(\S+ to \S+\)"), (["wins", "p"], "")]
+    for name, interval in ((name, interval) for names, interval in steps for name in names):
         if all_columns or name not in table.columns or len(fitted(table, console.width + 2, 2)) == 1:
             continue
-        if name in costs:
+        if interval:  # the column loses only this
             at = table.columns.index(name)
-            rows = [[*row[:at], re.sub(r" \(\S+ to \S+\)", "", row[at]), *row[at + 1 :]] for row in table.rows]
+            rows = [[*row[:at], re.sub(interval, "", row[at]), *row[at + 1 :]] for row in table.rows]
             table = replace(table, rows=rows)
         else:
             kept = [each != name for each in table.columns]
@@ -118,7 +119,8 @@ def fitted(table: TextTable, width: int, gap: int) -> list[tuple[TextTable, list
         gap: number of characters that each column needs besides its text.
     """
     columns = list(zip(table.columns, *table.rows, strict=True))
-    least = [max(cell_len(word) for text in column for word in _words(text)) for column in columns]
+    words = [[*(word[:LONGEST_WORD] for word in _words(name)), *cells] for name, *cells in columns]
+    least = [max(cell_len(word) for text in column for word in _words(text)) for column in words]
     least = [min(each, LONGEST_WORD) if index == 0 else min(each, 2 * LONGEST_WORD) for index, each in enumerate(least)]
     repeated = [0, *(index for index, name in enumerate(table.columns) if name == "target")]
     pieces = [list(repeated)]

@@ -74,7 +74,36 @@ def test_each_format_begins_with_the_claim_and_the_time_is_given_once(tmp_path):
     for text in (repr(report), report.verdict[0], report.text("rich"), report.text("markdown"), latex):
         assert text.startswith("Claim confirmed: Faster.")
     assert report._markdown().count("| time to ") + report._markdown().count("  time to ") == 1
-    assert report.figure().get_suptitle().startswith("Claim confirmed: Faster.\nLead over B: 3.97 times (95 % interval")
+    assert not report.figure().get_suptitle()
+
+
+def report_of_times(folder, claim, **times):
+    def run(seed, time):
+        table = {"accuracy": [0.1, 0.1, 0.9, 0.9], "time": [0.0, time - 0.1, time, 100.0]}
+        return load(write_run(folder / str(time), seed=seed, table=table))
+
+    groups = {label: [*map(run, range(3), each)] for label, each in times.items()}
+    return report_of_cases([Case(targets=[0.5], groups=groups, claims=[claim])], warn=lambda _: None)
+
+
+def test_a_method_that_is_behind_has_no_lead(tmp_path):
+    report = report_of_times(tmp_path, Claim("Faster", "B", ["A"], "time"), A=(10, 12, 16), B=(40, 50, 60))
+    low, high = np.exp(stats.ttest_rel(np.log([40, 50, 60]), np.log([10, 12, 16])).confidence_interval())
+    assert report.verdict[1].startswith("Against A: contradicted. B needs 3.97 times as long as A")
+    assert f"interval {low:.2f} to {high:.2f}" in report.verdict[1]
+    assert "lead" not in report.text("latex").lower()
+
+
+@pytest.mark.parametrize(
+    ("by", "rival", "reason"),
+    [
+        ("final", (40, 50, 60), "finds a significant difference, because it compares the time to target."),
+        ("time", (15, 22, 36), "does not separate the two, because it corrects for all pairs of methods."),
+    ],
+)
+def test_a_claim_says_why_the_ranking_differs(by, rival, reason, tmp_path):
+    report = report_of_times(tmp_path, Claim("Better", "A", ["B"], by), A=(10, 12, 16), B=rival, C=(90, 9, 30))
+    assert report.verdict[1].endswith(reason)
 
 
 def test_a_report_from_python_draws_the_figure_that_its_study_states(tmp_path):

@@ -11,6 +11,7 @@ from support.every_strategy import NAMES, WALKING, assembled
 
 import fedsim
 from fedsim.core.concurrency import Allowance
+from fedsim.devices import NoNetwork
 from fedsim.report import make_report
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.studies.file import read_study
@@ -30,7 +31,7 @@ class Modest(FedBuff):
 
 
 def run(strategy: fedsim.Strategy, **options: Any) -> fedsim.Run:
-    options = {"clients": 6, "cohort": 2} | options
+    options = {"clients": 6, "cohort": 2, "system": fedsim.devices.System(network=NoNetwork())} | options
     return fedsim.simulate(strategy, fedsim.Quadratic(), stop=fedsim.Stop(time_limit=3), **options)
 
 
@@ -39,7 +40,9 @@ def run(strategy: fedsim.Strategy, **options: Any) -> fedsim.Run:
 def test_a_strategy_trains_as_many_clients_as_it_states(name: str, tmp_path: Path) -> None:
     busy, more = [], ["edges.count=2"] * (name == "hierfavg")
     done = assembled(name, *SMALL, *more, out=tmp_path).run(lambda sim: busy.append((sim.version, sim.in_flight)))
-    later = [count for version, count in busy if version > 1 or name == "fedat"]  # some begin with all clients
+    later = [
+        count for version, count in busy if version > 1 or name in ("fedat", "fedfix")
+    ]  # some begin with all clients
     assert done.manifest["allowed_concurrency"]["clients"] == max(later)
 
 
@@ -71,7 +74,8 @@ def test_a_study_warns_before_it_runs_and_its_remedy_works(capsys: Any) -> None:
     settings = {"problem": "quadratic", "clients": 30, "cohort": 10}
     study = {"settings": settings, "budget": {"time_limit": 1}, "methods": methods}
     Plan(read_study(study, {}), [], True, False)
-    assert "(fedcompass: 30; fedavg, fedbuff: 10)" in (said := capsys.readouterr().err)
+    said = capsys.readouterr().err
+    assert "(fedcompass: 30; fedavg, fedbuff: 10)" in said
     for key, value, label in re.findall(r"(\S+)=(\d+) for (\w+)", said):
         methods[label][key] = int(value)
     Plan(read_study(study, {}), [], True, False)

@@ -19,6 +19,8 @@ from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError
 from fedsim.report import make_report
 from fedsim.report.formats import ranking_csv
+from fedsim.report.tables import TextTable
+from fedsim.report.terminal import print_verdict
 from fedsim.report.verdict import _rounded
 from fedsim.runs import load
 
@@ -199,3 +201,10 @@ def test_a_noisy_method_behind_a_beaten_one_is_not_marked_but_named(runs):
     assert [row[:2] for row in report.overview.rows] == [["A", "best"], ["steady", ""], ["noisy", "not decided"]]
     assert re.fullmatch("A is ahead .*; its lead over noisy is not decided.", report.verdict[0])
     assert report.rankings["time"].first == ["A", "noisy"]
+
+
+def test_a_full_table_keeps_each_row_in_one_line():
+    names = ["group", "place", "time to 0.75 [s]", "speed-up over FedAvg", "wins", "p", "late accuracy"]
+    numbers = ["16.7 (11.4 to 24.3)", "1.56 (1.02 to 2.39)", "10 of 10", "< 0.001", "0.8023 ± 0.0162"]
+    print_verdict([], TextTable("", names, [["FedAvg, deadline", "not decided", *numbers]]), file := io.StringIO())
+    assert re.search("FedAvg, deadline +not decided .* 0.8023", file.getvalue())
