@@ -51,6 +51,7 @@ flags
   -m, --multirun        run every combination of comma-separated values: seed=0,1,2 strategy=fedavg,fedbuff
   -j, --jobs N          runs of a sweep at a time; default one per core
   --allow-changes       continue stopped runs of a sweep although code or versions have changed since
+  --redo                repeat the runs of a sweep whose files you have edited since
   --cfg job             print the composed configuration and stop
   -sc install=bash      print the tab completion script: eval "$(fedsim -sc install=bash)"
 """

@@ -298,7 +298,7 @@ def _add_run_and_resume(commands: argparse._SubParsersAction[_Parser]) -> None:
     run = commands.add_parser(
         "run", help="run one configuration, or a sweep with -m", add_help=False, allow_abbrev=False
     )
-    for flags in (("-h", "--help"), ("-m", "--multirun"), ("--allow-changes",)):
+    for flags in (("-h", "--help"), ("-m", "--multirun"), ("--allow-changes",), ("--redo",)):
         run.add_argument(*flags, action="store_true")
     run.add_argument("-j", "--jobs")
     run.add_argument("--cfg", nargs="?", const="")

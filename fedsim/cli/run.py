@@ -29,7 +29,7 @@ from fedsim.runs.trained.stored_parts import section_of
 from fedsim.runs.trust import distrusting, is_trusted
 from fedsim.sweeps import sweep
 
-FLAGS = ("-m", "--multirun", "-j", "--jobs", "--allow-changes", "--cfg", "--help")
+FLAGS = ("-m", "--multirun", "-j", "--jobs", "--allow-changes", "--redo", "--cfg", "--help")
 """The flags of ``fedsim run``, to suggest one for a flag that does not exist."""
 
 CANNOT_CHANGE = (
@@ -55,11 +55,14 @@ def main(options: argparse.Namespace, words: Sequence[str]) -> int:
             raise ConfigError(f"{word}: unknown flag, {suggest(word, FLAGS)}; settings have no dashes: rounds=3")
     if options.cfg not in (None, "job"):
         raise ConfigError("--cfg: must be followed by job")
+    redo = getattr(options, "redo", False)  # older programs pass no such flag
     if options.multirun:
         if options.cfg:
             raise ConfigError("--cfg: shows one configuration, not a sweep; leave out -m")
         jobs = None if options.jobs is None else check_int("--jobs", parse_scalar(options.jobs), minimum=1)
-        return sweep(words, jobs, options.allow_changes)
+        return sweep(words, jobs, options.allow_changes, redo)
+    if redo:
+        raise ConfigError("--redo: is for sweeps, add -m; for one run use overwrite=true")
     if options.jobs is not None:
         raise ConfigError(f"--jobs={options.jobs}: is for sweeps, add -m")
     if options.allow_changes:

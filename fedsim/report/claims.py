@@ -63,7 +63,7 @@ def claim_results(cases: Sequence[Case]) -> list[ClaimResult]:
         for case in each.cases
         for rival in each.against
     }
-    targets = {label: _target(found[label]) for label in {case for case, _, _ in planned} if label in found}
+    targets = {label: target_of(found[label]) for label in {case for case, _, _ in planned} if label in found}
 
     def compared(claim: Claim, case: str, rival: str) -> PlannedComparison:
         groups = {label: found[case].groups.get(label, ()) if case in found else () for label in (claim.method, rival)}
@@ -97,7 +97,8 @@ def with_disagreements(result: ClaimResult, deciding: Mapping[str, tuple[str, Ra
     return replace(result, comparisons=list(map(explained, result.comparisons)))
 
 
-def _target(case: Case) -> Target:
+def target_of(case: Case) -> Target:
+    """Return the metric of a case, with the level that its study states."""
     level = case.targets[0] if case.targets else None
     groups = prefer_finished(case.groups)
     target = choose_target(groups, metric=case.metric, level=level, better=case.better, warn=lambda _: None)

@@ -20,6 +20,7 @@ from fedsim.report.terminal import printable
 from fedsim.runs import print_warning
 from fedsim.runs.grouping.cases import has_scenarios, lists_cases
 from fedsim.runs.grouping.groups import Groups, Labels, as_groups, common_folder, prefer_finished
+from fedsim.runs.grouping.study_record import StudyRecord
 
 
 def main(
@@ -90,6 +91,8 @@ def main(
         from fedsim.report.best import keep_best  # imports torch, which takes seconds
         from fedsim.report.choice import choice_table, criterion_for
 
+        for line in StudyRecord.read(Path(directories[0])).warnings if is_study else ():
+            warn(line)
         groups = as_groups(directories, warn)
         runs = [run for each in prefer_finished(groups).values() for run in each]
         level = target[0] if isinstance(target, Sequence) else target

@@ -20,8 +20,10 @@ from fedsim.report.result import Report
 from fedsim.report.scenarios import ScenarioReport
 from fedsim.report.tables import TextTable
 from fedsim.runs.grouping.cases import Case, cases_of_runs, listed_cases, relabelled_cases
+from fedsim.runs.grouping.group_list import ListedRun
 from fedsim.runs.grouping.groups import Labels, Runs, as_groups, prefer_evaluated, prefer_finished, relabelled
 from fedsim.runs.grouping.origins import origin_warnings
+from fedsim.runs.grouping.study_record import StudyRecord
 from fedsim.runs.loading import Warn, print_warning
 
 __all__ = ["make_report"]
@@ -85,10 +87,20 @@ def make_report(
     only = runs[0] if isinstance(runs, list) and len(runs) == 1 else runs
     listed = cases_of_runs(runs, note) if isinstance(runs, list) else []
     if listed or (isinstance(only, str | os.PathLike) and (listed := listed_cases([Path(only)], warn=note))):
+        source: Any = runs[0] if isinstance(runs, list) else runs
+        record = StudyRecord.read(source.study if isinstance(source, ListedRun) else Path(source))
+        for line in record.warnings:
+            note(line)
         cases, baseline = relabelled_cases(listed, labels, baseline)
-        given = {"target": target, "metric": metric, "baseline": baseline, "better": better, "in_a_row": in_a_row}
-        report = report_of_cases(cases, warn, lines, notes, extra_tables=extra_tables, failed=failed or None, **given)
-        return cast("Report", report)
+        given: dict[str, Any] = {
+            "target": target,
+            "metric": metric,
+            "baseline": baseline,
+            "better": better,
+            "in_a_row": in_a_row,
+        }
+        given |= {"extra_tables": extra_tables, "failed": failed or None}
+        return cast("Report", report_of_cases(cases, warn, lines, notes or record.notes, record.caveats, **given))
     in_a_row = 1 if in_a_row is None else in_a_row
     found = as_groups(runs, note)
     groups = relabelled(found, labels)
@@ -119,11 +131,12 @@ def report_of_cases(
     warn: Warn = print_warning,
     warnings: Sequence[str] = (),
     notes: Sequence[str] = (),
+    caveats: Sequence[str] = (),
     **options: Any,
 ) -> Report | ScenarioReport:
     """Compare the methods within each case; arguments as for :func:`~fedsim.report.make_report`.
 
-    A study without scenarios and without a varied setting gets a plain report.
+    A study without scenarios and without a varied setting gets a plain report. Each verdict repeats the ``caveats``.
     """
     given = {key: each for key, each in options.items() if each is not None}
 
@@ -133,7 +146,8 @@ def report_of_cases(
         if "metric" in given and given["metric"] != (case.metric or choose_target(case.groups, warn=_ignore).metric):
             own = {}  # the study's target is a level of its own metric
         own |= {"baseline": baseline, "in_a_row": case.in_a_row, "failed": case.failed}
-        return replace(make_report(case.groups, **own | given, **more), rank_by=case.rank_by)
+        made = make_report(case.groups, **own | given, **more)
+        return replace(made, rank_by=case.rank_by, caveats=[*made.caveats, *caveats])
 
     def claims(reports: Mapping[str, Report]) -> list[ClaimResult]:
         is_as_stated = not given.keys() & {"target", "metric", "better", "in_a_row"}

@@ -38,14 +38,14 @@ def with_fitting_claims(study: Study, stated: Study) -> Study:
     claims, warnings = [], []
     for number, claim in enumerate(study.claims, 1):
         if (misfit := _misfit(claim, study)) is None:
-            old, new = _conditions(claim, stated), _conditions(claim, study)
+            old, new = claim_conditions(claim, stated), claim_conditions(claim, study)
             changed = [key for key in new | old if old.get(key) != new.get(key)]
             claims.append(replace(claim, changed=list(dict.fromkeys([*claim.changed, *changed]))))
         elif _misfit(claim, stated) is None:
             warnings.append(f"the claim '{claim.text}' is left out, because the study was changed: {misfit}")
         else:
             raise ConfigError(f"claim {number}: {misfit}")
-    return replace(study, claims=claims, warnings=warnings)
+    return replace(study, claims=claims, warnings=warnings, stated=stated)
 
 
 def _claim(where: str, value: Any) -> Claim:
@@ -92,7 +92,7 @@ def _misfit(claim: Claim, study: Study) -> str | None:
     return None
 
 
-def _conditions(claim: Claim, study: Study) -> dict[str, Any]:
+def claim_conditions(claim: Claim, study: Study) -> dict[str, Any]:
     """Return all that determines the outcome of a claim, by the name that a report gives to a change."""
     found = {key: each for key, each in study.settings.items() if key.partition(".")[0] not in EXECUTION}
     found |= {key: getattr(study, key) for key in ("budget", "seeds", "metric", "better", "vary")}

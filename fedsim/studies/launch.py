@@ -20,6 +20,7 @@ from fedsim.configuration.hydra_versions import plugin_choice
 from fedsim.core.errors import error_text, user_traceback
 from fedsim.core.shell import quoted
 from fedsim.runs import Run, is_complete, load, print_warning
+from fedsim.studies.longer import continue_shorter
 from fedsim.studies.plan import PlannedRun
 from fedsim.sweeps.checks import MemberChecks
 from fedsim.sweeps.command import _compose_sweep, _plugin_settings
@@ -56,6 +57,7 @@ class Launch:
         with open_dict(config):
             config.hydra.sweeper.params = dict.fromkeys(columns, "")
         paths = folders_of(runs, folder)
+        runs = continue_shorter(runs, paths, folder)
         runner, checks = MemberRunner(self._allow_changes, verbose=self._verbose), MemberChecks()
         for each in runs if plugin_choice(config, "launcher") != "fedsim" else ():  # fedsim's launcher does the same
             assembly = Assembly({**each.config, "out": None}, each.choices)

@@ -66,7 +66,7 @@ class Plan:
     """
 
     def __init__(self, study: Study, hydra_overrides: Sequence[str], trust: bool, rerun: bool) -> None:
-        self.study, self._rerun = study, rerun
+        self.study, self.rerun = study, rerun
         self.cases = cases_of(study)
         self.methods = [method for _, alone in self.cases for method in alone.methods]
         """Each method once for each case."""
@@ -137,7 +137,7 @@ class Plan:
         ):
             shared = {"client_eval_every": 1} | shared  # otherwise only the last row has the personal measure
         no_limits = dict.fromkeys(LIMITS)  # an experiment may bring any of them
-        settings = {**no_limits, **shared, **own, "overwrite": self._rerun}
+        settings = {**no_limits, **shared, **own, "overwrite": self.rerun}
         overrides = [*self._search_path, *(f"{key}={value_text(value)}" for key, value in settings.items())]
         if method.epochs and "experiment" in settings:
             overrides += without_federation(settings, self._composer, self._search_path)

@@ -11,13 +11,16 @@ from fedsim.core.errors import FedsimError
 from fedsim.report.choice import AT_THE_EDGE, Candidate, Choice, Criterion, choose, criterion_for, values_text
 from fedsim.report.making import report_of_cases
 from fedsim.runs import Run, print_warning
+from fedsim.studies.cases import cases_of
+from fedsim.studies.edits import first_plan, with_marks
 from fedsim.studies.file import LIMITS
-from fedsim.studies.launch import complete_runs
-from fedsim.studies.outdated import has_other_fedsim, outdated_runs, set_aside
+from fedsim.studies.launch import complete_runs, folders_of
+from fedsim.studies.outdated import has_other_fedsim, outdated_runs
 from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.result import FINAL, TUNING, StudyResult
 from fedsim.studies.study import Method, in_fold
 from fedsim.sweeps.naming import member_key
+from fedsim.sweeps.outdated import describe, set_aside
 
 Launcher = Callable[[Sequence[PlannedRun], Path, Sequence[str]], None]
 """Makes runs in a folder. The last argument has the settings that get a column in its ``index.csv``."""
@@ -35,6 +38,8 @@ class Stages:
         self.warnings = list(plan.printed)
         self.failed: list[str] = []
         self.tuned_by: dict[str, str] = {}
+        self._lost: list[Sequence[str]] = []
+        """The failed final runs, as the study's record has them."""
 
     def _warn(self, line: str) -> None:
         if line not in self.warnings:
@@ -51,9 +56,11 @@ class Stages:
         Raises:
             FedsimError: if no method has a complete run.
         """
-        for line in self.plan.warnings:
+        record = first_plan(self.study, self.folder, self.plan.rerun)
+        study, caveats = with_marks(self.study, record)
+        for line in (*self.plan.warnings, *caveats):
             self._warn(line)
-        study, choices = self.study, self._tune()
+        choices = self._tune()
         chosen = {}
         for method in self.plan.methods:
             if len(method.points) == 1:
@@ -61,6 +68,7 @@ class Stages:
             for name in (in_fold(method.name, fold) for fold in self.plan.folds[method.name]):
                 if name in choices and (best := choices[name].best) is not None:
                     chosen[name] = dict(best.values)
+        record.write(self.folder)  # a study that is stopped may have results, too
         groups = self._final_runs(chosen)
         if not groups:
             raise FedsimError(f"{self.folder}: no method has a complete run, because all have failed")
@@ -71,7 +79,7 @@ class Stages:
                 failed=[each.label for each in alone.methods if each.label not in own],
                 tuned_by=self.tuned_by.get(case.label, ""),
             )
-            for case, alone in self.plan.cases
+            for case, alone in cases_of(study)
             if (own := {each.label: groups[each.name] for each in alone.methods if each.name in groups})
         ]
         seeds = f"seed{'s' if len(study.tuning_seeds) > 1 else ''} {', '.join(map(str, study.tuning_seeds))}"
@@ -80,7 +88,8 @@ class Stages:
             for label, each in choices.items()
             if label in chosen
         ]
-        report = report_of_cases(cases, self._print_unless_shown, warnings=self.warnings, notes=notes)
+        report = report_of_cases(cases, self._print_unless_shown, self.warnings, notes, caveats=caveats)
+        record._replace(warnings=self.warnings, notes=notes, caveats=caveats, failed=self._lost).write(self.folder)
         return StudyResult(study, self.folder, report, chosen, choices, self.failed, cases)
 
     def _final_runs(self, chosen: Mapping[str, Mapping[str, Any]]) -> dict[str, list[Run]]:
@@ -91,6 +100,11 @@ class Stages:
                 if (point := chosen.get(in_fold(method.name, fold), chosen.get(method.name))) is not None:
                     planned.setdefault(method.name, []).extend(self.plan.runs(method, point, study.seeds, fold))
         complete = self._sweep([run for runs in planned.values() for run in runs], FINAL)
+        scenarios = {case.label: case.scenario for case, _ in self.plan.cases}
+        for method in self.plan.methods:
+            if lost := [each for each in planned.get(method.name, ()) if each.name not in complete]:
+                paths = folders_of(lost, self.folder / FINAL).values()
+                self._lost += [(path.name, method.name, method.label, scenarios[method.case]) for path in paths]
         groups = {}
         for label in (each.name for each in self.plan.methods):
             runs = [complete[each.name] for each in planned.get(label, ()) if each.name in complete]
@@ -166,7 +180,7 @@ class Stages:
             path: files for path, files in outdated_runs(distinct, self.folder / stage).items() if path not in kept
         }:
             self._warn(
-                f"{stage}: {_describe(late)}, which changed during the study or differs on another machine; run the "
+                f"{stage}: {describe(late)}, which changed during the study or differs on another machine; run the "
                 "study again"
             )
         if older := [run for run in complete.values() if has_other_fedsim(run)]:
@@ -182,15 +196,7 @@ class Stages:
         """Set aside the runs of a stage whose files have changed, or with ``allow_changes`` warn and return them."""
         outdated = outdated_runs([each for each in runs if not each.config["overwrite"]], self.folder / stage)
         if outdated and self.allow_changes:
-            self._warn(f"{stage}: {_describe(outdated)}; without --allow-changes, the study runs the present code")
+            self._warn(f"{stage}: {describe(outdated)}; without --allow-changes, the study runs the present code")
             return outdated
-        if outdated:
-            place = set_aside(list(outdated), self.folder / stage)
-            print_warning(f"{stage}: {_describe(outdated)}; moved to {place}, and made again with the present code")
+        set_aside(outdated, self.folder / stage, self.folder)
         return ()
-
-
-def _describe(outdated: Mapping[Path, Sequence[str]]) -> str:
-    """Return a text about some runs, given the changed files of each."""
-    files = sorted({name for names in outdated.values() for name in names})
-    return f"{len(outdated)} run{'s' if len(outdated) > 1 else ''} used another version of {', '.join(files)}"

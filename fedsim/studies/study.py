@@ -101,6 +101,8 @@ class Study:
     """The name of the file, which stands for a missing title."""
     warnings: Sequence[str] = ()
     """Lines about the claims that are left out."""
+    stated: Study | None = field(default=None, compare=False, repr=False)
+    """The study for which the claims were stated: without overrides, or its base."""
 
     def with_values(self, chosen: Mapping[str, Mapping[str, Any]], cases: Sequence[str] = ("",)) -> dict[str, Any]:
         """Return the content of a file for this study, with ``chosen`` values in place of grids.

@@ -19,7 +19,11 @@ from fedsim.tables import RunList
 
 
 def sweep(
-    *settings: str | Mapping[str, Any], jobs: int | None = None, allow_changes: bool = False, **more: Any
+    *settings: str | Mapping[str, Any],
+    jobs: int | None = None,
+    allow_changes: bool = False,
+    redo: bool = False,
+    **more: Any,
 ) -> RunList:
     """Run all combinations of some settings in parallel processes, and return the complete runs, with their tables.
 
@@ -32,6 +36,7 @@ def sweep(
             must be inside one. A value may be a class or function, also one of a notebook: ``{"strategy": Mine}``.
         jobs: number of runs at a time; default: one per core.
         allow_changes: continue stopped runs although code or versions have changed.
+        redo: set aside the runs for which your own code has changed, and make them again.
         more: further settings, such as ``strategy=["fedavg", "fedbuff"]`` or ``out="runs/mine"``.
 
     Raises:
@@ -46,7 +51,8 @@ def sweep(
         for each in named:
             words += [each] if isinstance(each, str) else [_word(key, value) for key, value in each.items()]
         verbose = not in_notebook()  # there, a line for each run would push the progress bar out of view
-        folder, outcomes, *_ = run_sweep(words, check_optional_int("jobs", jobs, minimum=1), allow_changes, verbose)
+        jobs = check_optional_int("jobs", jobs, minimum=1)
+        folder, outcomes, *_ = run_sweep(words, jobs, allow_changes, verbose, redo)
     if not outcomes:
         return RunList(load_all([folder]))
     if failed := [name for name, each in outcomes.items() if each.status == "failed"]:

@@ -9,14 +9,16 @@ from typing import Any
 
 from fedsim.configuration.assemble import Assembly
 from fedsim.core.concurrency import Allowance
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.problems import Problem
+from fedsim.runs import is_complete, load
 from fedsim.runs.parts import objects_of
 from fedsim.runs.preparation.memory import check_memory
 from fedsim.runs.preparation.prepare import prepare
 from fedsim.runs.provenance.identity import data_identity, identify
 from fedsim.runs.reference import prepare_training
 from fedsim.runs.simulate import check_final_state, check_own_models
+from fedsim.runs.storage.directory import in_use
 from fedsim.runs.storage.summary import allowance_of
 from fedsim.simulation.program import ServerProgram
 from fedsim.sweeps.members import Action, MemberRunner, data_key, next_action
@@ -104,6 +106,8 @@ class MemberChecks:
             warn: is called with each warning, of the form ``path: text``.
             whole: False to check only the data and the folder.
         """
+        if path and runner.redo and (files := edited_since(assembly.config, assembly.choices, path)):
+            runner.outdated[path], path = files, None
         if release := runner.readings.choose(assembly, path):
             warn(
                 f"{path or 'a new run'}: reads its data as fedsim {release} did, like the stored runs of this sweep; "
@@ -130,3 +134,13 @@ def changed_files(config: Mapping[str, Any], choices: Mapping[str, str], manifes
     present = identify(assembly.config, assembly.choices, objects_of(assembly))["own_code"]
     # If a file is no longer imported, the file that imported it has changed.
     return sorted(name for name, sha256 in stored.items() if present.get(name, sha256) != sha256)
+
+
+def edited_since(config: Mapping[str, Any], choices: Mapping[str, str], path: Path) -> list[str]:
+    """Return :func:`changed_files` for the run in a folder; none if there is no run, or a process is writing it."""
+    try:
+        manifest = load(path).manifest
+    except FedsimError:  # there is no run yet, or the launcher reports its damage
+        return []
+    files = changed_files(config, choices, manifest)
+    return files if files and (is_complete(path) or not in_use(path)) else []

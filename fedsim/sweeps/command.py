@@ -37,6 +37,7 @@ from fedsim.sweeps.grids import grid_words, own_grids
 from fedsim.sweeps.index import check_folder
 from fedsim.sweeps.loader import MemberLoader
 from fedsim.sweeps.members import MemberRunner, Objective, Outcome
+from fedsim.sweeps.outdated import set_aside
 from fedsim.sweeps.storage import stored_trials
 from fedsim.sweeps.validation import check_members, values_by_key, warn_of_own_defaults
 
@@ -55,13 +56,14 @@ class SweepResult(NamedTuple):
     varied: Collection[str]
 
 
-def sweep(words: Sequence[str], processes: int | None = None, allow_changes: bool = False) -> int:
+def sweep(words: Sequence[str], processes: int | None = None, allow_changes: bool = False, redo: bool = False) -> int:
     """Run a sweep and print its outcome.
 
     Args:
         words: overrides in Hydra's grammar, with several values for some keys.
         processes: number of members that run at a time; None for the launcher's default.
         allow_changes: resume stopped members although code or versions of libraries have changed.
+        redo: set aside the runs for which the user's files have changed, and make them again.
 
     Returns:
         0 if all members are complete, else 1.
@@ -70,11 +72,15 @@ def sweep(words: Sequence[str], processes: int | None = None, allow_changes: boo
         ConfigError: before anything is written, if any member cannot run.
         Interrupted: after a signal, when all running members have saved their state.
     """
-    return _print_outcome(*run_sweep(words, processes, allow_changes))
+    return _print_outcome(*run_sweep(words, processes, allow_changes, redo=redo))
 
 
 def run_sweep(
-    words: Sequence[str], processes: int | None = None, allow_changes: bool = False, verbose: bool = True
+    words: Sequence[str],
+    processes: int | None = None,
+    allow_changes: bool = False,
+    verbose: bool = True,
+    redo: bool = False,
 ) -> SweepResult:
     """Run a sweep as :func:`sweep` does, and return its result. ``verbose`` prints a line for each run that ends."""
     overrides = _prepare_overrides(read_words(words))
@@ -84,6 +90,8 @@ def run_sweep(
     given_folder = _given_folder(config)
     if given_folder is not None:
         check_folder(given_folder)
+    elif redo:
+        raise ConfigError("--redo: needs the folder of the sweep, add out=FOLDER")
     # A sweeper may have more overrides in its setting `params`.
     params = grid_words(config.hydra.sweeper.get("params"))
     grids = [each for grid in own_grids(config, [*params, *overrides]).values() for each in grid]
@@ -94,8 +102,10 @@ def run_sweep(
         keys = ",".join(key for key, values in varied.items() if len(values) > 1)
         name = "${member_name:" + keys + "}"
         overrides.append(f"hydra.sweep.subdir={quoted(name)}")
-    runner = MemberRunner(allow_changes, verbose=verbose)
+    runner = MemberRunner(allow_changes, verbose=verbose, redo=redo)
     objective, runner.optional_keys = check_members(config, [*params, *overrides], varied, given_folder, runner)
+    if redo and objective is not None:
+        raise ConfigError("--redo: a search has chosen its trials by the old results; start it in another folder")
     warn_of_own_defaults([*params, *overrides], varied)
     if plugin_choice(config, "sweeper") == "optuna" and isinstance(url := config.hydra.sweeper.storage, str):
         trials = stored_trials(url, config.hydra.sweeper.study_name)
@@ -103,6 +113,8 @@ def run_sweep(
             overrides[overrides.index(_SAMPLER_SEED)] = f"hydra.sweeper.sampler.seed={int(config.seed) + trials}"
 
     folder = given_folder or new_folder()
+    set_aside(runner.outdated, folder)
+    runner.outdated.clear()
     overrides.append(f"hydra.sweep.dir={quoted(folder, literally=True)}")
     try:
         with initialized_hydra() as hydra:

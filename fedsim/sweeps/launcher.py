@@ -71,6 +71,7 @@ from fedsim.sweeps.members import (
     Outcome,
 )
 from fedsim.sweeps.naming import existing_names, has_default_name, member_key, method_prefix, prefixed, subdir
+from fedsim.sweeps.outdated import set_aside
 from fedsim.sweeps.processes import ALL_SIGNALS, process_context, start_process
 from fedsim.sweeps.repeating import print_repetition
 from fedsim.sweeps.shared_settings import fit, naming_the_method
@@ -173,6 +174,8 @@ class ProcessLauncher(Launcher):
         members = self._compose_members(job_overrides, initial_job_idx)
         distinct = list({each.name: each for each in members}.values())  # the sweeper may pass equal settings twice
         self._check_members(distinct)
+        set_aside(self.runner.outdated, self.folder)
+        self.runner.outdated.clear()
         self._write_multirun()
         for member in distinct:
             self.index.add(member.name, member.values, member.choices, "complete" if member.complete else "waiting")

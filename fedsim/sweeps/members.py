@@ -175,14 +175,17 @@ def _action_for(
     if data is not None and loads_other_data(old_manifest, data):
         raise ConfigError(f"out={path}: has a run on other data; give another directory or overwrite=true")
     changed = "; ".join(differences(old_manifest, with_files_of(old_manifest, identity) | _initial(assembly)))
+    own = old_manifest.get("own_code")
+    is_edited = isinstance(own, Mapping) and any(identity["own_code"].get(key, own[key]) != own[key] for key in own)
+    redo = "; in a sweep, --redo repeats all runs whose files you have edited" * is_edited
     if complete and not settings:
         if changed:
-            warn(f"{path}: is complete, but was made with other code or versions ({changed})")
+            warn(f"{path}: is complete, but was made with other code or versions ({changed}){redo}")
         return Action.SKIP
     if changed and not allow_changes:
         raise ConfigError(
             f"{path}: code or versions have changed since it was started ({changed}); to continue it nevertheless, add "
-            "--allow-changes; to start it again, delete it"
+            f"--allow-changes; to start it again, delete it{redo}"
         )
     if assembly.strategy.no_checkpoint_reason is not None:
         warn(f"{path}: starts again, because {assembly.strategy.no_checkpoint_reason}")
@@ -234,6 +237,8 @@ class MemberRunner:
         code: the classes of a notebook that members use.
         settings: those of torch and NumPy in the process that has started the sweep.
         values: those in the user's modules in that process.
+        redo: make runs again for which the user's files have changed.
+        outdated: the changed files of such runs, by folder. They are set aside after all members have been checked.
     """
 
     allow_changes: bool = False
@@ -246,6 +251,8 @@ class MemberRunner:
     code: GivenCode | None = field(default_factory=given_code)
     settings: Mapping[str, Any] = field(default_factory=process_settings)
     values: Mapping[str, str] = field(default_factory=module_values)
+    redo: bool = False
+    outdated: dict[Path, list[str]] = field(default_factory=dict)
 
     def __call__(self, config: DictConfig, observer: Observer | None = None) -> float | None:
         """Execute the actions that :func:`next_action` returns, until the member is complete.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 import os
@@ -15,8 +16,10 @@ import numpy as np
 from fedsim.core.errors import FedsimError
 from fedsim.core.log import METRIC_COLUMNS
 from fedsim.plots.names import shown_label
-from fedsim.report.comparison import how_diverged
+from fedsim.report.claims import target_of
+from fedsim.report.comparison import Target, choose_target, cost_to_target, how_diverged, late_mean
 from fedsim.runs import Run
+from fedsim.runs.grouping.cases import label_in, listed_cases
 from fedsim.runs.grouping.compared_settings import DATA_HASH, comparable_settings
 from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.group_list import ListedRun
@@ -54,7 +57,9 @@ def describing_columns(runs: Sequence[Run], labels: Mapping[Run, str | None], ke
             columns[name] = values
     for name, values in _settings(runs, kept).items():
         columns.setdefault(name, values)
-    columns |= {"status": run_statuses(runs), "run": [str(run.path or f"#{at}") for at, run in enumerate(runs)]}
+    pairs = zip(runs, run_statuses(runs), strict=True)  # other launchers than fedsim's write no index
+    statuses = ["failed" if isinstance(run, ListedRun) and run.failed else status for run, status in pairs]
+    columns |= {"status": statuses, "run": [str(run.path or f"#{at}") for at, run in enumerate(runs)]}
     return columns
 
 
@@ -107,6 +112,26 @@ def results(run: Run) -> dict[str, Any]:
     if run.finished and isinstance(metrics := summary.get("metrics"), Mapping):
         row |= {f"final_{name}": math.nan if value is None else value for name, value in metrics.items()}
     return row
+
+
+def ranked_results(runs: Sequence[Run]) -> list[dict[str, float]]:
+    """Return the numbers by which reports rank each complete run, for the target of its study or else its own."""
+    stated: dict[tuple[Path, str], Target] = {}
+    for study in {run.study for run in runs if isinstance(run, ListedRun)}:
+        with contextlib.suppress(FedsimError):
+            for case in listed_cases([study], warn=lambda _: None):
+                stated |= dict.fromkeys(((study, label_in(name, case.label)) for name in case.groups), target_of(case))
+    rows: list[dict[str, float]] = [{} for _ in runs]
+    for run, row in zip(runs, rows, strict=True):
+        with contextlib.suppress(FedsimError):  # grouping has named the run in a warning
+            if run.finished and run.evaluated:
+                target = stated.get((run.study, run.label)) if isinstance(run, ListedRun) else None
+                target = target or choose_target({"": [run]}, warn=lambda _: None)
+                if not target.is_automatic and (cost := cost_to_target(run, target, "time")):
+                    row["time_to_target"] = math.inf if cost.missed else cost.value  # a mean would skip NaN
+                if target.metric != "round" and run.has_metric(target.metric):
+                    row[f"late_{target.metric}"] = late_mean(run, target.metric)
+    return rows
 
 
 def text(value: Any) -> str:

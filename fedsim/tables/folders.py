@@ -5,16 +5,18 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.runs import Run, loading, print_warning
 from fedsim.runs.grouping.group_list import GROUP_LIST, ListedRun, listed_groups
+from fedsim.runs.grouping.study_record import STUDY_RECORD, StudyRecord
 from fedsim.tables.run_list import RunList
 
 
 def load(path: str | os.PathLike[str]) -> Run | RunList:
     """Read a run, finished or not, from its directory; or all runs below a folder, as a :class:`RunList`.
 
-    Of a study, these are the final runs that its report shows. Runs that cannot be read are named in a warning.
+    Of a study, these are the final runs that its report shows, and those that have failed. Runs that cannot be read
+    are named in a warning.
 
     Raises:
         FedsimError: if there is no run in ``path``, or the configuration or manifest of a single run cannot be read.
@@ -69,4 +71,22 @@ def _final_runs(study: Path) -> list[Run]:
                 method, scenario = methods.get(label, (label, ""))
                 stored = run.path, run.config, run.manifest, run.finished
                 runs.append(ListedRun(*stored, study=study, label=label, method=method, scenario=scenario))
+    return [*runs, *_failed_runs(study)]
+
+
+def _failed_runs(study: Path) -> list[Run]:
+    runs: list[Run] = []
+    final = study / "final"
+    if not (study / STUDY_RECORD).exists() and "failed" in loading.member_statuses(final).values():
+        print_warning(f"{study}: has failed runs, which are left out; load {final} to see them")
+    for name, label, method, scenario in StudyRecord.read(study).failed:
+        try:
+            run = loading.load(final / Path(name).name)
+        except FedsimError:
+            print_warning(f"{study}: has no files of {name} (failed)")
+            continue
+        stored = run.path, run.config, run.manifest, run.finished
+        runs.append(
+            ListedRun(*stored, study=study, label=label, method=method, scenario=scenario, failed=not run.finished)
+        )
     return runs

@@ -15,7 +15,16 @@ from fedsim.runs import Run, print_warning, readable
 from fedsim.runs.grouping.groups import Groups, as_groups, prefer_finished
 from fedsim.runs.reference import is_reference
 from fedsim.runs.settings import flat_settings, settings_view
-from fedsim.tables.columns import PREFIX, Columns, describing_columns, results, setting, text, with_one_type
+from fedsim.tables.columns import (
+    PREFIX,
+    Columns,
+    describing_columns,
+    ranked_results,
+    results,
+    setting,
+    text,
+    with_one_type,
+)
 from fedsim.tables.curves import curves
 
 MAXIMUM_WARNINGS = 3
@@ -71,7 +80,8 @@ class Frames:
     @cached_property
     def own_table(self) -> pd.DataFrame:
         """One row per run."""
-        table = pd.concat([self._described, pd.DataFrame([results(run) for run in self.runs])], axis=1)
+        numbers = [results(run) for run in self.runs], ranked_results(self.runs)
+        table = pd.concat([self._described, *map(pd.DataFrame, numbers)], axis=1)
         table["run"] = table.pop("run")  # the longest column comes last
         return table
 

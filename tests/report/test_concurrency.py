@@ -11,7 +11,7 @@ from support.every_strategy import NAMES, WALKING, assembled
 
 import fedsim
 from fedsim.core.concurrency import Allowance
-from fedsim.devices import NoNetwork
+from fedsim.devices.network import NoNetwork
 from fedsim.report import make_report
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.studies.file import read_study

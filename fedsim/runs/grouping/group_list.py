@@ -21,6 +21,8 @@ class ListedRun(Run):
     """The label of its group: the method, followed by the case if there is one."""
     method: str
     scenario: str
+    failed: bool = False
+    """True if it has failed, so that the study's report leaves it out."""
 
 
 def listed_groups(folder: Path) -> dict[str, list[Path]] | None:

@@ -106,6 +106,9 @@ def as_groups(runs: Runs, warn: Warn = print_warning, unfinished: bool = True) -
         groups = {str(label): loaded for label, sources in runs.items() if (loaded := load(sources))}
     else:
         runs = [runs] if isinstance(runs, str | os.PathLike | Run) else list(runs)
+        failed = {run for run in runs if isinstance(run, ListedRun) and run.failed}
+        if failed and (complete := [run for run in runs if run not in failed]):
+            runs = complete
         lists = [None if isinstance(each, Run) else listed_groups(Path(each)) for each in runs]
         others = [each for each, listed in zip(runs, lists, strict=True) if listed is None]
         found = readable(load(others), warn)

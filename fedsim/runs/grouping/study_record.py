@@ -1,0 +1,61 @@
+"""The file in which a study keeps what its runs do not show: its first plan, its warnings, and its failures."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from fedsim.core.errors import ConfigError
+from fedsim.core.files import write
+from fedsim.runs.results import read_mapping
+
+STUDY_RECORD = ".fedsim-study.json"
+
+
+class StudyRecord(NamedTuple):
+    """The content of ``STUDY_RECORD``.
+
+    Attributes:
+        warnings, notes: the lines that the study has added to its report.
+        caveats: the warnings that the verdict repeats.
+        failed: the name of each failed final run, its label, its method and its scenario.
+        targets: the target of each scenario as a text, from before the first final result.
+        claims: the conditions of each claim from that time.
+    """
+
+    warnings: Sequence[str] = ()
+    notes: Sequence[str] = ()
+    caveats: Sequence[str] = ()
+    failed: Sequence[Sequence[str]] = ()
+    targets: Mapping[str, str] = {}
+    claims: Mapping[str, Mapping[str, str]] = {}
+
+    @classmethod
+    def read(cls, folder: Path) -> StudyRecord:
+        """Return the record of a study, which is empty before 0.6.0; raise a ConfigError if it is damaged."""
+        path = folder / STUDY_RECORD
+        content = read_mapping(path) if path.is_file() else {}
+        record = cls(**{name: content[name] for name in cls._fields if name in content})
+        if not (
+            all(_are_texts(each) for each in (record.warnings, record.notes, record.caveats))
+            and isinstance(record.failed, list | tuple)
+            and all(_are_texts(each) and len(each) == 4 for each in record.failed)
+            and isinstance(record.claims, dict)
+            and all(isinstance(each, dict) for each in (record.targets, *record.claims.values()))
+        ):
+            raise ConfigError(f"{path}: is damaged; delete it, and run the study again")
+        return record
+
+    def write(self, folder: Path) -> None:
+        """Write the record of a study; raise a ConfigError if this fails."""
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+            write(folder / STUDY_RECORD, [json.dumps(self._asdict(), indent=1).encode()])
+        except OSError as error:
+            raise ConfigError(f"out={folder}: cannot be written: {error.strerror or error}") from None
+
+
+def _are_texts(value: Any) -> bool:
+    return isinstance(value, list | tuple) and all(isinstance(each, str) for each in value)
