@@ -54,7 +54,7 @@ def as_text(tables: Sequence[TextTable]) -> str:
 def paragraphs_text(paragraphs: Sequence[Sequence[str]], bold: bool = False) -> str:
     """Return paragraphs with line breaks. The lines after the first are a list, whose heading may be ``bold``."""
     width = min(shutil.get_terminal_size().columns, OVERVIEW_WIDTH) if sys.stdout.isatty() else OVERVIEW_WIDTH
-    lines = []
+    lines: list[str] = []
     for paragraph in paragraphs:
         for number, line in enumerate(paragraph):
             first, others = ("- ", "  ") if number else ("", "")

@@ -206,5 +206,6 @@ def test_a_noisy_method_behind_a_beaten_one_is_not_marked_but_named(runs):
 def test_a_full_table_keeps_each_row_in_one_line():
     names = ["group", "place", "time to 0.75 [s]", "speed-up over FedAvg", "wins", "p", "late accuracy"]
     numbers = ["16.7 (11.4 to 24.3)", "1.56 (1.02 to 2.39)", "10 of 10", "< 0.001", "0.8023 ± 0.0162"]
-    print_verdict([], TextTable("", names, [["FedAvg, deadline", "not decided", *numbers]]), file := io.StringIO())
+    rows = [["FedAvg, deadline", "not decided", *numbers], ["DFedSAM-MGS", "", *numbers]]
+    print_verdict([], TextTable("", names, rows), file := io.StringIO())
     assert re.search("FedAvg, deadline +not decided .* 0.8023", file.getvalue())
