@@ -35,7 +35,8 @@ def unequal_concurrency(allowed: Mapping[str, Allowance]) -> list[str]:
         return []
     counts = "; ".join(f"{_listed(numbers[count])}: {count}" for count in sorted(numbers, reverse=True))
     remedy = ", and ".join(f"{override} for {_listed(labels)}" for override, labels in remedies.items())
-    return [f"methods may train different numbers of clients at once ({counts}); for equal concurrency, set {remedy}"]
+    finding = f"methods are allowed to train different numbers of clients at once ({counts})"
+    return [f"{finding}; for equal concurrency, set {remedy}"]
 
 
 def _listed(labels: list[str]) -> str:

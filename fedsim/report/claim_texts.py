@@ -29,8 +29,7 @@ def claim_paragraphs(results: Sequence[ClaimResult]) -> list[list[str]]:
     if not results:
         return []
     paragraphs = [[_headline(each), *(_sentence(each, one) for one in each.comparisons)] for each in results]
-    ranking = "The general ranking corrects for all pairs of methods and has its own measure, so it may differ."
-    return [*paragraphs, [f"{_correction(results[0])} {ranking}"]]
+    return [*paragraphs, [_correction(results[0])]]
 
 
 def claim_tables(results: Sequence[ClaimResult], name: str = "claim") -> list[PaperTable]:
