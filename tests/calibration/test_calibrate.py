@@ -88,6 +88,7 @@ def test_jitter_is_recovered() -> None:
     assert found.jitter == pytest.approx(0.2, abs=4 * 0.2 / np.sqrt(2 * 400))
 
 
+@pytest.mark.slow
 def test_the_printed_command_predicts_another_method(tmp_path, monkeypatch, capsys) -> None:
     link = {"server_out": 10, "server_in": 5.5}
     simulated(FedCompass(min_steps=5, max_steps=90), out="my run", **link)
@@ -141,6 +142,7 @@ def test_what_the_experiment_lacks_is_said(tmp_path, capsys) -> None:
         assert "optimizer" not in yaml.safe_load(Path("out/calibration/experiment.yaml").read_text())
 
 
+@pytest.mark.slow
 def test_a_stopped_deployment_keeps_the_steps_of_nodes_with_their_own_data(tmp_path, capsys) -> None:
     for name, rows in {"server": 200, "0": 10, "1": 20, "2": 40}.items():
         pd.DataFrame({"x": np.linspace(0, 1, rows), "y": np.arange(rows) % 2}).to_csv(f"{name}.csv", index=False)
@@ -165,6 +167,7 @@ def test_a_study_with_an_experiment_file_names_the_remedy(capsys) -> None:
     assert "add --trust" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_run_of_the_drop_in_is_simulated_without_training(capsys) -> None:
     AppGrid(descending(), (3, 1, 2)).start(as_strategy(FedAvg(), fraction_evaluate=0, out="app"))
     command = printed_command(capsys, "app", "--out", "measured")

@@ -44,6 +44,7 @@ def step_seconds(strategy, table):
     return (tasks["train_seconds"] / tasks["steps"]).tolist(), run.manifest.get("compute_caveat", "")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("strategy", "seconds"),
     [

@@ -69,6 +69,7 @@ def test_a_run_is_written_without_pandas(loaded: dict[str, list[str]], stage: st
     assert "pandas" not in loaded[stage]
 
 
+@pytest.mark.slow
 def test_tensorboard_is_not_imported_unless_asked_for(loaded: dict[str, list[str]]) -> None:
     assert "tensorboard" not in loaded["inline run"]
     assert "pyarrow" in loaded["inline run"]  # so a look does see what is there

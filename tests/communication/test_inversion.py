@@ -61,6 +61,7 @@ def test_what_happens_to_an_update_on_its_way_hides_the_picture(defence: dict[st
     assert attacked(**defence).psnr < 15
 
 
+@pytest.mark.slow
 def test_listening_changes_no_bit() -> None:
     def run(observer: Any) -> fedsim.Run:
         return fedsim.simulate(FedAvg(), Classification(), clients=5, stop=Stop(rounds=2), observer=observer)

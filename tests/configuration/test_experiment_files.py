@@ -35,7 +35,7 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict, dict]:
     return compose_run(read_words(COMMAND), tmp_path_factory.mktemp("empty"))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "content",
     [
@@ -50,7 +50,7 @@ def test_every_form_gives_the_same_configuration(content: bytes, expected: tuple
     assert composed(tmp_path, "conf/experiment/mine.yaml", content) == expected
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("file", "name"),
     [
@@ -92,6 +92,7 @@ def test_choices_of_other_groups_may_be_saved_likewise(tmp_path: Path) -> None:
 ALIASES = "a0: &a0 [1, 1]\n" + "".join(f"a{at}: &a{at} [*a{at - 1}, *a{at - 1}]\n" for at in range(1, 40))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("text", "said"),
     [
@@ -123,6 +124,7 @@ def test_a_printed_override_sets_exactly_its_text() -> None:
         assert compose(read_words([word])).out == text
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["first", "first.yaml"])
 def test_a_file_with_the_name_of_our_experiment_is_named(
     name: str, tmp_path: Path, capsys: pytest.CaptureFixture

@@ -100,6 +100,7 @@ def test_a_file_chooses_the_launcher(word: str, launcher: str) -> None:
     assert plugin_choice(compose([word], RunMode.MULTIRUN), "launcher") == launcher
 
 
+@pytest.mark.slow
 def test_the_command_line_takes_precedence_over_the_grid_of_a_swept_file() -> None:
     words = ["experiment=rates,steps", "local.lr=0.5"]
     assert [" ".join(each) for each in members_of(compose(words, RunMode.MULTIRUN), words)] == [

@@ -38,6 +38,7 @@ def test_the_mean_of_equal_updates_is_that_update(dtype: torch.dtype) -> None:
     torch.testing.assert_close(mean([update] * 1000), update, rtol=0, atol=0)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("server", [Momentum(0.999), NesterovMomentum(0.99, 300), Adagrad(), Adam(), Yogi()])
 def test_server_optimizers_round_their_result_only(server: PlainStep, dtype: torch.dtype) -> None:
     half, exact, step = copy.deepcopy(server), copy.deepcopy(server), torch.tensor([1e-4, 0.03, -1.0]).to(dtype)

@@ -102,7 +102,7 @@ def simulate(settings: dict[str, Any], pool: InlinePool, **more: Any) -> fedsim.
     return fedsim.simulate(strategy, problem, pool=pool, stop=fedsim.Stop(rounds=1), clients=2, cohort=2, **more)
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_run_trains_and_evaluates_on_the_device(kind: str) -> None:
     settings = KINDS[kind]()
@@ -117,6 +117,7 @@ def test_a_run_trains_and_evaluates_on_the_device(kind: str) -> None:
     np.testing.assert_allclose(found.metrics.to_numpy(float), expected.metrics.to_numpy(float), atol=1e-5)
 
 
+@pytest.mark.slow
 def test_a_module_and_a_loss_may_be_on_the_device_already(monkeypatch: pytest.MonkeyPatch) -> None:
     module, loss = Tied(), nn.CrossEntropyLoss(WEIGHTS)
     expected = simulate({"model": module, "loss": loss}, InlinePool())

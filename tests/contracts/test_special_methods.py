@@ -33,7 +33,7 @@ ROUNDS = {"hidenseek": 15, "hyperfl": 6, "m_sgc": 20, "sr_sgc": 20, "gc": 20}
 SLOW = {"m_sgc", "sr_sgc", "gc", "hidenseek", "hyperfl"}
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=pytest.mark.slow) if name in SLOW else name for name in SETTINGS]
 )
@@ -50,7 +50,7 @@ def test_it_learns_pictures(name: str, tmp_path: Path) -> None:
         assert hashes(resumed) == hashes(whole)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [Masha1, Masha2, AccSVRS])
 def test_methods_of_many_steps_resume_to_the_same_bits(method: type[fedsim.Strategy], tmp_path: Path) -> None:
     def solve(**more: Any) -> fedsim.Run:
@@ -60,6 +60,7 @@ def test_methods_of_many_steps_resume_to_the_same_bits(method: type[fedsim.Strat
     assert hashes(interrupted(solve, tmp_path, lambda sim: sim.round == 20)) == hashes(solve())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["masha1", "masha2", "onebit_adam", "one_byte"])
 def test_clients_that_follow_the_model_must_be_there(name: str, tmp_path: Path) -> None:
     for devices, line in (

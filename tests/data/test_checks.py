@@ -96,6 +96,7 @@ def test_a_difference_that_only_predicts_the_label_is_no_finding() -> None:
     assert lines(frame.assign(label=age + frame["b"] > 120)) == ()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["iris", "wine", "breast_cancer", "digits", "diabetes"])
 def test_public_tables_have_no_findings(name: str) -> None:
     frame = getattr(datasets, f"load_{name}")(as_frame=True).frame
@@ -108,6 +109,7 @@ def test_rows_that_are_equal_by_chance_are_no_copies() -> None:
     assert lines(clean()) == lines(frame) == lines(frame.assign(label=frame["a"] + frame["b"] > 17)) == ()
 
 
+@pytest.mark.slow
 def test_one_setting_mends_all_findings(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -129,7 +131,7 @@ def test_one_setting_mends_all_findings(
     assert "1 of 3 sites take no part" in capsys.readouterr().out
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["no column", "empty", "?"])
 def test_a_column_that_one_site_lacks_is_filled_there_and_kept(
     how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -149,6 +151,7 @@ def test_a_column_that_one_site_lacks_is_filled_there_and_kept(
     assert "exclude" not in printed
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "name", ["subject#", "Subject #", "USUBJID", "PTID", "pat_no", "id_patient", "Patient (ID)", "record_id", "id"]
 )
@@ -157,11 +160,13 @@ def test_the_usual_names_of_a_person_are_known(name: str) -> None:
     assert f"have a {name} that training rows have" in line
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["patients", "patient age", "PT", "cases", "child", "study"])
 def test_measurements_name_no_person(name: str) -> None:
     assert lines(clean().assign(**{name: lambda t: t.index * 7 % 150})) == ()
 
 
+@pytest.mark.slow
 def test_class_weights_mend_a_rare_class(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -38,6 +38,7 @@ def load(path: Path, **settings: Any) -> Dataset:
     return TableFile(str(path), **settings).load()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", FORMS)
 def test_records_are_read_like_the_csv_file(tmp_path: Path, name: str) -> None:
     pd.DataFrame(ROWS).to_csv(tmp_path / "clean.csv", index=False)

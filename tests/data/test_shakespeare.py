@@ -167,6 +167,7 @@ def test_both_halves_of_the_plays_have_the_same_characters(roles: list[Role]) ->
 # ---- windows -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @needs_iambic
 def test_windows_are_their_roles_text_in_order_and_never_cross_the_cut(roles: list[Role]) -> None:
     data = ShakespeareRoles(length=50, stride=20, roles=7, test_windows=None).load()

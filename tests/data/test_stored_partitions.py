@@ -152,6 +152,7 @@ def test_mistakes_are_rejected(make: Any, message: str) -> None:
         make()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("form", "strategy", "settings"),
     [("mapping", FedAvg, {"private": "head"}), ("lazy", FedAvg, {"private": "head"}), ("lists", FedProto, {})],

@@ -81,6 +81,7 @@ REJECTED: dict[str, tuple[Callable[[], str], str]] = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("what", REJECTED)
 def test_what_cannot_be_right_is_rejected_with_its_place(what: str) -> None:
     write, words = REJECTED[what]
@@ -109,6 +110,7 @@ REPORTED: dict[str, tuple[Callable[[], str], str]] = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("what", REPORTED)
 def test_what_may_be_wrong_is_reported(what: str) -> None:
     write, words = REPORTED[what]
@@ -219,6 +221,7 @@ def test_a_clean_file_has_the_data_of_the_earlier_reading(scaling: str) -> None:
     assert content_sha256(source.load()) == content_sha256(source.load(encoding=EARLIER))
 
 
+@pytest.mark.slow
 def test_a_long_text_costs_no_more_than_its_bytes() -> None:
     source = TableFile(table("label,note", lambda at: f"{at % 2},{'word ' * 40_000 if at == 5 else 'no'}", 2000))
     source.load()  # imports

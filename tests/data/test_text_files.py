@@ -41,6 +41,7 @@ def lines(form, before=""):
     )
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("name", "text", "settings"),
     [
@@ -71,6 +72,7 @@ def word_rows():
     return pd.DataFrame(rows, columns=["id", "site", "word", "tag"])
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("suffix", ["csv", "tsv", "parquet", "jsonl"])
 @pytest.mark.parametrize("ids", ["all", "first", "by site"])
 def test_a_column_names_the_sentence_of_each_word(suffix, ids, tmp_path):

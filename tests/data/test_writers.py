@@ -173,7 +173,7 @@ def test_writers_of_no_strength_write_mnist5k(plain):
     assert torch.equal(plain.train_y, digits.train_y)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @needs_mlxtend
 @pytest.mark.parametrize(("writers", "seed"), [(20, 0), (33, 4)])
 def test_writers_are_dealt_the_same_classes_and_draw_them_in_their_style(writers, seed, plain, styled):

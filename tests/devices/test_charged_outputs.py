@@ -173,6 +173,7 @@ def test_a_resumed_run_keeps_its_outputs(tmp_path, monkeypatch):
     assert "compute_caveat" not in json.loads((tmp_path / "run" / "manifest.json").read_text())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("mix", "flops", "is_corrected"),
     [("pi4", None, True), ({"pi5": 1, "phones": 9}, None, True), ("pi4", 9, False), ("a100", None, False)],

@@ -133,6 +133,7 @@ class Packed(nn.Module):
         return torch.stack([(each @ each.T @ each).sum(0) for each in texts])
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_padded", [False, True])
 @pytest.mark.parametrize("seed", [0, 1])
 def test_a_client_pays_for_the_lengths_of_its_own_examples(is_padded, seed):
@@ -271,6 +272,7 @@ def test_lora_is_counted_with_separate_adapters(merge):
     assert found == {"training": forward + of_b + through_second + of_a, "forward": forward}
 
 
+@pytest.mark.slow
 def test_a_task_takes_the_time_of_its_rank():
     def seconds(**ranks):
         done = run(classification(mlp()), DeviceCompute("middle_phone"), None, lambda _: LoRA(merge="stacked", **ranks))

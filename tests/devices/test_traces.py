@@ -279,6 +279,7 @@ def test_files_that_are_no_parquet_or_not_there_are_refused(tmp_path):
             TraceCompute(str(tmp_path))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("group", ["compute", "network", "availability"])
 def test_mistakes_on_the_command_line_name_the_key_and_end_with_status_2(tmp_path, monkeypatch, capsys, group):
     monkeypatch.chdir(tmp_path)

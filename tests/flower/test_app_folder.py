@@ -123,6 +123,7 @@ def test_settings_reach_the_app_and_its_code_is_part_of_what_a_run_is(folder, co
     assert changed["model_sha256"] != plain["model_sha256"]
 
 
+@pytest.mark.slow
 def test_an_environment_within_the_folder_is_no_part_of_the_app(folder, copied, monkeypatch):
     _, plain = run(app=copied, out="plain")
     packages = copied / ".venv" / "lib" / "python3" / "site-packages"
@@ -168,6 +169,7 @@ def test_a_whole_number_does_for_a_real_one_and_dots_for_tables(copied):
     assert (settings["train.name"], settings["train.nesterov"]) == ("sgd", True)
 
 
+@pytest.mark.slow
 def test_two_apps_whose_packages_have_one_name_are_told_apart(folder, copied):
     server = copied / "flowerapp" / "server_app.py"
     server.write_text(server.read_text().replace('{"accuracy": accuracy, "loss": loss}', '{"mine": loss}'))
@@ -194,7 +196,7 @@ SETTINGS = {
 }
 
 
-@pytest.mark.sample(5)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("override", SETTINGS)
 def test_a_wrong_setting_is_refused_in_a_line(override, capsys):
     assert refused(capsys, override).startswith(SETTINGS[override])
@@ -287,6 +289,7 @@ def test_a_study_takes_the_keys_of_the_command_line():
         Plan(read_study(study | {"methods": {"M": {"grid": {key: [1, 2]}}}}, {}), [], trust=True, rerun=False)
 
 
+@pytest.mark.slow
 def test_a_client_that_raises_ends_the_run_or_loses_its_task(copied, capsys):
     assert stopping(copied, "drop")[0] == 0
     events = pd.read_parquet("run/events.parquet")

@@ -53,6 +53,7 @@ def assert_is_one_step_on(grid, run, x, y):
     torch.testing.assert_close(model, (start - 0.5 * start.grad).detach(), rtol=0, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_nodes_read_their_tables_with_the_columns_scaling_and_classes_of_the_server(tmp_path):
     (tmp_path / "server").mkdir()
     table(60, 0).assign(doctor="A").to_csv(tmp_path / "server/all.csv", index=False)
@@ -72,7 +73,7 @@ def test_nodes_read_their_tables_with_the_columns_scaling_and_classes_of_the_ser
     assert_is_one_step_on(grid, run, (raw - mean) / deviation, torch.tensor((rows["sick"] == "yes").to_numpy()).long())
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("lazy", ["false", "true"])
 def test_nodes_read_their_images_with_the_size_scaling_and_classes_of_the_server(tmp_path, lazy):
     write_images(tmp_path / "server", {"cat": 10, "dog": 10})
@@ -152,6 +153,7 @@ def write_files(folder, counts):
 TRAIN_ARRAYS = {"x_train": 20, "y_train": 20}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("settings", "path", "files"),
     [

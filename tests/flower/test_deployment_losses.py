@@ -161,6 +161,7 @@ def test_a_client_whose_code_raises_fails_its_task_only(tmp_path):
     assert r"has lost task 1: ValueError: no\x1b[2J such file" in (tmp_path / "out" / "run.log").read_text()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("override", "said"),
     [
@@ -182,6 +183,7 @@ def test_an_unknown_setting_of_a_deployment_names_the_nearest():
         DeploymentSettings.parse({"wait_second": 3})
 
 
+@pytest.mark.slow
 def test_a_node_says_when_it_is_ready_and_how_many_steps_it_will_make(tmp_path):
     grid = grid_of(tmp_path, "strategy=afa_cs", "cohort=2", "rounds=20", speeds=(0.1, 0.1, 0.1))
     grid.nodes[1001].config |= {"pause": 5.0, "steps": 7}

@@ -167,6 +167,7 @@ def started(grid):
 # ---- data of the nodes' own ------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_node_with_the_same_examples_of_its_own_gives_the_same_model(tmp_path):
     given = grid_of(tmp_path, *IMAGES, "strategy=scaffold_m")
     (tmp_path / "own").mkdir()
@@ -176,6 +177,7 @@ def test_a_node_with_the_same_examples_of_its_own_gives_the_same_model(tmp_path)
     assert max(float((one.model[name] - other.model[name]).abs().max()) for name in one.model) <= 1e-6
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("loader", "said"),
     [

@@ -165,6 +165,7 @@ def test_work_rate_and_penalty_are_sent_under_their_keys(caplog) -> None:
     assert "local.steps" not in caplog.text
 
 
+@pytest.mark.slow
 def test_dylu_measures_the_speeds_first() -> None:
     grid = AppGrid(descending(), (10, 21, 44))
     grid.serve(DyLU(), 1, {"train_config": {"work": 9}}, epochs_key="work", fraction_evaluate=0)

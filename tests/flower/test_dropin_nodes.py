@@ -64,6 +64,7 @@ def test_other_metrics_of_one_node_do_not_end_the_run() -> None:
                                                        "pair": pytest.approx([1, 20 / 30])}  # fmt: skip
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", [FedAvg, FedBuff, FedFix])
 def test_a_run_in_which_no_reply_is_valid_ends_with_the_reason(strategy) -> None:
     grid = AppGrid(descending(key="n"))
@@ -87,7 +88,7 @@ def test_a_repeated_reply_counts_once() -> None:
     assert grid.serve(FedBuff())[0] == expected
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [FedAvg, FedBuff])
 def test_a_late_node_becomes_a_client(strategy) -> None:
     grid = AppGrid(descending(), (1, 1, 1, 1))
@@ -99,7 +100,7 @@ def test_a_late_node_becomes_a_client(strategy) -> None:
     assert list(result.train_metrics_clientapp) == list(range(1, 9))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "settings"), [(FedFix, {}), (lambda: AfaCs(max_steps=2), {"steps_key": "work"})])
 def test_a_strategy_that_needs_the_number_of_clients_takes_late_nodes_in_free_places(strategy, settings, caplog):
     def applied(spans: dict, **more) -> dict:
@@ -132,6 +133,7 @@ def test_a_run_whose_nodes_have_all_left_ends() -> None:
         grid.serve(FedBuff(), 100, {"timeout": 20})
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", [FedBuff, FedFix])
 def test_an_asynchronous_run_does_not_wait_for_a_silent_node(strategy) -> None:
     grid = AppGrid(descending(), (1, 1, math.inf))

@@ -145,6 +145,7 @@ def test_apps_that_evaluate_only_at_the_clients_are_compared_by_that_metric(tmp_
     assert "client_acc" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_the_example_in_the_manual_shows_that_fedbuff_is_faster(capsys) -> None:
     code, _ = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/flower-strategies.md").read_text(), re.S)
     exec(compile(code, "flower-strategies", "exec"), {"__name__": "docs"})

@@ -32,7 +32,7 @@ CLIENTS = {
 }
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", CLIENTS)
 def test_a_simulation_charges_the_epochs_that_a_client_has_read(name: str, caplog) -> None:
     read, run_config, epochs, warning = CLIENTS[name]

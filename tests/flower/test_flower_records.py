@@ -111,6 +111,7 @@ class HandsOn(FedAvg):
         return super().start(*args, **settings)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", [OwnStart, HandsOn])
 def test_a_strategy_with_a_start_of_its_own_is_seen_like_others(kind):
     def reported(strategy, **more):

@@ -345,6 +345,7 @@ def in_a_forgotten_thread(work):
     threading.Thread(target=work, name="helper").start()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")  # SystemExit, which Python ignores
 @pytest.mark.parametrize("elsewhere", [in_a_thread, in_a_pool, in_a_forgotten_thread])
 @pytest.mark.parametrize("where", ["grid", "sleep", "client"])

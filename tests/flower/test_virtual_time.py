@@ -247,6 +247,7 @@ def by_looking(seconds):
         pass
 
 
+@pytest.mark.slow
 def test_waiting_by_looking_at_the_clock_takes_time_and_a_few_looks_are_free():
     def main(grid):
         by_looking(0.125)

@@ -75,6 +75,7 @@ def test_files_of_users_may_have_old_keys(tmp_path: Path, monkeypatch: pytest.Mo
     }
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("command", "message"),
     [

@@ -254,7 +254,7 @@ def overlaps(figure: Figure) -> list[tuple[str, str]]:
     return found
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [3.3, 5.5])
 @pytest.mark.parametrize("count", [1, 3, 9])
 def test_nothing_is_cut_off_or_runs_into_its_neighbour(buffered: list[Run], count: int, width: float) -> None:

@@ -82,6 +82,7 @@ def test_ten_methods_differ_clearly(tmp_path):
         assert one.get_marker() != other.get_marker()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("layout", ["constrained", "tight afterwards", "none"])
 def test_notes_and_legends_stay_below_a_small_panel(groups, layout):
     figure = Figure(figsize=(6.75, 4.5), layout="constrained" if layout == "constrained" else None)

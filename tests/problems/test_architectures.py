@@ -39,7 +39,7 @@ def applied(run):
     return run.events[run.events.outcome == "applied"].sort_values("task", ignore_index=True)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "settings", "more"),
     [
@@ -75,6 +75,7 @@ def test_faster_devices_get_larger_models_and_pay_for_their_own():
     assert list(events.up_bytes) == list(events.down_bytes) == [sizes[each] for each in events.architecture]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", METHODS)
 def test_metrics_are_given_for_each_architecture_and_as_means_over_clients(name):
     run = simulate(METHODS[name](), problem(Architectures(THREE, [0, 0, 0, 1, 2, 2]), server_examples=0.1))
@@ -113,6 +114,7 @@ def test_too_many_architectures_are_rejected():
         problem([small] * 1000)
 
 
+@pytest.mark.slow
 def test_all_methods_have_the_same_clients():
     runs = [simulate(make(), problem(THREE, server_examples=0.2), 1) for make in METHODS.values()]
     runs.append(simulate(HeteroFL(), problem(deep, server_examples=0.2), 1))
@@ -132,7 +134,7 @@ def test_a_model_that_does_not_fit_is_named():
         simulate(Local(), problem([small, lambda: torch.nn.Linear(3, 4)]))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_a_resume_and_threads_change_no_bit(name, tmp_path):
     def run(**more):
@@ -153,7 +155,7 @@ def test_ray_changes_no_bit(name):
     assert hashes(runs[0]) == hashes(runs[1])
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", METHODS)
 def test_each_model_is_saved_and_predicts(name, tmp_path):
     checkpoint = CheckpointSchedule(own_models=name != "feddf")

@@ -138,7 +138,7 @@ def test_the_written_folder_has_the_trained_model(kind, settings, trained):
     fedsim.runs.storage.directory.check_free(Path("run"), overwrite=True)  # all files count as the run's
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "settings"), [("bert", "model.lora=2"), ("gpt2", "strategy=fedit"), ("resnet", "")])
 def test_a_resumed_run_has_the_same_hashes(kind, settings, tmp_path):
     def run(out, **more):
@@ -206,6 +206,7 @@ def test_a_round_of_a_lora_strategy_is_that_of_peft(kind, layers, merge):
     assert largest_difference(run, expected) < 1e-5 < 1e-3 < largest_difference(run, model)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("settings", "rate"),
     [
@@ -223,7 +224,7 @@ def test_the_default_rate_suits_what_is_trained(settings, rate):
     assert own_rate.uses_sgd == ("optimizer" not in settings)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "of_model", "of_strategy"),
     [
@@ -242,6 +243,7 @@ def test_methods_that_merge_adapters_take_the_rank_of_the_model(strategy, of_mod
     assert hashes(first) == hashes(assembled("bert", f"strategy={strategy} {of_strategy}").run())
 
 
+@pytest.mark.slow
 def test_a_language_model_trains_without_a_warning_of_transformers(monkeypatch):
     warnings = []
     monkeypatch.setattr("transformers.modeling_utils.logger.warning_once", warnings.append)

@@ -124,7 +124,7 @@ def convolved(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return sizes
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", KEPT)
 def test_each_example_passes_the_backbone_once(
     name: str, convolved: list[int], monkeypatch: pytest.MonkeyPatch
@@ -137,7 +137,7 @@ def test_each_example_passes_the_backbone_once(
     assert_as_without(KEPT[name], run)
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("reason", NOT_KEPT)
 def test_features_that_may_change_are_not_kept(reason: str) -> None:
     run, remarks = simulate(NOT_KEPT[reason])
@@ -184,7 +184,7 @@ def test_augmentation_excludes_kept_features_and_the_log_says_so(tmp_path: Path)
         assert_as_without(KEPT["two parts"], run, data)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("local", [fedsim.LocalSGD(batch_size=7, momentum=0.5), fedsim.LocalSGD(batch_size=2, steps=2)])
 def test_memory_threads_and_a_resume_change_no_bit(local: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kept_features, "BLOCK", 5)

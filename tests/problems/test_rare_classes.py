@@ -50,6 +50,7 @@ def test_metrics_equal_scikit_learn_with_ties_and_absent_classes(outputs: int, p
     assert {name: METRICS[name](logits, torch.tensor(y)) for name in expected} == pytest.approx(expected)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("labels", "given", "positive"),
     [
@@ -72,6 +73,7 @@ def test_the_positive_class(labels, given, positive) -> None:
     assert f"positive class {positive}" in run.describe()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("loss", ["cross_entropy", "binary"])
 def test_balanced_weights_find_the_class_that_was_never_predicted(loss: str) -> None:
     plain, balanced = (run_of(problem_of(loss=loss, class_weights=each)) for each in (None, "balanced"))

@@ -102,6 +102,7 @@ def test_a_file_in_the_folder_of_the_data_must_be_none_of_its_parts(tmp_path):
         federation(fedsim.Classification(data, small, Iid(), server_examples=test))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("labels", [True, False])
 def test_copies_of_lazy_test_images_are_left_out(labels, tmp_path):
     for part, values in (("data/train", range(40)), ("data/test", range(40, 50)), ("public", range(45, 60))):

@@ -236,6 +236,7 @@ def test_arrays_and_time_spans_give_the_same_targets() -> None:
         Dataset.from_arrays(frame[["a", "b"]], frame[["status", "days"]], targets="survival")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("columns", "settings", "words"),
     [

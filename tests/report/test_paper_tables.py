@@ -120,6 +120,7 @@ def test_error_bars_end_inside_the_frame(groups):
     assert ends.max() == 1 < ax.get_ylim()[1]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("tuned_by", "targets", "wanted"),
     [

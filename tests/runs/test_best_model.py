@@ -66,6 +66,7 @@ def test_the_best_model_is_the_final_model_of_a_run_that_ends_in_the_best_round(
     assert simulate(kind, tmp_path / "long", fedsim.Stop(rounds=1), overwrite=True).summary["round"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("signals")
 def test_the_best_models_survive_a_resume_on_the_disk(tmp_path: Path) -> None:
     patient = fedsim.Stop(patience=3)

@@ -86,6 +86,7 @@ def test_the_budget_and_a_resume_change_no_result(name: str, tmp_path: Path) -> 
     assert not (out / "checkpoint").exists()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("before", "after"), [(0, None), (None, 0)])
 def test_a_resumed_run_may_have_another_budget(
     before: float | None, after: float | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -180,6 +181,7 @@ def test_the_command_line_checks_the_budget(tmp_path: Path, capsys: pytest.Captu
     assert "checkpoint.client_gigabytes=-1: must be" in capsys.readouterr().err
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("make", "more", "is_large", "remedy"),
     [
@@ -214,7 +216,7 @@ def test_the_memory_of_a_container_counts(tmp_path: Path, monkeypatch: pytest.Mo
     assert resources.usable_memory() == 1000
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("in_memory", [0, 3, 40])
 def test_a_disk_that_client_state_fills_still_takes_a_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_memory: int

@@ -145,6 +145,7 @@ def test_tensorboard_shows_every_metric_over_rounds_and_virtual_time(folder: Pat
     assert [value for *_, value in found["run/updates"]] == metrics["updates"].tolist()
 
 
+@pytest.mark.slow
 def test_tensorboard_missing_is_one_line_before_anything_is_written(
     folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

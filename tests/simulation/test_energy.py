@@ -185,7 +185,7 @@ def test_the_time_online_is_kept_by_a_resume(tmp_path):
     assert run(4, **kept, resume=True).clients.idle_joules.tolist() == pytest.approx(0.5 * seconds)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("radio", ["wifi", "lte"])
 @pytest.mark.parametrize("kind", ["buffer", "gossip", "losses"])
 def test_a_budget_ends_the_run_in_the_first_instant_that_reaches_it(kind, radio):
@@ -287,7 +287,7 @@ def with_radio(radio, train_watts=1e-9):
     return Own(train_watts)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("radio", "watts"),
     [(Radio(0, 0, 0, 0), 1), (Radio(1, 0, 0, 0), 1e-9), (Radio(0, 1, 1, 0), 1e-9), (Radio(0, 0, 0, 0, 1, 9), 1e-9)],

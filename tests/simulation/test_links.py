@@ -258,6 +258,7 @@ def test_offline_nodes_keep_their_vector_and_the_mean_is_kept_too():
     assert sorted(zip(run.links.src, run.links.dst, strict=True)) == [(0, 1), (1, 0), (3, 4), (4, 3)]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("absent", [[], [1], [0, 3, 4], [0, 1, 2, 3, 4, 5]])
 def test_rows_sum_to_one_whoever_is_away(absent):
     strategy = Mixer(torch.ones(6, 2, dtype=torch.float64), ring(6, own=0.3))

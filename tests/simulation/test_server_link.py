@@ -147,7 +147,7 @@ def mixture(name, limit=None, seconds=0.0, stop=None, seed=0, **more):
     )  # fmt: skip
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", MIXTURES)
 def test_a_limit_that_never_binds_changes_nothing(name):
     for stop in (None, fedsim.Stop(bytes=3001)):
@@ -180,7 +180,7 @@ def test_no_link_carries_more_than_its_capacity_and_no_byte_is_lost(seed, name):
     assert hashes(run) == hashes(mixture(name, limit, 0.05 * (seed % 2), seed=seed))  # reading the bytes has no effect
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", MIXTURES)
 def test_a_resume_in_the_middle_of_transfers_gives_the_same_bits(name, tmp_path):
     def run(**more):
@@ -263,6 +263,7 @@ def test_fedcompass_does_not_take_the_step_for_a_slow_client():
     assert strategy.compass.seconds_per_step == {0: pytest.approx(1)}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("server_out", [None, 1e6])
 @pytest.mark.parametrize(("offline", "online", "ready"), [(4, 5, 7), (4, 9, 9), (7.5, 8.5, 8)])
 def test_a_pause_during_the_step_does_not_repeat_the_wait(offline, online, ready, server_out):

@@ -107,6 +107,7 @@ def clinics() -> pd.DataFrame:
     return rows
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("given", "metric", "wanted"),
     [
@@ -124,6 +125,7 @@ def test_the_data_complete_the_study_of_sites(clinics: pd.DataFrame, given: dict
     assert bool(warnings) == ("data.folds" not in study.settings)
 
 
+@pytest.mark.slow
 def test_correlated_columns_get_a_rate_that_converges(clinics: pd.DataFrame) -> None:
     clinics.assign(site=np.arange(180) % 2, **{f"a{at}": clinics["a"] for at in range(30)}).to_csv("w.csv", index=False)
     given = {"data.path": "w.csv", "data.label": "b", "problem": "regression"}

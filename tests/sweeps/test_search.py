@@ -69,6 +69,7 @@ def test_a_search_needs_one_metric_for_all_runs(folder: Path, capsys: pytest.Cap
     assert not (folder / "tried").exists()
 
 
+@pytest.mark.slow
 def test_an_interrupted_search_says_how_to_go_on(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -121,7 +122,7 @@ def test_both_ends_of_an_interval_and_every_value_of_a_list_are_tried() -> None:
     }
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [

@@ -28,6 +28,7 @@ def strategies() -> dict[str, str]:
     return {each.parent.name: fedsim.load(each.parent).manifest["strategy"] for each in Path().glob("r/*/config.yaml")}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("words", "expected"),
     [
@@ -90,6 +91,7 @@ def test_the_index_keeps_texts_as_text_and_list_shows_who_waits(capsys: pytest.C
     assert capsys.readouterr().out == "r/-first: waiting\n"
 
 
+@pytest.mark.slow
 def test_a_tracker_that_fails_in_a_member_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
     Path("conf/tracker").mkdir(parents=True)
     Path("conf/tracker/broken.yaml").write_text("_target_: broken_tracker.Broken\n")

@@ -102,7 +102,7 @@ def test_a_declared_direction_gives_the_bits_of_single_steps(
     torch.testing.assert_close(fused, simulate(DECLARED[name]()), rtol=0, atol=0)
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("inputs", range(96, 104))
 def test_the_step_uphill_has_these_bits_for_every_remainder_of_the_length(
     inputs: int, monkeypatch: pytest.MonkeyPatch
@@ -220,6 +220,7 @@ class Helped(WithHelper):
         return Correction(0.5)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["inherited", "static", "of_class"])
 def test_an_override_of_any_kind_of_helper_switches_it_off(name: str, calls: list[int]) -> None:
     simulate(FedAvg(type("Signed", (Helped,), {name: staticmethod(torch.sign)})()))

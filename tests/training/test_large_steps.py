@@ -36,6 +36,7 @@ class StepByStep(LocalSGD):
         return x
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("norm", [nn.BatchNorm1d, nn.LayerNorm])
 @pytest.mark.parametrize("terms", [{}, {"momentum": 0.9}, {"momentum": 0.5, "weight_decay": 0.01, "prox": 0.3}])
 def test_steps_in_pieces_have_the_bits_of_whole_steps(
@@ -100,6 +101,7 @@ class Halved(fedsim.Classification):
         return super().gradient(*given) / 2
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("make", [Halved, partial(fedsim.Classification, micro_batch=2)])
 def test_own_gradients_and_micro_batches_get_the_steps_of_a_small_model(make, monkeypatch):
     expected = trained(FedAvg(EXTRAS), nn.BatchNorm1d, make=make)

@@ -222,7 +222,7 @@ def test_on_a_cpu_only_plain_chains_are_trained_in_stacks() -> None:
         assert bool(trainer.engines) is stacks
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("kind", "model", "rule"),
     [("vmap", *each) for each in (("lenet", "plain"), ("lstm", "all"), ("normalised", "momentum"))]
