@@ -16,6 +16,7 @@ from fedsim.runs.grouping.origins import named_groups
 from fedsim.runs.guarantee import guarantee_of
 from fedsim.runs.parts import EXECUTION_KEYS, sections
 from fedsim.runs.results import Run
+from fedsim.runs.settings import find_setting, is_from_python
 
 
 class CorrectedResult(NamedTuple):
@@ -58,6 +59,17 @@ def _has_foreign_module(run: Run) -> bool:
 def _may_have_dropped_twice(run: Run) -> bool:
     rules = [str(each.get("_target_", "fedsim.")) for _, each in sections(run.config) if each.get("drop_last") is True]
     return began_in(run) >= (0, 5) and any(not each.startswith("fedsim.") for each in rules)
+
+
+def _trained_copy(run: Run) -> bool:
+    """Return whether a user's module may have been copied. One that a function has made is otherwise used itself."""
+    if not _has_foreign_module(run) or _uses(run, "HuggingFace"):
+        return False
+    is_instance = not is_from_python(run.config) or _values(run, "weights")
+    device = find_setting(run.manifest, "execution.device")
+    is_elsewhere = find_setting(run.manifest, "pool.name") not in (None, "inline") or device not in (None, "cpu")
+    copies = _uses(run, "ExampleNoise", "HeteroFL", "FedRolex", "FederatedDropout") or _values(run, "server_examples")
+    return bool(is_instance or is_elsewhere or copies)
 
 
 def _is_private(run: Run) -> bool:
@@ -265,7 +277,7 @@ CORRECTIONS = (
     ),
     CorrectedResult(
         "0.5.0",
-        lambda run: _has_foreign_module(run) and not _uses(run, "HuggingFace"),
+        _trained_copy,
         "a copy of a module did not train a layer that it calls through a lambda or a hook, and other processes lacked "
         "values that a script had changed, which a run does not record",
     ),
