@@ -45,6 +45,7 @@ eval_every: 1  # rounds between evaluations; 0 never evaluates
 eval_seconds: null  # virtual seconds between evaluations, in place of eval_every; not for centralized and local
 client_eval_every: 0  # rounds between evaluations on each client's own test examples (problem.client_test); 0 never
 initial: null  # file model.safetensors of another run to start from; null: a new model
+group: null  # name of the run's group in reports and figures; null: runs with equal settings form a group
 out: null  # run directory; null: runs/<date>_<time>
 overwrite: false  # replace the run in `out`
 

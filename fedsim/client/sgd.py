@@ -18,7 +18,7 @@ from typing_extensions import override
 from fedsim.client.context import Context, Correction, StepTerms, TensorSpec
 from fedsim.client.loss import LossContext
 from fedsim.client.work import PlannedTask, Work
-from fedsim.core.arguments import OWN_PREFIX, Recorded
+from fedsim.core.arguments import OWN_PREFIX, Recorded, replace_arguments
 from fedsim.core.checks import (
     check_bool,
     check_choice,
@@ -534,6 +534,7 @@ class LocalSGD(Overridable, Recorded):
             if key not in vars(self):
                 raise ConfigError(f"{name}={value}: {type(self).__name__} has no such setting")
             setattr(other, key, value)
+        replace_arguments(other, changes)
         other.__post_init__()
         return other
 

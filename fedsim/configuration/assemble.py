@@ -20,7 +20,7 @@ from fedsim.communication import Channel
 from fedsim.communication.attacks import Attack
 from fedsim.communication.compression import Compression
 from fedsim.communication.privacy import Privacy
-from fedsim.configuration.choices import GROUPS, PROVIDED, default_name, default_settings
+from fedsim.configuration.choices import GROUPS, PROVIDED, default_name, default_settings, without_replaced_defaults
 from fedsim.configuration.compose import unknown_key
 from fedsim.configuration.constructors import build, check_settings, defaults, locate, not_accepted
 from fedsim.core.checks import check_bool, check_int, parse_scalar
@@ -42,6 +42,7 @@ from fedsim.runs.simulate import (
     MAXIMUM_CLIENTS,
     Observer,
     check_client_evaluation,
+    check_group,
     simulate,
 )
 from fedsim.runs.storage.checkpoint import CheckpointSchedule
@@ -87,7 +88,7 @@ class Assembly:
         self.choices, self._strict = dict(choices), strict
         config = {**config, **{key: value for key, value in OLD_BEHAVIOUR.get("", {}).items() if key not in config}}
         for key, value in config.items():
-            if key not in RUN_KEYS and key not in GROUPS:
+            if key not in (*RUN_KEYS, *GROUPS, "group"):
                 raise ConfigError(unknown_key(f"{key}={value}", (*RUN_KEYS, *GROUPS), choices))
         for key in (*RUN_KEYS, *BASE_CLASSES):
             if key not in config:
@@ -101,7 +102,7 @@ class Assembly:
         self.eval_every, self.eval_seconds = check_spacing(config["eval_every"], config["eval_seconds"])
         self.client_eval_every = check_int("client_eval_every", config["client_eval_every"])
         self.stop = Stop(**{key: config[key] for key in LIMITS})
-        self.initial = config["initial"]
+        self.initial, self.group = config["initial"], check_group(config.get("group"))
         self.overwrite = check_bool("overwrite", config["overwrite"])
         # A user's constructor may draw numbers from the global random generators.
         with seeded(Randomness(self.seed)("global generators: build").torch_seed()):
@@ -109,7 +110,8 @@ class Assembly:
 
     def _build(self, config: Mapping[str, Any]) -> None:
         """Build the parts, and check that all settings fit together and have an effect."""
-        checked = {group: check_settings(config[group], group, PROVIDED.get(group, ())) for group in BASE_CLASSES}
+        given = {group: without_replaced_defaults(config[group], group, self.choices) for group in BASE_CLASSES}
+        checked = {group: check_settings(given[group], group, PROVIDED.get(group, ())) for group in BASE_CLASSES}
         self.config = {**config, **checked}
         parts: dict[str, Any] = {}
 
@@ -269,6 +271,7 @@ class Assembly:
             choices=self.choices,
             observer=observer,
             tracker=self.tracker,
+            group=self.group,
         )
 
 

@@ -37,11 +37,12 @@ from hydra.plugins.search_path_plugin import SearchPathPlugin
 from omegaconf import DictConfig, OmegaConf
 from typing_extensions import override
 
-from fedsim.configuration.constructors import defaults, locate, meanings
+from fedsim.configuration.constructors import defaults, locate, meanings, parameters
 from fedsim.configuration.experiments import for_hydra
 from fedsim.configuration.yaml_files import SUFFIXES, decode, read_settings, yaml_source
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.introspection import is_fedsim
 from fedsim.legacy.choices import CHOICES as OLD_CHOICES
 from fedsim.legacy.choices import LAST_WITHOUT, LATER_CHOICES
 from fedsim.legacy.table import warn
@@ -313,6 +314,21 @@ def load_choice(group: str, path: Path) -> DictConfig:
     if isinstance(config.get("_target_"), str) and "defaults" not in config:
         config = {**defaults(config["_target_"], f"{group}._target_", PROVIDED.get(group, ())), **config}
     return OmegaConf.create(config)
+
+
+def without_replaced_defaults(section: Any, group: str, choices: Mapping[str, str]) -> Any:
+    """Return a section without the defaults of a choice that its class does not take.
+
+    A command may put the user's class into a choice, by ``network._target_=...``, and the choice may gain settings.
+    """
+    if not isinstance(section, Mapping) or is_fedsim(str(section.get("_target_", "fedsim"))):
+        return section
+    paths = [path for path in (CONFIG_FOLDER / group).glob("*.yaml") if path.stem == choices.get(group)]
+    replaced = dict(load_choice(group, paths[0]).items_ex(resolve=False)) if paths else {}
+    accepted = parameters(str(section["_target_"]), f"{group}._target_")
+    if any(each.kind is each.VAR_KEYWORD for each in accepted.values()):
+        return section
+    return {name: each for name, each in section.items() if name in accepted or replaced.get(name, ...) != each}
 
 
 # ---- descriptions --------------------------------------------------------------------------------

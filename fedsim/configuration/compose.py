@@ -458,6 +458,8 @@ def resolved(config: DictConfig) -> dict[str, Any]:
             raise ConfigError(f"{group}.rounds=null: must be a whole number >= 1; with rounds=null, it must be given")
     if "model" in values:
         values["model"] = with_listed_models(values["model"], Path.cwd())
+    if values.get("group") is None:  # nodes of earlier releases reject the key
+        values.pop("group", None)
     return {**values, "out": out_path(values.get("out"))}
 
 

@@ -93,7 +93,7 @@ def check_settings(section: Any, key: str, provided: Collection[str] = ()) -> di
         hints = _type_hints(target.__init__ if inspect.isclass(target) else target)
     except Exception:  # annotations may be no types, or names that are imported for type checkers only
         hints = {}
-    # A command may put its own class into a choice, by `network._target_=...`, which has gained settings since.
+    # Commands and files of earlier releases put other classes into choices that have gained these settings since.
     later = [each for each in UNHASHED_SETTINGS.get(key, {}).items() if each[0] not in accepted]
     checked = {str(name): value for name, value in section.items() if (name, value) not in later}
     for name, value in checked.items():

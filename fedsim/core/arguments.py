@@ -1,180 +1,219 @@
-"""Records the arguments of a constructor when it is called, wherever the object keeps them."""
+"""The settings of an object: its class and the arguments of its constructor, wherever it keeps them.
+
+fedsim wraps its own constructors to see their calls. It sees those of users' classes in ``__new__``.
+"""
 
 from __future__ import annotations
 
-import copy
+import contextlib
 import dataclasses
 import functools
 import inspect
 import json
-from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import PurePath
+from typing import TYPE_CHECKING, Any
 
-from fedsim.core.descriptions import SCALARS, described, is_users, short_hash
-from fedsim.core.introspection import attributes_of, signature
+from torch import nn
 
-RECORD = "_fedsim_record"
-"""The attribute with an object's :class:`Record`, as JSON. As it is a text, copies, pickles and checkpoints have it,
+from fedsim.core.descriptions import SCALARS, array_items, dotted_name, is_dict, is_list, scalar, short_hash, shortened
+from fedsim.core.evidence import evidence_in
+from fedsim.core.introspection import argument_defaults, attributes_of, is_fedsim, signature
+
+CALLS = "_fedsim_calls"
+"""The attribute with an object's :class:`Calls`, as JSON. As it is a text, copies, pickles and checkpoints have it,
 hashes of data leave it out, and it keeps no argument in memory."""
 
 OWN_PREFIX = "_fedsim_own_"
 """Prefix of a user's attribute whose name fedsim uses for something else, see :mod:`fedsim.legacy.own_names`."""
 
+IN_EFFECT = "_in_effect_"
+"""Key in the result of :func:`settings_of` with the values that the object has, where its call does not show them."""
 
-class Record(NamedTuple):
-    """What the attributes of an object do not show."""
 
-    arguments: dict[str, Any]
-    """Descriptions of the arguments that are not in an attribute of the same name."""
-    defaults: list[str]
-    """The names of those that have their default."""
-    attributes: dict[str, str] | None
-    """For a user's class, a hash of each attribute as the constructor or the last run has left it."""
+@dataclasses.dataclass
+class Calls:
+    """What the constructors of an object got. Values are results of :func:`described`."""
+
+    own: dict[str, Any] = dataclasses.field(default_factory=dict)
+    """The arguments that were passed to a user's constructor."""
+    ids: dict[str, int] = dataclasses.field(default_factory=dict)
+    """The ``id`` of those that are objects, to find them among the attributes."""
+    ours: dict[str, Any] = dataclasses.field(default_factory=dict)
+    """The arguments of the outermost constructor of fedsim."""
+    left: dict[str, Any] = dataclasses.field(default_factory=dict)
+    """The attributes as this constructor, or the last run, has left them."""
+    evidence: dict[str, Any] = dataclasses.field(default_factory=dict)
+
+    @classmethod
+    def of(cls, part: Any) -> Calls:
+        """Return the calls of an object."""
+        return cls(**json.loads(getattr(part, "__dict__", {}).get(CALLS, "{}")))
+
+    def argument_with(self, value: Any) -> str | None:
+        """Return the name under which a user's constructor has got this very object; None if it has not."""
+        same = (name for name, number in self.ids.items() if number == id(value))  # or one that is freed since
+        return next((name for name in same if self.own.get(name) == shortened(described(value, True))), None)
+
+    def store(self, part: Any) -> None:
+        """Keep these calls in an object."""
+        vars(part)[CALLS] = json.dumps(vars(self))
+
+
+class _SignatureOfInit:
+    """Lets ``inspect.signature``, and so ``help`` and Sphinx, show a class's ``__init__`` in place of ``__new__``."""
+
+    def __get__(self, part: Any, cls: Any) -> inspect.Signature | None:
+        if part is not None:
+            return None
+        is_written = inspect.isfunction(cls.__init__) and cls.__init__.__module__ != "typing"
+        return inspect.signature(cls.__init__.__get__(cls)) if is_written else inspect.Signature()
 
 
 class Recorded:
-    """Base of all parts of a run. Its names begin with ``_fedsim``, so that a user's class has none of them."""
+    """Base of all parts of a run."""
 
-    _fedsim_notices_changes = True
-    """Whether attributes that a program changes between the constructor and a run count as arguments."""
+    if not TYPE_CHECKING:  # type checkers must check calls against `__init__`
+        __signature__ = _SignatureOfInit()
+
+        def __new__(cls, /, *args, **kwargs):
+            """Note the arguments for a user's constructor."""
+            if (args or kwargs) and cls.__init__ is object.__init__:
+                raise TypeError(f"{cls.__name__}() takes no arguments")
+            create = super().__new__
+            part = create(cls) if create is object.__new__ else create(cls, *args, **kwargs)
+            if (args or kwargs) and _has_own_constructor(cls):
+                given = _bind(inspect.signature(cls.__init__), args, kwargs)
+                own = {name: shortened(described(each, is_own=True)) for name, each in given.items()}
+                ids = {name: id(each) for name, each in given.items() if not isinstance(each, SCALARS)}
+                Calls(own, ids, evidence=_evidence(given)).store(part)
+            return part
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
-        for owner in (each for each in cls.__mro__ if each is cls or is_users(each)):  # also the user's mixins
-            # The constructor of a dataclass does not exist yet. It stores each argument under its name, or passes it to
-            # `__post_init__`.
-            for name, least in (("__init__", 1), ("__post_init__", 2)):
-                method = vars(owner).get(name)
-                is_new = inspect.isfunction(method) and not hasattr(method, RECORD)
-                if is_new and len(signature(method).parameters) >= least:
-                    setattr(owner, name, _recording(vars(owner)[name]))
-
-    def _fedsim_arguments(self) -> dict[str, Any]:
-        """Return the recorded arguments, and the present values of the others."""
-        return kept_arguments(self) | record_of(self).arguments
+        # A dataclass has no constructor yet. Its fields are its arguments.
+        if is_fedsim(cls.__module__) and "__init__" in vars(cls):
+            cls.__init__ = _recording(cls.__init__)  # type: ignore[method-assign]
 
 
-def record_of(part: Any) -> Record:
-    """Return the record of an object; an empty one if its attributes show everything."""
-    text = getattr(part, "__dict__", {}).get(RECORD)
-    return Record(*json.loads(text)) if text else Record({}, [], None)
+def described(value: Any, is_own: bool = False, owners: tuple[Any, ...] = ()) -> Any:
+    """Return an argument as a setting: a plain value, the settings of a part, or the name of anything else.
+
+    Args:
+        value: the argument.
+        is_own: whether a user's class gets it. A mapping or a path is then no plain value, as it may be any option.
+        owners: the objects that contain it.
+    """
+    if isinstance(value, SCALARS) or (isinstance(value, PurePath) and not is_own):
+        return scalar(value)
+    inner = functools.partial(described, is_own=is_own, owners=(*owners, value))
+    with contextlib.suppress(Exception):  # a user's object may raise anything, and must still be usable
+        if any(value is each for each in owners) or isinstance(value, type) or (is_own and hasattr(value, "_fields")):
+            pass
+        elif isinstance(value, Recorded):
+            return settings_of(value, owners)
+        elif is_list(value) or isinstance(value, range):
+            return list(map(inner, value))
+        elif isinstance(value, (set, frozenset)):
+            return sorted(map(inner, value), key=repr)
+        elif is_dict(value):
+            return {"_target_": "dict"} if is_own else {str(name): inner(each) for name, each in value.items()}
+        elif hasattr(type(value), "__array__"):
+            return inner(array_items(value))
+    return {"_target_": dotted_name(value)}
 
 
-def kept_arguments(part: Any) -> dict[str, Any]:
-    """Return the attributes that have the name of an argument, and those that a program has changed."""
-    attributes, before = attributes_of(part), record_of(part).attributes
-    names = {"jobs", *_declared(type(part))}  # a strategy keeps `local` in `jobs`
-    if before is not None:
-        names |= {name for name, now in _attribute_hashes(part).items() if before.get(name) != now}
-    return {name: attributes[name] for name in sorted(names & attributes.keys())}
+def settings_of(part: Any, owners: tuple[Any, ...] = ()) -> dict[str, Any]:
+    """Return ``_target_``, all arguments and ``IN_EFFECT`` of an object. Assigned attributes replace arguments."""
+    calls, attributes, is_own = Calls.of(part), own_attributes(part), _has_own_constructor(type(part))
+    fields = [each.name for each in dataclasses.fields(part) if each.init] if dataclasses.is_dataclass(part) else []
+    defaults = argument_defaults(type(part))
+    called = {name: described(each, is_own) for name, each in defaults.items() if each is not inspect.Parameter.empty}
+    called |= calls.own if is_own else calls.ours
+    in_effect = {name: each for name, each in calls.ours.items() if not (is_own and name in calls.own)}
+    arguments = {*defaults, *called, *calls.ours}
+    for name, value in attributes.items():
+        if name in arguments:
+            now = described(value, is_own and name not in calls.ours, (*owners, part))
+            if now != calls.left.get(name, ...):
+                is_argument = name in fields or not (is_own and isinstance(part, Recorded))
+                (called if is_argument or called.get(name, ...) == shortened(now) else in_effect)[name] = now
+                in_effect[name] = now
+        elif _left(name, value) != calls.left.get(name, _left(name, value)) and name != "jobs":
+            in_effect[name] = _left(name, value)
+    in_effect = {name: each for name, each in in_effect.items() if called.get(name, ...) != each}
+    return {"_target_": dotted_name(part), **called, **({IN_EFFECT: in_effect} if in_effect else {})}
 
 
-def accept_attributes(part: Any, arguments: Mapping[str, Any]) -> None:
-    """Let the present attributes of a user's object count as unchanged; ``arguments`` has the earlier changes."""
-    record = record_of(part)
-    if record.attributes is not None:
-        changed = {name: each for name, each in arguments.items() if name not in _declared(type(part))}
-        vars(part)[RECORD] = json.dumps(Record(record.arguments | changed, record.defaults, _attribute_hashes(part)))
+def own_attributes(part: Any) -> dict[str, Any]:
+    """Return the attributes of an object under the names that its own code uses, without the notes of fedsim."""
+    found = {name.removeprefix(OWN_PREFIX): each for name, each in attributes_of(part).items()}
+    return {name: each for name, each in found.items() if not name.startswith("_fedsim")}
 
 
-def _attribute_hashes(part: Any) -> dict[str, str]:
-    attributes = (each for each in attributes_of(part).items() if each[0] != RECORD)
-    return {name: short_hash(described(value, owners=(part,))) for name, value in attributes}
+def accept(part: Any, names: Iterable[str], calls: Calls) -> None:
+    """Store that fedsim, and not the user's program, has given some attributes their present values."""
+    attributes = own_attributes(part)
+    for name in attributes.keys() & set(names):
+        is_whole = name in calls.ours or name == "jobs"  # a strategy keeps `local` in `jobs`
+        calls.left[name] = described(attributes[name], owners=(part,)) if is_whole else _left(name, attributes[name])
+    calls.store(part)
 
 
-def _declared(cls: type) -> set[str]:
-    """Return the names of the arguments of a class and of its bases."""
-    constructors = [vars(each)["__init__"] for each in cls.__mro__ if inspect.isfunction(vars(each).get("__init__"))]
-    fields = [each.name for each in dataclasses.fields(cls) if each.init] if dataclasses.is_dataclass(cls) else []
-    return {*fields, *(name for each in constructors for name in list(signature(each).parameters)[1:])}
+def replace_arguments(part: Any, arguments: Mapping[str, Any]) -> None:
+    """Let the copy of an object count as made with other arguments."""
+    if (calls := Calls.of(part)).own:
+        calls.own |= {name: shortened(described(each, True)) for name, each in arguments.items() if name in calls.own}
+        calls.store(part)
 
 
-class _Argument(NamedTuple):
-    value: Any
-    default: Any
-    as_given: Any
-    """A copy of a container, which the constructor may change."""
+def _left(name: str, value: Any) -> Any:
+    return scalar(value) if isinstance(value, SCALARS) and not name.startswith("_") else None
 
 
-_constructing: dict[int, dict[str, _Argument]] = {}
-"""The arguments to record for each object under construction, by its id."""
+def _has_own_constructor(cls: Any) -> bool:
+    return not is_fedsim(next((each for each in cls.__mro__ if "__init__" in vars(each)), cls).__module__)
+
+
+_constructing: set[int] = set()
+"""The ids of the objects for which a constructor of fedsim is running."""
 
 
 def _recording(constructor: Callable[..., None]) -> Callable[..., None]:
-    # A user's class may be pickled with this function, which therefore names only one global.
     @functools.wraps(constructor)
     def construct(self: Any, /, *args: Any, **kwargs: Any) -> None:
-        _construct(constructor, self, args, kwargs)
+        if id(self) in _constructing or not isinstance(self, Recorded):
+            return constructor(self, *args, **kwargs)
+        calls, given, before = Calls.of(self), _bind(signature(constructor), args, kwargs), own_attributes(self)
+        owner = next(each for each in type(self).__mro__ if is_fedsim(each.__module__))
+        defaults = {name: each for name, each in argument_defaults(owner).items() if each is not inspect._empty}
+        calls.ours = {name: described(each, owners=(self,)) for name, each in (defaults | given).items()}
+        calls.evidence |= _evidence({name: each for name, each in given.items() if name not in ("data", "model")})
+        for name, each in given.items():  # a part that the user's constructor passes on has fedsim's name
+            for own in [own for own, number in calls.ids.items() if number == id(each) and isinstance(each, Recorded)]:
+                del calls.ids[own]
+                calls.own[name] = calls.own.pop(own)
+        _constructing.add(id(self))
+        try:
+            constructor(self, *args, **kwargs)
+        finally:
+            _constructing.remove(id(self))
+        return accept(self, own_attributes(self).keys() - before.keys(), calls)
 
-    setattr(construct, RECORD, True)
     return construct
 
 
-def _construct(constructor: Callable[..., None], part: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-    """Call a constructor, and write the record after the outermost one."""
-    outer, is_ours = _constructing.get(id(part)), str(constructor.__module__).startswith("fedsim.")
-    given = {} if is_ours and outer == {} else _bind(constructor, args, kwargs)
-    if outer is not None and is_ours:
-        _remove_passed_on(outer, given, args)
-    elif outer is not None:  # the other arguments of a base class follow from those of the outer call
-        outer |= {name: each for name, each in given.items() if each.value is each.default} | outer
-    if outer is not None or not isinstance(part, Recorded):
-        return constructor(part, *args, **kwargs)
-    _constructing[id(part)] = {} if is_ours else given
-    try:
-        constructor(part, *args, **kwargs)
-    finally:
-        del _constructing[id(part)]
-    if is_ours:  # only numbers and texts may be under other names
-        others = [each for each in given.items() if each[0] not in attributes_of(part)]
-        given = {name: each for name, each in others if isinstance(each.value, (int, float, str))}
-    return _write_record(part, given)
+def _bind(constructor: inspect.Signature, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments of a call by name. If they do not fit, the call itself reports it."""
+    parameters = constructor.parameters.values()
+    names = [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD][1:]
+    rest = next((each.name for each in parameters if each.kind is each.VAR_POSITIONAL), "args")
+    return dict(zip([*names, *(f"{rest}[{index}]" for index in range(len(args)))], args, strict=False)) | kwargs
 
 
-def _bind(constructor: Callable[..., None], args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, _Argument]:
-    """Return the arguments of a call by name; nothing if they do not fit, which the call itself then reports."""
-    try:
-        bound = signature(constructor).bind(None, *args, **kwargs)
-    except TypeError:
-        return {}
-    bound.apply_defaults()
-    found = {}
-    for position, (name, value) in enumerate(bound.arguments.items()):
-        parameter = bound.signature.parameters[name]
-        values = value if parameter.kind is parameter.VAR_KEYWORD else {name: value}
-        if parameter.kind is parameter.VAR_POSITIONAL:
-            values = {f"{name}[{index}]": each for index, each in enumerate(value[position == 0 :])}
-        elif position == 0:
-            continue
-        for key, each in values.items():
-            as_given = copy.copy(each) if type(each) in (list, dict, set) else each
-            found[key] = _Argument(each, parameter.default, as_given)
-    return found
-
-
-def _remove_passed_on(outer: dict[str, _Argument], inner: Mapping[str, _Argument], args: tuple[Any, ...]) -> None:
-    """Remove the arguments that a constructor of fedsim gets. Single values may be the same object by chance."""
-    for name, (value, *_) in list(outer.items()):
-        if isinstance(value, SCALARS):
-            same = [inner[name].value] if name in inner else args if name.endswith("]") else []
-        else:
-            same = [each.value for each in inner.values()]
-        if any(each is value for each in same):
-            del outer[name]
-
-
-def _write_record(part: Recorded, given: Mapping[str, _Argument]) -> None:
-    attributes, declared, arguments, defaults = attributes_of(part), _declared(type(part)), {}, []
-    for name, each in given.items():
-        is_named = name in attributes
-        if is_named and name in declared and attributes[name] is each.value:
-            continue
-        description = described(each.as_given, owners=(part,))
-        is_other = is_named and described(attributes[name], owners=(part,)) != description
-        if is_other or not (is_named and name in declared):
-            key = f"{name}_given" if is_other else name
-            arguments[key] = description
-            defaults += [key] if description == described(each.default) else []
-    is_watched = part._fedsim_notices_changes and not type(part).__module__.startswith("fedsim.")
-    if arguments or is_watched:
-        vars(part)[RECORD] = json.dumps(Record(arguments, defaults, _attribute_hashes(part) if is_watched else None))
+def _evidence(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the evidence in arguments, which the object may not keep, and a hash of the weights of modules."""
+    objects = {name: each for name, each in given.items() if not isinstance(each, (*SCALARS, Recorded))}
+    modules = {name: each for name, each in objects.items() if isinstance(each, nn.Module)}
+    weights = {f"{name}.weights": short_hash(described(each.state_dict())) for name, each in modules.items()}
+    return evidence_in(objects) | weights

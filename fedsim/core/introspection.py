@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 import dis
 import inspect
+import io
 import os
 import re
 import sys
@@ -11,7 +13,7 @@ import sysconfig
 from collections.abc import Iterable
 from functools import cache, lru_cache
 from pathlib import Path
-from types import CodeType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, ClassVar
 
 
@@ -90,6 +92,36 @@ def _signature(target: Any, constructor: Any) -> inspect.Signature:
     return inspect.signature(target)  # `constructor` is part of the key, because it can be replaced
 
 
+def argument_defaults(target: Any) -> dict[str, Any]:
+    """Return the arguments of a class or function with their defaults; ``Parameter.empty`` for required ones."""
+    is_ours = is_fedsim(str(target.__module__))  # a notebook may reload a user's class in place
+    found = dict((_arguments if is_ours else _arguments.__wrapped__)(target))
+    # A rule that a strategy has wrapped has the fields of both classes, but the constructor of one.
+    for each in dataclasses.fields(target) if dataclasses.is_dataclass(target) else ():
+        if each.default_factory is not dataclasses.MISSING and each.name in found:
+            found[each.name] = each.default_factory()
+        elif each.default is not dataclasses.MISSING and each.init:
+            found.setdefault(each.name, each.default)
+    return found
+
+
+@lru_cache(maxsize=256)
+def _arguments(target: Any) -> dict[str, Any]:
+    """Return the defaults in a signature. A constructor with ``**more`` also has the arguments of its base class."""
+    constructors = [vars(each)["__init__"] for each in getattr(target, "__mro__", ()) if "__init__" in vars(each)]
+    found: dict[str, Any] = {}
+    for function in constructors or [target]:
+        try:
+            arguments = list(inspect.signature(function).parameters.values())[bool(constructors) :]  # without `self`
+        except (TypeError, ValueError):  # it is written in C
+            break
+        named = [each for each in arguments if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)]
+        found = {each.name: each.default for each in named} | found
+        if not any(each.kind is each.VAR_KEYWORD for each in arguments):
+            break
+    return found
+
+
 INSTALLED = re.compile(r"[/\\](site|dist)-packages[/\\]")
 """Found in the paths of files of installed packages."""
 
@@ -101,6 +133,32 @@ LIBRARY_FOLDERS = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[1]))
 def is_user_code(file: str) -> bool:
     """Return whether a source file is outside the standard library, fedsim and all installed packages."""
     return not (file.startswith(tuple(f"{folder}{os.sep}" for folder in LIBRARY_FOLDERS)) or INSTALLED.search(file))
+
+
+def is_users(value: type | FunctionType | ModuleType) -> bool:
+    """Return whether a class, function or Python module is the user's code. Those of a notebook have no file."""
+    name = value.__name__ if isinstance(value, ModuleType) else str(value.__module__)
+    files = (getattr(sys.modules.get(each), "__file__", None) for each in (_package(name), name))
+    if file := next(filter(None, files), None):
+        return name == "__main__" or (not is_fedsim(name) and is_user_code(os.path.abspath(file)))
+    return _package(name) not in sys.stdlib_module_names
+
+
+OUTPUTS = (
+    "logging.",
+    "_io.TextIOWrapper",
+    "torch.utils.tensorboard.",
+    "tensorboardX.",
+    "tqdm.",
+    "wandb.sdk.wandb_run.",
+)
+"""The beginnings of the names of classes whose objects only write logs."""
+
+
+def is_output(value: Any) -> bool:
+    """Return whether an object only writes logs, so that its state cannot change the results of a run."""
+    is_listed = any(f"{each.__module__}.{each.__name__}".startswith(OUTPUTS) for each in type(value).__mro__)
+    return is_listed and not (isinstance(value, io.IOBase) and not value.closed and not value.writable())
 
 
 LIBRARIES = ("torch", "numpy", "transformers", "peft")

@@ -6,12 +6,13 @@ from typing import Any
 
 import torch
 
+from fedsim.core.arguments import Recorded
 from fedsim.data.augmentation import check_augment
 from fedsim.data.dataset import SCALED, Dataset
 from fedsim.data.scaling import Bytes, channel_moments, check_moments, given_moments, standardised
 
 
-class ImageSource:
+class ImageSource(Recorded):
     """Base of sources whose examples may be images.
 
     Args:

@@ -26,6 +26,7 @@ from fedsim.runs import Run
 from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.runs.preparation.prepare import complete, load_data
 from fedsim.runs.preparation.privacy import inherit_privacy
+from fedsim.runs.provenance.record import RecordMaker
 from fedsim.runs.simulate import (
     Observer,
     identity_of,
@@ -93,6 +94,7 @@ def deploy(
     assembly = Assembly(config.config, config.choices)
     if not config.resume:
         assembly.check_out()
+    record = RecordMaker(assembly, assembly.config).entries(assembly.config)
     with one_thread():
         # The encoding of the run of `initial` may have changed since the start.
         resumed = assembly.out if config.resume and assembly.initial is not None else None
@@ -107,7 +109,7 @@ def deploy(
         deployment = Deployment(cast(Grid, watched), assembly, config, read_clock, sleep)
         complete(deployment, assembly.out if config.resume else None)
         inherit_privacy(deployment, assembly.initial, resumed)
-        identity = identity_of(deployment, assembly.config, assembly.choices, assembly.initial)
+        identity = identity_of(deployment, assembly.config, assembly.choices, assembly.initial) | record
         identity["versions"]["flwr"] = metadata.version("flwr")
         identity["clock"] = deployment.clock
         if config.resume:

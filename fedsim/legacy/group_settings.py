@@ -1,4 +1,4 @@
-"""Lets the name that ``Run.setting`` returns for a group work as the mapping that it returned up to 0.4.0."""
+"""What ``Run.setting`` returns for a group, which was a dictionary up to 0.4.0 and a name in 0.5.0."""
 
 from __future__ import annotations
 
@@ -59,3 +59,43 @@ class NameWithSettings(str):
         return not self == other
 
     __hash__ = str.__hash__
+
+
+class SettingsWithName(dict[str, Any]):
+    """The dictionary of a group's settings, which also equals, prints and sorts as the name of its choice."""
+
+    def __init__(self, name: str, settings: Mapping[str, Any]) -> None:
+        super().__init__(settings)
+        self._name = name
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self._name, dict(self))
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._name, name)
+
+    def __str__(self) -> str:
+        return self._name
+
+    def __format__(self, form: str) -> str:
+        return format(self._name, form)
+
+    def __add__(self, other: Any) -> str:
+        return self._name + str(other)
+
+    def __radd__(self, other: Any) -> str:
+        return str(other) + self._name
+
+    def __lt__(self, other: Any) -> bool:
+        return self._name < str(other)
+
+    def __eq__(self, other: object) -> bool:
+        return self._name == other if isinstance(other, str) else super().__eq__(other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:  # type: ignore[override]
+        return hash(self._name)

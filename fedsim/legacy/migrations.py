@@ -59,7 +59,7 @@ UNHASHED_SETTINGS: dict[str, dict[str, Any]] = {
     "problem": {"monitor": "shared", "positive": None, "scale_targets": False, "micro_batch": None, "intervals": None}
     | {"server_examples": None, "output": None},
 }
-"""The same for the settings that the classes of a group have gained."""
+"""The same for the settings that the classes of a group have gained up to 0.5.0. It gets no further rows."""
 
 OLD_BEHAVIOUR: dict[str, dict[str, Any]] = {"": {"patience": None, **UNHASHED_DEFAULTS}}
 """Values of new settings for stored runs that lack them, where the default of the constructor changes the behaviour.

@@ -456,7 +456,10 @@ _FIFTH = (
     ("cli.deploy", "cli.deploy_flags", "DESCRIPTION EPILOG add_arguments"),
 )
 
-_SIXTH: tuple[tuple[str, ...], ...] = ()
+_SIXTH = (
+    ("runs.provenance.identity", "runs.provenance.changes", "changed_setting setting_changes"),
+    ("runs.grouping.compared_settings", "legacy.old_runs.compared", "RANDOMNESS"),
+)
 
 
 class Row(NamedTuple):

@@ -32,7 +32,7 @@ from torch import Tensor, nn
 from torch.nn.utils import parametrize
 
 from fedsim.core.errors import ConfigError
-from fedsim.core.introspection import is_user_code
+from fedsim.core.introspection import is_user_code, is_users
 from fedsim.core.vectors import ALIGNED
 
 Parts: TypeAlias = list[NDArray[np.uint8]]
@@ -190,9 +190,7 @@ def user_modules() -> dict[str, ModuleType]:
 def _is_user_module(module: ModuleType) -> bool:
     """Return whether a module is the user's, except ``__main__``, whose code cloudpickle always packs."""
     file = getattr(module, "__file__", None)
-    if not isinstance(file, str) or module.__name__ == "__main__" or module.__name__.partition(".")[0] == "fedsim":
-        return False
-    return file.endswith(".py") and is_user_code(os.path.abspath(file))
+    return isinstance(file, str) and file.endswith(".py") and module.__name__ != "__main__" and is_users(module)
 
 
 # ---- Shared memory ------------------------------------------------------------------------------------

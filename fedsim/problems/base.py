@@ -98,8 +98,6 @@ class Problem(Overridable, Recorded, ABC):
     """Whether runs with different seeds may have different data, because examples are drawn. False for data that are
     loaded; reports then do not combine runs on different data."""
 
-    _fedsim_notices_changes = False  # a program may prepare a problem itself, and the data have a hash
-
     def __init_subclass__(cls, **more: Any) -> None:
         """Reset what a base class states about its data, if a user's subclass, or a mixin, prepares other data."""
         super().__init_subclass__(**more)

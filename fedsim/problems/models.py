@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.nn.functional import gelu, relu
 from typing_extensions import override
 
+from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_bool, check_choice, check_int, check_number
 from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset
@@ -40,7 +41,7 @@ MOST_ARCHITECTURES = 256
 """Each architecture is built, traced and checked before the run, and is evaluated in every round."""
 
 
-class Architectures(Model):
+class Architectures(Recorded, Model):
     """Several models in one run, of which each client trains one. They are numbered from 0.
 
     Args:
@@ -83,7 +84,7 @@ MAXIMUM_UNITS = 10**6
 """Maximum number of units of a layer; the weights of a larger layer would take gigabytes."""
 
 
-class Logistic(Model):
+class Logistic(Recorded, Model):
     """Multinomial logistic regression: one linear layer."""
 
     @override
@@ -91,7 +92,7 @@ class Logistic(Model):
         return nn.Sequential(nn.Flatten(), nn.Linear(prod(shape), outputs))
 
 
-class Mlp(Model):
+class Mlp(Recorded, Model):
     """Fully connected layers with ReLU between them.
 
     Args:
@@ -122,7 +123,7 @@ class Mlp(Model):
         return nn.Sequential(*layers, nn.Linear(width, outputs))
 
 
-class GeneratedMlp(Model):
+class GeneratedMlp(Recorded, Model):
     """An MLP with one hidden layer, whose weights are computed by a second network, the hypernetwork.
 
     The hypernetwork is trained, and with it the vector that is its input (the *embedding*), and the output layer of the
@@ -178,7 +179,7 @@ class _GeneratedMlp(nn.Module):
         return outputs
 
 
-class Cnn(Model):
+class Cnn(Recorded, Model):
     """Two 5x5 convolutions with 32 and 64 channels, each followed by 2x2 max-pooling, and a layer of 512 units.
 
     For 28x28 images of one channel and 10 classes, the model has 1,663,370 parameters. Source: McMahan et al. 2017
@@ -202,7 +203,7 @@ class Cnn(Model):
         )
 
 
-class LeNet(Model):
+class LeNet(Recorded, Model):
     """LeNet-5 with ReLU and max-pooling: 5x5 convolutions with 6 and 16 channels, then layers of 120 and 84 units.
 
     With 10 classes, the model has 44,426 parameters for 28x28 images of one channel, and 62,006 for 32x32 images of
@@ -231,7 +232,7 @@ class LeNet(Model):
         )
 
 
-class ResNet18Gn(Model):
+class ResNet18Gn(Recorded, Model):
     """ResNet-18 for small images, with GroupNorm instead of BatchNorm, so that there are no running statistics.
 
     The first layer is a 3x3 convolution of stride 1 without pooling. Then follow two residual blocks each with 64, 128,
@@ -294,7 +295,7 @@ def _check_image(name: str, shape: tuple[int, ...], minimum: int) -> tuple[int, 
     return channels, height, width
 
 
-class CharLstm(Model):
+class CharLstm(Recorded, Model):
     """Predicts the next character, with an embedding, LSTM layers, and a linear layer after the last position.
 
     With ``c`` different characters, embeddings of length ``e`` and one layer of ``h`` hidden units, the model has ``c e
@@ -359,7 +360,7 @@ class _CharLstm(nn.Module):
         return logits
 
 
-class Transformer(Model):
+class Transformer(Recorded, Model):
     """A small language model: a causal transformer that predicts the next character.
 
     Layer normalisation comes before each attention and each feed-forward layer, which has ``4 width`` units with GELU.

@@ -4,21 +4,20 @@ The identity hashes their code, checkpoints may contain their classes, sweeps co
 and ``fedsim resume`` checks the code that their settings name.
 
 A new part needs a row in ``PARTS``, its choices in ``conf/GROUP/``, its default in ``conf/config.yaml`` and in
-``UNHASHED_DEFAULTS`` of ``legacy/migrations.py``, and an argument and attribute of its owner, such as ``System``. A
+``OLD_BEHAVIOUR`` of ``legacy/migrations.py``, and an argument and attribute of its owner, such as ``System``. A
 part of the run itself or of the channel also needs one in ``simulate``, ``Setup`` and ``Assembly``.
 """
 
 from __future__ import annotations
 
 import functools
-import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
-from fedsim.core.introspection import attributes_of, is_fedsim, is_user_code
+from fedsim.core.introspection import attributes_of, is_fedsim, is_users
 
 EXECUTION_KEYS = ("out", "overwrite", "pool", "checkpoint", "tracker")
 """Configuration keys that do not affect the results, but only how a run is executed and where it is written."""
@@ -140,11 +139,7 @@ def _contents(value: Any) -> Iterable[Any]:
 def _is_own_code(value: Any) -> bool:
     """Return whether a function, a class, or the class of an object is code of fedsim or of the user."""
     definitions = [value] if isinstance(value, (FunctionType, type)) else type(value).__mro__
-    for module in (str(each.__module__) for each in definitions):
-        file = getattr(sys.modules.get(module), "__file__", None)
-        if is_fedsim(module) or module == "__main__" or (file and is_user_code(file)):
-            return True
-    return False
+    return any(is_fedsim(str(each.__module__)) or is_users(each) for each in definitions)
 
 
 def sections(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:

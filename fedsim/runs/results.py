@@ -16,12 +16,22 @@ from fedsim.core.costs import optional_costs
 from fedsim.core.errors import FedsimError, error_text, one_line
 from fedsim.core.files import read_json, shown
 from fedsim.core.log import LINK_COLUMNS, METRIC_COLUMNS, PERSONAL, read_table
-from fedsim.legacy.group_settings import NameWithSettings
+from fedsim.legacy.group_settings import NameWithSettings, SettingsWithName
 from fedsim.runs.cells import run_html
 from fedsim.runs.choice_names import chosen_name
 from fedsim.runs.guarantee import Guarantee, guarantee_of
 from fedsim.runs.meanings import has_private_layers, metric_title
-from fedsim.runs.settings import find_setting, is_from_python, recorded_attributes, settings_view
+from fedsim.runs.parts import EXECUTION_KEYS
+from fedsim.runs.settings import (
+    find_setting,
+    flat_settings,
+    is_command,
+    is_from_python,
+    record_of,
+    recorded_attributes,
+    settings_view,
+    with_infinities,
+)
 from fedsim.runs.within_sites import far_lower_within_sites
 
 if TYPE_CHECKING:
@@ -86,24 +96,35 @@ class Run:
         """The clock of all times in the tables: ``virtual``, or ``wall`` (real time) for a deployment."""
         return str(self.manifest.get("clock", "virtual"))
 
+    @property
+    def settings(self) -> dict[str, Any]:
+        """All settings as a plain dictionary with the keys of the command line; a group has the name of its choice.
+
+        For example ``{"strategy": "fedbuff", "strategy.buffer_size": 5, "local": "sgd", "local.lr": 0.1, ...}``.
+        """
+        record = record_of(self.manifest)
+        found = record.settings if record else {k: v for k, v in self._settings.items() if k not in EXECUTION_KEYS}
+        names = {key: name for key, each in found.items() if (name := chosen_name(key, each, self.manifest))}
+        return names | with_infinities(flat_settings(found))
+
     def setting(self, key: str) -> Any:
         """Return the value of a setting, such as ``local.lr`` or ``rounds``; None if there is no value.
 
         The keys of the command line work for every run, and so do the keys in its ``config``. A run from Python stores
         neither the parts that it has no use for, nor ``pool``, ``checkpoint`` and ``tracker``.
 
-        A group, such as ``strategy``, gives the name of its choice, such as ``fedbuff``.
+        For the name of the choice in a group, such as ``fedbuff`` for ``strategy``, use :attr:`settings`.
         """
         value = self._setting(key)
         name = chosen_name(key, value, self.manifest)
         if name is None or not isinstance(value, Mapping):
             return name if value is None else value
-        return NameWithSettings(name, value)
+        return (NameWithSettings if key == "strategy" else SettingsWithName)(name, value)
 
     def _setting(self, key: str) -> Any:
         stored = find_setting(self.config, key)
         if not is_from_python(self.config):
-            return stored
+            return find_setting(self._settings, key) if stored is None and not is_command(self.config) else stored
         value = find_setting(self._settings, key)
         if isinstance(stored, Mapping) and isinstance(value, Mapping):
             return {**value, **stored}
@@ -115,7 +136,14 @@ class Run:
 
     @cached_property
     def _settings(self) -> dict[str, Any]:
-        return settings_view(self.config)
+        record = record_of(self.manifest)
+        view = settings_view(self.config, with_arguments=record is None)
+        for name, section in record.settings.items() if record else ():
+            if isinstance(section, Mapping) and isinstance(view.setdefault(name, {}), dict):
+                view[name] |= {k: v for k, v in with_infinities(section).items() if v is not None and k != "weights"}
+            else:
+                view.setdefault(name, section)
+        return view
 
     @cached_property
     def summary(self) -> Mapping[str, Any]:

@@ -1,24 +1,22 @@
 """The settings of any run under the keys of the command line, such as ``local.lr``, ``server.lr`` and ``rounds``.
 
-The command line stores its settings as they were given. A run from Python stores the attributes of its objects, each
-within its owner: ``local.train.lr``, ``strategy.server.lr``, ``stop.rounds``. Both forms stay on the disk, because
-their hashes identify runs. Code that reads settings uses :func:`settings_view`, which needs neither torch nor the
-classes of the run.
+A run's manifest has one :class:`Record` of them, by which runs are compared. Its ``config.yaml`` has the settings of
+the command line as they were given, and for a run from Python the attributes of its objects, each within its owner:
+``local.train.lr``, ``strategy.server.lr``, ``stop.rounds``. Reading either needs neither torch nor the run's classes.
 """
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
 
 from fedsim.runs.parts import PARTS
 
 ATTRIBUTES = "attributes"
 """Key of a manifest: values of the run's objects that its configuration lacks, or states differently, by dotted key."""
 
-ARGUMENTS, AT_DEFAULT = "arguments", "arguments_at_default"
-"""Keys of a manifest: the arguments that a configuration from Python lacks; the keys of those at their default."""
+SETTINGS, ABOUT = "settings", "about_settings"
+"""Keys of a manifest, see :class:`Record`. Runs that began before 0.6.0 lack them."""
 
 _RULE_KEYS = (
     "_target_", "lr", "batch_size", "epochs", "steps", "momentum", "weight_decay", "prox", "clip", "keep_model",
@@ -26,44 +24,37 @@ _RULE_KEYS = (
 )  # fmt: skip
 """The settings of :class:`fedsim.LocalSGD`. Other fields of a rule that a strategy has made belong to the strategy."""
 
-_STALENESS = "staleness=staleness_weight.law staleness_a=staleness_weight.a staleness_b=staleness_weight.b"
-_GRID = "grid=quantiser.step bits=quantiser.bits"
-_QUERIES = "radius=local.radius noise=local.noise"
-_RERCE = "rho=local.penalty uplink_noise=local.uplink_noise downlink_noise=local.downlink_noise"
 
-# A new class needs no row if it stores each argument in an attribute of the same name.
-_STORED_AS = {
-    "FedADMM": f"rho=local.penalty warm_start=local.warm_start {_GRID}",
-    "FedAsync": f"rho=local.prox {_STALENESS}",
-    "FedAT": "tiers=M prox=local.prox",
-    "FedAvgMomentum": "beta=local.beta",
-    "FedAvgMomentumVR": "beta=local.beta",
-    "FedBuff": _STALENESS,
-    "FedCompass": f"server_lr=alpha min_steps=compass.min_steps max_steps=compass.max_steps {_STALENESS} "
-    "latest_factor=compass.latest_factor speed_momentum=compass.speed_momentum join_factor=compass.join_factor",
-    "FedDyn": "alpha=local.alpha",
-    "FedHyper": "step_bound=local.step_bound",
-    "FedLC": "tau=local.tau",
-    "FedPE": "rho=local.penalty",
-    "FedPG": "rho=local.penalty",
-    "FedZO": f"directions=local.directions {_QUERIES}",
-    "FZooS": "features=local.features length=local.length queries=local.queries history=local.history "
-    f"fit_queries=jobs.fit.queries {_QUERIES}",
-    "LoRA": "rank=local.rank alpha=local.alpha layers=local.adapted_layers head=local.head_layers",
-    "Moon": "mu=local.mu temperature=local.temperature layer=local.layer",
-    "OneByte": "batch_size=local.batch_size",
-    "RERCE": _RERCE,
-    "RERCECLU": _RERCE,
-    "SAPO": "own=local.own",
-    "Scaffold": "option=local.option",
-    "ScheduleOnly": "samples=samples_each",
-    "SlimKL": f"steps=local.steps {_GRID}",
-    "SpiderBoost": "delta=privacy.delta neighbours=privacy.neighbours",
-}
-"""Arguments of fedsim's classes, each with the attribute that has its value."""
+class Record(NamedTuple):
+    """The settings of a run, with a section for each part that it uses, and what else is known of its objects."""
 
-_ADDED_TO_PROX = {"FedADMM": "rho", "FedDyn": "alpha", "RERCE": "rho", "RERCECLU": "rho"}
-"""Settings that strategies add to ``local.prox``."""
+    settings: dict[str, Any]
+    """The values in effect, also those that a user's constructor passes to fedsim's."""
+    called: dict[str, Any]
+    """The same with only the arguments of the outermost constructors, as a command would give them."""
+    implied: dict[str, Any]
+    """The values for runs that are older than a setting, see :mod:`~fedsim.runs.provenance.added_settings`."""
+    evidence: dict[str, Any]
+    """The plain values within other arguments at the first start, by dotted key."""
+    changed: set[str]
+    """The keys of the evidence that the run has changed."""
+    filled: set[str]
+    """The keys of the lists that the run has filled. They are its state, and no settings."""
+
+
+def record_of(manifest: Mapping[str, Any]) -> Record | None:
+    """Return the record in a manifest or an identity; None if it has none."""
+    settings, about = _section(manifest, SETTINGS), _section(manifest, ABOUT)
+    called, implied, evidence = (_section(about, name) for name in ("called", "implied", "evidence"))
+    changed, filled = (
+        set(map(str, keys)) if isinstance(keys := about.get(name), list) else set() for name in ("changed", "filled")
+    )
+    return Record(settings, settings | called, implied, evidence, changed, filled) if settings else None
+
+
+def is_command(config: Mapping[str, Any]) -> bool:
+    """Return whether a configuration has the groups of the command line. A program may also store its own."""
+    return all("_target_" in _section(config, name) for name in ("strategy", "problem", "local", "pool"))
 
 
 def is_from_python(config: Mapping[str, Any]) -> bool:
@@ -71,11 +62,12 @@ def is_from_python(config: Mapping[str, Any]) -> bool:
     return "stop" in config
 
 
-def settings_view(config: Mapping[str, Any]) -> dict[str, Any]:
+def settings_view(config: Mapping[str, Any], with_arguments: bool = False) -> dict[str, Any]:
     """Return a copy of a stored configuration in the form of the command line, with a section for each part.
 
     A run from Python lacks the parts that it has no use for. Attributes that are no settings stay in their sections,
-    and further local rules are in ``strategy.jobs``.
+    and further local rules are in ``strategy.jobs``. For a run without a record, ``with_arguments`` finds the arguments
+    that fedsim's classes keep under other names.
     """
     view: dict[str, Any] = _copy(config)
     if not is_from_python(config):
@@ -85,8 +77,11 @@ def settings_view(config: Mapping[str, Any]) -> dict[str, Any]:
     jobs, strategy = _taken(view, "local"), _section(view, "strategy")
     rule = _taken(jobs, "train")
     strategy |= {"jobs": jobs, "local": rule}
-    for name in PARTS:
-        _restore_arguments(_section(view, name))
+    if with_arguments:
+        from fedsim.legacy.stored_as import restore_arguments
+
+        for name in PARTS:
+            restore_arguments(_section(view, name))
     network = _section(view, "network")  # also for subclasses of the user
     network |= {name: network.pop(f"{name}_mbps") for name in ("down", "up") if f"{name}_mbps" in network}
     own = {"uploads": rule.pop("uploads")} if "uploads" in rule else {}
@@ -105,25 +100,6 @@ def settings_view(config: Mapping[str, Any]) -> dict[str, Any]:
     return view
 
 
-def _restore_arguments(section: dict[str, Any]) -> None:
-    """Give the arguments of one of fedsim's classes their own names, in place."""
-    module, _, kind = str(section.get("_target_")).rpartition(".")
-    if not module.startswith("fedsim."):
-        return
-    for argument, path in (each.split("=") for each in _STORED_AS.get(kind, "").split()):
-        owner, _, name = path.rpartition(".")
-        holder = find_setting(section, owner) if owner else section
-        if isinstance(holder, dict) and name in holder:
-            section[argument] = holder.pop(name)
-    with contextlib.suppress(LookupError, TypeError, ArithmeticError):  # a stored run may contain anything
-        if kind in _ADDED_TO_PROX:
-            section["local"]["prox"] = round(section["local"]["prox"] - section[_ADDED_TO_PROX[kind]], 12)
-        if kind == "FedHyper":
-            section.setdefault("step_bound", 1.0)
-            for argument, rate in (("server_bound", section["server_rate"]), ("round_bound", section["local_rate"])):
-                section[argument] = round(rate["highest"] / rate["first"], 12)
-
-
 def command_line_key(key: str) -> str:
     """Return the key of the command line for a stored one: ``server.lr`` for ``strategy.server.lr``."""
     names = key.removeprefix("stop.").split(".")
@@ -132,6 +108,11 @@ def command_line_key(key: str) -> str:
     while len(names) > 1 and names[1] in PARTS and PARTS[names[1]].owner == names[0]:
         del names[0]
     return ".".join(names)
+
+
+def is_within(key: str, keys: Collection[str]) -> bool:
+    """Return whether a key is one of ``keys`` or belongs to one, as ``server.lr`` belongs to ``server``."""
+    return any(f"{key}.".startswith(f"{each}.") for each in keys)
 
 
 def find_setting(config: Mapping[str, Any], key: str) -> Any:
@@ -162,21 +143,13 @@ def plain_value(value: Any) -> Any:
 def recorded_attributes(manifest: Mapping[str, Any]) -> dict[str, Any] | None:
     """Return the entry ``ATTRIBUTES`` of a manifest; None for a deployment, and for releases before 0.3.0."""
     recorded = manifest.get(ATTRIBUTES)
-    if not isinstance(recorded, Mapping):
-        return None
-    # JSON has no infinite numbers.
+    return with_infinities(recorded) if isinstance(recorded, Mapping) else None
+
+
+def with_infinities(recorded: Mapping[str, Any]) -> dict[str, Any]:
+    """Return values of a manifest with infinite numbers in place of the texts that JSON needs."""
     infinite = {"Infinity": float("inf"), "-Infinity": -float("inf")}
     return {str(key): infinite.get(each, each) if isinstance(each, str) else each for key, each in recorded.items()}
-
-
-def recorded_arguments(manifests: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Return the entry ``ARGUMENTS`` of each manifest. An argument that a class has gained since has its default."""
-    found, defaults = [], dict[str, Any]()
-    for manifest in manifests:
-        found.append(_section(manifest, ARGUMENTS))
-        names = manifest.get(AT_DEFAULT)
-        defaults |= {key: each for key, each in found[-1].items() if isinstance(names, list) and key in names}
-    return [defaults | each for each in found]
 
 
 def _copy(value: Any) -> Any:

@@ -38,8 +38,8 @@ from fedsim.runs.preparation.own_defaults import DEFAULT_CLIENTS, apply_own_defa
 from fedsim.runs.preparation.prepare import Setup, check_spacing, prepare
 from fedsim.runs.preparation.privacy import announce_privacy
 from fedsim.runs.preparation.unused import DEFAULT_COHORT, check_unused
-from fedsim.runs.provenance.arguments import arguments_of
 from fedsim.runs.provenance.identity import config_of, identify, initial_identity
+from fedsim.runs.provenance.record import RecordMaker
 from fedsim.runs.provenance.traits import traits_of
 from fedsim.runs.reference import prepare_training
 from fedsim.runs.results import Run
@@ -92,6 +92,7 @@ def simulate(
     observer: Observer | None = None,
     tracker: Tracker | None = None,
     progress: bool | None = None,
+    group: str | None = None,
 ) -> Run:
     """Simulate one federation and return its results.
 
@@ -148,6 +149,8 @@ def simulate(
         tracker: receives metrics during the run, such as :class:`~fedsim.runs.monitoring.tracking.TensorBoard`.
         progress: whether to show a line with the progress; default: only in a notebook. False also omits the lines that
             say what is scaled and held out of your data.
+        group: the name of the run's group in reports and figures. Runs with the same name are averaged as seeds of one
+            method. Default: runs with equal settings form a group.
 
     Raises:
         ConfigError: if an argument is wrong. No files are written then.
@@ -178,17 +181,19 @@ def simulate(
         strategy=strategy, problem=problem, system=system, pool=pool, stop=stop, seed=check_int("seed", seed),
         clients=clients, cohort=cohort, eval_every=eval_every, client_eval_every=client_eval_every, selection=selection,
         compression=compression, attack=attack, privacy=privacy, initial=initial, resumed=out if resume else None,
-        eval_seconds=eval_seconds,
+        eval_seconds=eval_seconds, group=check_group(group),
     )  # fmt: skip
     tracker = tracker or Tracker()
     tracker.check(out if isinstance(out, Path) else None)
 
-    with one_thread(), stored_kernel(pool, setup.resumed), arguments_of(setup) as arguments:
+    record = RecordMaker(setup, config)
+    with one_thread(), stored_kernel(pool, setup.resumed), record.running():
         sim = prepare(setup)
         check_memory(sim, _budget_bytes(checkpoint))
 
         settings = {**config_of(sim, seed), "initial": initial and str(initial)} if config is None else config
-        identity = identity_of(sim, settings, choices or {}, initial) | (arguments if config is None else {})
+        settings = {**settings, "group": setup.group} if setup.group else settings
+        identity = identity_of(sim, settings, choices or {}, initial) | record.entries(settings)
         checkpoint = checkpoint or CheckpointSchedule()
         check_own_models(strategy, problem, checkpoint, out)
         check_final_state(strategy, checkpoint, out)
@@ -202,10 +207,17 @@ def simulate(
         pool.open(prepare_training(sim), strategy.jobs, sim.randomness)  # may fail, so before any file is written
         with contextlib.closing(pool):
             directory = open_directory(out, overwrite, resume)
-            recorder = Recorder(directory, settings, identity, checkpoint)
+            recorder = Recorder(directory, settings, identity, checkpoint, record.with_state)
             display = with_progress(sim, observer, progress, announces=config is None)
             with _limited_memory(sim, _budget_bytes(checkpoint), directory), display as watch:
                 return run_recorded(sim, recorder, tracker, watch, resume)
+
+
+def check_group(name: Any) -> str | None:
+    """Return the setting ``group`` as a text, or None; reject other values with a :class:`ConfigError`."""
+    if name is not None and not (isinstance(name, (str, int, float)) and str(name).strip()):
+        raise ConfigError(f"group={name!r}: must be a name, such as group=baseline")
+    return None if name is None else str(name)
 
 
 def _budget_bytes(checkpoint: CheckpointSchedule | None) -> float | None:

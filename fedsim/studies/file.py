@@ -34,6 +34,7 @@ LIMITS = (*BUDGETS, "rounds")
 ELSEWHERE = {
     **dict.fromkeys(LIMITS, "all methods have the same limit; write it under budget"),
     "seed": "the study sets it; write seeds beside methods",
+    "group": "the labels of the methods name the groups; leave it out",
     "grid": "belongs to a method; write it under each label that is to be tuned",
     **dict.fromkeys(
         ("scenarios", "vary", "seeds", "methods", "metric", "tuning"),

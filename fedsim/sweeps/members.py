@@ -35,6 +35,7 @@ from fedsim.runs.limits import has_final_state
 from fedsim.runs.loading import MARKER
 from fedsim.runs.parts import objects_of
 from fedsim.runs.preparation.prepare import starting_model
+from fedsim.runs.provenance.changes import setting_changes
 from fedsim.runs.provenance.given_code import GivenCode, given_code, receive
 from fedsim.runs.provenance.identity import (
     data_identity,
@@ -42,9 +43,9 @@ from fedsim.runs.provenance.identity import (
     identify,
     initial_identity,
     loads_other_data,
-    setting_changes,
     with_files_of,
 )
+from fedsim.runs.provenance.record import RecordMaker
 from fedsim.runs.storage.directory import InUseError, check_free, in_use
 from fedsim.runs.storage.recompute import announce, predecessor
 from fedsim.runs.storage.resuming import only_limits, stored_kernel
@@ -163,6 +164,7 @@ def _action_for(
     stored = load(path) if complete else load_unfinished(path)
     with stored_kernel(assembly.pool, None if complete and not has_final_state(stored) else path):
         identity = identify(assembly.config, assembly.choices, objects_of(assembly), assembly.pool.identity())
+    identity |= RecordMaker(assembly, assembly.config).entries(assembly.config)
     old_manifest = stored.manifest
     settings = setting_changes(stored, assembly.config, identity)
     can_go_on = has_final_state(stored) if complete else assembly.checkpoint.keep_final

@@ -10,8 +10,9 @@ from collections.abc import Iterator, Mapping
 from types import FunctionType
 from typing import Any
 
+from fedsim.core.introspection import is_users
 from fedsim.pool.transport import user_modules
-from fedsim.problems.torch_modules.references import is_users, parts_of
+from fedsim.problems.torch_modules.references import parts_of
 
 __all__: list[str] = []
 

@@ -15,6 +15,7 @@ import numpy as np
 
 from fedsim.core.errors import FedsimError
 from fedsim.core.log import METRIC_COLUMNS
+from fedsim.legacy.group_settings import SettingsWithName
 from fedsim.plots.names import shown_label
 from fedsim.report.claims import target_of
 from fedsim.report.comparison import Target, choose_target, cost_to_target, how_diverged, late_mean
@@ -74,7 +75,7 @@ def _folder(run: Run) -> str | None:
 def setting(run: Run, key: str) -> Any:
     """Return a setting as a plain value, also one that does not vary."""
     value = run.setting(key)
-    return str(value) if isinstance(value, str) else plain_value(value)
+    return str(value) if isinstance(value, (str, SettingsWithName)) else plain_value(value)
 
 
 def _settings(runs: Sequence[Run], kept: Collection[str]) -> Columns:

@@ -142,7 +142,7 @@ class Frames:
             return values
         if key in self.own_table:
             return self.own_table[key].tolist()
-        known = {name for run in self.runs for name in flat_settings(settings_view(run.config))}
+        known = {name for run in self.runs for name in (*run.settings, *flat_settings(settings_view(run.config)))}
         if key not in known:
             names = {name for name in known if name.endswith(f".{key}")} or {*known, *self.own_table}
             raise ConfigError(f"{key}: is no setting or column of these runs, {suggest(key, names)}")

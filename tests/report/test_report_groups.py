@@ -61,7 +61,7 @@ def test_runs_that_differ_in_a_closure_are_kept_and_repeated_ones_are_not():
     runs = [simulated(maker(2, scale=scale), seed) for seed in (0, 1) for scale in (1.0, 2.0)]
     assert as_groups(runs) == {"model.scale=1": runs[::2], "model.scale=2": runs[1::2]}
     for run in runs:  # as in earlier releases
-        del run.manifest["arguments"]
+        del run.manifest["settings"]
     lines = []
     groups = as_groups([*runs, runs[0]], lines.append)
     assert groups == {"fedavg": runs[::2], "fedavg #2": runs[1::2]}

@@ -28,6 +28,7 @@ def test_hostile_results_are_text(
     config["strategy"]["note"] = NAME
     Path("runs/two/config.yaml").write_text(yaml_text(config))
     manifest = json.loads(Path("runs/two/manifest.json").read_text())
+    manifest["settings"]["strategy"]["note"] = NAME
     manifest["choices"]["preset"] = "an open quote: '"
     Path("runs/two/manifest.json").write_text(json.dumps(manifest))
     laughs = ["a0: &a0 [x, x]", *(f"a{level}: &a{level} [*a{level - 1}, *a{level - 1}]" for level in range(1, 60))]

@@ -106,7 +106,7 @@ def classification(*args, kind=fedsim.Classification, model=Net, **settings):
 
 CASES = [
     ("milestones=[{}]", lambda v: Listing([v])),
-    ("factor={}", lambda v: Listing(rate=v)),
+    ("rate={}", lambda v: Listing(rate=v)),
     ("value={}", lambda v: Own(v)),
     ("value={}", lambda v: Own(Path(str(v)))),
     ("value=[{}]", lambda v: Own(torch.tensor([v]))),
@@ -115,7 +115,7 @@ CASES = [
     ("value.a={}", lambda v: Own(SimpleNamespace(a=v))),
     ("value._value={}", lambda v: Own(Helper(v))),
     ("value.v={}", lambda v: Own(lambda: v)),
-    ("value._code_=#", lambda v: Own((lambda: 2) if v == 2 else (lambda: 3))),
+    ("value.code=#", lambda v: Own((lambda: 2) if v == 2 else (lambda: 3))),
     ("alpha={}", lambda v: Own(FedDyn(alpha=v))),
     ("value_given={}", lambda v: Forgetting(value=v)),
     ("values[0]={}", lambda v: Forgetting(v)),
@@ -182,7 +182,7 @@ def test_what_follows_from_the_seed_or_from_a_run_is_no_argument():
 
 
 def without_record(run):
-    return replace(run, manifest={key: each for key, each in run.manifest.items() if "arguments" not in key})
+    return replace(run, manifest={key: each for key, each in run.manifest.items() if "settings" not in key})
 
 
 def test_runs_without_a_record_keep_their_groups_and_the_hash_is_that_of_the_configuration():
@@ -196,9 +196,7 @@ def test_a_resume_rejects_other_arguments(tmp_path):
     more = {"out": tmp_path, "checkpoint": fedsim.CheckpointSchedule(keep_final=True)}
     simulate(Listing([50]), **more)
     with pytest.raises(fedsim.ConfigError, match=r"strategy\.milestones=\[50\], not \[0\]"):
-        simulate(Listing([0]), rounds=2, resume=True, allow_changes=True, **more)
-    with pytest.raises(fedsim.ConfigError, match=r"strategy\.drops=unset, not \[0\]"):
-        simulate(assigned(Listing([50]), drops=[0]), rounds=2, resume=True, **more)
+        simulate(Listing([0]), rounds=2, resume=True, **more)
     assert simulate(Listing((50,)), rounds=2, resume=True, **more).metrics.equals(simulate(Listing([50]), 0, 2).metrics)
 
 

@@ -254,6 +254,7 @@ def test_a_strategy_that_cannot_be_saved_runs_with_one_warning(
         schedule=lambda self, fed: fed.dispatch(fed.pick(3 - fed.in_flight)) if fed.in_flight < 3 else None,
         on_reply=apply,
     )
+    strategy.numbers = (each for each in range(9))
     with caplog.at_level("WARNING", "fedsim"):
         run = fedsim.simulate(
             strategy,
@@ -265,7 +266,7 @@ def test_a_strategy_that_cannot_be_saved_runs_with_one_warning(
     assert run.summary["updates"] == 60
     told = [record.message for record in caplog.records if "cannot be saved" in record.message]
     assert len(told) == 1  # and at the beginning, not when it is needed
-    assert "lambda" in told[0]
+    assert "generator in strategy.numbers" in told[0]
 
 
 # ---- the same run? ----------------------------------------------------------------------------------

@@ -59,8 +59,12 @@ def built(words, out, own=None, **settings):
     return Assembly(config, choices)
 
 
+def as_of_0_5(run):
+    return replace(run, manifest={key: each for key, each in run.manifest.items() if "settings" not in key})
+
+
 def as_earlier(run):
-    return replace(run, manifest={key: each for key, each in run.manifest.items() if key != "attributes"})
+    return replace(run, manifest={key: each for key, each in as_of_0_5(run).manifest.items() if key != "attributes"})
 
 
 def seeds_of(*runs):
@@ -78,12 +82,11 @@ def test_every_strategy_has_the_keys_and_the_group_of_the_command_line(name, tmp
     command = from_command(assembled(name, *words, out=tmp_path))
     python = from_python(assembled(name, *words, out=tmp_path))
     assert seeds_of(python, command) == {name: [0, 1]}
-    # The strategies fill in tau, make a list of lr, or have no quantiser that would have the bits.
-    given = flat_settings(command.config["strategy"])
-    if given.get("ranks"):  # they replace the rank
-        given["rank"] = max(given["ranks"])
-    for key, value in given.items():
-        assert key in ("tau", "lr", "bits") or python.setting(f"strategy.{key}") == value
+    assert python.manifest["settings"] == command.manifest["settings"] | {"seed": 1}
+    assert seeds_of(as_of_0_5(python), command) == seeds_of(python, as_of_0_5(command)) == {name: [0, 1]}
+    for key, value in flat_settings(command.config["strategy"]).items():
+        assert python.settings[f"strategy.{key}"] == value
+        assert key in ("tau", "lr") or python.setting(f"strategy.{key}") == value  # attributes: a default, a list
 
 
 @pytest.mark.sample(1)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
+from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_bool, check_choice, check_int, check_path, without_omegaconf
 from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset
@@ -30,7 +31,7 @@ if TYPE_CHECKING:  # the modules that import pandas are imported on use, because
     import pandas as pd
 
 
-class TableFile:
+class TableFile(Recorded):
     """A table with one row per example, in CSV, Excel, JSON or parquet files.
 
     A column of texts becomes one 0/1 feature for each of its values in the training rows, and a date the days since

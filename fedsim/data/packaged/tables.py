@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_choice
 from fedsim.data.arrays import fixed_split
 from fedsim.data.dataset import SCALED, Dataset
@@ -16,7 +17,7 @@ from fedsim.data.labels import client_texts
 from fedsim.data.packaged.reading import Features, read_bytes, read_csv, read_frame
 
 
-class BreastCancer:
+class BreastCancer(Recorded):
     """Wisconsin diagnostic breast cancer: is a tumour malignant (0) or benign (1), given 30 measurements?
 
     There are 456 training and 113 test examples ``[n, 30]``, the same in every run. Each feature is standardised. There
@@ -53,7 +54,7 @@ CENSUS_COLUMNS = {
 """The columns of the census file that are features. Each text becomes one 0/1 feature for each of its values."""
 
 
-class Adult:
+class Adult(Recorded):
     """Census of 1994: does a person earn more than 50,000 dollars a year (1, 24 % of the examples) or not (0)?
 
     There are 26,049 training and 6,512 test examples ``[n, 65]``, the same in every run: the 32,561 training rows of
@@ -83,7 +84,7 @@ class Adult:
         return _two_class_dataset("adult", x, codes["loan"], len(numbers), codes["occupation"])
 
 
-class Shuttle:
+class Shuttle(Recorded):
     """Sensors of a space shuttle, 9 numbers per example: is the state normal (0) or an anomaly (1, 7 % of them)?
 
     There are 39,278 training and 9,819 test examples ``[n, 9]``, the same in every run. Each feature is standardised.
@@ -130,7 +131,7 @@ def _two_class_dataset(
     )  # fmt: skip
 
 
-class Schools:
+class Schools(Recorded):
     """Grades of students in A-level chemistry, to predict from their age, gender and mean GCSE score.
 
     The data are 31,022 students of 1997. The natural clients are their 2,410 schools, or 131 local education
@@ -167,7 +168,7 @@ class Schools:
         )
 
 
-class Temperatures:
+class Temperatures(Recorded):
     """Mean temperature in Nottingham (in degrees Fahrenheit) in each of 240 months, to predict from the month's number.
 
     The months are those from 1920 to 1939, numbered from 0. The last 20 are for testing. The natural clients are ten
@@ -202,7 +203,7 @@ MAXIMUM_DELAY = 15
 """A flight that arrives more than this many minutes late is in class 1."""
 
 
-class Flights:
+class Flights(Recorded):
     """Does a flight arrive more than 15 minutes late (1, 24 % of the examples) or not (0)?
 
     The data are 327,346 flights from New York's airports in 2013, a fifth of each class for testing. The natural
@@ -252,7 +253,7 @@ MOVIELENS_SHA256 = {
 """SHA-256 of the table of ratings (``inter``) and of the table of films (``item``)."""
 
 
-class MovieLens:
+class MovieLens(Recorded):
     """Does a user give a film at least 4 of 5 stars (1, 55 % of the examples) or not (0)?
 
     The data are MovieLens 100K: 100,000 ratings of 1,682 films by 943 users, a fifth of each class for testing. The

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_int, check_optional_int
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.randomness import Randomness
@@ -27,7 +28,7 @@ TEST_DIVISOR = 5
 """One of so many windows of a recording is for testing, if no person is held out."""
 
 
-class Watch:
+class Watch(Recorded):
     """Which of 7 exercises does a person do, according to the sensors of a smart watch?
 
     The data are 140 recordings (10 persons, 7 exercises, two arms) of acceleration and rotation about three axes at

@@ -35,8 +35,8 @@ from fedsim.runs import Run
 from fedsim.runs.monitoring.tracking import Tracker
 from fedsim.runs.preparation.prepare import complete
 from fedsim.runs.preparation.unused import DEFAULT_COHORT, check_unused
-from fedsim.runs.provenance.arguments import arguments_of
 from fedsim.runs.provenance.identity import config_of
+from fedsim.runs.provenance.record import RecordMaker
 from fedsim.runs.simulate import identity_of, open_directory, run_recorded
 from fedsim.runs.storage.checkpoint import CheckpointSchedule
 from fedsim.runs.storage.directory import check_free
@@ -265,14 +265,15 @@ class DropIn(FlowerStrategy):
         settings, strategy = self.settings, sim.strategy
         is_given = settings.cohort is not None or settings.fraction_train is not None
         check_unused({"strategy": strategy}, sim.cohort if is_given else DEFAULT_COHORT, sim.clients)
-        with arguments_of(SimpleNamespace(strategy=strategy)) as arguments:
-            complete(sim)
+        given = {name: getattr(sim, name) for name in ("strategy", "selection", "channel", "seed", "clients", "cohort")}
+        record = RecordMaker(SimpleNamespace(**given, stop=sim.limits, eval_every=settings.eval_every))
+        complete(sim)
         names = [name for name in vars(settings) if name.endswith("_key") or name == "fraction_evaluate"]
         flower = {name: getattr(settings, name) for name in names}
         for name, config in zip(("train_config", "evaluate_config"), configs, strict=True):
             flower[name] = {key: each for key, each in config.items() if isinstance(each, int | float)}  # no secrets
         config = {**config_of(sim, sim.seed), "eval_every": settings.eval_every, "flower": flower}
-        identity = identity_of(sim, config, {}, None) | arguments
+        identity = identity_of(sim, config, {}, None) | record.entries(config, flower=flower)
         identity["versions"]["flwr"], identity["clock"] = metadata.version("flwr"), sim.clock
         return Recorder(open_directory(settings.out, settings.overwrite), config, identity, CheckpointSchedule())
 

@@ -16,12 +16,13 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from fedsim.core.errors import error_text
+from fedsim.core.introspection import is_users
 from fedsim.core.randomness import seeded
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.scoring.measures import Measure
 from fedsim.problems.torch_modules.frozen import shared_weights
 from fedsim.problems.torch_modules.modules import copy_module, global_hooks, parameter_hooks, train_mode
-from fedsim.problems.torch_modules.references import SharedDict, is_users, parts_of, put, reachable
+from fedsim.problems.torch_modules.references import SharedDict, parts_of, put, reachable
 
 __all__: list[str] = []
 

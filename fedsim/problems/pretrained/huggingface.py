@@ -19,6 +19,7 @@ import torch
 from torch import nn
 from typing_extensions import override
 
+from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_bool, check_choice, check_optional_int, check_optional_number, without_omegaconf
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.batches import map_tensors
@@ -84,7 +85,7 @@ class Rules(NamedTuple):
     template_date: str = TEMPLATE_DATE
 
 
-class HuggingFace(Model):
+class HuggingFace(Recorded, Model):
     """A pretrained model of transformers, for classes of texts or images, for tags of words, or as a language model.
 
     The data determine the task: the model learns to answer prompts or chats, with ``problem.targets=sequence`` to

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import sys
 import weakref
 from argparse import Namespace
 from collections import OrderedDict, defaultdict, deque
@@ -16,7 +15,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from fedsim.core.checks import is_omegaconf
-from fedsim.core.introspection import attributes_of, global_names, is_user_code
+from fedsim.core.introspection import attributes_of, global_names, is_user_code, is_users
 
 __all__: list[str] = []
 
@@ -27,14 +26,6 @@ _DICTS = (dict, defaultdict, OrderedDict)
 
 Found = dict[int, tuple[Any, dict[Any, Any]]]
 """Objects by their ids, each with its parts."""
-
-
-def is_users(value: type | ModuleType) -> bool:
-    """Return whether a class or a Python module is the user's. Those of a notebook have no file."""
-    name = value.__name__ if isinstance(value, ModuleType) else str(value.__module__)
-    package = name.partition(".")[0]
-    file = getattr(sys.modules.get(package), "__file__", None)
-    return package not in sys.stdlib_module_names and package != "fedsim" and (not file or is_user_code(file))
 
 
 def parts_of(value: Any) -> dict[Any, Any]:

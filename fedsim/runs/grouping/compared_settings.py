@@ -5,28 +5,27 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
 from typing import Any, NamedTuple
 
 from fedsim.core.checks import parse_scalar
-from fedsim.legacy.migrations import UNHASHED_DEFAULTS
-from fedsim.legacy.stored import with_file_hashes
+from fedsim.legacy.migrations import OLD_BEHAVIOUR
 from fedsim.runs.choice_names import choice_of, class_text
-from fedsim.runs.grouping.arguments import add_arguments
+from fedsim.runs.grouping.evidence import Evidence, add_evidence
 from fedsim.runs.grouping.folds import fold_of
-from fedsim.runs.grouping.twins import adopt_twins
-from fedsim.runs.parts import EXECUTION_KEYS, PARTS, sections
+from fedsim.runs.parts import EXECUTION_KEYS, PARTS, owned_by, with_owners
 from fedsim.runs.provenance.added_settings import Completer
 from fedsim.runs.provenance.loaded_data import loaded_sha256
 from fedsim.runs.provenance.python_models import WEIGHTS, model_settings
 from fedsim.runs.results import Run, preset_values
 from fedsim.runs.settings import (
-    command_line_key,
+    Record,
+    find_setting,
     flat_settings,
-    is_from_python,
+    is_command,
+    is_within,
     plain_value,
-    recorded_attributes,
-    settings_view,
+    record_of,
+    with_infinities,
 )
 
 UNSET = "unset"
@@ -38,8 +37,8 @@ DATA_HASH = "data_sha256"
 DATA_PATHS = ("data.path", "problem.data.path")
 """Keys of the path of the data; the second one is how runs from Python store it."""
 
-RANDOMNESS = "fedsim.core.randomness.Randomness"
-"""Stored name of the source of a run's random numbers."""
+PYTHON_ORDER = ("clients", "cohort", "strategy", "selection", "problem", *owned_by("system"), *owned_by("channel"))
+"""The settings with which the labels of runs from Python begin."""
 
 DEVICE_MODELS = ("compute", "network", "availability")
 """Parts that may read a trace from a file."""
@@ -93,98 +92,117 @@ def comparable_settings(runs: Sequence[Run], all_runs: Iterable[Run] | None = No
         runs: the runs to compare.
         all_runs: all runs of the report, if ``runs`` has only one of each group.
     """
-    complete = Completer({_kind_of_run(run): (run.config, run.manifest) for run in runs}.values())
-    stored = [(complete(run.config, run.manifest), run.manifest) for run in runs]
-    settings = [
-        settings_of(replace(run, manifest=with_file_hashes(each, stored)), each[0])
-        for run, each in zip(runs, stored, strict=True)
-    ]
-    for each, model in zip(settings, model_settings(runs, all_runs or runs), strict=True):
+    # Only runs from Python depend on the others of their group, by their evidence and their initial weights.
+    compared = settings_and_evidence([*runs, *(run for run in all_runs or () if not is_command(run.config))])
+    return [compared[run][0] for run in runs]
+
+
+def settings_and_evidence(runs: Iterable[Run]) -> dict[Run, tuple[ComparedSettings, Evidence]]:
+    """Return each run's settings, which include the evidence that sets it apart from others, and all its evidence."""
+    every = list(dict.fromkeys(runs))
+    records = {run: record for run in every if (record := record_of(run.manifest))}
+    if len(records) < len(every):
+        from fedsim.legacy.old_runs.compared import old_settings
+
+        settings, evidence = old_settings(every)
+    else:
+        settings, evidence = _recorded_settings(records)
+    add_evidence([each.values for each in settings], evidence)
+    for each in settings:
+        each.values.pop("group", None)  # it is the label
+    return {each.run: (own, each) for own, each in zip(settings, evidence, strict=True)}
+
+
+def _recorded_settings(records: Mapping[Run, Record]) -> tuple[list[ComparedSettings], list[Evidence]]:
+    """Return the settings and the evidence of runs that all have a record."""
+    runs = list(records)
+    kinds = {repr(each.implied): (each.called, {"implied": each.implied}) for each in records.values()}
+    complete = Completer(kinds.values())
+    commands = [run for run in runs if is_command(run.config)]
+    # The command line has all groups, also those that a run has no use for. Its order of keys is that of the labels.
+    unused = {name: each for run in commands for name, each in run.config.items() if name not in records[run].called}
+    order = [*(commands[0].config if commands else ()), *PYTHON_ORDER]
+    commanded = {str(find_setting(records[run].called, f"{name}._target_")) for run in commands for name in PARTS}
+    settings, evidence = [], []
+    for run, record in records.items():
+        called = OLD_BEHAVIOUR[""] | unused | (complete(record.called, {}) if len(kinds) > 1 else record.called)
+        values, certain = _flat({key: called[key] for key in order if key in called} | called), {}
+        for key, value in _flat(record.settings).items() if record.settings != record.called else ():
+            owners = [values.get(f"{name}._target_") for name in with_owners(key.partition(".")[0])]
+            if key not in values or all(str(each) in commanded for each in owners if each):
+                certain[key] = value
+            elif values[key] != value:  # a label should show the value in effect
+                certain[f"{key}_given"], values[key] = values[key], value
+        found = {key: each for key, each in flat_settings(record.evidence).items() if key not in values} | certain
+        if record.filled and not is_command(run.config):
+            values, found = (
+                {k: v for k, v in one.items() if not is_within(k, record.filled)} for one in (values, found)
+            )
+        settings.append(with_hashes(run, values))
+        evidence.append(Evidence(run, found, certain, record.changed))
+    add_models(runs, settings)
+    remove_copies_of_seed(runs, [each.values for each in settings])
+    remove_copies_of_seed(runs, [each.values for each in evidence])
+    if 0 < len(commands) < len(runs):
+        _join_commands(settings, evidence)
+    return settings, evidence
+
+
+def _join_commands(settings: list[ComparedSettings], evidence: Sequence[Evidence]) -> None:
+    """Give a run from Python the settings of an equal command, which may also name a preset and the data's source."""
+    commands = [own for own, each in zip(settings, evidence, strict=True) if is_command(each.run.config)]
+    commands.sort(key=lambda each: bool(each.preset))
+    stated = {key for each in commands for key in each.values}
+    for index, (own, each) in enumerate(zip(settings, evidence, strict=True)):
+        if is_command(each.run.config):
+            continue
+        own.values.update({key: each.values[key] for key in (stated & each.values.keys()) - own.values.keys()})
+        skipped = {"strategy.name"} - own.values.keys()
+        if own.values.get("data._target_") == "fedsim.data.dataset.Dataset" and DATA_HASH in own.values:
+            skipped |= {key for key in stated if key.startswith("data.")} - {"data.augment", "data.mean", "data.std"}
+        keys = (stated | own.values.keys()) - skipped
+        if twin := next((one for one in commands if all(one.values.get(k) == own.values.get(k) for k in keys)), None):
+            settings[index] = twin._replace(values=dict(twin.values))
+
+
+def add_models(runs: Sequence[Run], settings: Sequence[ComparedSettings]) -> None:
+    """Replace the hash of the weights of a module from Python by :func:`model_settings`."""
+    for each, model in zip(settings, model_settings(runs, runs), strict=True):
         for key in [key for key in each.values if model and key.startswith(WEIGHTS)]:
             del each.values[key]
         for key, (value, text) in model.items():
             each.values[key], each.texts[key] = value, text
-    values = [each.values for each in settings]
-    add_arguments(runs, values)
-    _remove_copies_of_seed(runs, settings)
-    for index, twin in adopt_twins(runs, values, _remove_computed(runs, values)).items():
-        settings[index] = settings[twin]
-    return settings
 
 
-def _remove_computed(runs: Sequence[Run], values: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Remove and return the attributes that fedsim's objects compute from their settings.
-
-    An attribute stays if runs with equal settings differ in it, because then the user has assigned it.
-    """
-    known: dict[tuple[str, Any], set[str]] = defaultdict(set)  # by key and class of a part
-    given: dict[tuple[str, Any], set[str]] = defaultdict(set)
-    for run, own in zip(runs, values, strict=True):
-        recorded = run.manifest.get("computed")
-        for key, names in recorded.items() if isinstance(recorded, Mapping) else ():
-            if (part := command_line_key(str(key))) in PARTS and isinstance(names, list):
-                known[part, str(own.get(f"{part}._target_"))].update(map(str, names))
-        for part, name in _settings_of_parts(() if is_from_python(run.config) else own):
-            given[part, str(own.get(f"{part}._target_"))].add(name)
-
-    def is_computed(key: str, run: Run, own: Mapping[str, Any]) -> bool:
-        part, name, *_ = *key.split("."), ""
-        place = part, str(own.get(f"{part}._target_"))
-        if not (is_from_python(run.config) and place[1].startswith("fedsim.")):
-            return False
-        # Releases before 0.2.0 have not recorded the names, but the command line has all their settings.
-        is_no_setting = "implied" not in run.manifest and place in given and name not in given[place]
-        return name in known.get(place, ()) or is_no_setting or (part, name) == ("strategy", "jobs")
-
-    computed, alike = [], defaultdict(list)
-    for index, (run, own) in enumerate(zip(runs, values, strict=True)):
-        computed.append({key: own.pop(key) for key in [key for key in own if is_computed(key, run, own)]})
-        if is_from_python(run.config):
-            alike[json.dumps(own, sort_keys=True, default=str)].append(index)
-    for indices in alike.values():
-        for key in dict.fromkeys(key for index in indices for key in computed[index]):
-            if len({repr(computed[index].get(key, UNSET)) for index in indices}) > 1:
-                for index in indices:
-                    values[index].update({key: computed[index][key]} if key in computed[index] else {})
-    return computed
-
-
-def _settings_of_parts(keys: Iterable[str]) -> list[tuple[str, str]]:
-    """Return the part and the name of each setting that belongs to a part."""
-    return [(names[0], names[1]) for key in keys if len(names := key.split(".")) > 1]
-
-
-def _kind_of_run(run: Run) -> object:
-    """Return a value that is equal for runs from which older runs would get the same settings."""
-    if run.manifest.get("computed"):  # these attributes of objects depend on the other settings
-        return run
-    classes = [(key, section.get("_target_"), *section) for key, section in sections(run.config)]
-    return repr((classes, run.manifest.get("implied")))
-
-
-def _remove_copies_of_seed(runs: Sequence[Run], settings: Sequence[ComparedSettings]) -> None:
+def remove_copies_of_seed(runs: Sequence[Run], settings: Sequence[dict[str, Any]]) -> None:
     """Remove settings such as ``strategy.seed`` that equal the seed in every run that has them."""
     is_copy: dict[str, bool] = defaultdict(lambda: True)
     for run, each in zip(runs, settings, strict=True):
-        for key, value in each.values.items():
+        for key, value in each.items():
             if key.endswith(("seed", ".random_state")):
                 is_copy[key] &= value == run.seed
     for key in filter(is_copy.get, is_copy):
         for each in settings:
-            each.values.pop(key, None)
+            each.pop(key, None)
 
 
 def settings_of(run: Run, config: Mapping[str, Any] | None = None) -> ComparedSettings:
     """Return the settings of a run, from its manifest and its own or another configuration."""
+    if config is None and (record := record_of(run.manifest)):
+        return with_hashes(run, _flat(record.called))
+    from fedsim.legacy.old_runs.compared import old_values
+
+    return with_hashes(run, old_values(run, config))
+
+
+def _flat(settings: Mapping[str, Any]) -> dict[str, Any]:
+    compared = {key: value for key, value in settings.items() if key not in ("seed", *EXECUTION_KEYS)}
+    return with_infinities(flat_settings(compared))
+
+
+def with_hashes(run: Run, values: dict[str, Any]) -> ComparedSettings:
+    """Return a run's values with hashes in place of the paths of files, and with its clock and its preset."""
     manifest = run.manifest
-    view = settings_view(config or run.config)
-    view |= {key: value for key, value in UNHASHED_DEFAULTS.items() if key not in view}
-    values = flat_settings({key: value for key, value in view.items() if key not in ("seed", *EXECUTION_KEYS)})
-    if is_from_python(run.config):
-        values = (recorded_attributes(manifest) or {}) | values
-    # Runs from Python store the seed again in the parts that draw random numbers, such as the noise of privacy.
-    for key in [key for key, value in values.items() if value == RANDOMNESS]:
-        values.pop(key.removesuffix("_target_") + "seed", None)
     texts = {}
     # If the data depend on the seed, their hashes would separate the runs of a group.
     if values.get("data.folds") and fold_of(run):  # the folds belong to one group, like the seeds

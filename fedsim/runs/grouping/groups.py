@@ -24,17 +24,20 @@ from fedsim.runs.grouping.compared_settings import (
     DATA_HASH,
     ComparedSettings,
     comparable_settings,
+    settings_and_evidence,
 )
+from fedsim.runs.grouping.evidence import Evidence, differing, without_copies
 from fedsim.runs.grouping.folds import run_key
 from fedsim.runs.grouping.group_list import ListedRun, listed_groups
 from fedsim.runs.grouping.labels import (
     automatic_labels,
     distinguishing_settings,
+    group_name,
     new_labels,
     parse_labels,
     sort_key,
 )
-from fedsim.runs.grouping.origins import origin_warnings
+from fedsim.runs.grouping.origins import named_groups, origin_warnings
 from fedsim.runs.loading import Warn, load_all, print_warning, readable
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats, Run
@@ -51,6 +54,9 @@ Runs = Source | Iterable[Source] | Mapping[str, Source | Iterable[Source]]
 
 Labels = Mapping[str, str] | Sequence[str]
 """New labels by the label of a group or the name of its strategy; or words ``GROUP=TEXT``, as ``--label`` takes."""
+
+MOST_KEYS = 8
+"""The number of keys that a warning names."""
 
 
 class Interval(NamedTuple):
@@ -140,8 +146,11 @@ def group(runs: Iterable[Run], warn: Warn = print_warning) -> dict[str, list[Run
     by_settings: dict[tuple[str, int], tuple[ComparedSettings, list[Run]]] = {}
     by_seed: dict[tuple[str, str], list[Run]] = defaultdict(list)
     runs = list(runs)
-    for run, settings in zip(runs, comparable_settings(runs), strict=True):
-        key = json.dumps(settings.values, sort_keys=True, default=str) + ("" if run.finished else str(run.path))
+    compared = settings_and_evidence(runs)
+    for run in runs:
+        settings, _ = compared[run]
+        key = json.dumps(group_name(run) or settings.values, sort_keys=True, default=str)
+        key += "" if run.finished else str(run.path)
         twins = by_seed[key, run_key(run)]
         twin = next((each for each in twins if _is_repetition(each, run)), None)
         if twin is None:
@@ -158,12 +167,29 @@ def group(runs: Iterable[Run], warn: Warn = print_warning) -> dict[str, list[Run
     if any(number for _, number in by_settings):
         warn(
             "some runs have equal settings and seeds but other results, so they form the groups with #, in the order "
-            'of the runs; to set the groups, pass a mapping such as {"narrow": runs, "wide": others}'
+            "of the runs; to set the groups, give each method its own group=NAME, or pass a mapping such as "
+            '{"narrow": runs, "wide": others}'
         )
-    for line in origin_warnings(groups):
+    for line in (*_averaged_differences(groups, compared), *origin_warnings(groups)):
         warn(line)
     order = sorted(groups, key=lambda label: (is_reference(groups[label][0]), sort_key(label)))
     return {label: groups[label] for label in order}
+
+
+def _averaged_differences(groups: Groups, compared: Mapping[Run, tuple[ComparedSettings, Evidence]]) -> list[str]:
+    """Return a line with the keys in which the runs of a group differ: evidence, or settings if the user named it."""
+    labels: dict[tuple[str, bool], list[str]] = defaultdict(list)
+    for label, runs in sorted(groups.items()):
+        is_named = bool(group_name(runs[0]))
+        columns = differing([Evidence(run, compared[run][not is_named].values) for run in runs])
+        if keys := without_copies(columns):
+            more = f" and {len(keys) - MOST_KEYS} more" if len(keys) > MOST_KEYS else ""
+            labels[", ".join(keys[:MOST_KEYS]) + more, is_named].append(label)
+    return [
+        f"{named_groups(each)}: runs are averaged as seeds, though they differ in {keys}"
+        + ("" if is_named else "; if they are different methods, give each its own group=NAME")
+        for (keys, is_named), each in labels.items()
+    ]
 
 
 def _different_hashes(first: Run, second: Run) -> list[str]:
@@ -173,7 +199,7 @@ def _different_hashes(first: Run, second: Run) -> list[str]:
 
 def _is_repetition(first: Run, second: Run) -> bool:
     """Return whether two runs with the same settings and seed are the same. Objects may hide a difference."""
-    if not (is_from_python(first.config) or is_from_python(second.config)):
+    if not (is_from_python(first.config) or is_from_python(second.config) or group_name(first)):
         return True
     return not _different_hashes(first, second) and first.history.equals(second.history)
 

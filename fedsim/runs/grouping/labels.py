@@ -19,12 +19,18 @@ from fedsim.runs.grouping.compared_settings import (
 )
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Run
-from fedsim.runs.settings import flat_settings, is_from_python
+from fedsim.runs.settings import flat_settings, is_from_python, record_of
+from fedsim.runs.settings import is_within as is_within
 
 
 def strategy_name(run: Run) -> str:
     """Return the short name of a run's strategy; empty if the configuration has no strategy."""
-    return short_name("strategy", settings_of(run), run) if "strategy" in run.config else ""
+    return short_name("strategy", settings_of(run), run) if run.setting("strategy") is not None else ""
+
+
+def group_name(run: Run) -> str:
+    """Return the name that the user has given to a run's group; empty if there is none."""
+    return str(record.settings.get("group", "")) if (record := record_of(run.manifest)) else ""
 
 
 def automatic_labels(groups: Sequence[Sequence[Run]], settings: Sequence[ComparedSettings]) -> list[str]:
@@ -44,7 +50,7 @@ def automatic_labels(groups: Sequence[Sequence[Run]], settings: Sequence[Compare
             name = strategy_name(run)
         named = own.changed_from_preset() | distinguishing
         texts = [f"{key.removeprefix('strategy.')}={text}" for key, text in named.items() if text != UNSET]
-        label = one_line(", ".join([name, *texts] if name else texts) or "all runs")
+        label = one_line(group_name(run) or ", ".join([name, *texts] if name else texts) or "all runs")
         if not run.finished:
             label += f", seed {run.seed} (unfinished)"
         counts[label] += 1  # for example if two classes have the same name
@@ -112,11 +118,6 @@ def _circles(key: str, run: Run, settings: ComparedSettings, parts: Collection[s
     kinds = repr([settings.kind(owner) for owner in owners if owner in parts])
     with_same_preset = (kinds, settings.as_json("strategy.name"))
     return [with_same_preset] if is_within(key, settings.preset) else [with_same_preset, (kinds,)]
-
-
-def is_within(key: str, keys: Collection[str]) -> bool:
-    """Return whether a key is one of ``keys`` or belongs to one, as ``server.lr`` belongs to ``server``."""
-    return any(f"{key}.".startswith(f"{each}.") for each in keys)
 
 
 def unused_keys(runs: Sequence[Run]) -> set[str]:

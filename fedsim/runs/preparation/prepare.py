@@ -71,6 +71,7 @@ class Setup:
     attack: Attack = field(default_factory=Attack)
     privacy: Privacy = field(default_factory=Privacy)
     initial: str | Path | None = None
+    group: str | None = None
     resumed: Any = None
     """The directory of the run if it is resumed, otherwise None."""
     is_loaded: bool = False

@@ -9,14 +9,12 @@ classes that runs name. So each run records the implied values of its settings i
 from __future__ import annotations
 
 import copy
-import dataclasses
-import functools
 import inspect
 import json
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
-from fedsim.core.introspection import is_fedsim
+from fedsim.core.introspection import argument_defaults, is_fedsim
 from fedsim.legacy.migrations import OLD_BEHAVIOUR, Stored
 from fedsim.legacy.names import find_stored, stored_name
 from fedsim.runs.parts import EXECUTION_KEYS, sections
@@ -27,35 +25,6 @@ def old_behaviour(target: Any) -> dict[str, Any]:
     """Return the entries of ``OLD_BEHAVIOUR`` for a class or function, and for its base classes."""
     names = [stored_name(each) for each in getattr(target, "__mro__", [target]) if hasattr(each, "__qualname__")]
     return {name: value for each in reversed(names) for name, value in OLD_BEHAVIOUR.get(each, {}).items()}
-
-
-def argument_defaults(target: Any) -> dict[str, Any]:
-    """Return the arguments of a class or function with their defaults; ``Parameter.empty`` for required ones."""
-    found = dict(_arguments(target))
-    # A rule that a strategy has wrapped has the fields of both classes, but the constructor of one.
-    for each in dataclasses.fields(target) if dataclasses.is_dataclass(target) else ():
-        if each.default_factory is not dataclasses.MISSING and each.name in found:
-            found[each.name] = each.default_factory()
-        elif each.default is not dataclasses.MISSING and each.init:
-            found.setdefault(each.name, each.default)
-    return found
-
-
-@functools.lru_cache(maxsize=256)  # a sweep asks for the same classes for each member
-def _arguments(target: Any) -> dict[str, Any]:
-    """Return the defaults in a signature. A constructor with ``**more`` also has the arguments of its base class."""
-    constructors = [vars(each)["__init__"] for each in getattr(target, "__mro__", ()) if "__init__" in vars(each)]
-    found: dict[str, Any] = {}
-    for function in constructors or [target]:
-        try:
-            arguments = inspect.signature(function).parameters.values()
-        except (TypeError, ValueError):  # it is written in C
-            break
-        named = [each for each in arguments if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)]
-        found = {each.name: each.default for each in named} | found
-        if not any(each.kind is each.VAR_KEYWORD for each in arguments):
-            break
-    return found
 
 
 def implied_settings(
@@ -180,19 +149,21 @@ def _entry(manifest: Mapping[str, Any], name: str, key: str, kind: type) -> Any:
 
 def changed_settings(stored: Stored, present: Stored) -> list[str]:
     """Return the settings in which a stored run differs from a present one, such as ``local.lr=0.1, not 0.2``."""
-    config = _with_present_names(present[0])
-    before = _leaves(Completer([(config, present[1])])(_with_present_names(stored[0]), stored[1]))
+    config = with_present_names(present[0])
+    before = _leaves(Completer([(config, present[1])])(with_present_names(stored[0]), stored[1]))
     now = _leaves(config)
     keys = [key for key in {**before, **now} if before.get(key) != now.get(key)]
     keys.sort(key=lambda key: not key.endswith("_target_"))  # another class explains other settings
     return [f"{key}={before.get(key, 'unset')}, not {now.get(key, 'unset')}" for key in keys]
 
 
-def _with_present_names(config: Mapping[str, Any]) -> dict[str, Any]:
+def with_present_names(config: Mapping[str, Any], objects: Iterable[Any] = ()) -> dict[str, Any]:
     """Return a copy of a configuration in which a class has one name, even if a user has moved and re-exported it."""
     renamed = copy.deepcopy(dict(config))
+    classes = {f"{each.__module__}.{each.__qualname__}": each for each in map(type, objects)}
     for _, section in sections(renamed):
-        target = find_stored(*str(section.get("_target_")).rpartition(".")[::2])
+        dotted = str(section.get("_target_"))
+        target = classes.get(dotted) or find_stored(*dotted.rpartition(".")[::2])
         if inspect.isclass(target):
             section["_target_"] = stored_name(target)
         if isinstance(section.get("server_examples"), (dict, list)):  # a user's attribute, which only 0.4.0 has stored

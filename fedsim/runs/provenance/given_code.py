@@ -23,7 +23,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.core.errors import ConfigError, error_text
-from fedsim.core.introspection import attributes_of, global_names, is_user_code
+from fedsim.core.introspection import attributes_of, global_names, is_user_code, is_users
 from fedsim.runs.provenance.imported_files import imported_files
 
 _BOOKKEEPING = {"__module__", "__doc__", "__firstlineno__", "__slotnames__", "_abc_impl", "__dataclass_fields__"}
@@ -203,7 +203,7 @@ def _data_of(value: Any) -> tuple[Any, ...]:
 def _user_files(module: ModuleType) -> list[bytes]:
     """Return the content of a user's module and of the files that it imports; nothing for libraries and fedsim."""
     file = getattr(module, "__file__", None) or ""
-    if not file.endswith(".py") or not is_user_code(file) or module.__name__.partition(".")[0] == "fedsim":
+    if not file.endswith(".py") or not is_users(module):
         return []
     path, packages = Path(file), module.__name__.split(".")
     name = "/".join([*(packages if path.stem == "__init__" else packages[:-1]), path.name])

@@ -27,16 +27,17 @@ from fedsim import core
 from fedsim.core import __version__
 from fedsim.core.arguments import OWN_PREFIX
 from fedsim.core.gpu_keys import GPU_KEYS
-from fedsim.core.introspection import is_fedsim, is_user_code, modules_of, signature
+from fedsim.core.introspection import is_fedsim, is_users, modules_of, signature
 from fedsim.core.process import arithmetic
 from fedsim.data.dataset import Dataset
-from fedsim.legacy.migrations import FORMAT, UNHASHED_DEFAULTS, UNHASHED_SETTINGS
+from fedsim.legacy.hashes import without_later_groups, without_later_settings
+from fedsim.legacy.migrations import FORMAT
 from fedsim.legacy.names import stored_name
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.supervised import server_source
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH, frozen_sha256, huggingface_packages
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, find, named_code, objects_of, with_nested
-from fedsim.runs.provenance.added_settings import changed_settings, implied_settings
+from fedsim.runs.provenance.added_settings import implied_settings
 from fedsim.runs.provenance.given_code import given_hashes
 from fedsim.runs.provenance.imported_files import imported_files
 from fedsim.runs.provenance.loaded_data import BASE_DATA, loaded_sha256
@@ -225,16 +226,7 @@ def _sha256_of(values: Mapping[str, Any]) -> str:
 
 def config_sha256(config: Mapping[str, Any]) -> str:
     """Return the hash of a configuration without the keys in ``EXECUTION_KEYS`` and without the path of the data."""
-    hashed = _without_drop_last(_hashed(config))
-    for group, later in UNHASHED_SETTINGS.items():
-        if isinstance(section := hashed.get(group), Mapping):
-            older = ("startup",) if section.get("_target_") == "fedsim.devices.compute.BurstyCompute" else ()
-            hashed[group] = {k: each for k, each in section.items() if (k, each) not in later.items() or k in older}
-    for group in ("data", "model"):  # in Python, they are parts of the problem
-        if isinstance(problem := hashed.get("problem"), Mapping) and isinstance(problem.get(group), Mapping):
-            part = {k: each for k, each in problem[group].items() if (k, each) not in UNHASHED_SETTINGS[group].items()}
-            hashed["problem"] = {**problem, group: part}
-    return _sha256_of(hashed)
+    return _sha256_of(without_later_settings(hashed_settings(config)))
 
 
 def implied_by(config: Mapping[str, Any], objects: Iterable[Any] = ()) -> dict[str, Any]:
@@ -242,61 +234,19 @@ def implied_by(config: Mapping[str, Any], objects: Iterable[Any] = ()) -> dict[s
     return implied_settings(config, _as_yaml, objects)
 
 
-def changed_setting(stored: Run, config: Mapping[str, Any], identity: Mapping[str, Any], most: int = 1) -> str:
-    """Return up to ``most`` settings in which a stored run differs from a present one, with both values, as a text.
-
-    Settings that were added after the stored run are no difference if they have the values of the old behaviour.
-    """
-    return "; ".join(setting_changes(stored, config, identity)[:most])
-
-
-def setting_changes(stored: Run, config: Mapping[str, Any], identity: Mapping[str, Any]) -> list[str]:
-    """Return all texts of :func:`changed_setting`. Each begins with ``key=``, unless ``config.yaml`` was edited."""
-    if stored_sha256(stored) == identity["config_sha256"]:
-        return []
-    if stored_sha256(stored) != config_sha256(stored.config):
-        return ["its config.yaml was edited"]
-    return changed_settings((_hashed(stored.config), stored.manifest), (_hashed(config), identity))
-
-
 def stored_sha256(run: Run) -> Any:
     """Return the hash of the configuration that fedsim has written for a run."""
     written, present = run.manifest.get("config_sha256"), config_sha256(run.config)
     # A user's class may have had one of the UNHASHED_SETTINGS before fedsim had it.
-    valid = present, _sha256_of(_hashed(run.config))
+    valid = present, _sha256_of(hashed_settings(run.config))
     return present if written in valid or run.manifest.get(NEXT_CONFIG) in valid else written
 
 
-def _hashed(config: Mapping[str, Any]) -> Any:
+def hashed_settings(config: Mapping[str, Any]) -> Any:
     """Return the settings that :func:`config_sha256` covers."""
     # The path is `data.path`, or `problem.data.path` for runs that were started in Python.
     sections = {key: _without_data_path(value) for key, value in config.items() if key not in EXECUTION_KEYS}
-    sections = _without_correlation(sections)
-    if isinstance(sections.get("stop"), Mapping):
-        sections["stop"] = _without_later_defaults(sections["stop"])
-    return _without_data_path(_without_later_defaults(sections))
-
-
-def _without_correlation(value: Any) -> Any:
-    """Return settings without ``privacy.correlation=0``, which 0.2.0 lacks. A strategy from Python has a copy of it."""
-    if not isinstance(value, Mapping):
-        return value
-    is_later = value.get("_target_") == "fedsim.communication.privacy.GaussianNoise" and not value.get("correlation")
-    return {key: _without_correlation(each) for key, each in value.items() if not (is_later and key == "correlation")}
-
-
-def _without_drop_last(value: Any) -> Any:
-    """Return settings without ``drop_last=False``, which 0.4.0 lacks. In Python, several objects hold local rules."""
-    if isinstance(value, list):
-        return [_without_drop_last(each) for each in value]
-    if not isinstance(value, Mapping):
-        return value
-    is_later = value.get("drop_last") is False and "keep_optimizer" in value
-    return {key: _without_drop_last(each) for key, each in value.items() if not (is_later and key == "drop_last")}
-
-
-def _without_later_defaults(section: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: value for key, value in section.items() if (key, value) not in UNHASHED_DEFAULTS.items()}
+    return _without_data_path(without_later_groups(sections))
 
 
 def _without_data_path(section: Any) -> Any:
@@ -424,8 +374,7 @@ def _named_modules(config: Mapping[str, Any]) -> list[Any]:
     A function that returns a part, such as an ``nn.Sequential``, cannot be found from this part.
     """
     names = {dotted.rpartition(".")[0] for _, dotted in named_code(config)}
-    files = {name: getattr(sys.modules.get(name), "__file__", None) for name in names}
-    return [SimpleNamespace(__module__=name) for name, file in files.items() if file and is_user_code(file)]
+    return [SimpleNamespace(__module__=name) for name in names if name in sys.modules and is_users(sys.modules[name])]
 
 
 @lru_cache(maxsize=1)  # files may be edited during a run, which does not change the imported modules

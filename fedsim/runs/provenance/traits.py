@@ -12,11 +12,11 @@ from typing import Any, TypeGuard
 import numpy as np
 
 from fedsim.client import LocalSGD
+from fedsim.core.introspection import argument_defaults
 from fedsim.data.dataset import Dataset
 from fedsim.local_rules.terms import terms_of
 from fedsim.problems import LabelledProblem, Problem, convex
 from fedsim.runs.parts import PARTS, find
-from fedsim.runs.provenance.added_settings import argument_defaults
 from fedsim.runs.provenance.identity import config_of
 from fedsim.runs.provenance.initial_privacy import as_identity
 from fedsim.runs.provenance.python_models import LAYERS, has_own_module
@@ -80,8 +80,8 @@ def has_known_solution(problem: Problem) -> bool:
 
 
 def _attributes(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the values of a run's objects that ``config`` lacks or states differently, see :mod:`~.twins`."""
-    objects = settings_view(config_of(sim, config.get("seed", 0)))
+    """Return the values of a run's objects that ``config`` lacks or states differently, to join earlier runs."""
+    objects = settings_view(config_of(sim, config.get("seed", 0)), with_arguments=True)
     for name in objects.keys() & PARTS.keys():
         for part in find(sim, name)[:1]:
             # A configuration from Python lacks these, and cannot gain them without getting another hash.
@@ -89,7 +89,7 @@ def _attributes(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
                 if _is_plain_list(value := getattr(part, "__dict__", {}).get(argument)):
                     objects[name].setdefault(argument, list(value))
     objects.get("model", {}).pop("weights", None)  # a hash for each tensor
-    stated = flat_settings(settings_view(config))
+    stated = flat_settings(settings_view(config, with_arguments=True))
     found = {key: each for key, each in flat_settings(objects).items() if key not in stated or stated[key] != each}
     return dict(json.loads(json.dumps(found, default=str), parse_constant=str))
 

@@ -7,8 +7,8 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any
 
-from fedsim.core.introspection import attributes_of, slots_of
-from fedsim.runs.provenance.added_settings import argument_defaults, old_behaviour
+from fedsim.core.introspection import argument_defaults, attributes_of, slots_of
+from fedsim.runs.provenance.added_settings import old_behaviour
 
 PLAIN = (bool, int, float, str, type(None), tuple, list, dict, set)
 

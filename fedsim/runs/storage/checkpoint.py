@@ -23,15 +23,18 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 
+from fedsim.core.arguments import Calls, Recorded
 from fedsim.core.budget import FILE_NAME, KeptTensor
 from fedsim.core.checks import check_bool, check_optional_int, check_optional_number
 from fedsim.core.errors import SimulationError, error_text
 from fedsim.core.files import open_plain, sync, write
-from fedsim.core.introspection import is_fedsim, modules_of
+from fedsim.core.introspection import attributes_of, is_fedsim, modules_of
 from fedsim.legacy.migrations import FORMAT, FormatError, format_of
 from fedsim.legacy.names import find_stored, stored_module
+from fedsim.runs.storage.given_objects import GivenObjects
 from fedsim.runs.storage.serialization import KIND, CheckpointError, Packer, Restorer
 
 logger = logging.getLogger("fedsim")
@@ -115,10 +118,30 @@ class CheckpointFolder:
         # Classes that were defined beside a component stay allowed when their module is split.
         stored = {stored_module(cls) for each in components for cls in type(each).__mro__}
         self._modules |= set(filter(is_fedsim, stored))
+        self._given = GivenObjects({}, ())
         self._classes: dict[str, type] = {}
         """Classes that :meth:`find_class` has found, by name."""
         self._named: list[set[str]] = []
         """For each of the last checkpoints that were written or read, the files of tensors that it names."""
+
+    def note_given(self, parts: Mapping[str, Any]) -> None:
+        """Before the run starts, note which attributes of saved parts, by name, belong to the user's program.
+
+        These are the arguments of its constructors, and the objects that a checkpoint cannot contain.
+        """
+        roots = {}
+        for key, part in parts.items():
+            calls = Calls.of(part)
+            for name, value in attributes_of(part).items():
+                try:
+                    Packer(self.shared, self.find_class).pack(value)
+                    is_copied = isinstance(value, (Recorded, torch.Tensor, np.ndarray))
+                    is_given = not is_copied and calls.argument_with(value) is not None
+                except Exception:  # a user's object may raise anything
+                    is_given = True
+                if is_given:
+                    roots[f"{key}.{name}"] = value
+        self._given = GivenObjects(roots, self.shared.values())
 
     def serialize(self, state: Any) -> memoryview:
         """Return the content of a checkpoint file for ``state``, without the SHA-256.
@@ -130,10 +153,18 @@ class CheckpointFolder:
 
     def _serialize(self, state: Any) -> tuple[list[Any], list[KeptTensor]]:
         """Return the result of :meth:`serialize` in pieces, and the tensors whose files it names."""
-        packer = Packer(self.shared, self.find_class)
+        try:
+            return self._packed(self.shared | self._given.named, state=state, given=self._given.changes())
+        except CheckpointError:
+            with contextlib.suppress(CheckpointError):  # copies may do, or the state no longer has that object
+                return self._packed(self.shared, state=state)
+            raise
+
+    def _packed(self, shared: Mapping[str, Any], **content: Any) -> tuple[list[Any], list[KeptTensor]]:
+        packer = Packer(shared, self.find_class)
         file: Any = _Pieces(packer)
         try:
-            torch.save({"format": FORMAT, "state": packer.pack(state)}, file)
+            torch.save({"format": FORMAT, **{name: packer.pack(each) for name, each in content.items()}}, file)
             packer.check_memory()
         except CheckpointError:
             raise
@@ -242,13 +273,15 @@ class CheckpointFolder:
             if hashlib.sha256(content).digest() != digest:  # torch.load would accept a file with changed numbers
                 raise CheckpointError("is damaged")
             packed = torch.load(io.BytesIO(content), weights_only=True)
+            given = None
             if isinstance(packed, dict) and KIND not in packed:
                 format_of(packed, path)
-                packed = packed["state"]
-            restorer = Restorer(self.shared, self.find_class, str(self.path))
+                packed, given = packed["state"], packed.get("given")
+            restorer = Restorer(self.shared | self._given.named, self.find_class, str(self.path))
             state = restorer.restore(packed)
             for each in restorer.kept:  # one at a time; if one is damaged, the older checkpoint may not need it
                 each.load()
+            self._given.apply(restorer.restore(given) or {})
             self._named = [{each.name for each in restorer.kept}]
             return state
         except (CheckpointError, FormatError):

@@ -8,7 +8,7 @@ from typing import Any
 
 from fedsim.core.errors import FedsimError
 from fedsim.runs.loading import MARKER, Warn, load, load_unfinished, print_warning
-from fedsim.runs.provenance.identity import changed_setting
+from fedsim.runs.provenance.changes import changed_setting
 
 SUFFIX = "_recomputed"
 """The new folder has the name of the stopped run with this ending."""

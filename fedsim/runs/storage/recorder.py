@@ -13,7 +13,7 @@ import os
 import shlex
 import time
 import traceback
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -79,6 +79,7 @@ class Recorder:
         config: the settings in plain values, for ``config.yaml``.
         identity: versions and hashes that identify the run, see :func:`fedsim.runs.provenance.identity.identify`.
         schedule: times at which checkpoints are saved.
+        with_state: adds to the identity which values in the user's objects the run has changed so far.
     """
 
     FLUSH_SECONDS = 2.0
@@ -90,8 +91,9 @@ class Recorder:
         config: Mapping[str, Any],
         identity: Mapping[str, Any],
         schedule: CheckpointSchedule,
+        with_state: Callable[[Mapping[str, Any]], dict[str, Any]] = dict,
     ) -> None:
-        self.directory = directory
+        self.directory, self._with_state = directory, with_state
         self.config, self.identity = dict(config), dict(identity)
         self.schedule = schedule
         self._started = self._last_write = time.monotonic()  # resume() sets an earlier start
@@ -305,6 +307,9 @@ class Recorder:
         sim.evaluation.finish_deferred()
         self._write_records(directory, sim)
         self._next_checkpoint = self.schedule.after(time.monotonic(), sim.queue.handled)
+        if (identity := self._with_state(self.identity)) != self.identity:
+            directory.write_json(IDENTITY_FILE, identity)
+            self.identity = identity
         if not self._can_resume:
             self._models.write_current()
             return
@@ -480,7 +485,7 @@ class Recorder:
         seconds = time.monotonic() - self._started
         return {
             # The identity also has the hashes of all source files, which are too many for a manifest.
-            **{key: value for key, value in self.identity.items() if key not in ("code", STARTED_IN)},
+            **{key: value for key, value in self._with_state(self.identity).items() if key not in ("code", STARTED_IN)},
             "strategy": choices.get("strategy", type(sim.strategy).__name__.lower()),
             "problem": choices.get("problem", type(sim.problem).__name__.lower()),
             "model_sha256": vector_sha256(sim.evaluation.global_model()),
@@ -518,7 +523,10 @@ def _checkpoint_folder(directory: RunDirectory, sim: Simulation) -> CheckpointFo
     # Of fedsim's objects within them, only those of `STATE_MODULES` may be saved.
     parts = objects_of(sim, saved=True)
     components = [*parts, *(each for each in with_nested(parts) if not is_fedsim(type(each).__module__))]
-    return CheckpointFolder(directory.path / "checkpoint", shared, components)
+    folder = CheckpointFolder(directory.path / "checkpoint", shared, components)
+    if strategy.no_checkpoint_reason is None:
+        folder.note_given({"strategy": strategy, "selection": sim.selection, "availability": system.availability})
+    return folder
 
 
 def _free_reserve(directory: RunDirectory) -> None:

@@ -11,18 +11,20 @@ from fedsim.core.errors import ConfigError, FedsimError, warn_once
 from fedsim.pool import Pool
 from fedsim.runs.limits import check_new_limits, is_limit, is_privacy_budget, load_continuable
 from fedsim.runs.parts import sections
-from fedsim.runs.provenance.arguments import argument_changes
+from fedsim.runs.provenance.changes import changes, continued_identity
 from fedsim.runs.provenance.identity import (
     differences,
     loads_other_data,
     same_data,
-    setting_changes,
     stored_sha256,
 )
 from fedsim.runs.provenance.loaded_data import loaded_sha256
 from fedsim.runs.results import Run
 from fedsim.runs.settings import settings_view
 from fedsim.runs.storage.recorder import CONTINUED, STARTED_IN
+
+MOST_NAMED = 8
+"""The number of changed values that a warning names."""
 
 
 def check_resumable(
@@ -46,16 +48,25 @@ def check_resumable(
     old_identity = stopped.manifest
     if old_identity.get("clock") == "wall" and identity.get("clock") != "wall":
         raise ConfigError(f"out={out}: contains a deployment; continue it with fedsim resume")
-    settings = setting_changes(stopped, config, identity)
+    settings, arguments, evidence = changes(stopped, config, identity)
     only_privacy = all(is_privacy_budget(each.partition("=")[0]) for each in settings)
     if not only_privacy and not (only_limits(settings) and (stopped.finished or keep_final)):
         setting = next((each for each in settings if not only_limits([each])), settings[0])
         raise ConfigError(f"out={out}: contains a run with another configuration, see its config.yaml ({setting})")
-    if arguments := argument_changes(old_identity, identity)[0]:
-        raise ConfigError(f"out={out}: contains a run with other arguments ({arguments[0]}); pass the same ones")
+    if arguments and not allow_changes:
+        raise ConfigError(
+            f"out={out}: contains a run with other arguments ({arguments[0]}); pass the same, or allow_changes=True"
+        )
     if stopped.finished and not settings:
         raise ConfigError(f"{out}: this run is complete; to continue it, give it a larger budget")
-    changed = _changes(stopped, identity, allow_changes)
+    changed = _changes(stopped, identity, allow_changes) + arguments
+    if values := arguments + evidence:
+        more = f"; and {len(values) - MOST_NAMED} more" if len(values) > MOST_NAMED else ""
+        warn_once(
+            f"{out}: was started with other values in your objects ({'; '.join(values[:MOST_NAMED])}{more}); it goes "
+            "on, so start it again if they affect the training"
+        )
+    identity = continued_identity(stopped, identity)
     kept = {key: old_identity[key] for key in (STARTED_IN, CONTINUED) if key in old_identity}
     if settings:
         check_new_limits(stopped, config)
@@ -94,7 +105,7 @@ def only_limits(changes: Sequence[str]) -> bool:
 def _changes(stopped: Run, identity: Mapping[str, Any], allow_changes: bool) -> list[str]:
     """Return how code, versions and data have changed; arguments and errors as in :func:`check_resumable`."""
     out, old_identity = stopped.path, stopped.manifest
-    changed = differences(old_identity, identity) + argument_changes(old_identity, identity)[1]
+    changed = differences(old_identity, identity)
     if loads_other_data(old_identity, identity):
         before, now = (loaded_sha256(each) or each["data_sha256"] for each in (old_identity, identity))
         raise ConfigError(

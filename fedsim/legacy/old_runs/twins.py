@@ -115,7 +115,7 @@ def _defaults(run: Run) -> dict[str, Any]:
                 found[name] = of_section(each, f"{key}.{name}".lstrip("."))
         return found | ({"_target_": section["_target_"]} if "_target_" in section else {})
 
-    return flat_settings(settings_view(of_section(run.config, "")))
+    return flat_settings(settings_view(of_section(run.config, ""), with_arguments=True))
 
 
 def _are_twins(python: _Side, command: _Side) -> bool:

@@ -1,0 +1,55 @@
+"""Leaves the settings that releases 0.3 to 0.5 added out of the hash of a configuration, as these releases did.
+
+Stored runs have such hashes. Later settings are hashed like all others, so nothing is added here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from fedsim.legacy.migrations import UNHASHED_DEFAULTS, UNHASHED_SETTINGS
+
+
+def without_later_groups(sections: Any) -> dict[str, Any]:
+    """Return a configuration without the later groups and limits that have their defaults."""
+    sections = _without_correlation(sections)
+    if isinstance(sections.get("stop"), Mapping):
+        sections["stop"] = _without_later_defaults(sections["stop"])
+    return _without_later_defaults(sections)
+
+
+def without_later_settings(config: Mapping[str, Any]) -> Any:
+    """Return a configuration without the later settings of classes that have their defaults."""
+    hashed = _without_drop_last(config)
+    for group, later in UNHASHED_SETTINGS.items():
+        if isinstance(section := hashed.get(group), Mapping):
+            older = ("startup",) if section.get("_target_") == "fedsim.devices.compute.BurstyCompute" else ()
+            hashed[group] = {k: each for k, each in section.items() if (k, each) not in later.items() or k in older}
+    for group in ("data", "model"):  # in Python, they are parts of the problem
+        if isinstance(problem := hashed.get("problem"), Mapping) and isinstance(problem.get(group), Mapping):
+            part = {k: each for k, each in problem[group].items() if (k, each) not in UNHASHED_SETTINGS[group].items()}
+            hashed["problem"] = {**problem, group: part}
+    return hashed
+
+
+def _without_correlation(value: Any) -> Any:
+    """Return settings without ``privacy.correlation=0``, which 0.2.0 lacks. A strategy from Python has a copy of it."""
+    if not isinstance(value, Mapping):
+        return value
+    is_later = value.get("_target_") == "fedsim.communication.privacy.GaussianNoise" and not value.get("correlation")
+    return {key: _without_correlation(each) for key, each in value.items() if not (is_later and key == "correlation")}
+
+
+def _without_drop_last(value: Any) -> Any:
+    """Return settings without ``drop_last=False``, which 0.4.0 lacks. In Python, several objects hold local rules."""
+    if isinstance(value, list):
+        return [_without_drop_last(each) for each in value]
+    if not isinstance(value, Mapping):
+        return value
+    is_later = value.get("drop_last") is False and "keep_optimizer" in value
+    return {key: _without_drop_last(each) for key, each in value.items() if not (is_later and key == "drop_last")}
+
+
+def _without_later_defaults(section: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in section.items() if (key, value) not in UNHASHED_DEFAULTS.items()}

@@ -1,0 +1,96 @@
+"""Divides runs with equal settings by their evidence, see :mod:`fedsim.core.evidence`.
+
+Runs that differ in a value are other groups, unless their seeds are distinct and the value differs in every one of
+them, as their folder does.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from fedsim.runs.grouping.folds import run_key
+from fedsim.runs.results import Run
+from fedsim.runs.settings import SETTINGS
+
+
+class Evidence(NamedTuple):
+    """What is known of a run besides the settings by which it is compared."""
+
+    run: Run
+    values: dict[str, Any]
+    """By dotted key."""
+    certain: Collection[str] = ()
+    """The keys that are arguments of a part, and always tell runs apart."""
+    changed: Collection[str] = ()
+    """The keys whose values the run has changed. They only tell runs with the same seed apart."""
+
+
+def add_evidence(settings: Sequence[dict[str, Any]], evidence: Sequence[Evidence]) -> None:
+    """Add to each run's settings, by dotted key, the evidence that divides runs with equal settings."""
+    alike, of_run = defaultdict(list), defaultdict(list)
+    for own, each in zip(settings, evidence, strict=True):
+        alike[json.dumps(own, sort_keys=True, default=str)].append(each)
+        of_run[each.run].append(own)
+    groups = [group for runs in alike.values() for group in _divided(runs, [])]
+    dividing = dict.fromkeys(key for _, keys in groups for key in keys)
+    for runs, _ in groups:  # also those that a key has not divided, so that all labels have the same keys
+        known = {key: [each.values[key] for each in runs if key in each.values] for key in dividing}
+        shared = {key: values[0] for key, values in known.items() if len(set(map(repr, values))) == 1}
+        for own in (own for each in runs for own in of_run[each.run]):
+            own.update(shared)
+
+
+def differing(runs: Sequence[Evidence]) -> dict[str, list[str | None]]:
+    """Return the values of all runs as texts, for each key in which they differ; None where a run lacks the key."""
+    if all(each.values == runs[0].values for each in runs):
+        return {}
+    keys = dict.fromkeys(key for each in runs for key in each.values)
+    columns = {key: [repr(each.values[key]) if key in each.values else None for each in runs] for key in keys}
+    unknown = {None} if any(SETTINGS not in each.run.manifest for each in runs) else set()  # an earlier release
+    return {key: column for key, column in columns.items() if len(set(column) - unknown) > 1}
+
+
+def without_copies(columns: dict[str, list[str | None]]) -> list[str]:
+    """Return the first key of those with equal values. Several objects often keep one namespace."""
+    first: dict[tuple[str | None, ...], str] = {}
+    for key, column in columns.items():
+        first.setdefault(tuple(column), key)
+    return list(first.values())
+
+
+def _divided(runs: Sequence[Evidence], keys: list[str]) -> Iterator[tuple[Sequence[Evidence], list[str]]]:
+    """Yield the groups of runs with equal settings, each with the keys that have set it apart."""
+    columns = differing(runs)
+    ranks = {key: rank for key, column in columns.items() if (rank := _rank(key, column, runs)) is not None}
+    if not ranks:
+        yield runs, keys
+        return
+    dividing = without_copies({key: columns[key] for key, rank in ranks.items() if rank == min(ranks.values())})
+    parts = defaultdict(list)
+    for index, each in enumerate(runs):
+        parts[tuple(columns[key][index] for key in dividing)].append(each)
+    for part in parts.values():
+        yield from _divided(part, [*keys, *dividing])
+
+
+def _rank(key: str, column: list[str | None], runs: Sequence[Evidence]) -> int | None:
+    """Return how surely a key divides runs, from 0 for the surest; None if it does not divide them."""
+    seeds_of, values_of = defaultdict(set), defaultdict(set)
+    for value, each in zip(column, runs, strict=True):
+        seeds_of[value].add(run_key(each.run))
+        values_of[run_key(each.run)].add(value)
+    known = [seeds for value, seeds in seeds_of.items() if value is not None]
+    is_shared, is_certain = max(map(len, known)) > 1, any(key in each.certain for each in runs)
+    is_state = any(key in each.changed for each in runs)
+    if len(known) > 1 and (is_certain or (is_shared and not is_state)):
+        return 2 * (None in seeds_of) + (not is_certain)
+    # With the same code, an attribute that only some objects have was assigned by the program.
+    is_one_code = len({str(each.run.manifest.get("code_sha256")) for each in runs}) == 1
+    if None in seeds_of and is_one_code and not is_state and (is_certain or key.count(".") == 1):
+        return 4
+    if max(map(len, values_of.values())) > 1:
+        return 5 if is_shared else 6
+    return None

@@ -1,0 +1,257 @@
+"""A run has one record of its settings, and what is found within a user's objects is only evidence."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import json
+import pickle
+import re
+import shutil
+import subprocess
+import sys
+from argparse import Namespace
+from pathlib import Path
+
+import pandas as pd
+import pytest
+from support import own_method, stored_runs
+from support.releases import unpacked
+
+import fedsim
+from fedsim.cli.main import main
+from fedsim.configuration.choices import CONFIG_FOLDER, PROVIDED, load_choice, preset
+from fedsim.configuration.constructors import build
+from fedsim.core.arguments import described, settings_of
+from fedsim.core.evidence import MOST, evidence_in
+from fedsim.devices.compute import ConstantCompute
+from fedsim.runs.grouping.groups import as_groups
+from fedsim.runs.parts import PARTS
+from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.scaffold import Scaffold
+
+WORDS = ["run", "problem=quadratic", "clients=2", "cohort=2", "rounds=1"]
+KEPT = {"checkpoint": fedsim.CheckpointSchedule(keep_final=True)}
+
+
+class Keeping(FedAvg):
+    def __init__(self, args=None, rate=0.1):
+        super().__init__()
+        self._args = args
+
+
+class Filling(FedAvg):
+    def __init__(self, rounds):
+        super().__init__()
+        self.seen = rounds
+
+    def aggregate(self, fed, replies):
+        self.seen.append(fed.version)
+        return super().aggregate(fed, replies)
+
+
+class WithRule(FedAvg):
+    def __init__(self, args):
+        super().__init__(fedsim.LocalSGD(lr=args.lr), server_lr=args.step)
+
+
+class Instant(ConstantCompute):
+    def __init__(self):
+        super().__init__()
+
+
+def simulate(strategy, seed=0, rounds=1, **more):
+    stop = fedsim.Stop(rounds=rounds)
+    return fedsim.simulate(strategy, fedsim.Quadratic(), stop=stop, clients=2, cohort=2, seed=seed, **more)
+
+
+def grouped(runs):
+    lines = []
+    return {label: [run.seed for run in each] for label, each in as_groups(runs, lines.append).items()}, lines
+
+
+@pytest.mark.parametrize("group", PARTS)
+def test_the_object_of_every_choice_has_the_settings_of_its_configuration(group):
+    checked = 0
+    for path in (each for each in (CONFIG_FOLDER / group).glob("*.yaml") if preset(each) is None):
+        section = dict(load_choice(group, path).items_ex(resolve=False))
+        section = json.loads(json.dumps(section, default=list).replace('"${rounds}"', "6"))
+        with contextlib.suppress(fedsim.ConfigError):  # it needs a file, or another setting without a default
+            found = settings_of(build(section, group))
+            for name in found.keys() - {"_target_", *PROVIDED.get(group, ())}:
+                assert found[name] == described(section.get(name, found[name])), (path.stem, name)
+            assert found.keys() >= section.keys()
+            checked += 1
+    assert checked
+
+
+@pytest.mark.parametrize(
+    ("seeds", "values", "expected", "named"),
+    [
+        ([0, 1, 2], "aaa", {"keeping": [0, 1, 2]}, "strategy.args.out;"),
+        ([0, 1], "ab", {"keeping": [0, 1]}, "strategy.args.mode, strategy.args.out;"),
+        ([0, 1, 2], "aab", {"args.mode=a": [0, 1], "args.mode=b": [2]}, "strategy.args.out;"),
+        ([0, 1, 0, 1], "aabb", {"args.mode=a": [0, 1], "args.mode=b": [0, 1]}, "strategy.args.out;"),
+        ([0, 0], "ab", {"args.mode=a, args.out=0": [0], "args.mode=b, args.out=1": [0]}, None),
+    ],
+)
+def test_evidence_divides_runs_unless_it_differs_with_each_seed(seeds, values, expected, named):
+    runs = [simulate(Keeping(Namespace(mode=values[at], out=at, seed=seed)), seed) for at, seed in enumerate(seeds)]
+    groups, lines = grouped(runs)
+    assert groups == expected
+    assert [f"differ in {named}" in line for line in lines] == [True] * bool(named)
+
+
+def test_results_that_a_program_collects_divide_no_runs():
+    rounds, results, runs = [], {}, []
+    assert grouped([simulate(Filling(rounds), seed) for seed in range(3)]) == ({"filling": [0, 1, 2]}, [])
+    for seed in range(4):
+        runs.append(simulate(Keeping(Namespace(results=results)), seed))
+        results[seed] = runs[-1].summary["time"]
+    assert grouped(runs)[0] == {"keeping": [0, 1, 2, 3]}
+
+
+def test_what_a_constructor_passes_to_fedsim_is_a_setting():
+    for name, key in (("lr", "local.lr"), ("step", "strategy.server_lr")):
+        flags = [Namespace(**{"lr": 0.3, "step": 1, name: value}) for value in (0.01, 0.02)]
+        runs = [simulate(WithRule(args), seed) for seed, args in enumerate(flags)]
+        assert [run.settings[key] for run in runs] == [run.setting(key) for run in runs] == [0.01, 0.02]
+        assert list(grouped(runs)[0]) == [f"{key.removeprefix('strategy.')}={value}" for value in (0.01, 0.02)]
+
+
+@pytest.mark.parametrize("kind", [FedAvg, Scaffold, Keeping])
+def test_a_rule_that_is_changed_after_the_constructor_has_the_new_setting(kind):
+    strategy = kind()
+    strategy.jobs["train"].lr = 0.05
+    assert grouped([simulate(kind()), simulate(strategy, 1)])[0] == {"local.lr=0.1": [0], "local.lr=0.05": [1]}
+
+
+def test_the_name_of_a_group_decides(tmp_path):
+    assert main([*WORDS, "seed=2", "local.lr=0.05", "group=mine", f"out={tmp_path}"]) == 0
+    runs = [simulate(FedAvg(), seed, group=name) for seed, name in ((0, "mine"), (1, "other"), (3, None))]
+    groups, (line,) = grouped([*runs, tmp_path])
+    assert groups == {"mine": [0, 2], "other": [1], "fedavg": [3]}
+    assert line == "group mine: runs are averaged as seeds, though they differ in local.lr"
+    with pytest.raises(fedsim.ConfigError, match="group=' ': must be a name"):
+        simulate(FedAvg(), group=" ")
+
+
+def test_a_resume_warns_of_other_evidence_and_needs_leave_for_other_arguments(tmp_path, caplog):
+    first = simulate(Keeping(Namespace(mu=1)), out=tmp_path, **KEPT)
+    resume = functools.partial(simulate, out=tmp_path, resume=True, **KEPT)
+    resumed = resume(Keeping(Namespace(mu=2)), rounds=2)
+    assert caplog.text.count("strategy.args.mu=1, not 2") == 1
+    assert resumed.manifest["about_settings"]["evidence"] == first.manifest["about_settings"]["evidence"]
+    with pytest.raises(fedsim.ConfigError, match=r"strategy\.rate=0\.1, not 0\.2.*allow_changes"):
+        resume(Keeping(Namespace(mu=1), 0.2), rounds=3)
+    allowed = resume(Keeping(Namespace(mu=1), 0.2), rounds=3, allow_changes=True)
+    assert allowed.manifest["changed_on_resume"] == ["strategy.rate=0.1, not 0.2"]
+
+
+def test_a_notebook_resumes_with_the_list_that_the_run_has_filled(tmp_path):
+    seen = []
+    for rounds in (2, 3, 5):
+        simulate(Filling(seen), rounds=rounds, out=tmp_path, resume=rounds > 2, **KEPT)
+        assert seen == list(range(rounds))
+    simulate(Filling(after_restart := []), rounds=6, out=tmp_path, resume=True, **KEPT)
+    assert after_restart == list(range(6))
+
+
+def test_evidence_is_read_within_a_bound():
+    nodes = [Namespace(number=number) for number in range(5000)]
+    for each in nodes[:300]:
+        each.neighbours = {step: nodes[7 * each.number + step] for step in range(200)}
+    found = evidence_in({"graph": nodes[0]})
+    assert 200 <= len(found) == len(set(found.values())) <= MOST
+
+
+def test_new_seeds_join_the_runs_of_0_5_that_have_their_arguments():
+    calls = [(0.25, [4]), (0.25, [5]), (0.5, [4])]
+    runs = [
+        stored_runs.simulate("python_own", strategy=own_method.Damped(*call), seed=seed)
+        for seed, call in enumerate(calls, 1)
+    ]
+    groups, _ = grouped([*runs, unpacked("0.5.0") / "complete/python_own"])
+    assert sorted(map(sorted, groups.values())) == [[0, 1], [2], [3]]
+
+
+def test_settings_are_plain_and_a_group_is_still_its_name_and_its_dictionary():
+    runs = [simulate(FedAvg(fedsim.LocalSGD(lr=lr))) for lr in (0.01, 0.1)]
+    table = pd.DataFrame([json.loads(json.dumps(run.settings)) for run in runs])
+    assert table[["strategy", "local", "local.lr"]].to_numpy().tolist() == [["fedavg", "sgd", lr] for lr in (0.01, 0.1)]
+    slow, fast = (pickle.loads(pickle.dumps(run.setting("local"))) for run in runs)
+    assert slow != fast
+    assert slow == fast.lower() == f"{fast:3}" == "sgd"
+    assert json.loads(json.dumps(slow))["lr"] == pd.DataFrame([slow])["lr"][0] == 0.01
+
+
+def test_the_constructor_of_a_user_is_left_as_it_is():
+    assert Keeping.__init__.__code__.co_filename == __file__
+    assert list(inspect.signature(type("Heir", (Keeping,), {})).parameters) == ["args", "rate"]
+    with pytest.raises(TypeError, match="takes no arguments"):
+        fedsim.Mean(1)
+
+
+def test_an_own_class_in_a_choice_need_not_take_the_defaults_of_the_choice(tmp_path, capsys):
+    words = [*WORDS, f"compute._target_={__name__}.Instant", f"out={tmp_path}"]
+    assert main([*words, "compute.sigma=0.123"]) == 2
+    assert "compute.sigma=0.123: unknown key" in capsys.readouterr().err
+    assert main(words) == 0
+
+
+FIELD = "    extra: int = field(default=3, kw_only=True)\n"
+GAINED = {
+    "client/sgd.py": (r"class LocalSGD\(.*?(?=    uploads: )", FIELD),
+    "strategy/synchronous.py": (r"class Round\(.*?(?=    def )", "    extra: int = 3\n"),
+    "data/partitions/by_size.py": (r'class Iid\(.*?"""\n', "    def __init__(self, extra=3): ...\n"),
+    "strategies/scaffold.py": (r"class Scaffold\(.*?(?=    \) -> None)", "        extra=3,\n"),
+}
+"""The line that adds a setting to a file, after the text that it follows."""
+
+LATER = """
+import sys, fedsim
+from fedsim.cli.main import main
+from fedsim.data.files import TableFile
+from fedsim.data.partitions import Iid
+from fedsim.problems.models import Mlp
+from fedsim.runs.grouping.groups import as_groups
+from fedsim.strategies.scaffold import Scaffold
+
+assert main(["resume", "runs/0", "--allow-changes"]) == main(["resume", "old", "--allow-changes"]) == 0
+assert main(["run", *sys.argv[1:], "seed=1", "out=runs/1"]) == 0
+problem = fedsim.Classification(TableFile("table.csv", label="label", scaling="none"), Mlp(3), Iid())
+fedsim.simulate(Scaffold(), problem, clients=6, cohort=3, stop=fedsim.Stop(rounds=6), seed=2, out="runs/2")
+(runs,) = as_groups("runs").values()
+assert len(runs) == 4
+for run in runs[1:3]:
+    for key in ("local.extra", "round.extra", "partition.extra", "strategy.extra"):
+        assert run.settings[key] == run.setting(key) == 3, key
+"""
+
+REPORT = """
+import sys
+from fedsim.cli.main import main
+
+assert main(["report", "runs", "--html"]) == 0
+assert not {"fedsim.legacy.stored_as", "fedsim.legacy.old_runs"} & sys.modules.keys()
+"""
+
+
+@pytest.mark.slow
+def test_a_new_setting_touches_only_its_class(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    root, words = Path(fedsim.__file__).parents[1], f"{stored_runs.TABLE} cohort=3 strategy=scaffold"
+    shutil.copy(unpacked("0.5.0") / "table.csv", ".")
+    shutil.copytree(unpacked("0.5.0") / "stopped/scaffold", "old")
+    stored_runs.stopped_command(f"{words} out=runs/0")
+    assert main(["run", *words.split(), "seed=3", "out=runs/3"]) == 0
+    for folder, copy in (("fedsim", "."), ("conf", "conf"), ("strategies", "strategies")):
+        shutil.copytree(root / folder, Path("fedsim", copy))
+    for file, (place, line) in GAINED.items():
+        path = Path("fedsim", file)
+        path.write_text(re.sub(place, rf"\g<0>{line}", path.read_text(), count=1, flags=re.S))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    for script in (LATER, REPORT):
+        done = subprocess.run([sys.executable, "-c", script, *words.split()], capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr
