@@ -372,7 +372,13 @@ class LocalSGD(Overridable, Recorded):
         finished = x[ctx.running :].clone()
         g = self.direction(ctx, x, batch)
         x[ctx.running :] = finished  # `direction` may have written to these rows
-        return self.apply_gradient(ctx, x, g, memory)
+        try:
+            return self.apply_gradient(ctx, x, g, memory)
+        except Exception as error:  # its traceback has no line of `direction`, which has returned
+            if isinstance(g, Tensor) and g.shape == x.shape:
+                raise
+            found = list(g.shape) if isinstance(g, Tensor) else type(g).__name__
+            raise TypeError(f"direction() must return a tensor like x, {list(x.shape)}, got {found}") from error
 
     def _terms(self) -> StepTerms:
         return StepTerms(self.clip, self.weight_decay, self.prox, self.momentum)

@@ -123,3 +123,10 @@ def test_the_debugger_stops_in_her_frame_and_quits_at_once(capsys: Any, monkeypa
         assert main(["run", *WORDS]) == 130
     assert capsys.readouterr().out.count(")helper()") == 1
     assert sys.breakpointhook is sys.__breakpointhook__
+
+
+@pytest.mark.parametrize(("result", "named"), [("None", "NoneType"), ("x[:, :3]", "[1, 3]")])
+def test_a_wrong_result_names_her_method(result: str, named: str, capsys: Any) -> None:
+    Path("slip.py").write_text(CODE.replace("x + x[:, :3]", result))
+    assert main(["run", *WORDS]) == 1
+    assert re.search(rf"direction\(\) must return a tensor like x, .* got {re.escape(named)}", capsys.readouterr().err)
