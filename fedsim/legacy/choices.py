@@ -75,7 +75,7 @@ ADVICE = {
     "retired.partitions.Continuous": "partition=natural",
     "retired.partitions.Distribution": "partition=pathological",
     "retired.partitions.Exponential": "partition=size",
-    "retired.partitions.InnerDirichlet": "partition=dirichlet",
+    "retired.partitions.InnerDirichlet": "partition=equal_dirichlet",
     "retired.partitions.Linear": "partition=size",
     "retired.partitions.Square": "partition=size",
     "retired.records.Question": "fedsim.report.comparison.Target",
@@ -122,7 +122,9 @@ ADDED_AFTER: dict[str, dict[str, str]] = {
     },
     "0.3.0": {"model": "architectures", "strategy": "feddf fedproto"},
     "0.4.0": {"strategy": "fedcompass_released"},
-    "0.5.0": {},
+    "0.5.0": {
+        "partition": "equal_dirichlet",
+    },
 }
 """Names by group, by the last release that lacked them. Until then, a user's file could have such a name. A test
 derives them from ``tests/releases/*/choices.txt``."""

@@ -18,6 +18,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset
 from fedsim.data.partitions import DisjointSpread, Natural
+from fedsim.data.partitions.base import randomness_of
 from fedsim.problems.client_split import ClientSplit, TiedClientSplit
 from fedsim.problems.server_rows import split_off_server
 
@@ -65,6 +66,7 @@ def _may_have_given_tests(problem: Any) -> bool:
 
 def divide_examples(problem: Any, data: Dataset, randomness: Randomness) -> None:
     """Set aside the server's examples, distribute the others over the clients, and divide those of each client."""
+    randomness = randomness_of(problem.partition, randomness)
     problem.distributed_rows, problem.val_rows = _split_off_validation(problem, data, randomness)
     problem._server_rows = None
     if isinstance(problem._server_source, float):

@@ -12,11 +12,12 @@ from typing_extensions import override
 from fedsim.core.checks import check_int, check_number
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
-from fedsim.data.partitions import LabelTable, Partition, Size, apportion, log_dirichlet
+from fedsim.data.partitions import LabelTable, Partition, Size, apportion
 from fedsim.data.partitions.base import Floats, Indices, check_enough
 from fedsim.data.partitions.by_label import _check_classes, _deal, _divide_classes, _without_empty_classes
 from fedsim.data.partitions.by_size import _checked_list
 from fedsim.data.partitions.counts import even_blocks
+from fedsim.data.partitions.equal_dirichlet import _fill_clients
 
 
 class Proportional(Partition):
@@ -199,12 +200,7 @@ class InnerDirichlet(Partition):
             sizes = np.bincount(even_blocks(len(labels), clients), minlength=clients)
         else:
             sizes = Size(self.sizes)._sizes(len(labels), clients)
-        generator = randomness("partition", 0).generator()
-        shares = log_dirichlet(np.full((clients, len(class_sizes)), self.alpha), generator)
-        turns = _turns(sizes, generator)
-        drawn = _drawn_labels(turns, shares, class_sizes, generator)
-        counts = np.bincount(drawn * clients + turns, minlength=shares.size).reshape(-1, clients)
-        return _deal(labels, counts, generator.permutation(len(labels)))
+        return _fill_clients(labels, class_sizes, sizes, self.alpha, randomness)
 
 
 def _row(key: str, values: Sequence[float]) -> tuple[float, ...]:
@@ -214,51 +210,3 @@ def _row(key: str, values: Sequence[float]) -> tuple[float, ...]:
     if not sum(row) > 0:
         raise ConfigError(f"{key}={values}: must not be all zero")
     return row
-
-
-def _turns(sizes: Indices, generator: np.random.Generator) -> Indices:
-    """``[sum of sizes]``: the client of each turn, uniform among those that are not full.
-
-    Each client draws at the instants of a Poisson process of its own, all of one rate, until it is full.
-    """
-    instants = np.concatenate([[0.0], np.cumsum(generator.standard_exponential(int(sizes.sum())))])
-    own_start = np.repeat(instants[np.cumsum(sizes) - sizes], sizes)
-    turns: Indices = np.repeat(np.arange(len(sizes)), sizes)[np.argsort(instants[1:] - own_start, kind="stable")]
-    return turns
-
-
-def _drawn_labels(turns: Indices, shares: Floats, class_sizes: Indices, generator: np.random.Generator) -> Indices:
-    """``[turns]``: the class drawn at each turn, none more often than it has examples.
-
-    All turns draw at once as if nothing ran out. Then, for one class after the other, in the order in which they run
-    out, the turns that came too late draw again of the classes still open: what drawing turn by turn would do.
-
-    Args:
-        turns: the client of each turn.
-        shares: ``[clients, classes]``, logarithms of their class shares.
-        class_sizes: ``[classes]``.
-        generator: where the draws come from.
-    """
-    open_classes = np.arange(len(class_sizes))
-    drawn = _draw(turns, shares, open_classes, generator)
-    while True:
-        late = {}
-        for label in np.flatnonzero(np.bincount(drawn, minlength=len(class_sizes)) > class_sizes):
-            late[label] = np.flatnonzero(drawn == label)[class_sizes[label] :]
-        if not late:
-            return drawn
-        first = min(late, key=lambda label: int(late[label][0]))
-        open_classes = open_classes[open_classes != first]
-        drawn[late[first]] = _draw(turns[late[first]], shares, open_classes, generator)
-
-
-def _draw(turns: Indices, shares: Floats, open_classes: Indices, generator: np.random.Generator) -> Indices:
-    """``[turns]``: a class of ``open_classes`` for each turn, by the client's shares of these."""
-    logs = shares[:, open_classes]
-    upto = np.cumsum(np.exp(logs - logs.max(axis=1, keepdims=True)), axis=1)
-    where = generator.random(len(turns)) * upto[turns, -1]
-    place = np.zeros(len(turns), dtype=np.int64)
-    for edge in upto[:, :-1].T:  # a comparison per class takes a third of the time of one for all
-        place += edge[turns] <= where
-    drawn: Indices = open_classes[place]
-    return drawn

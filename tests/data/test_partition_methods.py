@@ -21,6 +21,7 @@ from fedsim.data.partitions import (
     AppflClass,
     Dirichlet,
     DualDirichlet,
+    EqualDirichlet,
     FlwrDatasets,
     Iid,
     LabelTable,
@@ -52,6 +53,7 @@ def every(clients: int, examples: int, classes: int, minimum: int) -> list[Parti
         *(Pathological(some, mode) for mode in ("random", "deterministic", "first-deterministic")),
         AppflClass(1, classes),
         DualDirichlet(minimum=minimum),
+        EqualDirichlet(),
         DualDirichlet(1e-9, 1e-9, minimum),
         Natural(1),
     ]

@@ -12,6 +12,7 @@ from fedsim.data.partitions.base import DisjointSpread, LabelTable, Partition, S
 from fedsim.data.partitions.by_label import AppflClass, Dirichlet, DualDirichlet, Pathological, Shard, log_dirichlet
 from fedsim.data.partitions.by_size import Iid, Size
 from fedsim.data.partitions.counts import apportion, top_up
+from fedsim.data.partitions.equal_dirichlet import EqualDirichlet
 from fedsim.data.partitions.flwr import FlwrDatasets
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.partitions.sampled import Sampled, SampledSpread
@@ -21,6 +22,7 @@ __all__ = [
     "Dirichlet",
     "DisjointSpread",
     "DualDirichlet",
+    "EqualDirichlet",
     "FlwrDatasets",
     "Iid",
     "LabelTable",

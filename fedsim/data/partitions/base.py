@@ -136,6 +136,9 @@ class Partition(Recorded, ABC):
     :meth:`spread` if clients can share examples.
     """
 
+    _fedsim_seed: int | None = None
+    """The setting ``seed``. A user's subclass may have an attribute ``seed`` with another meaning."""
+
     def split(self, table: LabelTable, clients: int, randomness: Randomness) -> Spread:
         """Distribute the examples over the clients.
 
@@ -149,7 +152,7 @@ class Partition(Recorded, ABC):
         Raises:
             ConfigError: if the rule cannot distribute these examples, or if no client would hold an example.
         """
-        spread = self.spread(table, check_int("clients", clients, minimum=1), randomness)
+        spread = self.spread(table, check_int("clients", clients, minimum=1), randomness_of(self, randomness))
         if not isinstance(spread, Spread):
             raise ConfigError(
                 f"partition: {type(self).__name__}.spread() must give a Spread, got a {type(spread).__name__}"
@@ -177,6 +180,11 @@ class Partition(Recorded, ABC):
         Arguments and errors are those of :meth:`split`.
         """
         raise ConfigError(f"partition: {type(self).__name__} must define holders() or spread()")
+
+
+def randomness_of(partition: Partition, of_run: Randomness) -> Randomness:
+    """Return the random numbers that decide which examples each client has."""
+    return of_run if partition._fedsim_seed is None else Randomness(partition._fedsim_seed)
 
 
 def check_enough(examples: int, clients: int, minimum: int) -> None:

@@ -29,14 +29,16 @@ class Dirichlet(Partition):
         alpha: concentration of the Dirichlet distribution; small values give few classes per client, large values equal
             shares.
         minimum: smallest number of examples per client.
+        seed: fixes the partition and the held-out examples for all seeds of the run; None for the run's seed.
     """
 
     attempts = 100
     """How often the proportions are drawn at most."""
 
-    def __init__(self, alpha: float = 0.3, minimum: int = 1) -> None:
+    def __init__(self, alpha: float = 0.3, minimum: int = 1, seed: int | None = None) -> None:
         self.alpha = check_number("alpha", alpha, above=0, maximum=1e9)
         self.minimum = check_int("minimum", minimum, minimum=0)
+        self._fedsim_seed = check_optional_int("seed", seed)
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:
@@ -70,10 +72,12 @@ class Shard(Partition):
 
     Args:
         shards_per_client: number of shards of each client; few shards mean few classes per client.
+        seed: fixes the partition and the held-out examples for all seeds of the run; None for the run's seed.
     """
 
-    def __init__(self, shards_per_client: int = 2) -> None:
+    def __init__(self, shards_per_client: int = 2, seed: int | None = None) -> None:
         self.shards_per_client = check_int("shards_per_client", shards_per_client, minimum=1)
+        self._fedsim_seed = check_optional_int("seed", seed)
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:
@@ -112,6 +116,7 @@ class Pathological(Partition):
         sigma: how unequal the parts of a class are, 0 to 10. Beyond ``minimum``, they are in proportion to log-normal
             numbers whose logarithm has this standard deviation.
         minimum: smallest number of examples that a client has of each of its classes.
+        seed: fixes the partition and the held-out examples for all seeds of the run; None for the run's seed.
     """
 
     # For stored partitions, and subclasses that do not call the constructor.
@@ -119,12 +124,18 @@ class Pathological(Partition):
     minimum = 1
 
     def __init__(
-        self, classes_per_client: int = 2, assignment: str = "random", sigma: float = 0.0, minimum: int = 1
+        self,
+        classes_per_client: int = 2,
+        assignment: str = "random",
+        sigma: float = 0.0,
+        minimum: int = 1,
+        seed: int | None = None,
     ) -> None:
         self.classes_per_client = check_int("classes_per_client", classes_per_client, minimum=1)
         self.assignment = check_choice("assignment", assignment, ASSIGNMENTS)
         self.sigma = check_number("sigma", sigma, minimum=0, maximum=10)
         self.minimum = check_int("minimum", minimum, minimum=1)
+        self._fedsim_seed = check_optional_int("seed", seed)
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:
@@ -173,14 +184,18 @@ class AppflClass(Partition):
     Args:
         minimum_classes: smallest number of classes of a client; None for APPFL's value for this number of clients.
         maximum_classes: largest number of classes of a client; None for APPFL's value for this number of clients.
+        seed: fixes the partition and the held-out examples for all seeds of the run; None for the run's seed.
     """
 
     attempts = 1000
     """How often the classes of all clients are drawn at most."""
 
-    def __init__(self, minimum_classes: int | None = None, maximum_classes: int | None = None) -> None:
+    def __init__(
+        self, minimum_classes: int | None = None, maximum_classes: int | None = None, seed: int | None = None
+    ) -> None:
         self.minimum_classes = check_optional_int("minimum_classes", minimum_classes, minimum=1)
         self.maximum_classes = check_optional_int("maximum_classes", maximum_classes, minimum=1)
+        self._fedsim_seed = check_optional_int("seed", seed)
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:
@@ -248,12 +263,14 @@ class DualDirichlet(Partition):
         alpha2: sum of the Dirichlet parameters of the class shares over all classes, 1e-9 to 1e9; 0.5 means 0.05 for
             each of ten equally frequent classes.
         minimum: smallest number of examples per client.
+        seed: fixes the partition and the held-out examples for all seeds of the run; None for the run's seed.
     """
 
-    def __init__(self, alpha1: float = 8.0, alpha2: float = 0.5, minimum: int = 1) -> None:
+    def __init__(self, alpha1: float = 8.0, alpha2: float = 0.5, minimum: int = 1, seed: int | None = None) -> None:
         self.alpha1 = check_number("alpha1", alpha1, minimum=1e-9, maximum=1e9)
         self.alpha2 = check_number("alpha2", alpha2, minimum=1e-9, maximum=1e9)
         self.minimum = check_int("minimum", minimum, minimum=0)
+        self._fedsim_seed = check_optional_int("seed", seed)
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:

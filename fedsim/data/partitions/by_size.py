@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from typing_extensions import override
 
-from fedsim.core.checks import check_int, check_number
+from fedsim.core.checks import check_int, check_number, check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data.partitions.base import Indices, LabelTable, Partition, check_enough
@@ -20,10 +20,12 @@ class Iid(Partition):
 
     Args:
         minimum: smallest number of examples per client; with 0, some clients may have no example.
+        seed: fixes the partition and the held-out examples for all seeds of the run; None for the run's seed.
     """
 
-    def __init__(self, minimum: int = 0) -> None:
+    def __init__(self, minimum: int = 0, seed: int | None = None) -> None:
         self.minimum = check_int("minimum", minimum, minimum=0)
+        self._fedsim_seed = check_optional_int("seed", seed)
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:
@@ -40,9 +42,12 @@ class Size(Partition):
         sizes: number of examples of each client, a list with one number per client.
         fractions: each client's share of all examples, 0 to 1, instead of ``sizes``. The numbers of examples are
             rounded up or down so that their sum is right.
+        seed: fixes the partition and the held-out examples for all seeds of the run; None for the run's seed.
     """
 
-    def __init__(self, sizes: Sequence[int] | None = None, fractions: Sequence[float] | None = None) -> None:
+    def __init__(
+        self, sizes: Sequence[int] | None = None, fractions: Sequence[float] | None = None, seed: int | None = None
+    ) -> None:
         if (sizes is None) == (fractions is None):
             raise ConfigError(
                 "sizes: give one of two lists, sizes=[..] or fractions=[..], with a number for every client"
@@ -51,6 +56,7 @@ class Size(Partition):
         self.fractions = None if fractions is None else _checked_list("fractions", fractions, "numbers", _fraction)
         if self.fractions is not None and not 0 < sum(self.fractions) <= 1 + 1e-9:
             raise ConfigError(f"fractions: must sum to a number > 0 and <= 1, they sum to {sum(self.fractions):g}")
+        self._fedsim_seed = check_optional_int("seed", seed)
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from typing_extensions import override
 
-from fedsim.core.checks import suggest, without_omegaconf
+from fedsim.core.checks import check_optional_int, suggest, without_omegaconf
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.randomness import Randomness
 from fedsim.data.partitions.base import Indices, LabelTable, Partition
@@ -30,16 +30,20 @@ class FlwrDatasets(Partition):
         partitioner: name of a class in ``flwr_datasets.partitioner``, or the dotted name of any other class.
         settings: arguments of the class. By default, ``num_partitions`` is the number of clients, ``partition_by`` is
             ``label``, and ``seed`` is derived from the run's seed.
+        seed: fixes the partition and the held-out examples for all seeds of the run; None for the run's seed.
     """
 
     package = "flwr-datasets"
     """The package that contains the partitioners; runs record its version."""
 
-    def __init__(self, partitioner: str = "IidPartitioner", settings: Mapping[str, Any] | None = None) -> None:
+    def __init__(
+        self, partitioner: str = "IidPartitioner", settings: Mapping[str, Any] | None = None, seed: int | None = None
+    ) -> None:
         if settings is not None and not isinstance(settings, Mapping):
             raise ConfigError(f"settings={settings}: must be names and values, {{alpha: 0.5}}, or null")
         self.partitioner = str(partitioner)
         self.settings = dict(without_omegaconf(settings) or {})
+        self._fedsim_seed = check_optional_int("seed", seed)
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:

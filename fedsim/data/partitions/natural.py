@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from typing_extensions import override
 
-from fedsim.core.checks import check_int
+from fedsim.core.checks import check_int, check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data.partitions.base import Indices, LabelTable, Partition, fewer_clients
@@ -20,10 +20,12 @@ class Natural(Partition):
 
     Args:
         minimum: smallest number of examples that a natural client must have to take part.
+        seed: fixes the partition and the held-out examples for all seeds of the run; None for the run's seed.
     """
 
-    def __init__(self, minimum: int = 1) -> None:
+    def __init__(self, minimum: int = 1, seed: int | None = None) -> None:
         self.minimum = check_int("minimum", minimum, minimum=1)
+        self._fedsim_seed = check_optional_int("seed", seed)
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:

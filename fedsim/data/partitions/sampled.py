@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from typing_extensions import override
 
-from fedsim.core.checks import check_int, check_optional_number
+from fedsim.core.checks import check_int, check_optional_int, check_optional_number
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data.partitions.base import Floats, Indices, LabelTable, Partition, Spread
@@ -26,11 +26,13 @@ class Sampled(Partition):
         samples: number of examples of each client.
         alpha: concentration of the Dirichlet distribution, 1e-9 to 1e9; small values give few classes per client, large
             values equally many examples of each class. With None, all clients have the class frequencies of the data.
+        seed: fixes the partition and the held-out examples for all seeds of the run; None for the run's seed.
     """
 
-    def __init__(self, samples: int = 20, alpha: float | None = 0.3) -> None:
+    def __init__(self, samples: int = 20, alpha: float | None = 0.3, seed: int | None = None) -> None:
         self.samples = check_int("samples", samples, minimum=1, maximum=10**6)
         self.alpha = check_optional_number("alpha", alpha, minimum=1e-9, maximum=1e9)
+        self._fedsim_seed = check_optional_int("seed", seed)
 
     @override
     def spread(self, table: LabelTable, clients: int, randomness: Randomness) -> SampledSpread:
