@@ -204,8 +204,8 @@ FIELD = "    extra: int = field(default=3, kw_only=True)\n"
 GAINED = {
     "client/sgd.py": (r"class LocalSGD\(.*?(?=    uploads: )", FIELD),
     "strategy/synchronous.py": (r"class Round\(.*?(?=    def )", "    extra: int = 3\n"),
-    "data/partitions/by_size.py": (r'class Iid\(.*?"""\n', "    def __init__(self, extra=3): ...\n"),
-    "strategies/scaffold.py": (r"class Scaffold\(.*?(?=    \) -> None)", "        extra=3,\n"),
+    "data/partitions/by_size.py": (r"class Iid\(.*?(?=\) -> None)", ", extra=3"),
+    "strategies/scaffold.py": (r"class Scaffold\(.*?(?=\*\*settings: )", "extra=3, "),
 }
 """The line that adds a setting to a file, after the text that it follows."""
 
