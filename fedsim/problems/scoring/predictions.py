@@ -9,11 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
-from fedsim.problems.scoring.predictors import Choices, OutputForm, Predictor, choices_of, predictor_of
+if TYPE_CHECKING:  # imported on use: every Problem has Predictions, and the simulator must not load the code for labels
+    from fedsim.problems.scoring.predictors import Choices, Predictor
 
 
 @dataclass(frozen=True)
@@ -35,7 +36,7 @@ class Predictions:
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the most likely classes or labels, or the predicted numbers, in the shape of ``targets``."""
-        return predictor_of(self.kind, targets).predict(self.logits(outputs, targets), targets)
+        return _predictor(self.kind, targets).predict(self.logits(outputs, targets), targets)
 
     def are_right(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return for each example whether its class or all its labels are right; for a sequence the share of these."""
@@ -43,6 +44,8 @@ class Predictions:
 
     def choices(self, targets: Tensor) -> Choices:
         """Return the kind of these classes or labels."""
+        from fedsim.problems.scoring.predictors import choices_of
+
         return choices_of(self.kind, targets)
 
     def logits(self, outputs: Tensor, targets: Tensor) -> Tensor:
@@ -51,8 +54,10 @@ class Predictions:
         Raises:
             ValueError: if the shapes do not fit. Otherwise torch could broadcast them to a wrong result.
         """
+        from fedsim.problems.scoring.predictors import OutputForm
+
         form = OutputForm(self.single_output, self.classes, self.classes_first)
-        return predictor_of(self.kind, targets).as_logits(outputs, targets, form)
+        return _predictor(self.kind, targets).as_logits(outputs, targets, form)
 
 
 def predictions_for(
@@ -67,4 +72,10 @@ def predictions_for(
         classes: number of classes; ignored for labels and numbers.
         kind: see :class:`Predictions`.
     """
-    return Predictions(*predictor_of(kind, targets).form_for(loss, outputs, targets, classes), kind)
+    return Predictions(*_predictor(kind, targets).form_for(loss, outputs, targets, classes), kind)
+
+
+def _predictor(kind: Predictor | None, targets: Tensor) -> Predictor:
+    from fedsim.problems.scoring.predictors import predictor_of
+
+    return predictor_of(kind, targets)
