@@ -71,6 +71,7 @@ from .runs.simulate import simulate as simulate
 from .runs.storage.checkpoint import CheckpointSchedule as CheckpointSchedule
 from .simulation import Stop as Stop
 from .strategy import Asynchronous as Asynchronous
+from .strategy import ClientTerms as ClientTerms
 from .strategy import Peers as Peers
 from .strategy import Reference as Reference
 from .strategy import Round as Round

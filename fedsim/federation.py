@@ -129,6 +129,8 @@ class Federation(ABC):
     Attributes:
         clients: number of clients; their ids are ``0 .. clients - 1``.
         samples: ``[clients]``, number of training examples of each client (read only).
+        samples_may_change: whether nodes can report other numbers after the start, see
+            :meth:`fedsim.Strategy.on_samples`.
         cohort: setting of the run: the number of clients that train at the same time, and of updates that make one
             round. A strategy may use another number.
         updates: number of updates received so far.
@@ -139,6 +141,7 @@ class Federation(ABC):
 
     clients: int
     samples: NDArray[np.int64]
+    samples_may_change: bool = False
     cohort: int
     updates: int
     layout: Layout

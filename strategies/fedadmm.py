@@ -31,6 +31,7 @@ Released    The authors' code (github.com/YonghaiGong/FedADMM) has theta in plac
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -42,6 +43,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim import (
+    ClientTerms,
     ConfigError,
     Context,
     Correction,
@@ -162,6 +164,7 @@ class FedADMM(Synchronous):
     """
 
     no_server_reason = "keeps its model equal to the mean of the clients' augmented models"
+    _terms = ClientTerms()
 
     def __init__(
         self,
@@ -220,6 +223,20 @@ class FedADMM(Synchronous):
         self.initial = self.theta = widened(fed.model)
         self.joined = np.zeros(fed.clients, dtype=np.bool_)
         self.quantise_theta(fed)  # for the first message
+        self._terms = ClientTerms(fed, self.weighting)
+
+    def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
+        """Set theta = sum_i p_i (w_i + y_i / rho) for the new p_i; it is published at the end of the round."""
+        if np.array_equal(objective_weights(before, self.weighting), objective_weights(fed.samples, self.weighting)):
+            return
+        if self.server_lr is not None or self.later_server_lr is not None:
+            logging.getLogger("fedsim").warning(
+                "with strategy.server_lr, FedADMM ignores the new weights of clients in all earlier updates, so its "
+                "model stays biased; leave it out, or start a new deployment with initial=FILE"
+            )
+            return
+        change = self._terms.reweighted(self.theta - self.initial, before, fed.samples, self.weighting)
+        self.theta = self.initial + change
 
     @override
     def planned_workload(
@@ -252,7 +269,9 @@ class FedADMM(Synchronous):
             weights = objective_weights(fed.samples, self.weighting)[clients].tolist()
         else:
             weights = [eta * each for each in reply_weights(replies, self.weighting)]
-        self.theta = self.theta + weighted_sum([widened(self.delta(each)) for each in replies], weights)
+        deltas = [widened(self.delta(each)) for each in replies]
+        self.theta = self.theta + weighted_sum(deltas, weights)
+        self._terms.add(replies, deltas)
         self.joined[clients] = True
         return self.quantise_theta(fed)
 

@@ -90,17 +90,27 @@ class FedAT(Strategy):
     @override
     def check_federation(self, fed: Federation) -> None:
         super().check_federation(fed)
-        clients = np.count_nonzero(fed.samples)
+        clients = np.count_nonzero(fed.samples) or fed.clients  # nodes with their own data have not connected yet
         if self.M is not None and clients < self.M:
             raise ConfigError(f"strategy.tiers={self.M}: must be at most {clients}, the clients with examples")
 
     def start(self, fed: Federation) -> None:
         """Divide the clients into tiers."""
+        self.tiers = [Tier(each, fed.model, fed.model) for each in self._divided(fed)]
+
+    def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
+        """Divide the clients again. An additional tier starts from w, with the T_m of the slowest one."""
+        for m, clients in enumerate(self._divided(fed)):
+            if m == len(self.tiers):
+                self.tiers.append(Tier(clients, fed.model, fed.model, self.tiers[-1].rounds))
+            self.tiers[m].clients = clients
+
+    def _divided(self, fed: Federation) -> list[NDArray[np.int64]]:
         seconds = expected_task_seconds(fed, self.jobs["train"])
         clients = np.flatnonzero(fed.samples)
-        tiers = self.M or min(TIERS, len(clients))
+        tiers = min(self.M or TIERS, len(clients))
         fastest_first = clients[np.argsort(seconds[clients], kind="stable")]
-        self.tiers = [Tier(each, fed.model, fed.model) for each in np.array_split(fastest_first, tiers)]
+        return np.array_split(fastest_first, tiers)
 
     def on_reply(self, fed: Federation, reply: Reply) -> None:
         """Store the update for the end of the tier's round."""

@@ -27,6 +27,7 @@ from collections.abc import MutableSequence, Sequence
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
 
@@ -109,6 +110,10 @@ class FedAU(FedAvg):
     def start(self, fed: Federation) -> None:
         """Set omega_n = 1."""
         self.estimates = IntervalWeights(fed.clients, self.cutoff)
+
+    def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
+        """Begin the first interval of a client that joins. It had no weight in the rounds that it has missed."""
+        self.estimates.last[before == 0] = self.draws - 1
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Return x^{t+1} = x^t + eta_g sum_n w_n omega_n^t Delta_n."""

@@ -366,6 +366,10 @@ class FedCompass(Strategy):
         """Compute the weights p_i. The clients get their first tasks in :meth:`on_online`."""
         self.p = objective_weights(fed.samples, self.weighting).tolist()
 
+    def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
+        """Compute the p_i again."""
+        self.p = objective_weights(fed.samples, self.weighting).tolist()
+
     def on_online(self, fed: Federation, client: int) -> None:
         """Give a task to a client that has none and does not wait for its group."""
         if self.compass.is_free(client) and fed.samples[client]:

@@ -29,9 +29,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
+from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim import (
+    ClientTerms,
     Context,
     Correction,
     Federation,
@@ -91,6 +94,7 @@ class FedDyn(Synchronous):
     """
 
     no_server_reason = "adds the mean of its clients' past updates to each step"
+    _terms = ClientTerms()
 
     def __init__(
         self,
@@ -112,6 +116,11 @@ class FedDyn(Synchronous):
     def start(self, fed: Federation) -> None:
         """Set h = 0."""
         self.total = widened(fed.layout.zeros())
+        self._terms = ClientTerms(fed, self.weighting)
+
+    def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
+        """Set h = sum_i p_i h_i for the new p_i."""
+        self.total = self._terms.reweighted(self.total, before, fed.samples, self.weighting)
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Set h <- h + sum_i p_i Delta_i, and return x^{t+1} = x^t + sum_i w_i Delta_i + h."""
@@ -119,6 +128,7 @@ class FedDyn(Synchronous):
             p = objective_weights(fed.samples, self.weighting)
             deltas = [reply["delta"] for reply in replies]
             self.total = self.total + weighted_sum(deltas, [p[reply.client] for reply in replies])
+            self._terms.add(replies, deltas)
         return (fed.model + mean_update(replies, self.weighting) + self.total).to(fed.layout.dtype)
 
     def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:

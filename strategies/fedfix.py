@@ -19,6 +19,8 @@ Departures  The paper has fixed durations. Here tau_i is the mean duration that 
 
 from __future__ import annotations
 
+import numpy as np
+from numpy.typing import NDArray
 from typing_extensions import override
 
 from fedsim import (
@@ -74,6 +76,13 @@ class FedFix(Strategy):
 
     def start(self, fed: Federation) -> None:
         """Set Dt, and w_i = ceil(tau_i / Dt) p_i."""
+        self._set_weights(fed)
+
+    def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
+        """Compute Dt and the w_i again."""
+        self._set_weights(fed)
+
+    def _set_weights(self, fed: Federation) -> None:
         tau = expected_task_seconds(fed, self.jobs["train"])
         slowest = float(tau[fed.samples > 0].max(initial=0.0))
         self.Dt = max(round(self.period or slowest / 2, 9), 1e-9)  # whole nanoseconds, as the run's clock has

@@ -204,6 +204,11 @@ class LoRA(Synchronous):
         self.missed = np.zeros((fed.clients, len(self.rule.places)), dtype=np.int64)
         """How many numbers each client must download to know each W."""
 
+    def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
+        """Share the ranks again if a client has joined."""
+        if self.ranks and fed.samples[before == 0].any():
+            self.client_ranks = share_by_speed(fed, self.rule, self.ranks)
+
     def dispatch(self, fed: Federation, clients: NDArray[np.int64]) -> list[int]:
         """Let each client start from the first r_i directions of the adapters."""
         if not self.ranks:

@@ -28,6 +28,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
 
@@ -54,6 +55,12 @@ class FedVARP(FedAvg):
         # In double precision, because the rounding errors of all updates stay in the sum.
         self.mean = torch.zeros(fed.layout.size, dtype=torch.float64)
         """sum_i p_i G_i."""
+
+    def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
+        """Compute the p_i and sum_i p_i G_i again."""
+        old, self.p = self.p, objective_weights(fed.samples, self.weighting)
+        for client, latest in self.latest.items():
+            self.mean = self.mean + (self.p[client] - old[client]) * latest.double()
 
     def remember(self, replies: Sequence[Reply]) -> list[Tensor]:
         """Replace the G_i of these clients, and return the differences G_i - G_i^old."""

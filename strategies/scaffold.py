@@ -28,10 +28,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim import (
+    ClientTerms,
     Context,
     Correction,
     Federation,
@@ -124,6 +127,8 @@ class Scaffold(FedAvg):
         option: a client's control variate: I, its full gradient at the global model, or II, its steps' mean gradient.
     """
 
+    _terms = ClientTerms()
+
     def __init__(
         self, local: LocalSGD | None = None, option: str = "II", weighting: str = "uniform", **settings: Any
     ) -> None:
@@ -132,6 +137,11 @@ class Scaffold(FedAvg):
     def start(self, fed: Federation) -> None:
         """Set c = 0."""
         self.control = widened(fed.layout.zeros())
+        self._terms = ClientTerms(fed, self.weighting)
+
+    def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
+        """Set c = sum_i p_i c_i for the new p_i."""
+        self.control = self._terms.reweighted(self.control, before, fed.samples, self.weighting)
 
     def message(self, fed: Federation, task: Task) -> dict[str, Tensor]:
         """Send c."""
@@ -142,6 +152,7 @@ class Scaffold(FedAvg):
         p = objective_weights(fed.samples, self.weighting)
         changes = [reply["control_change"] for reply in replies]
         self.control = self.control + weighted_sum(changes, [p[reply.client] for reply in replies])
+        self._terms.add(replies, changes)
         return super().aggregate(fed, replies)
 
     def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:

@@ -143,7 +143,7 @@ def _importing_from(app: Path | None) -> Iterator[None]:
 
 def _checked_assembly(config: Mapping[str, Any], choices: Mapping[str, str]) -> Assembly:
     """Build the parts of a run and load its data, to find errors before any process starts."""
-    assembly = Assembly(config, choices)
+    assembly = Assembly(config, choices, has_nodes=True)
     assembly.check_out()
     if not is_pool_of_nodes(config["pool"]):
         raise ConfigError(f"pool={choices.get('pool')}: a deployment trains at its nodes; leave out pool")

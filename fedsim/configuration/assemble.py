@@ -79,12 +79,16 @@ class Assembly:
         config: the configuration as plain values, from :func:`fedsim.configuration.compose.compose_run`.
         choices: the name of the choice in each group, from the same function.
         strict: False to warn of settings that have no effect, instead of rejecting them.
+        has_nodes: True for a deployment, whose nodes may have test examples of their own.
 
     Raises:
         ConfigError: naming the key, the value and what is allowed.
     """
 
-    def __init__(self, config: Mapping[str, Any], choices: Mapping[str, str], strict: bool = True) -> None:
+    def __init__(
+        self, config: Mapping[str, Any], choices: Mapping[str, str], strict: bool = True, has_nodes: bool = False
+    ) -> None:
+        self._has_nodes = has_nodes
         self.choices, self._strict = dict(choices), strict
         config = {**config, **{key: value for key, value in OLD_BEHAVIOUR.get("", {}).items() if key not in config}}
         for key, value in config.items():
@@ -150,7 +154,7 @@ class Assembly:
             self.strategy.check(self.clients)
         check_stop(self.problem, self.stop, self.eval_every)
         evaluate_at_clients(self.problem, bool(self.client_eval_every))
-        check_client_evaluation(self.problem, self.client_eval_every, self.eval_every)
+        check_client_evaluation(self.problem, self.client_eval_every, self.eval_every, self._has_nodes)
         self.out = Path(str(config["out"])) if config["out"] is not None else None
         self.tracker.check(self.out)
 

@@ -1,11 +1,12 @@
 """The node side of a deployment: the Flower ``ClientApp`` that trains the tasks of one client.
 
 Each node runs a supernode, a program of Flower that receives messages from the deployment's server. For each message,
-the supernode starts a new process, which runs this code and returns one reply. There are three kinds of messages:
+the supernode starts a new process, which runs this code and returns one reply. There are four kinds of messages:
 
 * ``describe``: the reply says which client the node is, how much data it has, and how fast it is.
 * ``train``: the node trains one task, and the reply has the task's update. The message has a
   :class:`~fedsim.flower.messages.TaskRequest`, the model, and the extra tensors of the strategy.
+* ``evaluate``: the reply has the metrics of a model on the held-out examples of the client.
 * ``ping``: the reply is empty.
 
 The training is the same as in a simulation: the process builds the problem and the local rules from the server's
@@ -43,10 +44,14 @@ from fedsim.flower.client_store import ClientStore, store_for
 from fedsim.flower.internals import ErrorCode
 from fedsim.flower.learner import Learner, has_local_data, learner_for, seconds_per_gradient
 from fedsim.flower.messages import (
+    CODE,
+    HELD_OUT,
     LOSS,
     MIRRORED,
     NOISE,
+    SAMPLES,
     ClientOffer,
+    DeploymentConfig,
     MessageError,
     NodeDescription,
     TaskReport,
@@ -55,6 +60,8 @@ from fedsim.flower.messages import (
     pack_tensors,
     unpack_tensors,
 )
+from fedsim.flower.node_code import code_hashes
+from fedsim.flower.node_evaluation import evaluate_model, held_out_counts
 from fedsim.flower.step_times import time_terms
 from fedsim.simulation.starting import untrained_payload
 from fedsim.simulation.waiting import is_mirrored
@@ -74,6 +81,12 @@ def describe(message: Message, context: Context) -> Message:
 def train(message: Message, context: Context) -> Message:
     """Train one task and reply with its update."""
     return _reply(message, context, _train_task)
+
+
+@app.evaluate("model")
+def evaluate(message: Message, context: Context) -> Message:
+    """Reply with the metrics of a model on the held-out examples of this node."""
+    return _reply(message, context, evaluate_model)
 
 
 @app.query("ping")
@@ -110,11 +123,13 @@ def _describe_node(content: RecordDict, context: Context) -> RecordDict:
     client = check_int("partition-id", config.get("partition-id", offer.client))
     clients = check_int("num-partitions", config.get("num-partitions", offer.clients), minimum=1)
     samples, parameters, seconds, step_times = 0, 0, 0.0, ConfigRecord()
-    version, noise = __version__, ConfigRecord()
+    version, noise, held_out = __version__, ConfigRecord(), {}
     if client < offer.clients:  # otherwise the server rejects the node
         learner = learner_for(context, client, content)
         samples, parameters = int(learner.problem.samples[client]), learner.problem.layout.size
         version, private = learner.version, next(iter(learner.jobs.values()))._private
+        if HELD_OUT in content:
+            held_out[HELD_OUT] = held_out_counts(learner.problem, client)
         if samples and private is not None:
             noise["value"] = private.noise_multiplier(client, samples)
         if samples:
@@ -133,7 +148,8 @@ def _describe_node(content: RecordDict, context: Context) -> RecordDict:
         fedsim=version,
         local_data=has_local_data(context),
     )
-    return RecordDict({"description": description.pack(), STEP_TIMES: step_times, NOISE: noise})
+    code = ConfigRecord({**code_hashes(DeploymentConfig.parse(context.run_config).config)})
+    return RecordDict({"description": description.pack(), STEP_TIMES: step_times, NOISE: noise, CODE: code, **held_out})
 
 
 def _train_task(content: RecordDict, context: Context) -> RecordDict:
@@ -144,6 +160,9 @@ def _train_task(content: RecordDict, context: Context) -> RecordDict:
         raise MessageError(f"the task is for client {request.client}, this node is client {client}")
     learner = learner_for(context, request.client, content)
     start, extra_tensors = _task_tensors(content, request, learner)
+    samples = int(learner.problem.samples[request.client])
+    if SAMPLES in content and content[SAMPLES].get("value") != samples:
+        return RecordDict({SAMPLES: ConfigRecord({"value": samples})})
     with store_for(request, context.state) as store:
         store.resolve(request.accepted, request.undecided, lambda name: is_mirrored(name, learner.jobs.values()))
         store.reconcile(request.state_changes)

@@ -17,7 +17,7 @@ from torch import Tensor
 from fedsim.core.errors import FedsimError, error_text
 from fedsim.core.files import write
 from fedsim.flower.guard import STATE_VARIABLE
-from fedsim.flower.messages import MessageError, TaskRequest, pack_tensors, unpack_tensors
+from fedsim.flower.messages import EvaluationRequest, MessageError, TaskRequest, pack_tensors, unpack_tensors
 
 logger = logging.getLogger("fedsim")
 
@@ -154,7 +154,7 @@ class ClientStore:
 
 
 @contextlib.contextmanager
-def store_for(request: TaskRequest, in_flower: RecordDict) -> Iterator[ClientStore]:
+def store_for(request: TaskRequest | EvaluationRequest, in_flower: RecordDict) -> Iterator[ClientStore]:
     """Context with the state of a task's client, which is saved at the end of the block.
 
     Flower forgets the records of a node when the node or the run's server is restarted. So a node that ``fedsim

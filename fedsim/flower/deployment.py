@@ -28,6 +28,7 @@ from heapq import heapify
 from typing import Any
 
 import numpy as np
+from flwr.app import RecordDict
 from flwr.serverapp import Grid
 from numpy.typing import NDArray
 from torch import Tensor
@@ -41,10 +42,13 @@ from fedsim.core.randomness import Randomness
 from fedsim.devices import Faults, System
 from fedsim.federation import Reply
 from fedsim.flower.measured_devices import ConnectedClients, MeasuredSpeeds, UnknownNetwork
-from fedsim.flower.messages import DeploymentConfig
+from fedsim.flower.messages import DeploymentConfig, MessageError, NodeDescription
+from fedsim.flower.node_code import code_hashes, warn_of_other_code
 from fedsim.flower.node_noise import check_noise
 from fedsim.flower.node_pool import GridChanges, NodePool
 from fedsim.flower.remote_tasks import RemoteRun, RemoteTasks
+from fedsim.flower.sample_changes import report_samples
+from fedsim.flower.site_evaluation import SiteEvaluation
 from fedsim.runs.preparation.prepare import connect, starting_model
 from fedsim.simulation.engine import Simulation
 from fedsim.strategy import Synchronous
@@ -62,6 +66,7 @@ class Deployment(RemoteRun):
     clock = "wall"  # in the run's manifest, so that reports distinguish real from virtual times
     queue: WallClockQueue
     tasks: RemoteTasks
+    evaluation: SiteEvaluation
 
     def __init__(
         self,
@@ -82,10 +87,15 @@ class Deployment(RemoteRun):
         parts["channel"].noise_source = Randomness(secrets.randbits(64))  # server and nodes know the run's seed
         pool = NodePool(grid, config.settings, local_data, parts["channel"], read_clock)
         pool.device = assembly.pool.device  # of the server's evaluations
-        pool.check_node = partial(check_noise, weakref.proxy(self))
+        pool.check_node = partial(Deployment._check_node, weakref.proxy(self))
+        self._code = code_hashes(config.config)
         super().__init__(**parts | {"pool": pool})
         self.current = starting_model(assembly.initial, problem)
         self.queue = WallClockQueue(limit=self.queue.limit)
+        self.evaluation = SiteEvaluation(self, read_clock)
+        pool.holds_out = self.evaluation.is_wanted
+        if local_data:
+            self.evaluation.move_to_sites()
         self.tasks = RemoteTasks(self)
         if isinstance(self.strategy, Synchronous):
             self.pool.rounds_expire = self.strategy.round.deadline is not None
@@ -96,6 +106,8 @@ class Deployment(RemoteRun):
         # Strategies read the same numbers here, and cannot change them.
         self.samples = self._samples.view()
         self.samples.flags.writeable = False
+        self._before: NDArray[np.int64] | None = None
+        """The numbers of examples that the strategy has last got, if a call of its ``on_samples`` is due."""
         self._start_time = 0.0
         self._observers: Sequence[Callable[[Simulation], None]] = ()
         self._last_event = 0
@@ -141,6 +153,7 @@ class Deployment(RemoteRun):
             vars(public).pop("_carried", None)
             state["strategy"] = {**state["strategy"], "aggregator": public}
         measured = self._has_local_data, self._samples, self.speeds.seconds_per_step, self.speeds.overhead
+        state["sample_changes"] = self.samples_may_change, self._before
         return state | {"started": self._started, "pool": self.pool.snapshot(), "measured": measured}
 
     @override
@@ -152,12 +165,18 @@ class Deployment(RemoteRun):
             self.strategy.aggregator.randomness = self.channel.noise_source
         self.pool.restore(snapshot["pool"])
         self._has_local_data, _, self.speeds.seconds_per_step, self.speeds.overhead = snapshot["measured"]
+        # The strategies of releases before 0.6 may have missed a change.
+        missed = self._has_local_data, self._samples.copy() if self._has_local_data else None
+        self.samples_may_change, self._before = snapshot.get("sample_changes", missed)
+        if self._has_local_data:
+            self.evaluation.move_to_sites()
         self._started = self._is_restored = snapshot["started"]
 
     @override
     def run(self, observers: Sequence[Callable[[Simulation], None]] = ()) -> None:
         self._observers = observers  # called after each poll, also while clients connect
         super().run(observers)
+        self.tasks.failures.require(self.updates)
 
     @override
     def release(self) -> None:
@@ -170,17 +189,54 @@ class Deployment(RemoteRun):
         self._wait_for_clients(set(range(self.clients)))
         self._start_time = self._read_clock()
         self.connections.advance(0)
+        self.samples_may_change, self._before = self._has_local_data or len(self.pool.nodes) < self.clients, None
         super()._start()
+        if self.samples_may_change:
+            self.tasks.sums = None  # the weight of an update may change while it waits
         self._started = True
+
+    def _check_node(self, description: NodeDescription, content: RecordDict) -> None:
+        """Reject a node that does not fit the run by a ``MessageError``, and warn of one with other code."""
+        client = description.client
+        if self._started and self._samples[client] and not description.samples:  # sums over clients include it
+            raise MessageError(f"client {client} has no examples, but the run has counted {self._samples[client]}")
+        check_noise(self, description, content)
+        warn_of_other_code(self._code, client, content)
+        self.evaluation.add_node(client, description.local_data, content)
+
+    @override
+    def _handle(self, event: tuple[str, Any]) -> None:
+        if self._before is not None:
+            before, self._before = self._before, None
+            report_samples(self, before, has_changed=not np.array_equal(before, self._samples))
+        super()._handle(event)
 
     def _continue(self) -> None:
         """Wait for the nodes that were connected at the checkpoint, and give them their tasks again."""
-        self._wait_for_clients(set(np.flatnonzero(self.connections.connected).tolist()))
-        self._is_restored = False
+        self.reconnect()
         self._start_time, self._last_event = self._read_clock() - self.now, self.queue.now
         self.tasks.continue_restored()
         self._update_availability()
-        self.tasks.send(self.before_sending)
+        if self.evaluation.is_at_sites:  # the checkpoint may be from the wait for an evaluation
+            self._end_instant()
+        if self.stopped is None:
+            self.tasks.send(self.before_sending)
+
+    @override
+    def reconnect(self) -> None:
+        if self._is_restored:
+            self._wait_for_clients(set(np.flatnonzero(self.connections.connected).tolist()))
+            self._is_restored = False
+
+    @override
+    def wait_until(self, is_done: Callable[[], bool], seconds: float) -> None:
+        began = self._read_clock()
+        while not is_done() and self._read_clock() < began + min(seconds, self.settings.ttl_seconds):
+            for observer in self._observers if self._started else ():  # they may save the run, or end it
+                observer(self)
+            self._sleep(self.settings.poll_seconds)
+        if not self.pool.has_running_tasks:
+            self._start_time += self._read_clock() - began
 
     def _wait_for_clients(self, clients: set[int]) -> None:
         """Wait until the nodes of these clients, and at least one, have connected, but no longer than ``wait_seconds``.
@@ -197,13 +253,13 @@ class Deployment(RemoteRun):
             self._sleep(self.settings.poll_seconds)
             self._add_nodes(self.pool.poll())
         connected = len(self.pool.nodes)
+        reasons = "".join(f"; rejected: {reason}" for reason in dict.fromkeys(self.pool.rejected.values()))
         if not connected:
-            reasons = "".join(f"; rejected: {reason}" for reason in dict.fromkeys(self.pool.rejected.values()))
             raise SimulationError(f"no node has connected within {wait_seconds:g} s{reasons}")
         self.connections.connected[:] = [client in self.pool.nodes for client in range(self.clients)]
         if not clients <= self.pool.nodes.keys():
-            logger.warning("the run starts with %d of %d clients: the others have not connected within %g s",
-                           connected, self.clients, wait_seconds)  # fmt: skip
+            logger.warning("the run starts with %d of %d clients: the others have not connected within %g s%s",
+                           connected, self.clients, wait_seconds, reasons)  # fmt: skip
         elif connected < self.clients:
             logger.info("the run starts with %d of %d clients, as at its checkpoint", connected, self.clients)
         else:
@@ -213,6 +269,8 @@ class Deployment(RemoteRun):
         """Wait until the next event or the next poll is due. Run an instant if there are events."""
         if self._is_restored:
             self._continue()
+            if self.stopped:
+                return
         due = self.queue.next_time()
         wait = self.settings.poll_seconds
         if due is not None:
@@ -228,6 +286,7 @@ class Deployment(RemoteRun):
             self._evaluate_between_instants()
             if self.stopped:
                 return
+        self.evaluation.poll()
         self._receive(self.pool.poll())
         self.queue.move_overdue()
         if self.queue.next_time() == now:
@@ -238,7 +297,9 @@ class Deployment(RemoteRun):
             quiet_seconds = (now - self._last_event) / NS
             if quiet_seconds >= self.settings.wait_seconds:
                 self._end_stuck(f"nothing has happened for {quiet_seconds:.0f} s")
-        if not (self.stopped and self.tasks.cost_privacy):
+        if self.stopped is None:
+            working = np.flatnonzero(self.connections.connected & (self._samples > 0)).tolist()
+            self.tasks.failures.check(working, self.updates, isinstance(self.strategy, Synchronous))
             self.tasks.send(self.before_sending)
 
     def _elapsed(self) -> int:
@@ -249,6 +310,11 @@ class Deployment(RemoteRun):
     def _receive(self, changes: GridChanges) -> None:
         """Add events to this instant for the changes at the nodes: replies, disconnected nodes and new nodes."""
         for task_end in changes.ended:
+            report = task_end.report
+            if task_end.new_samples is not None:
+                self._set_samples(*task_end.new_samples, has_trained=report is not None)
+            elif self._has_local_data and report is not None and np.isnan(self.speeds.overhead[report.client]):
+                self._expect_change()  # a node's own estimate lacks the transfers and the start of its process
             self.tasks.receive(task_end)
         for node in changes.left:
             self.connections.connected[node.client] = False
@@ -260,18 +326,37 @@ class Deployment(RemoteRun):
     def _add_nodes(self, changes: GridChanges) -> None:
         """Store the reports of new nodes: number of examples, speed and pause of their clients."""
         for node in changes.joined:
-            self._samples[node.client] = node.samples
-            self._has_local_data |= node.local_data
+            self._set_samples(node.client, node.samples)
+            if node.local_data:
+                self._has_local_data = True
+                self.evaluation.move_to_sites()
             self.speeds.seconds_per_step[node.client] = node.seconds_per_gradient
             self.connections.connected[node.client] = True
             self.connections.pause(node.client, self.queue.now, node.pause)
-            if self.channel.example_accountant is not None:
-                self.channel.example_accountant.review([node.client])
+
+    def _expect_change(self) -> None:
+        """Let the strategy's ``on_samples`` be called before the next event."""
+        if self._before is None:
+            self._before = self._samples.copy()
+
+    def _set_samples(self, client: int, samples: int, has_trained: bool = False) -> None:
+        """Store a client's number of examples; ``has_trained`` if its node has already used them in a task."""
+        if samples != self._samples[client]:
+            self._expect_change()
+            self._samples[client] = samples
+        if (accountant := self.channel.example_accountant) is not None:
+            if has_trained:  # only nodes before 0.6 do so
+                accountant.recount(client, accountant.private.rule.batch_size)
+            accountant.review([client])
 
     @override
     def client_data(self) -> dict[str, NDArray[Any]]:
         # The server's problem describes the configured data, not the local data of the nodes.
-        return {"samples": self.samples} if self._has_local_data else super().client_data()
+        if not self._has_local_data:
+            return super().client_data()
+        counts = self.evaluation.query.counts
+        names = {"natural_client": np.array([f"client {each}" for each in range(self.clients)])} if counts else {}
+        return {"samples": self.samples, **counts, **names}
 
 
 class WallClockQueue(EventQueue):

@@ -9,6 +9,7 @@ import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import lru_cache
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -22,7 +23,7 @@ from fedsim.communication import Channel
 from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import default_settings
-from fedsim.configuration.constructors import locate
+from fedsim.configuration.constructors import build, locate
 from fedsim.core import __version__
 from fedsim.core.errors import ConfigError
 from fedsim.core.gpu import DEVICES, available_device
@@ -33,6 +34,7 @@ from fedsim.data.partitions import LabelTable, Partition
 from fedsim.data.partitions.base import Indices
 from fedsim.flower.messages import (
     CONFIG_KEY,
+    HELD_OUT,
     HUB_COMMIT,
     IMAGE_SIZE,
     LOADER_KEY,
@@ -43,14 +45,16 @@ from fedsim.flower.messages import (
     DeploymentConfig,
     MessageError,
 )
-from fedsim.flower.node_data import read_node_data
+from fedsim.flower.node_data import hold_out, read_node_data
 from fedsim.legacy.noise_plans import AS_NODE_OF_0_3, PRIVACY_OF_0_3, is_config_of_0_3
 from fedsim.problems import Problem
+from fedsim.problems.held_out import client_shares
 from fedsim.problems.labelled import LabelledProblem
 from fedsim.problems.pretrained.huggingface import Rules
 from fedsim.problems.pretrained.recorded import at_commit, at_image_size, at_rules, at_task
 from fedsim.problems.supervised import Supervised, use_encoding_of_server
 from fedsim.runs.parts import owned_by
+from fedsim.runs.preparation.example_files import has_test_part
 from fedsim.runs.preparation.noise_level import choose_noise
 from fedsim.runs.preparation.prepare import load_data
 from fedsim.runs.preparation.private_plan import private_jobs
@@ -97,7 +101,9 @@ def learner_for(context: Context, client: int, content: RecordDict) -> Learner:
     encoding = DataEncoding.unpack(content, "encoding").json if "encoding" in content else ""
     # Without local data, all clients have the same learner. Its key in the cache must not depend on the client.
     data_owner = (client, tuple(context.node_config.items())) if has_local_data(context) else None
-    return _build_learner(text, loader, data_owner, encoding, _device_of(context), SERVER in content)
+    return _build_learner(
+        text, loader, data_owner, encoding, _device_of(context), SERVER in content, HELD_OUT in content
+    )
 
 
 def _device_of(context: Context) -> str:
@@ -120,7 +126,7 @@ def has_local_data(context: Context) -> bool:
 @lru_cache(maxsize=8)  # for processes that handle many messages, such as the tests
 def _build_learner(
     text: Any, loader: Any, data_owner: tuple[int, tuple[tuple[str, Any], ...]] | None, encoding: str,
-    device: str = "cpu", has_version: bool = True,
+    device: str = "cpu", has_version: bool = True, holds_out: bool = False,
 ) -> Learner:  # fmt: skip
     """Build the learner of a configuration.
 
@@ -131,11 +137,13 @@ def _build_learner(
         encoding: the encoding of the server's data as a JSON string; empty if they have none.
         device: where the node trains.
         has_version: whether the server has stated its version, as all since 0.5 do.
+        holds_out: whether the server lets nodes evaluate. Otherwise a node with local data trains on all of them.
     """
     config = DeploymentConfig.parse({CONFIG_KEY: text, LOADER_KEY: loader or ""})
     assembly = _assembly_for_node(config, data_owner is not None)
     problem, randomness, pinned = assembly.problem, Randomness(assembly.seed), _parse_json(encoding or "{}")
     rules = Rules(*pinned[MODEL_RULES]) if MODEL_RULES in pinned else None
+    has_test = True  # as the Dataset of a loader
     if data_owner is not None:
         client, node_config = data_owner[0], dict(data_owner[1])
         if config.loader:
@@ -147,6 +155,8 @@ def _build_learner(
             with at_rules(problem.model, rules):
                 data = read_node_data(path, config.config["data"], _parse_encoding(encoding))
             problem = problem.with_data(data, OneHolder(client))
+            file = Path(path).expanduser()
+            has_test = holds_out and has_test_part(file, config.config["data"], _parse_encoding(encoding), build)
         if isinstance(problem, Supervised) and encoding:
             use_encoding_of_server(problem, _parse_encoding(encoding))
     elif encoding and config.config["initial"] is not None and isinstance(problem, LabelledProblem):
@@ -166,6 +176,13 @@ def _build_learner(
         load_data(problem, assembly.clients, assembly.seed, strategy=assembly.strategy)
     if data_owner is not None and problem.samples[client] != problem.samples.sum():
         raise ConfigError(f"loader={config.loader}: all examples of its Problem must belong to client {client}")
+    if holds_out and isinstance(problem, Supervised) and isinstance(problem.partition, OneHolder):
+        shares = client_shares(assembly.problem)
+        has_test &= bool(shares["test"] or assembly.client_eval_every)
+        # Random rows would put one patient, or the future, on both sides.
+        if any(config.config["data"].get(key) is not None for key in ("group", "time")):
+            shares = dict.fromkeys(shares, 0.0)
+        hold_out(problem, problem.partition.client, shares, has_test, assembly.seed)
     jobs, version = copy.deepcopy(dict(assembly.strategy.jobs)), __version__
     if isinstance(privacy := assembly.privacy, ExampleNoise):
         arguments = assembly.strategy, privacy, assembly.stop, assembly.cohort, np.arange(assembly.clients)
@@ -198,7 +215,7 @@ def _assembly_for_node(config: DeploymentConfig, has_own_data: bool) -> Assembly
             "or with data in its --node-config"
         )
     settings = {**config.config, **{group: default_settings(group) for group in groups}, "out": None, "initial": None}
-    return Assembly(settings, config.choices, strict=False)
+    return Assembly(settings, config.choices, strict=False, has_nodes=True)
 
 
 def _parse_encoding(text: str) -> Encoding:

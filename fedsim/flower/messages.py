@@ -1,6 +1,6 @@
 """The messages between the server of a deployment and its nodes, and the configuration that both receive.
 
-The server sends three kinds of Flower messages, and a node replies to each one. A message consists of named records.
+The server sends four kinds of Flower messages, and a node replies to each one. A message consists of named records.
 A record holds either named tensors, or plain values that are the fields of a dataclass in this module.
 
 message     records from the server                           records in the node's reply
@@ -10,10 +10,12 @@ train       ``task``: :class:`TaskRequest`                    ``report``: :class
             ``start``: the model                              ``payload``: the update
             ``extra_tensors``: further tensors of the
             strategy (:meth:`fedsim.Strategy.message`)
+evaluate    ``evaluation``: :class:`EvaluationRequest`        ``metrics``: numbers by name
+            ``model``                                         ``held_out``: see ``HELD_OUT``
 ping        none                                              none
 
-Both ``describe`` and ``train`` also have the record ``encoding`` (:class:`DataEncoding`) if the problem has data.
-``SERVER`` and ``NOISE`` describe two more records.
+All but ``ping`` also have the record ``encoding`` (:class:`DataEncoding`) if the problem has data.
+Constants such as ``SERVER`` and ``NOISE`` describe further records.
 
 The receiver checks the values of each record before it uses them. Reading a message never runs code.
 """
@@ -48,6 +50,9 @@ DESCRIBE = "query.describe"
 
 TRAIN = "train.task"
 """Flower's type of the ``train`` message. Flower requires the first word."""
+
+EVALUATE = "evaluate.model"
+"""Flower's type of the ``evaluate`` message, which nodes before 0.6 do not get."""
 
 PING = "query.ping"
 """Flower's type of the ``ping`` message. Its reply shows that a node has finished all earlier messages."""
@@ -332,6 +337,15 @@ class TaskReport(PlainRecord):
     initial state; -1 if all have fitted."""
 
 
+@dataclass(frozen=True)
+class EvaluationRequest(PlainRecord):
+    """An evaluation at a node, without its model. The fields are those of :class:`TaskRequest`."""
+
+    client: int
+    accepted: tuple[int, ...]
+    deployment: str
+
+
 MIRRORED = "mirrored_state"
 """The name of an empty record in the reply to a task that has produced mirrored state, such as a control variate. It is
 no field of :class:`TaskReport`, so that servers and nodes of other releases can read each other's messages."""
@@ -341,6 +355,17 @@ LOSS = "loss"
 
 NOISE = "noise"
 """The name of a record in a description, whose ``value`` is the noise multiplier of ``privacy=examples``."""
+
+HELD_OUT = "held_out"
+"""The name of an empty record in the messages of a server that lets nodes evaluate. In a node's description and
+evaluation, it has the number of examples of each held-out part."""
+
+CODE = "code"
+"""The name of a record in a description, with the hash of each of the user's source files by its name."""
+
+SAMPLES = "samples"
+"""The name of a record in a task with ``privacy=examples``, whose ``value`` is the number of examples for which the
+server has counted the task. A node with another number does not train, and replies with its own number alone."""
 
 SERVER = "server"
 """The name of a record in each message of a server, whose ``value`` is its version of fedsim."""

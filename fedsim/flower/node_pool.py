@@ -59,6 +59,8 @@ from fedsim.flower.backlog import Backlog
 from fedsim.flower.internals import ErrorCode
 from fedsim.flower.messages import (
     DESCRIBE,
+    EVALUATE,
+    HELD_OUT,
     HUB_COMMIT,
     IMAGE_SIZE,
     LOSS,
@@ -66,11 +68,13 @@ from fedsim.flower.messages import (
     MODEL_RULES,
     MODEL_TASK,
     PING,
+    SAMPLES,
     SERVER,
     TRAIN,
     ClientOffer,
     DataEncoding,
     DeploymentSettings,
+    EvaluationRequest,
     MessageError,
     NodeDescription,
     TaskReport,
@@ -92,6 +96,9 @@ logger = logging.getLogger("fedsim")
 
 NO_REPLY = (ErrorCode.MESSAGE_UNAVAILABLE, ErrorCode.REPLY_MESSAGE_UNAVAILABLE)
 """Flower's error codes for a message without a complete reply in time."""
+
+RETRY_SECONDS = 60.0
+"""After this time, a rejected node gets another offer. Flower does not notice a quick restart, or a mended file."""
 
 LARGEST_VALUE = 1e15
 """The largest number accepted in an update. The square of a larger number can overflow in single precision."""
@@ -160,6 +167,8 @@ class TaskEnd:
     """The text of the error, if the task is lost."""
     message_id: str = ""
     """The id of the task's message, if there is a report."""
+    new_samples: tuple[int, int] | None = None
+    """The client and its number of examples, if the node has reported another number than before."""
 
 
 @dataclass(frozen=True)
@@ -196,7 +205,10 @@ class NodePool(Pool):
         self.nodes: dict[int, ClientNode] = {}
         """The connected node of each client, by client id."""
         self.rejected: dict[int, str] = {}
-        """The reason for each rejected node, by node id. These nodes get a new offer when a client id becomes free."""
+        """The reason for each rejected node, by node id. It is kept until the node is registered."""
+        self._retry_at: dict[int, float] = {}
+        """When each rejected node gets its next offer, unless it reconnects or a client id becomes free before."""
+        self._read_clock = read_clock
         self._step_times: dict[int, dict[str, float]] = {}
         """What the terms of local rules add to a step at the newest node of each client (s), by client and column."""
         self._former: dict[int, ClientNode] = {}
@@ -225,6 +237,8 @@ class NodePool(Pool):
         """The node that sent each undecided update, by task id."""
         self.deployment_id = secrets.token_hex(16)
         """Nodes store the state of their clients under this id."""
+        self.holds_out = False
+        """Whether nodes hold examples out, and evaluate on them."""
         self.has_states = False
         """Whether a node has reported that its client keeps a state."""
         self._lost_states: set[int] = set()
@@ -244,7 +258,8 @@ class NodePool(Pool):
         self._largest_reply = largest_reply(jobs, problem.layout)
         self._configured_samples = problem.samples
         self._samples: dict[int, int] = {}
-        """How many examples the node of each client has reported when it was registered, by client id."""
+        """How many examples the node of each client has last reported, by client id."""
+        self._has_own_data: dict[int, bool] = {}
         encoding = getattr(problem, "encoding", None)
         interface: Any = getattr(problem, "interface", None)
         pinned = {HUB_COMMIT: interface.hub_commit} if getattr(interface, "hub_commit", "") else {}
@@ -298,9 +313,30 @@ class NodePool(Pool):
         )
         start, extra_tensors = pack_tensors({"start": task.start}), pack_tensors(task.message)
         records = {"task": request.pack(), "start": start, "extra_tensors": extra_tensors}
+        if self.channel.example_accountant is not None:
+            records[SAMPLES] = ConfigRecord({"value": self._samples[task.client]})
         message_id = self._send(node.id, TRAIN, records)
         if message_id:
             self._sent[task.id] = SentTask(message_id, node, task, len(node.accepted), was_delayed)
+
+    def send_evaluation(self, client: int, model: Tensor) -> str:
+        """Send a model ``[d]`` for an evaluation, and return the message's id. :meth:`poll` does not read the reply."""
+        node = self.nodes[client]
+        request = EvaluationRequest(client, tuple(node.accepted), self.deployment_id)
+        return self._send(node.id, EVALUATE, {"evaluation": request.pack(), "model": pack_tensors({"model": model})})
+
+    @property
+    def has_running_tasks(self) -> bool:
+        """Whether the server waits for the reply to a task."""
+        return bool(self._sent)
+
+    def free_clients(self) -> set[int]:
+        """Return the clients whose nodes do not work on a task that the server has given up."""
+        return {client for client, node in self.nodes.items() if node.id not in self._backlog.busy}
+
+    def is_held(self, task_id: int) -> bool:
+        """Return whether a task waits to be sent."""
+        return task_id in self._held
 
     def is_sent(self, task_id: int) -> bool:
         """Return whether a task was sent and has no reply yet. False if Flower did not accept the message."""
@@ -346,6 +382,7 @@ class NodePool(Pool):
             "clients": [asdict(node) for node in (self._former | self.nodes).values()],
             "banned": self._banned,
             "deployment_id": self.deployment_id,
+            "holds_out": self.holds_out,
             "has_states": self.has_states,
             "lost_states": self._lost_states,
         }
@@ -355,6 +392,7 @@ class NodePool(Pool):
         self._former = {each["client"]: ClientNode(**each) for each in snapshot["clients"]}
         self._node_of_update = {task: node for node in self._former.values() for task in node.undecided}
         self._banned, self.deployment_id = snapshot["banned"], snapshot["deployment_id"]
+        self.holds_out = snapshot.get("holds_out", False)  # before 0.6, nodes have trained on all their examples
         self.has_states, self._lost_states = snapshot["has_states"], snapshot["lost_states"]
 
     def poll(self) -> GridChanges:
@@ -403,6 +441,8 @@ class NodePool(Pool):
         """Send a message to a node and return the message's id; empty if Flower does not accept it."""
         if self._encoding is not None and kind != PING:
             records = {**records, "encoding": self._encoding.pack()}
+        if self.holds_out:
+            records = {**records, HELD_OUT: ConfigRecord()}
         records = {**records, SERVER: ConfigRecord({"value": __version__})}
         message = Message(RecordDict(records), node_id, kind, ttl=self.settings.ttl_seconds)
         message_id = next(iter(self.grid.push_messages([message])), None)
@@ -416,7 +456,7 @@ class NodePool(Pool):
                 self.forget(task.id)
         self._backlog.busy.pop(node.id, None)  # a node that comes back may have been restarted
         self._former[node.client] = self.nodes.pop(node.client)
-        self.rejected.clear()  # one of these nodes may be suitable for the client id that is free now
+        self._retry_at.clear()  # one of these nodes may be suitable for the client id that is free now
         return node
 
     def _offer_clients(self, connected: Mapping[int, str]) -> None:
@@ -429,7 +469,9 @@ class NodePool(Pool):
         """
         have_offer = {node_id for node_id, _ in self._offers.values()}  # and have not replied to it yet
         registered = {node.id for node in self.nodes.values()}
-        candidates = connected.keys() - have_offer - registered - self.rejected.keys() - self._banned
+        now = self._read_clock()
+        self._retry_at = {node: at for node, at in self._retry_at.items() if node in connected and now < at}
+        candidates = connected.keys() - have_offer - registered - self._retry_at.keys() - self._banned
         receivers = candidates - self._silent
         if not receivers and have_offer <= self._silent:
             receivers = candidates  # silent nodes only get offers if no other node could reply
@@ -476,7 +518,7 @@ class NodePool(Pool):
         try:
             if reply.has_error():
                 raise MessageError(str(reply.error.reason or f"error {reply.error.code}"))
-            description = NodeDescription.unpack(self._checked_content(node_id, reply), "description")
+            description = NodeDescription.unpack(self.checked_content(node_id, reply), "description")
             client, key = description.client, connected[node_id]
             if _client_of_key(key) not in (None, client):
                 raise MessageError(f"partition-id={client}: its key is registered as {key}")
@@ -487,9 +529,12 @@ class NodePool(Pool):
         except MessageError as error:
             if isinstance(error, TooLargeError):
                 self._banned.add(node_id)
-            self.rejected[node_id] = str(error)
-            logger.warning("node %d is rejected: %s", node_id, error)
+            if self.rejected.get(node_id) != str(error):
+                logger.warning("node %d is rejected: %s", node_id, error)
+            self.rejected[node_id], self._retry_at[node_id] = str(error), self._read_clock() + RETRY_SECONDS
             return None
+        self.rejected.pop(node_id, None)
+        self._has_own_data[client] = self.local_data or description.local_data
         node = self._former.pop(client, None) or ClientNode(node_id, client, description.next_steps)
         if node.id != node_id:
             logger.warning("client %d now runs on a different node", client)
@@ -519,6 +564,10 @@ class NodePool(Pool):
             return TaskEnd(task.id, why_lost=why_lost, error_text=error_text)
         self._silent.discard(node.id)
         try:
+            if SAMPLES in (records := self.checked_content(node.id, reply).config_records):
+                samples = self._checked_samples(node.client, records[SAMPLES].get("value"))
+                text = f"it has {samples} examples now, and the task's privacy was counted for another number"
+                return TaskEnd(task.id, why_lost="dropped", error_text=text, new_samples=self._recount(node, samples))
             report, update = self._read_update(node, task, reply)
         except MessageError as error:
             if isinstance(error, TooLargeError):
@@ -544,9 +593,28 @@ class NodePool(Pool):
         state = {MIRRORED: torch.empty(0)} if MIRRORED in reply.content else {}
         loss = reply.content.config_records.get(LOSS, ConfigRecord()).get("value")
         result = TaskResult(update, state, report.steps, loss=loss if isinstance(loss, float) else None)
-        return TaskEnd(task.id, result, report, message_id=sent.message_id)
+        return TaskEnd(
+            task.id, result, report, message_id=sent.message_id, new_samples=self._recount(node, report.samples)
+        )
 
-    def _checked_content(self, node_id: int, reply: Message) -> RecordDict:
+    def _recount(self, node: ClientNode, samples: int) -> tuple[int, int] | None:
+        """Store a node's checked number of examples, and return :attr:`TaskEnd.new_samples`."""
+        if samples == self._samples[node.client]:
+            return None
+        logger.info("client %d has %d examples now, before %d", node.client, samples, self._samples[node.client])
+        self._samples[node.client] = samples
+        return node.client, samples
+
+    def _checked_samples(self, client: int, samples: Any) -> int:
+        """Return the number of examples that a registered client has, given the number in its reply."""
+        if not self._has_own_data[client] or samples == self._samples[client]:
+            return self._samples[client]
+        if type(samples) is not int or not 1 <= samples <= self.settings.most_samples:
+            allowed = f"allowed: 1 to {self.settings.most_samples}"
+            raise MessageError(f"client {client} reports {str(samples)[:20]} examples, {allowed}")
+        return samples
+
+    def checked_content(self, node_id: int, reply: Message) -> RecordDict:
         """Return the records of a reply, if the reply comes from the node ``node_id`` and is not too large.
 
         Raises:
@@ -562,7 +630,7 @@ class NodePool(Pool):
 
     def _read_update(self, node: ClientNode, task: TaskInput, reply: Message) -> tuple[TaskReport, dict[str, Tensor]]:
         """Return the report and the decompressed update in the reply to a task."""
-        content = self._checked_content(node.id, reply)
+        content = self.checked_content(node.id, reply)
         report = TaskReport.unpack(content, "report")
         self._check_report(report, task)
         specs = self._update_specs[task.job]
@@ -612,7 +680,7 @@ class NodePool(Pool):
             raise MessageError(f"it reports {report.steps} local steps, the task has {task.steps}")
         if not 0 <= report.seconds <= LONGEST_SECONDS:
             raise MessageError(f"it reports a duration of {report.seconds} s, allowed: 0 to {LONGEST_SECONDS:g}")
-        self._check_common(report, self._samples[report.client])
+        self._check_common(report, self._checked_samples(report.client, report.samples))
 
     def _check_common(self, record: NodeDescription | TaskReport, expected: int) -> None:
         """Check the fields that descriptions and reports have in common: ``samples``, ``pause`` and ``next_steps``."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -14,6 +15,7 @@ from fedsim.client import TensorSpec
 from fedsim.communication import Channel
 from fedsim.core.event_queue import NS, Phase, to_ns
 from fedsim.federation import Clients
+from fedsim.flower.failures import Failures
 from fedsim.flower.measured_devices import ConnectedClients, MeasuredSpeeds
 from fedsim.flower.node_pool import InvalidResult, NodePool, TaskEnd
 from fedsim.flower.transfer_times import TransferTimes, take_times
@@ -50,13 +52,21 @@ def place_transfers(task: LiveTask, times: TransferTimes, training: int | None, 
 
 
 class RemoteRun(Simulation):
-    """The part of a :class:`~fedsim.flower.deployment.Deployment` that its tasks use."""
+    """The part of a :class:`~fedsim.flower.deployment.Deployment` that its tasks and evaluations use."""
 
     pool: NodePool
     connections: ConnectedClients
     speeds: MeasuredSpeeds
     _start_time: float
     """The reading of the real clock at which the run's time is 0 (s)."""
+
+    @abstractmethod
+    def wait_until(self, is_done: Callable[[], bool], seconds: float) -> None:
+        """Wait for at most so many seconds, without instants. The run's clock stops, unless nodes work on tasks."""
+
+    @abstractmethod
+    def reconnect(self) -> None:
+        """After a checkpoint was restored, wait for the nodes that were connected then."""
 
     def _update_availability(self) -> None:
         """Add an event to this instant that determines again which clients are online."""
@@ -75,6 +85,7 @@ class RemoteTasks(Lifecycle):
         super().__init__(sim, sim.evaluation.finish_deferred, NoStates(sim.strategy.jobs, sim.layout))
         self.uncounted: dict[int, int] = {}
         """The client of each task that a node gets, by task id, until the privacy accountant has counted its update."""
+        self.failures = Failures()
 
     @override
     def dispatch(
@@ -100,6 +111,11 @@ class RemoteTasks(Lifecycle):
     def _has_uploaded(self, task: LiveTask, up_bytes: int) -> bool:
         return task.down_bytes > 0  # a node replies to every task that it gets, even if the server no longer waits
 
+    @override
+    def bytes_moved(self) -> tuple[int, int]:
+        down, up = super().bytes_moved()
+        return down - sum(each.down_bytes for each in self.of_client.values() if self.sim.pool.is_held(each.id)), up
+
     def receive(self, task_end: TaskEnd) -> None:
         """Add an event to this instant for a task that its node has ended: an update arrives, or the task is lost."""
         task = self._open.get(task_end.task_id)
@@ -110,7 +126,10 @@ class RemoteTasks(Lifecycle):
             kind = "client code that raised" if task_end.why_lost == "failed" else "lost tasks"
             sim.warn(f"client {task.client} has lost task {task.id}: {task_end.error_text}", kind)
             self._stop_and_schedule_loss(task, task_end.why_lost)
+            if task_end.why_lost != "interrupted" and task_end.new_samples is None:
+                self.failures.add(task.client, task_end.error_text)
             return
+        self.failures.in_a_row[task.client] = 0
         self._store(task, task_end.result)
         if task_end.report is not None and task_end.report.state_changes:
             self._untrained.pop(task.id, None)

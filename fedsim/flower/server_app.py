@@ -91,7 +91,7 @@ def deploy(
             observer(sim)
 
     vars(observe)["begin"] = getattr(observer, "begin", lambda sim: None)
-    assembly = Assembly(config.config, config.choices)
+    assembly = Assembly(config.config, config.choices, has_nodes=True)
     if not config.resume:
         assembly.check_out()
     record = RecordMaker(assembly, assembly.config).entries(assembly.config)

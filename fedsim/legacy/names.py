@@ -457,6 +457,7 @@ _FIFTH = (
 )
 
 _SIXTH = (
+    ("flower.dropin.tasks", "flower.failures", "FIRST_FAILURES LATER_FAILURES"),
     ("runs.provenance.identity", "runs.provenance.changes", "changed_setting setting_changes"),
     ("runs.grouping.compared_settings", "legacy.old_runs.compared", "RANDOMNESS"),
 )

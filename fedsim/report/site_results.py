@@ -22,6 +22,7 @@ from fedsim.report.tables import NONE
 from fedsim.runs import Run
 from fedsim.runs.grouping.folds import fold_of, seed_of
 from fedsim.runs.grouping.groups import Groups, prefer_finished
+from fedsim.runs.meanings import is_evaluated_at_sites
 from fedsim.runs.own_rows import has_sites, have_client_test, own_results
 from fedsim.runs.reference import REFERENCES, reference_of
 
@@ -119,6 +120,11 @@ class SiteResults:
     """What the check of the data has found."""
     sites_per_unit: float = 1.0
     """The mean number of sites at which a tested group has rows."""
+
+    @property
+    def deployed(self) -> list[str]:
+        """The groups whose numbers were measured by the nodes of a deployment."""
+        return [label for label, runs in self.groups.items() if any(map(is_evaluated_at_sites, runs))]
 
     @property
     def folds(self) -> int:
@@ -311,6 +317,7 @@ def site_rows(results: SiteResults) -> list[Mapping[str, Any]]:
             own |= {"test_units": site.test_units, "constant": site.constant, "could_show": gain.detectable}
             own |= {"mean_gain": mean.value, "mean_gain_low": mean.low, "mean_gain_high": mean.high}
             own |= {"warnings": " | ".join(map(one_line, results.findings))} if results.findings else {}
+            own |= {"rows_of": "site"} if label in results.deployed else {}
             rows.append({"site": site.name, "group": label, **about, **own})
     return rows
 

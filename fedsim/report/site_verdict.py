@@ -22,7 +22,7 @@ def site_verdict(results: SiteResults) -> list[str]:
         sentences += [_mean_gain(results, label), _decided(results, label)] if has_gain else []
         sentences += [_undecided(results, label)] if has_gain and label == methods[0] else []
         sentences.append(_worst(results, label, with_clients=not has_gain))
-    if results.alone is None and results.clients and results.methods:
+    if results.alone is None and results.clients and results.methods and not results.deployed:
         sentences.append("To see whether each site gains, add a method with strategy=local")
     sentences += [*_like_a_constant(results, [*filter(None, [results.alone]), *methods]), *_unequal_seeds(results)]
     if results.has_gains and results.findings:

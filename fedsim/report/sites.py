@@ -87,6 +87,8 @@ class SiteReport:
         results, tables = self.results, []
         labels = [label for label in results.groups if label in methods or label not in results.methods]
         rows = "its local test rows (problem.client_test)" if results.is_client_test else "its rows of the test set"
+        if len(results.deployed) == len(results.groups):
+            rows = "its own test rows, measured at the site"
         kinds = (
             (results.clients, labels, f"by site: final {results.metric} of each site's model on {rows}"),
             (
@@ -167,6 +169,11 @@ class SiteReport:
         results, notes = self.results, self._interval_notes() if has_gains else []
         if results.metric in _MEANINGS:
             notes.insert(0, f"{results.metric}: {_MEANINGS[results.metric]}; 0.5 is chance, and 1 is perfect")
+        if results.deployed:
+            notes.append(
+                f"the nodes of {_names(results.deployed)} report these numbers without noise, outside any privacy "
+                "guarantee; a site without a number has no test rows, or has not replied"
+            )
         if not any(site.test_rows for site in results.clients):
             notes.append("the test set has no rows of these sites; set problem.client_test=0.2")
         counted = {

@@ -33,6 +33,11 @@ def has_private_layers(run: _Run) -> bool:
     return bool(run.summary.get("initial_in_model"))
 
 
+def is_evaluated_at_sites(run: _Run) -> bool:
+    """Return whether the nodes of a deployment have measured the metrics of clients, on data of their own."""
+    return bool(run.summary.get("evaluated_at_sites"))
+
+
 def examples_in(metric: str, run: _Run) -> str | None:
     """Return the examples on which a run measures a column, such as ``the test set``.
 
@@ -52,6 +57,8 @@ def examples_in(metric: str, run: _Run) -> str | None:
     if parts["of"] == "train_":
         return "the clients' mini-batches"
     if parts["of"] in ("personal_", "client_", "own_client_") or has_private_layers(run):
+        if is_evaluated_at_sites(run):
+            return f"the sites' own {'validation' if parts['val'] else 'test'} examples"
         return "the clients' validation examples" if parts["val"] else CLIENTS_TEST
     return "the validation set" if parts["val"] else TEST_SET
 
@@ -64,7 +71,10 @@ def examples_of(metric: str, runs: Iterable[_Run]) -> str | None:
 
 def metric_title(metric: str, runs: Iterable[_Run], name: str | None = None) -> str:
     """Return a text such as ``accuracy on the test set``; ``name`` replaces the name of the column in it."""
+    runs = list(runs)
     examples = examples_of(metric, runs)
+    if examples in (TEST_SET, "the validation set") and any(map(is_evaluated_at_sites, runs)):
+        examples = examples.replace("the", "the server's", 1)
     # The prefix would be read as Flower's nodes. A name that quotes the column keeps it.
     title = re.sub("^nodes_", "peers' ", metric) if name is None else re.sub("^nodes ", "peers' ", name)
     return title + ("" if examples is None else f" on {examples}")

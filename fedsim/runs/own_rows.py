@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedsim.core.errors import FedsimError
-from fedsim.runs.meanings import TEST_SET, examples_of
+from fedsim.runs.meanings import TEST_SET, examples_of, is_evaluated_at_sites
 from fedsim.runs.reference import REFERENCES, reference_of
 from fedsim.runs.results import Run
 
@@ -44,7 +44,8 @@ def have_client_test(runs: Iterable[Run], metric: str) -> bool:
         "test_samples" in run.clients
         and metric in run.clients
         and "folds" not in run.summary
-        and run.setting("problem.client_test") != 0  # with 0, clients are tested on their rows of the test set
+        # With 0, simulated clients are tested on their rows of the test set.
+        and (run.setting("problem.client_test") != 0 or is_evaluated_at_sites(run))
         for run in runs
         if has_sites(run)
     )

@@ -386,13 +386,13 @@ def check_final_state(strategy: Strategy, checkpoint: CheckpointSchedule, out: o
         raise ConfigError(f"checkpoint.keep_final=true: must be false, {strategy.no_checkpoint_reason}")
 
 
-def check_client_evaluation(problem: Problem, client_eval_every: int, eval_every: int) -> None:
+def check_client_evaluation(problem: Problem, client_eval_every: int, eval_every: int, has_nodes: bool = False) -> None:
     """Reject evaluations on held-out examples of clients if there are no such examples, or no evaluations.
 
     Raises:
         ConfigError: if they are rejected; the message names ``client_eval_every``.
     """
-    if client_eval_every and not problem.client_parts:
+    if client_eval_every and not (problem.client_parts or has_nodes):
         raise ConfigError(
             f"client_eval_every={client_eval_every}: must be 0, clients hold out no examples; set "
             f"problem.client_test=0.2 in classification{OR_GIVEN_TESTS}"

@@ -71,6 +71,9 @@ class Evaluation:
             because their time has no meaning.
     """
 
+    is_at_sites = False
+    """Whether the nodes of a deployment measure the metrics of clients, on data of their own."""
+
     def __init__(self, sim: AccountedRun, every: int, client_every: int = 0, seconds: float | None = None) -> None:
         self.sim = weakly(sim)
         self.every, self.client_every, self.seconds = every, client_every, seconds
@@ -155,9 +158,9 @@ class Evaluation:
         if self._evaluated_at != moment:
             self._evaluate(include_clients)
             self.finish_deferred()
-        if not self.sim.problem.client_parts:
-            return
         metrics, columns = dict(self.latest), self._client_columns()
+        if not columns:
+            return
         if include_clients and self._clients_evaluated_at != moment:
             _add_metrics(metrics, client_summary(columns, self.sim.problem), "the clients")
             self._clients_evaluated_at = moment

@@ -28,8 +28,9 @@ may have a different order after it was saved and loaded.
 
 from fedsim.strategy.asynchronous import Asynchronous
 from fedsim.strategy.base import Strategy, Workload
+from fedsim.strategy.client_terms import ClientTerms
 from fedsim.strategy.peers import Peers
 from fedsim.strategy.reference import Reference
 from fedsim.strategy.synchronous import Round, Synchronous
 
-__all__ = ["Asynchronous", "Peers", "Reference", "Round", "Strategy", "Synchronous", "Workload"]
+__all__ = ["Asynchronous", "ClientTerms", "Peers", "Reference", "Round", "Strategy", "Synchronous", "Workload"]

@@ -213,6 +213,18 @@ class Strategy(Overridable, Recorded):
     def start(self, fed: Federation) -> None:
         """Handle the start of the run, at time 0."""
 
+    def on_samples(self, fed: Federation, before: Integers) -> None:
+        """Handle a change of ``fed.samples``: a node has joined late, or its data have changed.
+
+        Compute again what follows from these numbers, such as weights; :class:`ClientTerms` corrects weighted sums.
+        This is also called when the first task of such a node has been timed, which changes ``fed.expected_seconds``.
+        Simulated clients never change.
+
+        Args:
+            fed: the federation, with the new numbers.
+            before: the numbers until now, ``[clients]``.
+        """
+
     def on_reply(self, fed: Federation, reply: Reply) -> None:
         """Handle an update that has arrived. The client that sent it is idle again."""
 

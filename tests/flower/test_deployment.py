@@ -78,6 +78,7 @@ def test_a_deployment_whose_nodes_are_as_fast_as_predicted_is_the_simulation(tmp
     assert len(ours) == len(theirs)
     if "round.deadline=5" in overrides:  # a node cannot drop a task, so the slowest one does not get all its tasks
         theirs.loc[(theirs["client"] == 2) & (ours["down_bytes"] == 0), "down_bytes"] = 0
+    theirs.loc[theirs["dispatched"] == prediction.summary["time"], "down_bytes"] = 0  # not sent after the end
     for column in SAME:
         if ours[column].dtype.kind == "f":
             np.testing.assert_allclose(ours[column], theirs[column], atol=1e-6, err_msg=column)

@@ -58,7 +58,8 @@ def test_times_of_a_task_lie_in_their_order_and_bytes_are_what_travelled(tmp_pat
     assert (done["computed"] >= done["started"]).all()
     assert (done["upload_started"] == done["computed"]).all()
     np.testing.assert_allclose(done["arrived"] - done["dispatched"], np.tile([1.0, 2.0, 4.0], 3), atol=1e-6)
-    assert set(run.events["down_bytes"]) == {20 * 8}
+    assert run.events["down_bytes"].tolist() == [20 * 8] * 9 + [0] * 3
+    assert run.metrics["down_bytes"].iloc[-1] == 9 * 20 * 8
     assert set(done["up_bytes"]) == {20 * 8}
     assert run.summary["down_bytes"] == run.events["down_bytes"].sum()
     assert run.summary["up_bytes"] == run.events["up_bytes"].sum()

@@ -55,7 +55,8 @@ def test_two_kills_leave_the_model_and_the_records_of_the_simulation(tmp_path, d
     run, expected = deployed(grid), simulated(grid, SPEEDS)
     assert difference(run.model, expected.model) <= 1e-9
     columns = ["task", "client", "version", "outcome", "down_bytes", "up_bytes"]
-    assert run.events[columns].equals(expected.events[columns])
+    is_sent = expected.events["dispatched"] < expected.summary["time"]
+    assert run.events[columns].equals(expected.events[columns].assign(down_bytes=lambda x: x.down_bytes * is_sent))
     assert run.metrics["round"].tolist() == expected.metrics["round"].tolist()
     assert "lost its state" not in (tmp_path / "out/run.log").read_text()
     assert not (tmp_path / "out/checkpoint").exists()
@@ -116,7 +117,8 @@ def test_releases_after_the_checkpoint_count(tmp_path, noise_by, has_checkpoint)
     run = deployed(grid)
     models = {each.content["start"]["start"].data for each in tasks_of(grid)}
     tasks = Counter(each.metadata.dst_node_id for each in tasks_of(grid))
-    releases = len(models) - 1 if noise_by == "server" else max(tasks.values())
+    # The initial model is sent, but is no release; the final one is a release, but is not sent.
+    releases = len(models) if noise_by == "server" else max(tasks.values())
     assert releases == 5 + 4 - has_checkpoint + (noise_by == "client")
     assert run.guarantee.epsilon == run.summary["metrics"]["epsilon"] == epsilon(releases, 0.5, 1e-5)
 

@@ -31,6 +31,7 @@ from fedsim.flower.dropin.places import Places
 from fedsim.flower.dropin.settings import DropInSettings
 from fedsim.flower.dropin.work import WorkTimes
 from fedsim.flower.measured_devices import ConnectedClients, MeasuredSpeeds, UnknownNetwork
+from fedsim.flower.sample_changes import report_samples
 from fedsim.pool import Pool
 from fedsim.pool.base import no_result
 from fedsim.problems import Problem
@@ -47,6 +48,12 @@ class AppFederation(Simulation):
     """The clients of a run on a ``ClientApp``. ``AppRun`` adds the event loop, and explains the arguments."""
 
     problem: ArrayModel
+    samples_may_change = True
+    _before: NDArray[np.int64] | None = None
+    """The numbers of examples that the strategy has last got, if nodes have reported others since."""
+    _has_changed = False
+    """Whether these reports have done more than replace estimates that the strategy's ``start`` has not read."""
+    _has_measured = False
     _origin: int
     """The host's time at the start of the run (ns)."""
     _is_starting = False
@@ -185,6 +192,7 @@ class AppFederation(Simulation):
         self.speeds.measure(client, steps, seconds, seconds)
         self._work_times.add(client, steps, seconds)
         if self._reported[client] != examples:
+            self._has_changed |= self._has_measured or bool(self._reported[client])
             self._reported[client] = examples
             self._estimate_samples()
 
@@ -199,7 +207,16 @@ class AppFederation(Simulation):
             )
             self.announce(text, "times that do not follow the work")
 
+    @override
+    def _handle(self, event: tuple[str, Any]) -> None:
+        if self._before is not None:
+            report_samples(self, np.pad(self._before, (0, self.clients - len(self._before))), self._has_changed)
+            self._before, self._has_changed = None, False
+        super()._handle(event)
+
     def _estimate_samples(self) -> None:
+        if self._before is None:
+            self._before = self._samples
         known = self._reported[self._reported > 0]
         are_whole = bool((known % 1 == 0).all())  # a weight need not be a number of examples
         samples: Any = np.where(self._reported > 0, self._reported, known.mean() if len(known) else 1)
@@ -231,6 +248,7 @@ class AppFederation(Simulation):
         self.system.network.prepare(clients, self.randomness)
         self.clients, self.cohort = clients, self.settings.cohort_of(clients)
         self._candidates = Candidates(clients, self.randomness)
+        self._has_changed = True
         self._estimate_samples()
 
 

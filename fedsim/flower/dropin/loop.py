@@ -59,7 +59,6 @@ class AppRun(AppFederation):
         super().__init__(strategy, problem, settings, mailboxes, places, rounds)
         self.queue, self.tasks = WallClockQueue(limit=self.queue.limit), AppTasks(self, configs[0])
         self.history = Rounds(self, self.tasks, configs[1], evaluate_fn)
-        self._has_measured = False
         self._ended: deque[Request] = deque()
         """The ``train`` messages that have ended, and of which the strategy will hear next."""
         self._rounds = self._updates_before_round = 0
@@ -96,6 +95,7 @@ class AppRun(AppFederation):
         self.connections.advance(0)
         self._is_starting = True
         super()._start()
+        self._before, self._has_changed = None, False
         self.tasks.sums = None  # their weights would need the numbers of examples beforehand
         self._origin = self._quiet_since = self.host.now()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -13,13 +12,13 @@ from typing_extensions import override
 
 from fedsim.client import LocalSGD, TensorSpec
 from fedsim.core.checks import check_int, check_number
-from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import NS, Phase
 from fedsim.federation import Clients, Task
 from fedsim.flower.dropin.federation import AppFederation
 from fedsim.flower.dropin.mailboxes import Request
 from fedsim.flower.dropin.replies import metrics_only, read_model, read_weight
 from fedsim.flower.dropin.settings import PROX_KEY, ROUND_KEY, _RoundConfigs
+from fedsim.flower.failures import Failures
 from fedsim.flower.messages import MessageError
 from fedsim.flower.node_pool import InvalidResult
 from fedsim.flower.remote_tasks import NOT_YET, place_transfers
@@ -28,10 +27,6 @@ from fedsim.simulation.lifecycle import Lifecycle
 from fedsim.simulation.tasks import LiveTask, Status
 from fedsim.strategy import Synchronous
 from fedsim.training import TaskInput, TaskResult
-
-FIRST_FAILURES, LATER_FAILURES = 3, 10
-"""A run ends when each node has failed so often in a row: before the first valid update, and after it. A synchronous
-run has an end anyway, so the second number is for other runs."""
 
 LONGEST_PAUSE = 60
 """A node that fails again and again gets its next asynchronous task after 1, 2, 4, ... and at most so many seconds."""
@@ -57,9 +52,7 @@ class AppTasks(Lifecycle):
         """The metrics of the updates of this round that the strategy has not rejected, by task id."""
         self._requests: dict[int, Request] = {}
         """The request of each open task that has started, by task id."""
-        self._failures = Counter[int]()
-        """How many tasks of each client have failed since its last valid update."""
-        self._last_failure = ""
+        self._failures = Failures()
         self._first_rates: dict[str, float] = {}
 
         run = self.sim  # which is weak here; only the garbage collector frees the class below
@@ -178,7 +171,7 @@ class AppTasks(Lifecycle):
         task.samples = round(weight) * (task.steps if sim.settings.epochs_key else 1)
         self.round_replies[task.id] = metrics_only(reply)
         self.valid_updates += 1
-        self._failures[task.client] = 0
+        self._failures.in_a_row[task.client] = 0
         uploads, parameters = sim.strategy.jobs[given.job].uploads, sim.layout.size - sim.layout.statistics
         if uploads != "model":  # running statistics are sent as they are
             model[:parameters] -= given.start[:parameters]
@@ -189,21 +182,15 @@ class AppTasks(Lifecycle):
     def _count_failure(self, client: int, text: str) -> None:
         """Count a task without a valid update. Let its client pause, or end the run if no client works."""
         sim = self.sim
-        self._failures[client] += 1
-        self._last_failure = text
-        has_rounds = isinstance(sim.strategy, Synchronous)
-        if self._failures[client] > 1 and not has_rounds:
-            sim.pause(client, min(2 ** min(self._failures[client] - 2, 10), LONGEST_PAUSE))
-        fewest = min((self._failures[each] for each in sim.connected_clients()), default=0)
-        if fewest >= FIRST_FAILURES:
-            self.require_update()
-        if fewest >= LATER_FAILURES and not has_rounds:
-            raise SimulationError(f"the last {fewest} tasks of every node have failed; the last one: {text}")
+        self._failures.add(client, text)
+        has_rounds, count = isinstance(sim.strategy, Synchronous), self._failures.in_a_row[client]
+        if count > 1 and not has_rounds:
+            sim.pause(client, min(2 ** min(count - 2, 10), LONGEST_PAUSE))
+        self._failures.check(sim.connected_clients(), self.valid_updates, has_rounds)
 
     def require_update(self) -> None:
         """Raise a SimulationError if tasks have failed, and none has had a valid update."""
-        if self._last_failure and not self.valid_updates:
-            raise SimulationError(f"no node has sent a valid update; the last task: {self._last_failure}")
+        self._failures.require(self.valid_updates)
 
     @override
     def _why_invalid(self, result: TaskResult, spec: dict[str, TensorSpec]) -> str:

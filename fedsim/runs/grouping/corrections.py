@@ -6,6 +6,7 @@ data, a changed default is another setting, and reversed metrics and too small e
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -14,6 +15,7 @@ from fedsim.core.errors import FedsimError
 from fedsim.core.files import read_json
 from fedsim.runs.grouping.origins import named_groups
 from fedsim.runs.guarantee import guarantee_of
+from fedsim.runs.loading import DEPLOYMENT_FILE
 from fedsim.runs.parts import EXECUTION_KEYS, sections
 from fedsim.runs.results import Run
 from fedsim.runs.settings import find_setting, is_from_python
@@ -137,6 +139,28 @@ def _had_free_outputs(run: Run) -> bool:
     """Return whether the classes of devices include a Raspberry Pi, and the FLOPs were counted."""
     names = {name for mix in _values(run, "mix") for name in ([mix] if isinstance(mix, str) else mix)}
     return "flops" in run.manifest and not _values(run, "flops") and bool(names & {"pi4", "pi5"})
+
+
+def _had_data_at_nodes(run: Run) -> bool:
+    """Return whether a run is a deployment whose nodes had their own data, as far as its files show."""
+    if run.path is None or not (run.path / DEPLOYMENT_FILE).is_file():
+        return False
+    started = json.loads(read_json(run.path / DEPLOYMENT_FILE)["start"])["run_config"]
+    if started.get("loader") or json.loads(started["fedsim"])["deployment"].get("node_data"):
+        return True
+    # A node's own setting shows only in that the server has not described the clients' examples.
+    would_describe = run.manifest.get("label_names") or _values(run, "client_test")
+    return bool(would_describe) and run.finished and not {"class_0", "test_samples"} & set(run.clients)
+
+
+def _kept_first_weights(run: Run) -> bool:
+    """Return whether a method that stores weights, speeds or weighted sums ran on nodes with their own data."""
+    methods = (
+        "AsyncFedAvg", "DyLU", "FedADMM", "FedAT", "FedAU", "FedCompass", "FedDyn", "FedFix", "FedPE", "FedPG",
+        "FedVARP", "MIFA", "Scaffold", "ScaffoldMomentum", "ScaffoldMomentumVR",
+    )  # fmt: skip
+    stores = _uses(run, *methods) or run.setting("strategy.unbiased") or run.setting("strategy.ranks")
+    return bool(stores) and (_had_data_at_nodes(run) or (run.finished and "node" in run.clients))
 
 
 def _had_other_prompts(run: Run) -> bool:
@@ -295,6 +319,17 @@ CORRECTIONS = (
     CorrectedResult("0.5.0", _had_other_numbers, "clients that the data number got other numbers for each seed"),
     CorrectedResult("0.5.0", _had_free_outputs, "the times of pi4 and pi5 left out memory traffic"),
     CorrectedResult("0.6.0", _may_have_dropped_twice, "a local rule lost a full batch if it has its own drop_last"),
+    CorrectedResult(
+        "0.6.0",
+        _kept_first_weights,
+        "the strategy kept the nodes' first weights and speeds, also if a site joined late or its data changed",
+    ),
+    CorrectedResult(
+        "0.6.0",
+        lambda run: any(_values(run, f"client_{each}") for each in ("test", "validation", "eval_every"))
+        and _had_data_at_nodes(run),
+        "the metrics of a deployment's clients were measured on the server's examples",
+    ),
 )  # fmt: skip
 
 

@@ -56,6 +56,11 @@ def read_examples(file: Path, configured: Mapping[str, Any], encoding: Encoding,
     return replace(data, train_x=inputs, train_y=torch.cat([data.train_y, data.test_y]), train_ids=None)
 
 
+def has_test_part(file: Path, configured: Mapping[str, Any], encoding: Encoding, build: Callable[..., Any]) -> bool:
+    """Return whether the test examples that :func:`read_examples` returns are none of its training examples."""
+    return _has_test_part(file, build({**_source_settings(file, configured, encoding), "path": str(file)}, "data"))
+
+
 def _source_settings(file: Path, configured: Mapping[str, Any], encoding: Encoding) -> dict[str, Any]:
     """Return the class and the settings of the reader of a file: the server's, if it reads this kind of file."""
     has_folders = file.is_dir() and any(each.is_dir() and each.name[0] != "." for each in file.iterdir())

@@ -148,7 +148,7 @@ def _leaks(sim: Simulation) -> dict[str, object]:
         "early stopping": sim.limits.patience is not None or sim.limits.target is not None,
         GROUPS: getattr(problem, "has_groups", False),
         # Other problems evaluate the objective on the training examples.
-        CLIENT_METRICS: problem.client_parts or not isinstance(problem, Supervised),
+        CLIENT_METRICS: problem.client_parts or sim.evaluation.is_at_sites or not isinstance(problem, Supervised),
         SHARED_EXAMPLES: isinstance(getattr(problem, "partition", None), Sampled),
         LABELS_ONLINE: isinstance(sim.system.availability, LabelCorrelated),
         DATA_IN_MODEL: isinstance(problem, Supervised) and gradients_of(problem).initialised_from_data,

@@ -154,6 +154,8 @@ def guarantee_so_far(sim: Simulation) -> Guarantee | None:
         # Only before a checkpoint of fedsim 0.1.
         "rounds without noise": sim.strategy.publishes_noise_alone and sim.version < sim.round,
     }
+    if sim.evaluation.is_at_sites:
+        leaks[examples.CLIENT_METRICS] = True
     leaks |= dict.fromkeys(channel.inherited.not_covered, True)
     if channel.example_accountant is not None:
         return examples.example_guarantee(sim, channel.example_accountant, leaks)

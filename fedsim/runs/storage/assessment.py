@@ -67,7 +67,7 @@ def site_table(sim: Simulation) -> pa.Table | None:
     """
     problem = _assessed(sim)
     sites = None if problem is None else problem.sites
-    if problem is None or sites is None or getattr(sim.pool, "local_data", False):
+    if problem is None or sites is None or sim.evaluation.is_at_sites or getattr(sim.pool, "local_data", False):
         return None
     if sites.of_client is None and not sites.held_out:
         return None

@@ -41,6 +41,7 @@ def summarise(sim: Simulation) -> dict[str, Any]:
         # Clients do not send these parameters, so the saved model has their initial values.
         **({"initial_in_model": private_names} if private_names else {}),
         **({"diverged": True} if sim.warnings["divergence"] else {}),
+        **({"evaluated_at_sites": True} if sim.evaluation.is_at_sites else {}),
         **privacy_summary(sim),
         **({"better": directions} if (directions := sim.problem.metric_directions) else {}),
         **({"best": best} if (best := _best(sim)) else {}),
@@ -85,7 +86,7 @@ def client_table(sim: Simulation) -> pa.Table:
     - ``samples``: its training examples
     - ``test_samples``, ``validation_samples``: the examples that it holds out, if clients do
     - ``architecture``: with ``model=architectures``, the number of its model
-    - ``natural_client``: its id in the data, with ``partition=natural``
+    - ``natural_client``: its id in the data, with ``partition=natural``; ``client 0`` for a node that evaluates
     - ``class_0``, ``class_1``: its training examples of each class, unless clients draw their examples on each use
     - ``device``: its class with ``compute=devices``, or the name of its row with ``compute.match``
     - ``seconds_per_step``: the time of a local step on its device

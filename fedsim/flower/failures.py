@@ -1,0 +1,42 @@
+"""Ends a run on nodes whose tasks all fail."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+
+from fedsim.core.errors import SimulationError
+
+__all__: list[str] = []
+
+FIRST_FAILURES, LATER_FAILURES = 3, 10
+"""A run ends when each node has failed so often in a row: before the first valid update, and after it. A synchronous
+run has an end anyway, so the second number is for other runs."""
+
+
+class Failures:
+    """Counts the tasks of each client that have failed since its last valid update."""
+
+    def __init__(self) -> None:
+        self.in_a_row = Counter[int]()
+        self._last_error = ""
+
+    def add(self, client: int, error: str) -> None:
+        """Count a task that has failed with this text."""
+        self.in_a_row[client] += 1
+        self._last_error = error
+
+    def check(self, clients: Iterable[int], updates: int, has_rounds: bool) -> None:
+        """Raise a SimulationError if all these clients have failed too often, in a run with so many valid updates."""
+        fewest = min((self.in_a_row[each] for each in clients), default=0)
+        if fewest >= FIRST_FAILURES:
+            self.require(updates)
+        if fewest >= LATER_FAILURES and not has_rounds:
+            raise SimulationError(
+                f"the last {fewest} tasks of every node have failed; the last one: {self._last_error}"
+            )
+
+    def require(self, updates: int) -> None:
+        """Raise a SimulationError if tasks have failed, and the number of valid updates is 0."""
+        if self._last_error and not updates:
+            raise SimulationError(f"no node has sent a valid update; the last task: {self._last_error}")

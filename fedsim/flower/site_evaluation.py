@@ -1,0 +1,210 @@
+"""The metrics of clients in a deployment whose nodes have their own data, which only the nodes can measure.
+
+Between synchronous rounds, the server waits for the nodes, and the run's clock stops. If nodes are training, it goes
+on, and adds each reply to the row of the model that the node has evaluated.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from itertools import zip_longest
+from typing import Any
+
+import numpy as np
+from flwr.app import Message, RecordDict
+from numpy.typing import NDArray
+from typing_extensions import override
+
+from fedsim.core.errors import one_line
+from fedsim.core.log import PERSONAL
+from fedsim.flower.messages import HELD_OUT, MessageError
+from fedsim.flower.pulls import Pulls
+from fedsim.flower.remote_tasks import RemoteRun
+from fedsim.problems.supervised import Supervised
+from fedsim.simulation.evaluation import Evaluation, Moment
+from fedsim.simulation.personal_measure import PREFIXES, Columns, client_summary, personal_summary
+from fedsim.simulation.state import logger
+from fedsim.strategy import Synchronous
+
+__all__: list[str] = []
+
+
+@dataclass(eq=False)
+class _Query:
+    """The evaluation of one model at the nodes."""
+
+    moment: Moment | None = None
+    columns: Columns = field(default_factory=dict)
+    counts: dict[str, NDArray[np.int64]] = field(default_factory=dict)
+    """The columns ``test_samples`` and ``validation_samples``."""
+    asked: set[int] = field(default_factory=set)
+    replies: int = 0
+    row: int | None = None
+    """Its row in ``metrics``, once that is written."""
+    has_client_columns: bool = False
+    """Whether this row is one of ``client_eval_every``."""
+
+
+class SiteEvaluation(Evaluation):
+    """The evaluation of a deployment. While all nodes have parts of the server's data, it is that of a simulation."""
+
+    sim: RemoteRun
+
+    def __init__(self, sim: RemoteRun, read_clock: Callable[[], float]) -> None:
+        super().__init__(sim, sim.evaluation.every, sim.evaluation.client_every, sim.evaluation.seconds)
+        self.log = sim.evaluation.log  # accounts have added columns
+        self.is_wanted = bool(self.client_every or sim.problem.client_parts)
+        self.query = _Query()
+        """The newest evaluation at the nodes."""
+        self._pulls = Pulls(sim.pool.grid, read_clock, sim.pool.settings.ttl_seconds)
+        self._has_examples: dict[int, bool] = {}
+        self._open: dict[str, tuple[_Query, int, int]] = {}
+        """The query, client and node of each message without a reply, by its id."""
+
+    def move_to_sites(self) -> None:
+        """Let nodes measure the metrics of clients from now on, and delete those of the server's examples."""
+        if self.is_wanted and not self.is_at_sites:
+            self.is_at_sites = True
+            columns = super()._client_columns() if len(self.log) else {}
+            names = self._summary(_Query(columns=columns, has_client_columns=True))
+            self._change_rows(range(len(self.log)), dict.fromkeys(self.log.columns.keys() & names))
+
+    def add_node(self, client: int, has_own_data: bool, description: RecordDict) -> None:
+        """Record whether a new node can evaluate, and warn if not."""
+        parts = description.config_records.get(HELD_OUT)
+        self._has_examples[client] = bool(parts)
+        if self.is_wanted and not parts and (has_own_data or self.is_at_sites or not self.sim.problem.client_parts):
+            reason = (
+                "this needs fedsim 0.6 at its node and at the start of the run"
+                if parts is None
+                else "it has no held-out examples; give its data a test part, or set a larger problem.client_test, "
+                "which nodes do not apply to rows with data.group or data.time"
+            )
+            logger.warning("client %d is not evaluated: %s", client, reason)
+
+    @override
+    def evaluate_round(self, round: int) -> None:
+        self._ask_if_due(round)
+        super().evaluate_round(round)
+
+    @override
+    def evaluate_time(self) -> None:
+        self._ask_if_due(self.sim.round)
+        super().evaluate_time()
+
+    @override
+    def evaluate_end(self) -> None:
+        if self.is_at_sites:
+            self.sim.reconnect()
+            self._ask_all()
+        super().evaluate_end()
+
+    def _ask_if_due(self, round: int) -> None:
+        sim = self.sim
+        if self.is_at_sites and self._is_always_personal:  # the best model and the end of the run depend on the replies
+            self._ask_all()
+        elif self.is_at_sites and self.client_every and round >= self._clients_due:
+            self._ask(sim.pool.nodes.keys() - self._awaited())
+            if not sim.pool.has_running_tasks:
+                # A straggler must not hold up the next round for longer than it can by a task.
+                free = self.query.asked & sim.pool.free_clients()
+                deadline = sim.strategy.round.deadline if isinstance(sim.strategy, Synchronous) else None
+                sim.wait_until(lambda: not free & self._awaited(), deadline or math.inf)
+
+    def _ask_all(self) -> None:
+        self._ask(set(self.sim.pool.nodes))
+        self.sim.wait_until(lambda: not self._awaited(), math.inf)
+
+    def _ask(self, clients: set[int]) -> None:
+        """Send the current model to those of these clients that hold examples out, and have not got it yet."""
+        sim = self.sim
+        if self.query.moment != self._moment():
+            self.query = _Query(self._moment())
+            if self._evaluated_at == self._clients_evaluated_at == self.query.moment:  # resumed after its last row
+                self.query.row, self.query.has_client_columns = len(self.log) - 1, True
+        model = sim.strategy.views(sim).get("global", sim.current)
+        for client in sorted(each for each in clients - self.query.asked if self._has_examples[each]):
+            if message_id := sim.pool.send_evaluation(client, model if model.ndim == 1 else sim.current):
+                self._open[message_id] = self.query, client, sim.pool.nodes[client].id
+                self.query.asked.add(client)
+
+    def _awaited(self) -> set[int]:
+        """Collect the replies that have arrived, and return the clients whose replies have not."""
+        self.poll()
+        return {client for _, client, _ in self._open.values()}
+
+    def poll(self) -> None:
+        """Store the replies that have arrived. Flower replies with an error for a node that is gone or too slow."""
+        for reply in self._pulls.poll(list(self._open)) if self._open else ():
+            if (asked := self._open.pop(reply.metadata.reply_to_message_id, None)) is None:
+                continue
+            query, client, node = asked
+            try:
+                metrics, counts = self._read(node, reply)
+            except MessageError as error:
+                self.sim.warn(f"client {client} has not evaluated the model: {error}", "lost evaluations")
+                continue
+            query.replies += 1
+            for name, value in metrics.items():
+                query.columns.setdefault(name, np.full(self.sim.clients, np.nan))[client] = value
+            for part, count in counts.items():
+                query.counts.setdefault(f"{part}_samples", np.zeros(self.sim.clients, np.int64))[client] = count
+            if query.row is not None:
+                self._change_rows(range(query.row, query.row + 1), self._summary(query))
+
+    def _read(self, node: int, reply: Message) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the metrics and counts in a reply. Names that the server's problem does not have are left out."""
+        if reply.has_error():
+            raise MessageError(one_line(str(reply.error.reason).strip().rpartition("\n")[2][:300]))
+        sim, records = self.sim, self.sim.pool.checked_content(node, reply).config_records
+        problem, sent, sizes = sim.problem, dict(records.get("metrics", {})), dict(records.get(HELD_OUT, {}))
+        known = list(problem.measures()) if isinstance(problem, Supervised) else []
+        if problem.client_parts and (not known or problem.redefines(Supervised, "evaluate_clients")):
+            known = list(problem.evaluate_clients(sim.current, np.array([0]), problem.client_parts[0]))
+        names = (own + part + name for own in ("", "own_") for part in PREFIXES.values() for name in known)
+        metrics = {name: sent[name] for name in names if name in sent and name.removeprefix("own_") in sent}
+        counts = {part: sizes[part] for part in PREFIXES if part in sizes}
+        are_counts = all(type(each) is int and 0 <= each < 2**40 for each in counts.values())
+        if not (metrics and counts and are_counts and all(type(each) is float for each in metrics.values())):
+            raise MessageError("its reply has no valid metrics and counts")
+        return metrics, counts
+
+    def _summary(self, query: _Query) -> dict[str, float]:
+        of_clients = client_summary(query.columns, self.sim.problem) if query.has_client_columns else {}
+        return of_clients | personal_summary(query.columns, self.sim.problem) | {"evaluated_sites": query.replies}
+
+    def _change_rows(self, indices: range, metrics: Mapping[str, float | None]) -> None:
+        rows = self.log.rows()
+        self.log.columns |= dict.fromkeys(metrics, "float64")
+        for index in indices:
+            rows[index] = tuple((dict(zip_longest(self.log.columns, rows[index] or ())) | dict(metrics)).values())
+        self.log.load([], rows)
+        if len(rows) - 1 in indices:
+            self.latest = {name: each for name, each in {**self.latest, **metrics}.items() if each is not None}
+
+    @override
+    def _client_columns(self) -> Columns:
+        if not self.is_at_sites:
+            return super()._client_columns()
+        return self.query.columns if self.query.moment == self._moment() else {}
+
+    @override
+    def add_row(self, progress: tuple[Any, ...], metrics: Mapping[str, float]) -> None:
+        query, followed = self.query, self.sim.problem.target_metric
+        if query.moment == self._moment():
+            query.row, query.has_client_columns = len(self.log), self._clients_evaluated_at == query.moment
+            metrics = {**metrics, **({"evaluated_sites": query.replies} if query.replies else {})}
+            if followed and followed[0].startswith(PERSONAL):  # limits need the column, even if no node has replied
+                metrics.setdefault(followed[0], math.nan)
+        super().add_row(progress, metrics)
+
+    @override
+    def snapshot(self) -> dict[str, Any]:
+        return super().snapshot() | {"is_at_sites": self.is_at_sites}
+
+    @override
+    def restore(self, snapshot: dict[str, Any]) -> None:
+        super().restore(snapshot)
+        self.is_at_sites = snapshot.get("is_at_sites", False)
