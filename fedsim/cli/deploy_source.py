@@ -71,7 +71,7 @@ def settings_of(run: Run, words: Sequence[str]) -> tuple[dict[str, Any], dict[st
     Raises:
         ConfigError: naming the wrong override.
     """
-    config = completed({key: value for key, value in run.config.items() if key not in _OF_THE_COMMAND})
+    config = completed({key: value for key, value in run.config.items() if key not in (*_OF_THE_COMMAND, "group")})
     config |= {"out": None, "overwrite": False}
     choices, overrides = dict(run.manifest["choices"]), parse(read_words(words))
     groups = {*_OF_THE_COMMAND, *(each.key_or_group for each in overrides if each.key_or_group in GROUPS)}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import functools
 import hashlib
@@ -41,6 +42,15 @@ def is_list(value: Any) -> bool:
 def is_dict(value: Any) -> bool:
     """Return whether a value is a plain mapping. Others, such as open npz files, may load their items."""
     return isinstance(value, dict) or (is_omegaconf(value) and isinstance(value, Mapping))
+
+
+def readable_items(mapping: Mapping[Any, Any]) -> dict[Any, Any]:
+    """Return the items of a mapping, without those that OmegaConf lacks or cannot resolve."""
+    found = {}
+    for name in list(mapping):
+        with contextlib.suppress(Exception):
+            found[name] = mapping[name]
+    return found
 
 
 def shortened(description: Any) -> Any:

@@ -13,13 +13,23 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from itertools import islice
 from pathlib import PurePath
-from types import CodeType, FunctionType, MethodType
+from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
-from fedsim.core.descriptions import LONGEST, SCALARS, dotted_name, is_dict, is_list, scalar, short_hash, shortened
-from fedsim.core.introspection import attributes_of, global_names, is_output
+from fedsim.core.descriptions import (
+    LONGEST,
+    SCALARS,
+    dotted_name,
+    is_dict,
+    is_list,
+    readable_items,
+    scalar,
+    short_hash,
+    shortened,
+)
+from fedsim.core.introspection import attributes_of, global_names, is_output, is_users
 
 DEEPEST, MOST = 5, 1000
 """The levels of objects, and the number of values, that one call reads."""
@@ -41,9 +51,12 @@ def evidence_in(roots: Mapping[str, Any], skipped: Iterable[Any] = ()) -> dict[s
                 found[key] = shortened(scalar(value))
             elif is_list(value) and len(value) <= MOST and all(isinstance(each, SCALARS) for each in value):
                 found[key] = shortened(list(map(scalar, value)))
-            elif isinstance(value, type) or (inspect.isroutine(value) and depth and "<" not in value.__qualname__):
-                found[key] = dotted_name(value)
+            elif isinstance(value, Tensor):
+                found |= {} if value.ndim else {key: scalar(value.item())}
+            elif inspect.isroutine(value) and depth and "<" not in value.__qualname__:
+                found[f"{key}._target_"] = dotted_name(value)
             elif id(value) not in seen and depth < DEEPEST:
+                found |= {f"{key}._target_": dotted_name(value)} if isinstance(value, type) and depth else {}
                 seen[id(value)] = value
                 entries = list(islice(_entries(value).items(), room))
                 room -= len(entries)
@@ -53,11 +66,7 @@ def evidence_in(roots: Mapping[str, Any], skipped: Iterable[Any] = ()) -> dict[s
 
 def _entries(value: Any) -> Mapping[Any, Any]:
     if is_dict(value):
-        entries = {}
-        for name in list(value) if len(value) <= MOST else ():
-            with contextlib.suppress(Exception):  # a value of OmegaConf may be missing
-                entries[name] = value[name]
-        return entries
+        return readable_items(value) if len(value) <= MOST else {}
     if is_list(value):
         return dict(zip(getattr(value, "_fields", range(LONGEST)), value, strict=False))
     if isinstance(value, MethodType):
@@ -67,11 +76,24 @@ def _entries(value: Any) -> Mapping[Any, Any]:
     if isinstance(value, nn.Module):
         layers = {name: each for name, each in value.named_modules() if not type(each).__module__.startswith("torch.")}
         return {name: each for name, each in vars(value).items() if name not in _OF_EVERY_MODULE} | layers
+    if isinstance(value, (type, ModuleType)):
+        return variables_of(value)
     if dotted_name(value).partition(".")[0] in _UNREAD or is_output(value):
         return {}
     if isinstance(value, FunctionType):
         return _captured(value)
-    return {name: each for name, each in attributes_of(value).items() if not name.startswith("_fedsim")}
+    attributes = variables_of(type(value)) | attributes_of(value)
+    return {name: each for name, each in attributes.items() if not name.startswith("_fedsim")}
+
+
+def variables_of(owner: type | ModuleType) -> dict[str, Any]:
+    """Return the public variables of a class or a Python module, which a program may use as its configuration."""
+    if isinstance(owner, type):
+        owners: list[Any] = [each for each in owner.__mro__[::-1] if each.__module__.partition(".")[0] not in _UNREAD]
+    else:
+        owners = [owner] if is_users(owner) else []
+    found = {name: each for one in owners for name, each in vars(one).items() if not name.startswith("_")}
+    return {name: each for name, each in found.items() if isinstance(each, (*SCALARS, list, tuple, dict))}
 
 
 def _captured(function: FunctionType) -> dict[str, Any]:
@@ -85,6 +107,7 @@ def _captured(function: FunctionType) -> dict[str, Any]:
         with contextlib.suppress(ValueError):  # the variable has no value yet
             found[name] = cell.cell_contents
     if function.__name__ == "<lambda>":
-        constants = [each for each in code.co_consts if not isinstance(each, (CodeType, frozenset))]
-        found["code"] = short_hash([code.co_code, constants, code.co_names])
+        constants = [each for each in code.co_consts if isinstance(each, (*SCALARS, tuple))]
+        instructions = {"_target_": "builtins.bytes", "text": shortened(repr(code.co_code))}  # as stored runs have it
+        found["_code_"] = short_hash([instructions, shortened(constants), shortened(list(code.co_names))])
     return found

@@ -147,6 +147,7 @@ def is_users(value: type | FunctionType | ModuleType) -> bool:
 OUTPUTS = (
     "logging.",
     "_io.TextIOWrapper",
+    "_csv.writer",
     "torch.utils.tensorboard.",
     "tensorboardX.",
     "tqdm.",

@@ -89,7 +89,10 @@ class Run:
     @property
     def seed(self) -> Any:
         """The seed of the run."""
-        return self.config.get("seed", self.manifest.get("seed"))
+        seed = self.config.get("seed", self.manifest.get("seed"))
+        if is_from_python(self.config) or is_command(self.config):
+            return seed
+        return record.settings.get("seed") if (record := record_of(self.manifest)) else seed  # a program's own `config`
 
     @property
     def clock(self) -> str:

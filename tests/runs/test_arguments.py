@@ -12,6 +12,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from omegaconf import OmegaConf
 from torch import nn
 
 import fedsim
@@ -113,9 +114,13 @@ CASES = [
     ("value=#", lambda v: Own(np.full(100, v))),
     ("value.a={}", lambda v: Own({"a": v})),
     ("value.a={}", lambda v: Own(SimpleNamespace(a=v))),
+    ("value.a={}", lambda v: Own(SimpleNamespace(a=torch.tensor(v)))),
+    ("value.a={}", lambda v: Own(type("Config", (), {"a": v}))),
+    ("value.a={}", lambda v: Own(type("Config", (), {"a": v})())),
+    ("value.a={}", lambda v: FedAvg(Fields(shape=OmegaConf.create({"value": {"a": v}, "unused": "???"})))),
     ("value._value={}", lambda v: Own(Helper(v))),
     ("value.v={}", lambda v: Own(lambda: v)),
-    ("value.code=#", lambda v: Own((lambda: 2) if v == 2 else (lambda: 3))),
+    ("value._code_=#", lambda v: Own((lambda: 2) if v == 2 else (lambda: 3))),
     ("alpha={}", lambda v: Own(FedDyn(alpha=v))),
     ("value_given={}", lambda v: Forgetting(value=v)),
     ("values[0]={}", lambda v: Forgetting(v)),

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from argparse import Namespace
 from collections import Counter, OrderedDict, defaultdict, deque
+from dataclasses import make_dataclass
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from omegaconf import OmegaConf
+from pydantic import create_model
 from support.stored_runs import stop
 from torch import nn
+from torch.optim.lr_scheduler import ExponentialLR
 
 import fedsim
 from fedsim.strategies.fedavg import FedAvg
@@ -33,6 +37,17 @@ def counter():
         return (count := count + 1)
 
     return advance
+
+
+def count(given):
+    given.a += 1
+    return given.a
+
+
+def decay(given):
+    given.optimizer.step()
+    given.step()
+    return given.get_last_lr()[0]
 
 
 def trained():
@@ -58,6 +73,11 @@ SAVED = {
     "lists": (lambda: defaultdict(list), lambda given: given["a"].append(1) or len(given["a"])),
     "order": (lambda: OrderedDict.fromkeys(range(5)), lambda given: given.move_to_end(key := next(iter(given))) or key),
     "array": (lambda: Namespace(a=np.zeros(30)), lambda given: np.add(given.a, 1, out=given.a)[0]),
+    "class": (lambda: type("Config", (), {"a": 0}), count),
+    "slots": (make_dataclass("Config", [("a", int, 0)], slots=True), count),
+    "pydantic": (create_model("Config", a=(int, 0)), count),
+    "table": (lambda: pd.DataFrame({"a": [1]}), lambda given: given["a"].sum()),
+    "scheduler": (lambda: ExponentialLR(trained()[1], 0.5), decay),
     "optimizer": (trained, train),
 }
 REPEATED = {

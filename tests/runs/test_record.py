@@ -137,6 +137,23 @@ def test_the_name_of_a_group_decides(tmp_path):
         simulate(FedAvg(), group=" ")
 
 
+def test_a_name_with_one_seed_twice_is_divided_by_settings():
+    groups, (line,) = grouped([simulate(FedAvg(fedsim.LocalSGD(lr=lr)), group="mine") for lr in (0.01, 0.1)])
+    assert list(groups) == ["mine, local.lr=0.01", "mine, local.lr=0.1"]
+    assert "same seed" in line
+
+
+def test_a_time_stamp_that_two_methods_share_divides_neither():
+    runs = [simulate(Keeping(Namespace(time=(at + 1) // 2, mode=at // 2)), at % 2) for at in range(4)]
+    assert grouped(runs)[0] == {"args.mode=0": [0, 1], "args.mode=1": [0, 1]}
+
+
+def test_runs_with_a_config_of_their_program_keep_their_seeds_and_join_old_runs():
+    runs = [stored_runs.simulate("python_scaffold", seed=seed, config={"note": "x"}) for seed in (1, 2)]
+    assert grouped(runs) == ({"scaffold": [1, 2]}, [])
+    assert grouped([*runs, unpacked("0.5.0") / "complete/python_scaffold"])[0] == {"scaffold": [1, 2, 0]}
+
+
 def test_a_resume_warns_of_other_evidence_and_needs_leave_for_other_arguments(tmp_path, caplog):
     first = simulate(Keeping(Namespace(mu=1)), out=tmp_path, **KEPT)
     resume = functools.partial(simulate, out=tmp_path, resume=True, **KEPT)

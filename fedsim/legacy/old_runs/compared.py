@@ -45,6 +45,7 @@ RANDOMNESS = "fedsim.core.randomness.Randomness"
 
 def old_settings(runs: Sequence[Run]) -> tuple[list[ComparedSettings], list[Evidence]]:
     """Return the settings of each run by its configuration, and all else that it has recorded as evidence."""
+    evidence, runs = list(map(_evidence, runs)), _without_own_configs(runs)
     complete = Completer({_kind_of_run(run): (run.config, run.manifest) for run in runs}.values())
     stored = [(complete(run.config, run.manifest), run.manifest) for run in runs]
     settings = [
@@ -52,7 +53,18 @@ def old_settings(runs: Sequence[Run]) -> tuple[list[ComparedSettings], list[Evid
         for run, each in zip(runs, stored, strict=True)
     ]
     add_models(runs, settings)
-    values, evidence = [each.values for each in settings], list(map(_evidence, runs))
+    values = [each.values for each in settings]
+    # Configurations have all of a namespace. A new run of the same program shows that these keys are evidence.
+    of_new = [each for each in evidence if record_of(each.run.manifest)]
+    inner = {key for each in of_new for key in each.values if key.count(".") > 1 and key not in each.certain}
+    inner -= {key for run, own in zip(runs, values, strict=True) if not is_from_python(run.config) for key in own}
+    filled = {
+        key for run in runs if is_from_python(run.config) and (one := record_of(run.manifest)) for key in one.filled
+    }
+    for own, each in zip(values, evidence, strict=True):
+        each.values.update({key: own.pop(key) for key in list(own) if key in inner or key in filled})
+        for key in filled:
+            each.values.pop(key, None)
     of_old = {key for run, own in zip(runs, values, strict=True) if not record_of(run.manifest) for key in own}
     commands = [own for run, own in zip(runs, values, strict=True) if is_command(run.config)]
     stated = {(key, own.get(f"{key.partition('.')[0]}._target_")) for own in commands for key in own}
@@ -71,6 +83,15 @@ def old_settings(runs: Sequence[Run]) -> tuple[list[ComparedSettings], list[Evid
     return settings, evidence
 
 
+def _without_own_configs(runs: Sequence[Run]) -> Sequence[Run]:
+    """Return runs with their records in place of a ``config`` from their program, unless an old run has only that."""
+    own = {run: record_of(run.manifest) for run in runs if not (is_from_python(run.config) or is_command(run.config))}
+    if not all(own.values()):
+        return runs
+    unused = next((run.config for run in runs if is_command(run.config)), {})
+    return [replace(run, config={**unused, **record.called}) if (record := own.get(run)) else run for run in runs]
+
+
 def _evidence(run: Run) -> Evidence:
     """Return the arguments and the evidence of a run from Python."""
     record = None if is_command(run.config) else record_of(run.manifest)
@@ -79,8 +100,9 @@ def _evidence(run: Run) -> Evidence:
         return Evidence(run, found, {key for key in found if key.count(".") == 1 and not key.startswith("model.")})
     own = [name for name in PARTS if not str(run.setting(f"{name}._target_")).startswith("fedsim.")]
     called = flat_settings({name: record.called[name] for name in own if name in record.called and name != "model"})
+    called = {key: each for key, each in called.items() if "_target_" not in key}
     found = flat_settings(record.evidence) | called
-    found = {key: each for key, each in found.items() if not is_within(key, record.filled) and "_target_" not in key}
+    found = {key: each for key, each in found.items() if not is_within(key, record.filled)}
     return Evidence(run, found, called, record.changed)
 
 

@@ -64,11 +64,17 @@ def without_copies(columns: dict[str, list[str | None]]) -> list[str]:
 def _divided(runs: Sequence[Evidence], keys: list[str]) -> Iterator[tuple[Sequence[Evidence], list[str]]]:
     """Yield the groups of runs with equal settings, each with the keys that have set it apart."""
     columns = differing(runs)
-    ranks = {key: rank for key, column in columns.items() if (rank := _rank(key, column, runs)) is not None}
+    # The key with the fewest values comes first. Within its groups, a time stamp differs in every run.
+    ranks = {
+        key: (rank, len(set(column)))
+        for key, column in columns.items()
+        if (rank := _rank(key, column, runs)) is not None
+    }
     if not ranks:
         yield runs, keys
         return
-    dividing = without_copies({key: columns[key] for key, rank in ranks.items() if rank == min(ranks.values())})
+    first = min(ranks.values())
+    dividing = without_copies({key: columns[key] for key, rank in ranks.items() if rank == first})
     parts = defaultdict(list)
     for index, each in enumerate(runs):
         parts[tuple(columns[key][index] for key in dividing)].append(each)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import math
 import os
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -147,9 +147,14 @@ def group(runs: Iterable[Run], warn: Warn = print_warning) -> dict[str, list[Run
     by_seed: dict[tuple[str, str], list[Run]] = defaultdict(list)
     runs = list(runs)
     compared = settings_and_evidence(runs)
+    texts = {run: json.dumps(settings.values, sort_keys=True, default=str) for run, (settings, _) in compared.items()}
+    named = {(group_name(run), run_key(run), texts[run]) for run in runs if group_name(run) and run.finished}
+    divided = {name for (name, _), count in Counter(each[:2] for each in named).items() if count > 1}
+    for name in sorted(divided):
+        warn(f"group={name}: has different runs with the same seed, so it is divided by their settings")
     for run in runs:
-        settings, _ = compared[run]
-        key = json.dumps(group_name(run) or settings.values, sort_keys=True, default=str)
+        settings, name = compared[run][0], group_name(run)
+        key = repr(name) + ("" if name and name not in divided else texts[run])
         key += "" if run.finished else str(run.path)
         twins = by_seed[key, run_key(run)]
         twin = next((each for each in twins if _is_repetition(each, run)), None)
@@ -199,7 +204,7 @@ def _different_hashes(first: Run, second: Run) -> list[str]:
 
 def _is_repetition(first: Run, second: Run) -> bool:
     """Return whether two runs with the same settings and seed are the same. Objects may hide a difference."""
-    if not (is_from_python(first.config) or is_from_python(second.config) or group_name(first)):
+    if not (is_from_python(first.config) or is_from_python(second.config)):
         return True
     return not _different_hashes(first, second) and first.history.equals(second.history)
 

@@ -44,13 +44,16 @@ def automatic_labels(groups: Sequence[Sequence[Run]], settings: Sequence[Compare
         settings: the settings of each group.
     """
     labels, counts = [], Counter[str]()
+    of_name = Counter(group_name(runs[0]) for runs in groups if runs[0].finished)
     for (run, *_), own, distinguishing in zip(groups, settings, distinguishing_settings(groups, settings), strict=True):
         name = distinguishing.pop("strategy", "")
         if not name and set(distinguishing.values()) <= {UNSET}:  # as for a single group
             name = strategy_name(run)
         named = own.changed_from_preset() | distinguishing
         texts = [f"{key.removeprefix('strategy.')}={text}" for key, text in named.items() if text != UNSET]
-        label = one_line(group_name(run) or ", ".join([name, *texts] if name else texts) or "all runs")
+        if given := group_name(run):
+            name, texts = given, [*filter(None, [name]), *texts] if of_name[given] > 1 else []
+        label = one_line(", ".join([name, *texts] if name else texts) or "all runs")
         if not run.finished:
             label += f", seed {run.seed} (unfinished)"
         counts[label] += 1  # for example if two classes have the same name

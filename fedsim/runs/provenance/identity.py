@@ -26,6 +26,7 @@ from torch import Tensor
 from fedsim import core
 from fedsim.core import __version__
 from fedsim.core.arguments import OWN_PREFIX
+from fedsim.core.descriptions import readable_items
 from fedsim.core.gpu_keys import GPU_KEYS
 from fedsim.core.introspection import is_fedsim, is_users, modules_of, signature
 from fedsim.core.process import arithmetic
@@ -294,7 +295,7 @@ def _as_yaml(value: Any) -> Any:
     if isinstance(value, (list, tuple)):
         return [_as_yaml(each) for each in value]
     if isinstance(value, Mapping):
-        return {str(key): _as_yaml(each) for key, each in value.items()}
+        return {str(key): _as_yaml(each) for key, each in readable_items(value).items()}
     if isinstance(value, np.ndarray):
         return {"sha256": hashlib.sha256(np.ascontiguousarray(value).data).hexdigest()}
     if isinstance(value, Tensor):

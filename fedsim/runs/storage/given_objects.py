@@ -10,7 +10,10 @@ import contextlib
 import copy
 import functools
 import hashlib
+import inspect
+import operator
 import pickle
+import weakref
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping
 from pathlib import PurePath
@@ -24,13 +27,14 @@ from torch import Tensor
 from fedsim.core.checks import is_omegaconf
 from fedsim.core.descriptions import SCALARS, array_items, dotted_name
 from fedsim.core.errors import warn_once
-from fedsim.core.introspection import is_output, slots_of
+from fedsim.core.evidence import variables_of
+from fedsim.core.introspection import attributes_of, is_output
 from fedsim.runs.storage.serialization import CheckpointError
 
 MOST = 100_000
 """The number of values that the objects may have in all. With more, checkpoints must contain copies."""
 
-_CONSTANT = (type, ModuleType, PurePath, torch.device, torch.dtype)
+_CONSTANT = (PurePath, torch.device, torch.dtype, inspect.Signature)
 
 
 class GivenObjects:
@@ -101,18 +105,29 @@ class GivenObjects:
             elif isinstance(value, CellType):
                 value.cell_contents, before["value"] = change[0]["value"], ...
             else:
-                entries = value if isinstance(value, dict) else vars(value)
-                for key in change[1]:
-                    entries.pop(key, None)
+                put, remove = _writers(value)
+                for key in (_entries(value) or {}).keys() & set(change[1]):
+                    remove(value, key)
                 for key, each in change[0].items():
-                    entries[key] = each
+                    put(value, key, each)
                 before.update(dict.fromkeys([*change[0], *change[1]], ...))
+
+
+def _writers(value: Any) -> tuple[Any, Any]:
+    """Return the functions that set and that remove an entry. They pass by a class's own checks of attributes."""
+    if isinstance(value, dict):
+        return operator.setitem, operator.delitem
+    return (setattr, delattr) if isinstance(value, (type, ModuleType)) else (object.__setattr__, object.__delattr__)
 
 
 def _entries(value: Any) -> dict[Any, Any] | None:
     """Return all that an object refers to; None if it also has a state of another kind."""
     if isinstance(value, _CONSTANT) or is_output(value):
         return {}
+    if isinstance(value, (type, ModuleType)):
+        return variables_of(value)
+    if isinstance(value, weakref.ref):
+        return {"target": value()}
     if isinstance(value, (dict, list, tuple)):
         return dict(value.items() if isinstance(value, dict) else enumerate(value))
     if isinstance(value, FunctionType):
@@ -126,10 +141,11 @@ def _entries(value: Any) -> dict[Any, Any] | None:
         return {"self": value.__self__}
     if isinstance(value, functools.partial):
         return {"func": value.func, "args": value.args, "keywords": value.keywords}
-    kind: Any = type(value)
-    is_in_c = any(isinstance(vars(each).get("__new__"), BuiltinFunctionType) for each in kind.__mro__[:-1])
-    is_plain = hasattr(value, "__dict__") and not (is_in_c or slots_of(kind) or is_omegaconf(value))
-    return dict(vars(value)) if is_plain or type(value) is SimpleNamespace else None
+    is_in_c = any(isinstance(vars(each).get("__new__"), BuiltinFunctionType) for each in type(value).__mro__[:-1])
+    has_attributes = hasattr(value, "__dict__") or hasattr(value, "__slots__")
+    has_caches = is_omegaconf(value) or hasattr(type(value), "__array__")  # such as a data frame
+    is_plain = type(value) is SimpleNamespace or (has_attributes and not is_in_c and not has_caches)
+    return attributes_of(value) if is_plain else None
 
 
 def _state(value: Any) -> bytes | None:

@@ -391,7 +391,7 @@ class Recorder:
                 text += f" and saved; continue with: {self._how_to_resume(override)}"
             else:
                 model = shown(self.directory.path / "model.safetensors")
-                text += f"; it cannot be resumed, but its model is in {model}"
+                text += f"; it cannot be resumed, but its model is in {model}, and run.log has the reason"
             logger.warning("run %s", text)
         finally:
             self.close()
