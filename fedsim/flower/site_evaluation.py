@@ -98,6 +98,7 @@ class SiteEvaluation(Evaluation):
     def evaluate_end(self) -> None:
         if self.is_at_sites:
             self.sim.reconnect()
+            logger.info("the nodes evaluate the final model")
             self._ask_all()
         super().evaluate_end()
 
@@ -115,7 +116,7 @@ class SiteEvaluation(Evaluation):
 
     def _ask_all(self) -> None:
         self._ask(set(self.sim.pool.nodes))
-        self.sim.wait_until(lambda: not self._awaited(), math.inf)
+        self.sim.wait_until(lambda: not self._awaited(self.query), math.inf)
 
     def _ask(self, clients: set[int]) -> None:
         """Send the current model to those of these clients that hold examples out, and have not got it yet."""
@@ -130,10 +131,10 @@ class SiteEvaluation(Evaluation):
                 self._open[message_id] = self.query, client, sim.pool.nodes[client].id
                 self.query.asked.add(client)
 
-    def _awaited(self) -> set[int]:
-        """Collect the replies that have arrived, and return the clients whose replies have not."""
+    def _awaited(self, only: _Query | None = None) -> set[int]:
+        """Collect the replies that have arrived, and return the clients that owe one, to any query or to ``only``."""
         self.poll()
-        return {client for _, client, _ in self._open.values()}
+        return {client for query, client, _ in self._open.values() if only in (None, query)}
 
     def poll(self) -> None:
         """Store the replies that have arrived. Flower replies with an error for a node that is gone or too slow."""

@@ -5,12 +5,15 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from PIL import Image
-from support.grids import deployed, grid_of, killed
+from support.grids import deployed, grid_of, killed, prepare_resume
 from support.sites import ROWS, give, joins_late, site_table, sites_grid
 
+import fedsim
+from fedsim.core.errors import Interrupted
 from fedsim.flower.messages import DESCRIBE, EVALUATE, HELD_OUT, TRAIN
 from fedsim.problems.supervised import Supervised
 from fedsim.report import make_report
+from fedsim.runs.grouping.corrections import corrections_since
 
 
 def with_test_parts(grid, sites=range(3)):
@@ -167,3 +170,61 @@ def test_equal_images_are_held_out_one_by_one(tmp_path, lazy):
     clients = deployed(grid).clients
     assert clients.test_samples.between(4, 22).all()
     assert (clients.samples + clients.test_samples == 60).all()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stopped_in", [None, 2, 3])
+def test_the_wait_for_slow_evaluations_takes_no_time_and_can_be_stopped(tmp_path, stopped_in):
+    grid = sites_grid(tmp_path, "client_eval_every=2", "rounds=3", "checkpoint.events=1")
+    tests, takes = with_test_parts(grid), grid._takes
+    grid._takes = lambda message: 5.0 if message.metadata.message_type == EVALUATE else takes(message)
+
+    def stop(run):
+        if run.round == stopped_in and grid.pushed[-1].metadata.message_type == EVALUATE:
+            raise Interrupted("Interrupt", 2)
+
+    if stopped_in:
+        with pytest.raises(Interrupted):
+            deployed(grid, observer=stop)
+        prepare_resume(grid)
+    run = deployed(grid)
+    assert run.metrics.time.tolist() == pytest.approx([0, 1, 2, 3], abs=0.01)
+    assert run.metrics.evaluated_sites.fillna(0).tolist() == [3, 0, 3, 3]
+    assert run.clients.accuracy.tolist() == pytest.approx(accuracies(run, tests))
+
+
+def arrays(node):
+    parts = site_table(node["partition-id"]), site_table(7, 11)
+    return fedsim.Dataset.from_arrays(*(x for each in parts for x in (each[["u", "v"]].to_numpy(), list(each.label))))
+
+
+@pytest.mark.slow
+def test_a_loaders_test_set_is_the_sites_test_part(tmp_path):
+    run = deployed(sites_grid(tmp_path, "problem.client_test=0.2", node_data="", loader=f"{__name__}:arrays"))
+    assert (tuple(run.clients.samples), set(run.clients.test_samples)) == (ROWS, {11})
+
+
+@pytest.mark.slow
+def test_errors_of_a_regression_have_the_unit_of_the_targets(tmp_path):
+    grid = sites_grid(
+        tmp_path,
+        "problem=regression",
+        "data.label=u",
+        "problem.metrics=mean_absolute_error",
+        "model=mlp",
+        "local.lr=0.01",
+        "client_eval_every=2",
+    )
+    tests = with_test_parts(grid)
+    run = deployed(grid)
+    errors = [(run.predict(rows).prediction - rows.u).abs().mean() for rows in tests.values()]
+    assert run.clients.mean_absolute_error.tolist() == pytest.approx(errors, rel=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_own_data", [True, False])
+def test_earlier_deployments_on_the_nodes_data_are_marked(tmp_path, has_own_data):
+    settings = {} if has_own_data else {"node_data": ""}
+    run = deployed(sites_grid(tmp_path, "strategy=scaffold", "client_eval_every=1", **settings))
+    run.manifest["fedsim"] = "0.5.0"
+    assert len(corrections_since(run)) == 2 * has_own_data

@@ -143,14 +143,13 @@ def _had_free_outputs(run: Run) -> bool:
 
 def _had_data_at_nodes(run: Run) -> bool:
     """Return whether a run is a deployment whose nodes had their own data, as far as its files show."""
-    if run.path is None or not (run.path / DEPLOYMENT_FILE).is_file():
+    if run.path is None or run.clock != "wall":
         return False
+    if run.finished:  # the server has not described such examples; for a user's data without classes, it never does
+        would_describe = run.manifest.get("label_names") or _values(run, "client_test") or run.setting("data.path")
+        return bool(would_describe) and not {"class_0", "test_samples", "validation_samples"} & set(run.clients)
     started = json.loads(read_json(run.path / DEPLOYMENT_FILE)["start"])["run_config"]
-    if started.get("loader") or json.loads(started["fedsim"])["deployment"].get("node_data"):
-        return True
-    # A node's own setting shows only in that the server has not described the clients' examples.
-    would_describe = run.manifest.get("label_names") or _values(run, "client_test")
-    return bool(would_describe) and run.finished and not {"class_0", "test_samples"} & set(run.clients)
+    return bool(started.get("loader") or json.loads(started["fedsim"])["deployment"].get("node_data"))
 
 
 def _kept_first_weights(run: Run) -> bool:
