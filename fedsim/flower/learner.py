@@ -176,13 +176,8 @@ def _build_learner(
         load_data(problem, assembly.clients, assembly.seed, strategy=assembly.strategy)
     if data_owner is not None and problem.samples[client] != problem.samples.sum():
         raise ConfigError(f"loader={config.loader}: all examples of its Problem must belong to client {client}")
-    if holds_out and isinstance(problem, Supervised) and isinstance(problem.partition, OneHolder):
-        shares = client_shares(assembly.problem)
-        has_test &= bool(shares["test"] or assembly.client_eval_every)
-        # Random rows would put one patient, or the future, on both sides.
-        if any(config.config["data"].get(key) is not None for key in ("group", "time")):
-            shares = dict.fromkeys(shares, 0.0)
-        hold_out(problem, problem.partition.client, shares, has_test, assembly.seed)
+    if holds_out:
+        _hold_out(problem, assembly, config.config["data"], has_test)
     jobs, version = copy.deepcopy(dict(assembly.strategy.jobs)), __version__
     if isinstance(privacy := assembly.privacy, ExampleNoise):
         arguments = assembly.strategy, privacy, assembly.stop, assembly.cohort, np.arange(assembly.clients)
@@ -203,6 +198,19 @@ def _build_learner(
         not hides_losses(channel.privacy, assembly.strategy),
     )
     return Learner(problem, jobs, trainer, randomness, channel, device, sends_losses, version)
+
+
+def _hold_out(problem: Problem, assembly: Assembly, data: Mapping[str, Any], has_test: bool) -> None:
+    """Hold out what the run asks for, if ``problem`` is the configured one with the node's own examples."""
+    if not (isinstance(problem, Supervised) and isinstance(assembly.problem, Supervised)) or problem.client_parts:
+        return
+    if isinstance(problem.partition, OneHolder):
+        shares = client_shares(assembly.problem)
+        has_test &= bool(shares["test"] or assembly.client_eval_every)
+        # Random rows would put one patient, or the future, on both sides.
+        if any(data.get(key) is not None for key in ("group", "time")):
+            shares = dict.fromkeys(shares, 0.0)
+        hold_out(problem, problem.partition.client, shares, has_test, assembly.seed)
 
 
 def _assembly_for_node(config: DeploymentConfig, has_own_data: bool) -> Assembly:
