@@ -754,6 +754,7 @@ class Simulation(AccountedRun):
             "statistics": self._statistics.snapshot(),
             **self.accounts.snapshot(),
             "accepted": self.accepted,
+            "read_round_limit": self.read_round_limit,
             "private_names": self._private_names(),
             "strategy": attributes_of(self.strategy),
             "selection": attributes_of(self.selection),
@@ -774,7 +775,7 @@ class Simulation(AccountedRun):
         self._check_head(snapshot["private_names"])
         for name in SAVED:
             setattr(self, name, snapshot[name])
-        self.accepted = snapshot["accepted"]
+        self.accepted, self.read_round_limit = snapshot["accepted"], snapshot.get("read_round_limit", True)
         self.queue.restore(snapshot["queue"])
         self.tasks.restore(snapshot["tasks"], events)
         self.links.restore(snapshot["links"], links)

@@ -70,6 +70,8 @@ class RunState(Federation):
     """Number of warnings by kind."""
     picks = 0
     """Number of calls of :meth:`pick`."""
+    read_round_limit = False
+    """Whether :attr:`round_limit` was read, so that a longer run might have begun in another way."""
     trains_from: dict[int, int]
     """Earliest time at which the next task of a client can begin its training (ns), by client. It is the arrival of the
     last report for clients that were chosen by :meth:`report_losses`."""
@@ -99,6 +101,7 @@ class RunState(Federation):
     @property
     @override
     def round_limit(self) -> int | None:
+        self.read_round_limit = True
         return self.limits.rounds
 
     @property

@@ -56,7 +56,8 @@ def _is_start_of(run: PlannedRun, stored: Run, budget: str) -> bool:
     # A schedule that is as long as the run is another setting. The user's code may have read `fed.round_limit`.
     if member_key({**run.config, budget: limit}, run.choices)[0] != manifest.get("config_sha256"):
         return False
-    may_have_planned = stored.setting("privacy.epsilon") or (budget == "rounds" and manifest.get("own_code"))
+    has_read = budget == "rounds" and manifest.get("own_code") and manifest.get("read_round_limit", True)
+    may_have_planned = stored.setting("privacy.epsilon") or has_read
     if may_have_planned or manifest.get("changed_on_resume"):
         return False
     try:

@@ -18,6 +18,7 @@ from fedsim import plots
 from fedsim.cli.main import main
 from fedsim.report import make_report
 from fedsim.runs.grouping.study_record import STUDY_RECORD, StudyRecord
+from fedsim.strategies.fedavg import FedAvg
 from fedsim.studies import StudyResult
 from fedsim.studies.edits import EDITED, first_plan, with_marks
 from fedsim.studies.file import read_study
@@ -75,6 +76,26 @@ def test_a_longer_budget_gives_the_result_of_a_new_run(short: str, long: str, mo
         assert all(run.manifest[key] == new.manifest[key] for key in ("model_sha256", "events_sha256"))
         pd.testing.assert_frame_equal(run.metrics, new.metrics, check_exact=True)
         assert fedsim.load(old.path).manifest == old.manifest
+
+
+class Annealed(FedAvg):
+    def __init__(self, length=None):
+        super().__init__()
+        self.length = length
+
+    def aggregate(self, fed, replies):
+        return fed.model + (1 - fed.version / (self.length or fed.round_limit)) * fedsim.mean_update(replies, "samples")
+
+
+@pytest.mark.slow
+def test_an_own_method_continues_unless_it_has_read_its_limit() -> None:
+    methods = {"Fixed": {"strategy": Annealed, "strategy.length": 9}, "Reading": {"strategy": Annealed}}
+    for rounds, out in ((3, "study"), (6, "new"), (6, "study")):
+        words = f"rounds={rounds}", "checkpoint.keep_final=true"
+        groups = fedsim.compare(STUDY | {"methods": methods}, *words, out=out, jobs=1).groups
+    for label, (run,) in groups.items():
+        assert ("run resumed at" in (run.path / "run.log").read_text()) == (label == "Fixed")
+        assert run.manifest["model_sha256"] == fedsim.load(f"new/final/{run.path.name}").manifest["model_sha256"]
 
 
 @pytest.mark.slow

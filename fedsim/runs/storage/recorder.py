@@ -420,6 +420,7 @@ class Recorder:
             sim: the simulation that has ended.
             pool: the pool's description of its workers and kernel, for the manifest.
         """
+        self.identity["read_round_limit"] = sim.read_round_limit  # before the hint, which reads it, too
         sites = site_table(sim)
         self._final_summary = class_summary(sim) | data_entries(sim) | hint_entry(sim)
         self._final_tables = {} if sites is None else {"sites": sites}
