@@ -1,16 +1,11 @@
-"""The one deployment with Flower's real processes: TLS, a bad network, a node that is killed, and two restarts.
+"""A deployment with Flower's real processes: TLS, a bad network, a node that is killed, and two restarts.
 
 The relays hold back a task until the test has done what is due at this point, so every timing gives the same run.
 """
 
 from __future__ import annotations
 
-import contextlib
-import re
-import shlex
-import subprocess
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,19 +13,15 @@ import numpy as np
 import pandas as pd
 import psutil
 import pytest
-from cryptography.hazmat.primitives.serialization import load_ssh_private_key
-from flwr.common.constant import HEARTBEAT_MIN_INTERVAL
-from flwr.proto.heartbeat_pb2 import SendNodeHeartbeatRequest
-from flwr.proto.node_pb2 import Node
-from flwr.supernode.fleet_http_connection import FleetHttpClient, NodeAuthHttpInterceptor
 from support.deployed import difference
 from support.grids import TestGrid, Ticks, deployed
+from support.machines import Machines
 from support.relay import Relay
 
 import fedsim
 from fedsim.cli.main import main
 from fedsim.flower.commands import Command
-from fedsim.flower.local import LocalDeployment, Process, free_ports
+from fedsim.flower.local import LocalDeployment, free_ports
 from fedsim.flower.messages import DeploymentConfig
 from fedsim.flower.restarts import read_start
 from fedsim.runs.storage.directory import in_use
@@ -41,69 +32,6 @@ SETTINGS = (
     "strategy=scaffold", "rounds=3", "clients=2", "cohort=2", "model=logistic", "partition=iid", "local.steps=3",
     "data=table", "data.path=test.csv", "data.scaling=features", "deployment.node_data=own.csv", "out=out",
 )  # fmt: skip
-
-LONGEST_SECONDS = 400
-"""A step that takes longer hangs."""
-
-
-class Machines:
-    """A server and two nodes, each in its own folder, which run the commands that ``fedsim deploy`` has printed."""
-
-    def __init__(self, processes: LocalDeployment, printed: str, port: int) -> None:
-        self.processes, self.root, self.port = processes, processes.folder, port
-        self.server, self.started = self.root / "server", 0
-        self.commands = [shlex.split(line) for line in printed.splitlines() if line.startswith(("fedsim", "flwr"))]
-
-    def of(self, *beginning: str) -> list[list[str]]:
-        return [words for words in self.commands if tuple(words[: len(beginning)]) == beginning]
-
-    def on_server(self, *words: str) -> Process:
-        self.started += 1
-        return self.processes.launch(Command(f"{self.started} {words[1]}", words, self.server / "deployment/home"))
-
-    def start_node(self, node: int, relay: Relay) -> Process:
-        folder, words = self.root / f"node-{node}", self.of("fedsim", "supernode")[node]
-        (folder / "deployment/nodes").mkdir(parents=True)
-        for name in ("deployment/authority.pem", f"deployment/nodes/node-{node}.key"):
-            (folder / name).write_bytes((self.server / name).read_bytes())
-        words[words.index("--superlink") + 1] = f"127.0.0.1:{relay.server_port}"
-        words[words.index("--port") + 1] = str(free_ports(1)[0])
-        with contextlib.chdir(folder):
-            return self.processes.launch(Command(f"node {node}", [*hiding(self.server), *words], folder / "home"))
-
-    def until(self, condition: Callable[[], object]) -> None:
-        end = time.monotonic() + LONGEST_SECONDS
-        while not condition():
-            assert time.monotonic() < end, self.logs()
-            time.sleep(0.1)
-
-    def succeeds(self, process: Process) -> None:
-        self.until(lambda: process.status is not None)
-        assert process.status == 0, self.logs()
-
-    def logs(self) -> str:
-        logs = [*sorted(self.processes.logs.iterdir()), *self.server.glob("out/run.log")]
-        return "\n".join(f"{log.name}\n{log.read_text(errors='replace')[-2500:]}" for log in logs)
-
-    def shorten_patience(self, node: int, process: Process) -> None:
-        """Send a last heartbeat of a dead node, so that the superlink misses it after 20 s instead of a minute."""
-        node_id = int(re.search(r"SuperNode ID: (\d+)", process.log.read_text())[1])
-        key = load_ssh_private_key((self.server / f"deployment/nodes/node-{node}.key").read_bytes(), None)
-        authority, proof = str(self.server / "deployment/authority.pem"), NodeAuthHttpInterceptor(key, key.public_key())
-        with FleetHttpClient.from_server_address(
-            f"127.0.0.1:{self.port}", False, authority, interceptors=[proof]
-        ) as link:
-            beat = SendNodeHeartbeatRequest(node=Node(node_id=node_id), heartbeat_interval=HEARTBEAT_MIN_INTERVAL)
-            assert link.SendNodeHeartbeat(beat).success
-
-
-def hiding(folder: Path) -> list[str]:
-    """The beginning of a command for which a folder is empty; nothing if this system has no mount namespaces."""
-    words = ["unshare", "--map-root-user", "--mount", "sh", "-c", 'mount -t tmpfs none "$0" && exec "$@"', str(folder)]
-    with contextlib.suppress(OSError):
-        if subprocess.run([*words, "test", "!", "-e", str(folder / "test.csv")], capture_output=True).returncode == 0:
-            return words
-    return []
 
 
 @pytest.fixture
@@ -137,7 +65,7 @@ def test_a_run_survives_lost_answers_a_killed_node_and_restarts_of_server_app_an
     for process in [machines.on_server(*words) for words in machines.of("flwr", "supernode")]:
         machines.succeeds(process)
     with Relay(files, machines.port) as first, Relay(files, machines.port) as second:
-        nodes = [machines.start_node(node, relay) for node, relay in enumerate((first, second))]
+        nodes = [machines.start_node(node, relay.server_port) for node, relay in enumerate((first, second))]
         first.open_tasks = second.open_tasks = 1
         machines.on_server(*machines.of("flwr", "run")[0])
 
