@@ -41,8 +41,8 @@ from fedsim.runs import Run, load
 from fedsim.runs.preparation.prepare import starting_model
 
 MAX_LOCAL_NODES = 64
-"""The largest number of supernodes with ``--local``. Each needs two processes of about 150 MB, and a third one while it
-trains."""
+"""The largest number of supernodes with ``--local``. Each needs two processes of about 150 MB, and one with torch, from
+which its tasks are forked."""
 
 SETTING_PREFIX = "deployment."
 """Prefix of the overrides for :class:`~fedsim.flower.messages.DeploymentSettings`."""

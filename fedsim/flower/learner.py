@@ -25,7 +25,8 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import default_settings
 from fedsim.configuration.constructors import build, locate
 from fedsim.core import __version__
-from fedsim.core.errors import ConfigError
+from fedsim.core.checks import check_int
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.gpu import DEVICES, available_device
 from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset
@@ -85,6 +86,8 @@ class Learner:
     """Whether the training loss of a task is sent with its update."""
     version: str = __version__
     """The version of fedsim that the node reports."""
+    kernel: str = "auto"
+    """The trainer's code for linear layers and convolutions."""
 
     def initial_state(self) -> dict[str, Tensor]:
         """Return the client's state before its first task."""
@@ -101,9 +104,24 @@ def learner_for(context: Context, client: int, content: RecordDict) -> Learner:
     encoding = DataEncoding.unpack(content, "encoding").json if "encoding" in content else ""
     # Without local data, all clients have the same learner. Its key in the cache must not depend on the client.
     data_owner = (client, tuple(context.node_config.items())) if has_local_data(context) else None
-    return _build_learner(
-        text, loader, data_owner, encoding, _device_of(context), SERVER in content, HELD_OUT in content
+    threads = _threads_of(context)
+    kernel = "auto" if threads == 1 else "torch"  # C trains a task on one thread
+    learner = _build_learner(
+        text, loader, data_owner, encoding, _device_of(context), SERVER in content, HELD_OUT in content, kernel
     )
+    torch.set_num_threads(threads)
+    return learner
+
+
+def _threads_of(context: Context) -> int:
+    """Return the node's setting ``threads``."""
+    try:
+        return check_int("threads", context.node_config.get("threads", 1), minimum=1, maximum=os.cpu_count() or 1)
+    except ConfigError as error:
+        if context.run_config.get(LOADER_KEY):  # a loader may give this setting another meaning
+            warn_once(f"{error}; this node trains on one thread")
+            return 1
+        raise ConfigError(f"{error} (in this node's --node-config)") from None
 
 
 def _device_of(context: Context) -> str:
@@ -126,7 +144,7 @@ def has_local_data(context: Context) -> bool:
 @lru_cache(maxsize=8)  # for processes that handle many messages, such as the tests
 def _build_learner(
     text: Any, loader: Any, data_owner: tuple[int, tuple[tuple[str, Any], ...]] | None, encoding: str,
-    device: str = "cpu", has_version: bool = True, holds_out: bool = False,
+    device: str = "cpu", has_version: bool = True, holds_out: bool = False, kernel: str = "auto",
 ) -> Learner:  # fmt: skip
     """Build the learner of a configuration.
 
@@ -138,6 +156,7 @@ def _build_learner(
         device: where the node trains.
         has_version: whether the server has stated its version, as all since 0.5 do.
         holds_out: whether the server lets nodes evaluate. Otherwise a node with local data trains on all of them.
+        kernel: as ``pool.kernel``.
     """
     config = DeploymentConfig.parse({CONFIG_KEY: text, LOADER_KEY: loader or ""})
     assembly = _assembly_for_node(config, data_owner is not None)
@@ -164,7 +183,7 @@ def _build_learner(
     if isinstance(problem, LabelledProblem):
         problem.check_data(False)  # the server has done so
         read_as(problem, _parse_encoding(encoding) if encoding else None)
-    torch.set_num_threads(1)  # several threads would add numbers in another order, and are slower for small models
+    torch.set_num_threads(1)  # so that data and frozen weights have the bits that they have at the server
     model = getattr(problem, "model", None)
     name = str(config.config["model"].get("name"))
     with (
@@ -194,10 +213,10 @@ def _build_learner(
         choose_noise(channel.accountant, assembly.strategy, assembly.stop)
     fused_attention = config.config["pool"].get("fused_attention") is True
     trainer, sends_losses = (
-        trainer_for(problem, jobs, randomness, device, fused_attention=fused_attention),
+        trainer_for(problem, jobs, randomness, device, kernel, fused_attention=fused_attention),
         not hides_losses(channel.privacy, assembly.strategy),
     )
-    return Learner(problem, jobs, trainer, randomness, channel, device, sends_losses, version)
+    return Learner(problem, jobs, trainer, randomness, channel, device, sends_losses, version, kernel)
 
 
 def _hold_out(problem: Problem, assembly: Assembly, data: Mapping[str, Any], has_test: bool) -> None:
@@ -242,7 +261,7 @@ def _parse_json(text: str) -> dict[str, Any]:
 def seconds_per_gradient(learner: Learner, client: int) -> float:
     """Return how long one gradient takes on this node, measured on three steps of plain SGD."""
     jobs = {"probe": LocalSGD(batch_size=next(iter(learner.jobs.values())).batch_size)}
-    trainer = trainer_for(learner.problem, jobs, learner.randomness, learner.device)
+    trainer = trainer_for(learner.problem, jobs, learner.randomness, learner.device, learner.kernel)
     start = learner.problem.initial()
 
     def train(steps: int) -> None:

@@ -1,4 +1,4 @@
-"""What operators do to a deployment: ``flwr stop``, restarts of nodes, and Flower's mods."""
+"""What operators do to a deployment: ``flwr stop``, restarts of nodes, threads, and Flower's mods."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import httpx
 import pytest
+import torch
 from flwr.client import mod as older
 from flwr.clientapp import mod
 from flwr.proto.node_pb2 import NodeInfo
@@ -96,4 +97,26 @@ def test_the_server_gets_the_reason_why_a_node_with_mods_cannot_train(given, rea
     grid = grid_of(tmp_path, loader="nowhere:load", wait_seconds=1)
     grid.client_app = with_mods(given)
     with pytest.raises(SimulationError, match=reason):
+        deployed(grid)
+
+
+def test_a_node_trains_on_its_threads_to_the_same_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("os.cpu_count", lambda: 2)
+    grid, plain = (grid_of(tmp_path / name, *IMAGES, "local.steps=2") for name in "ab")
+    seen = {}
+
+    def note_threads(message, context, call_next):
+        reply = call_next(message, context)
+        seen[context.node_id] = torch.get_num_threads()
+        return reply
+
+    grid.client_app, grid.nodes[1001].config["threads"] = with_mods(note_threads), 2
+    assert difference(deployed(grid).model, deployed(plain).model) <= 1e-6
+    assert seen == {1000: 1, 1001: 2, 1002: 1}
+
+
+def test_a_node_with_a_wrong_number_of_threads_is_rejected(tmp_path: Path) -> None:
+    grid = grid_of(tmp_path, speeds=(), wait_seconds=1)
+    grid.add(1000, threads=0)
+    with pytest.raises(SimulationError, match=r"threads=0: must be a whole number .*--node-config"):
         deployed(grid)
