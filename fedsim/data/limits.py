@@ -27,3 +27,9 @@ def check_fits(where: str, what: str, size: float, remedy: str = "use a part of 
         raise ConfigError(
             f"{where}: {what} need at least {size / 1e9:.1f} GB of memory, and there are {limit / 1e9:.1f} GB; {remedy}"
         )
+
+
+def check_bytes(where: str, size: int, limit: int, remedy: str = "use a part of it") -> None:
+    """Raise a :class:`ConfigError` if a file has more than ``limit`` bytes."""
+    if size > limit:
+        raise ConfigError(f"{where}: has {size / 1e6:,.1f} MB, the limit is {limit / 1e6:g} MB; {remedy}")

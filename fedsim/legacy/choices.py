@@ -123,7 +123,7 @@ ADDED_AFTER: dict[str, dict[str, str]] = {
     "0.3.0": {"model": "architectures", "strategy": "feddf fedproto"},
     "0.4.0": {"strategy": "fedcompass_released"},
     "0.5.0": {
-        "partition": "equal_dirichlet",
+        "partition": "equal_dirichlet file",
     },
 }
 """Names by group, by the last release that lacked them. Until then, a user's file could have such a name. A test

@@ -9,6 +9,7 @@ import numpy as np
 
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
+from fedsim.data.files import Femnist
 from fedsim.data.summary import listed
 from fedsim.problems.held_out import client_shares
 
@@ -41,6 +42,14 @@ class DataUse(NamedTuple):
     """Whether it holds or leaves examples out, or has decided whether to scale images."""
     entry: Mapping[str, Any] | None = None
     """The entry ``data_use`` of a manifest."""
+    held_out: tuple[str, ...] = ()
+    """The line about the examples that are held out, if there are any."""
+
+
+def opening_lines(problem: Any) -> tuple[str, ...]:
+    """Return what a run prints about its data. Of built-in data, this is only what is held out."""
+    use = getattr(problem, "_data_use", None)
+    return getattr(problem, "data_summary", ()) or (use.held_out if isinstance(use, DataUse) else ())
 
 
 def data_use(problem: Any, data: Dataset) -> DataUse:
@@ -53,8 +62,9 @@ def data_use(problem: Any, data: Dataset) -> DataUse:
     is_default = (is_fitted and encoding.scaling in ("images", "bytes")) if is_scaled else not data.scaling_is_chosen
     held_out = _held_out(problem)
     parts = [f"{each.size:,} {_PURPOSES[key]} (problem.{each.setting}={each.share})" for key, each in held_out.items()]
+    has_scaling = not (isinstance(problem.data, Femnist) or data.is_lazy)
     lines = [
-        f"inputs: {_scaling(encoding, is_fitted) if is_scaled else 'not scaled'}",
+        f"inputs: {_scaling(encoding, is_fitted, has_scaling) if is_scaled else 'not scaled'}",
         f"training examples held out: {', '.join(parts) or 'none'}",
         *["test examples: a fifth of the data, because no test set was given"] * data.test_is_split_off,
     ]
@@ -73,7 +83,7 @@ def data_use(problem: Any, data: Dataset) -> DataUse:
     }
     has_decided = is_default and (is_scaled or len(encoding.shape) == 3)  # the shape of images
     is_notable = has_decided or bool(held_out) or data.test_is_split_off or bool(data.notes)
-    return DataUse(tuple(f"  {each}" for each in lines), is_notable, entry)
+    return DataUse(tuple(f"  {each}" for each in lines), is_notable, entry, (lines[1],) if held_out else ())
 
 
 def _held_out(problem: Any) -> dict[str, _HeldOut]:
@@ -90,7 +100,7 @@ def _held_out(problem: Any) -> dict[str, _HeldOut]:
     return {key: each for key, each in parts.items() if each.size}
 
 
-def _scaling(encoding: Encoding, is_fitted: bool) -> str:
+def _scaling(encoding: Encoding, is_fitted: bool, has_setting: bool) -> str:
     text = f"{_SCALED[encoding.scaling]} standardised by "
     text += "the training examples' mean and deviation" if is_fitted else "the given mean and deviation"
     if encoding.scaling != "features":
@@ -98,4 +108,5 @@ def _scaling(encoding: Encoding, is_fitted: bool) -> str:
             listed((f"{each:.3g}" for each in part), 4) for part in np.transpose(encoding.moments or ())
         )
         text += f" ({means}; {deviations})"
-    return text + "; scaling=none leaves them unchanged" * is_fitted
+    remedy = "scaling=none leaves them unchanged" if has_setting else "data.mean=0 data.std=1 leaves them in 0 to 1"
+    return text + f"; {remedy}" * is_fitted

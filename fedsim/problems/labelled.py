@@ -22,9 +22,10 @@ from fedsim.data.folds import Tested
 from fedsim.data.images import Embedded
 from fedsim.data.overview import overview
 from fedsim.data.partitions import Dirichlet, DisjointSpread, FlwrDatasets, Iid, LabelTable, Natural, Partition, Spread
+from fedsim.data.partitions.file import PartitionFile
 from fedsim.data.reading import Reading
 from fedsim.data.sites import Sites
-from fedsim.data.summary import WARNING
+from fedsim.data.summary import WARNING, counted
 from fedsim.data.tables.settings import RANGES, READING
 from fedsim.data.target_kinds import target_kind
 from fedsim.problems.base import Problem
@@ -95,9 +96,7 @@ class LabelledProblem(Problem):
         """Reject a setting that says which client each example of a file belongs to, if the partition ignores it."""
         setting = {TableFile: "client", ImageFolder: "clients"}.get(type(self.data))
         value = getattr(self.data, setting) if setting else None
-        is_users_class = not type(self.partition).__module__.startswith("fedsim.data.partitions.")
-        is_used = is_users_class or getattr(self.data, "hold_out", None) is not None
-        if value and not (is_used or isinstance(self.partition, (Natural, FlwrDatasets))):
+        if value and getattr(self.data, "hold_out", None) is None and _ignores_natural_clients(self.partition):
             raise ConfigError(
                 f"data.{setting}={value}: has no effect with {type(self.partition).__name__}; set partition=natural"
             )
@@ -129,6 +128,9 @@ class LabelledProblem(Problem):
             self._data_remarks += warnings
             self._new_remarks += warnings
         self.data_summary = tuple(each for each in self._data_remarks if not each.lstrip().startswith(WARNING))
+        if not self.data_summary:
+            self._data_remarks += self._data_use.held_out
+            self._new_remarks += self._data_use.held_out
         self.remarks = (*self._data_remarks, *self.remarks)
 
     def _hashed(self) -> dict[str, Any]:
@@ -248,7 +250,19 @@ class LabelledProblem(Problem):
         # Lazy examples reject an index with a message.
         table.feature = lambda position: data.train_x[:].flatten(1)[:, position].double().numpy()[rows]
         table.numbers = self._client_numbers(data)
+        table._fedsim_origin = rows, len(data.train_y)
+        if isinstance(self.partition, PartitionFile) and data.test_is_split_off:
+            raise ConfigError(
+                f"partition.path={self.partition.path}: its indices would point to other examples, because a test set "
+                f"was split off {data.name}; give the data a test set of their own"
+            )
         spread = self.partition.split(table, self.clients, randomness)
+        if natural_ids is not None and self.clients > 1 and _ignores_natural_clients(self.partition):
+            count = len(np.unique(natural_ids))
+            warn_once(
+                f"{data.name}: has {counted(count, 'natural client')}, whose examples {type(self.partition).__name__} "
+                f"mixes; to keep them, set partition=natural clients={min(count, self.clients)}"
+            )
         if natural_ids is not None and isinstance(self.partition, Natural):
             # All examples of a client have the same natural client, so look at the first one.
             firsts = [examples[0] for examples in spread.each(np.arange(self.clients))]
@@ -311,6 +325,11 @@ class LabelledProblem(Problem):
         if counts is not None:
             columns |= {f"class_{label}": each for label, each in enumerate(counts.T)}
         return columns
+
+
+def _ignores_natural_clients(partition: Partition) -> bool:
+    is_ours = type(partition).__module__.startswith("fedsim.data.partitions.")
+    return is_ours and not isinstance(partition, (Natural, FlwrDatasets))
 
 
 def client_number(name: Any) -> int | None:

@@ -53,6 +53,7 @@ from fedsim.core.process import cores, ending_signals, print_signal_help, releas
 from fedsim.core.process.threads import limit_threads
 from fedsim.core.shell import override as shell_word
 from fedsim.pool.job import job_address, warn_if_temporary
+from fedsim.problems.data_use import opening_lines
 from fedsim.runs import is_complete, load, print_warning
 from fedsim.runs.loading import MARKER
 from fedsim.runs.monitoring.progress import LiveProgress, SweepProgress, completed_share, status_line
@@ -253,7 +254,7 @@ class ProcessLauncher(Launcher):
                     action = self._checks.action_for(assembly, path, self.runner, warnings.append, not self.is_search)
                 member.complete = action is Action.SKIP
                 member.objective = Objective.of(assembly) if self.is_search else None
-                about_data |= dict.fromkeys(getattr(assembly.problem, "data_summary", ()))
+                about_data |= dict.fromkeys(opening_lines(assembly.problem))
         self._checks.forget_data()
         _print_alike_once(warnings)
         for line in about_data:

@@ -117,7 +117,12 @@ def test_a_function_of_the_seed(partition: Partition) -> None:
 
 def test_every_kind_is_tried_here() -> None:
     kinds = {one for one in vars(partitions).values() if inspect.isclass(one) and issubclass(one, Partition)}
-    assert {type(one) for one in every(2, 100, 5, 1)} == kinds - {Partition, Sampled, partitions.FlwrDatasets}
+    assert {type(one) for one in every(2, 100, 5, 1)} == kinds - {
+        Partition,
+        Sampled,
+        partitions.FlwrDatasets,
+        partitions.PartitionFile,
+    }
 
 
 def test_a_table_refuses_ids_of_another_length() -> None:

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import json
+import os
+import pickle
+
 import numpy as np
+import pandas as pd
 import pytest
 from scipy.stats import ks_2samp
 from support.spreads import balanced, counted, law_holds
@@ -55,3 +60,67 @@ def test_the_seed_of_a_subclass_stays_its_own():
 
     assert Mine(7).seed == 7
     assert rows(Mine(7), seed=1) == rows(partitions.Iid(), seed=1)
+
+
+PARTS = [each.tolist() for each in np.array_split(np.random.default_rng(0).permutation(200), 11)]
+ARRAYS = {client: np.array(part) for client, part in enumerate(PARTS)}
+WRITERS = {
+    "sorted.json": lambda path: path.write_text(json.dumps({str(k): x for k, x in enumerate(PARTS)}, sort_keys=True)),
+    "lists.json": lambda path: path.write_text(json.dumps(PARTS), "utf-16"),
+    "sets.txt": lambda path: path.write_text(str({client: set(part) for client, part in ARRAYS.items()})),
+    "arrays.txt": lambda path: path.write_text(str(ARRAYS)),
+    "colons.txt": lambda path: path.write_text("\r\n".join(f"site {k}: {x}" for k, x in enumerate(PARTS))),
+    "lines.txt": lambda path: path.write_text("\n".join(" ".join(map(str, each)) for each in PARTS)),
+    "table.csv": pd.DataFrame({"sample_idx": PARTS, "Client ID": range(11)}).explode("sample_idx").to_csv,
+    "arrays.npz": lambda path: np.savez_compressed(path, *PARTS),
+    "objects.npz": lambda path: np.savez(path, parts=np.array(PARTS, dtype=object)),
+    "mapping.npy": lambda path: np.save(path, ARRAYS),
+    "mapping.pkl": lambda path: path.write_bytes(pickle.dumps(ARRAYS)),
+}
+
+
+@pytest.mark.parametrize("name", WRITERS)
+def test_clients_get_the_examples_that_a_file_lists(tmp_path, name):
+    WRITERS[name](tmp_path / name)
+    assert rows(partitions.PartitionFile(str(tmp_path / name)), clients=11, validation=0) == list(map(sorted, PARTS))
+
+
+@pytest.mark.parametrize("parts", [PARTS, [*PARTS, PARTS[0]]])
+def test_validation_takes_examples_away_and_shifts_no_index(tmp_path, parts):
+    (tmp_path / "p").write_text(str(parts))
+    kept = set(rows(partitions.Iid(), clients=1)[0])
+    assert len(kept) == 180
+    assert rows(partitions.PartitionFile(str(tmp_path / "p")), clients=len(parts)) == [
+        sorted(kept & {*x}) for x in parts
+    ]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("[[0], [1]]", "set clients=2"),
+        ("[[1], [2], [200]]", "training examples are 0 to 199"),
+        ("[[1], [2], [-1]]", "client 2 has the index -1"),
+        ("{0: [1], 0: [2]}", "client 0 twice"),
+        ("{0: array([1, ..., 9])}", "in place of some indices"),
+        ("{0: list(range(3))}", "neither JSON nor plain data"),
+        ("0,5\n1,6\n2,7", "may be clients or indices"),
+        ("", "has no indices"),
+        pytest.param(str([[0]] * 100_001), "the limit is 100,000", id="many"),
+    ],
+)
+def test_a_wrong_file_gets_its_cause(tmp_path, text, message):
+    (tmp_path / "p").write_text(text)
+    with pytest.raises(fedsim.ConfigError, match=message):
+        rows(partitions.PartitionFile(str(tmp_path / "p")))
+
+
+def test_a_pickle_calls_nothing(tmp_path):
+    class Calling:
+        def __reduce__(self):
+            return os.mkdir, (str(tmp_path / "made"),)
+
+    np.savez(tmp_path / "p.npz", parts={0: Calling()})
+    with pytest.raises(fedsim.ConfigError, match="only plain values"):
+        partitions.PartitionFile(str(tmp_path / "p.npz"))
+    assert not (tmp_path / "made").exists()

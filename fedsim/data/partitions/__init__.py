@@ -13,6 +13,7 @@ from fedsim.data.partitions.by_label import AppflClass, Dirichlet, DualDirichlet
 from fedsim.data.partitions.by_size import Iid, Size
 from fedsim.data.partitions.counts import apportion, top_up
 from fedsim.data.partitions.equal_dirichlet import EqualDirichlet
+from fedsim.data.partitions.file import PartitionFile
 from fedsim.data.partitions.flwr import FlwrDatasets
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.partitions.sampled import Sampled, SampledSpread
@@ -28,6 +29,7 @@ __all__ = [
     "LabelTable",
     "Natural",
     "Partition",
+    "PartitionFile",
     "Pathological",
     "Sampled",
     "SampledSpread",

@@ -39,6 +39,9 @@ class LabelTable:
     numbers: Mapping[int, int] | None = None
     """The number that the user has given to each of ``ids``; None if the clients are not numbered."""
 
+    _fedsim_origin: tuple[Indices, int] | None = None
+    """The position of each example in the whole training set, and the size of that set; None if the table has all."""
+
     def __init__(self, labels: NDArray[Any], classes: int | None, ids: Indices | None = None) -> None:
         self._labels = labels if classes is None else np.asarray(labels, dtype=np.int64)
         self._classes = classes

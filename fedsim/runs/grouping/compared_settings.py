@@ -212,7 +212,7 @@ def with_hashes(run: Run, values: dict[str, Any]) -> ComparedSettings:
         values[DATA_HASH] = loaded
         texts[DATA_HASH] = values[DATA_HASH][:8] + ("" if path is None else f" ({path})")
     trace_hashes = dict(manifest.get("traces") or {})  # by the class name of the device model
-    for part in (*DEVICE_MODELS, "topology"):
+    for part in (*DEVICE_MODELS, "topology", "partition"):
         class_name = str(values.get(f"{part}._target_")).rpartition(".")[2]
         trace_hash = trace_hashes.get(class_name)
         if trace_hash is not None:

@@ -21,6 +21,7 @@ from rich.table import Table
 from rich.text import Text
 from typing_extensions import override
 
+from fedsim.problems.data_use import opening_lines
 from fedsim.runs.results import format_seconds, main_metric
 
 if TYPE_CHECKING:
@@ -122,7 +123,7 @@ class LiveProgress:
         """Show the progress of a simulation, unless this was done a moment ago."""
         if not self._has_begun:
             self._has_begun = True
-            for line in getattr(sim.problem, "data_summary", ()):
+            for line in opening_lines(sim.problem):
                 self.print(line)
         if time.monotonic() >= self._due:
             self.show(completed_share(sim), status_line(sim))

@@ -19,6 +19,7 @@ from fedsim.communication.renyi import ORDERS, divergences
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import needs_seeding
 from fedsim.data.partitions import Sampled
+from fedsim.data.partitions.file import OverlappingSpread
 from fedsim.devices.availability import LabelCorrelated
 from fedsim.problems.architectures import each_model, with_architecture
 from fedsim.problems.scoring.measures import has_ignored
@@ -149,7 +150,8 @@ def _leaks(sim: Simulation) -> dict[str, object]:
         GROUPS: getattr(problem, "has_groups", False),
         # Other problems evaluate the objective on the training examples.
         CLIENT_METRICS: problem.client_parts or sim.evaluation.is_at_sites or not isinstance(problem, Supervised),
-        SHARED_EXAMPLES: isinstance(getattr(problem, "partition", None), Sampled),
+        SHARED_EXAMPLES: isinstance(getattr(problem, "partition", None), Sampled)
+        or isinstance(getattr(problem, "spread", None), OverlappingSpread),
         LABELS_ONLINE: isinstance(sim.system.availability, LabelCorrelated),
         DATA_IN_MODEL: isinstance(problem, Supervised) and gradients_of(problem).initialised_from_data,
     }
