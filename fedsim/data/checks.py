@@ -27,6 +27,9 @@ SAMPLE = 20_000
 SMALLEST_SITE, ROWS_OF_SITE = 20, 2000
 """Sites with fewer rows than the first number are not compared with the others, and larger ones by a sample."""
 
+MISSING_CODES = (-9999, -999, -99, -9, 99, 999, 9999)
+"""Numbers that often stand for a missing value."""
+
 _DRAW = Randomness(0)
 
 
@@ -67,7 +70,10 @@ def check_data(
     groups = None if data.ties is None or data.ties.groups is None else data.ties.groups[order]
     compared, site = _compared_rows(sites)
     dates: dict[str, NDArray[np.float64]] = {}
+    coded: dict[int, list[str]] = {}
     for column in _columns(data):
+        for code in _missing_codes(column.values[order]) if column.kind == "number" else ():
+            coded.setdefault(code, []).append(column.name)
         if any(_gives_away(column.values[order], column.kind, y, are_classes, groups) for y, are_classes in labels):
             leaks.append(column.name)
             continue
@@ -84,6 +90,11 @@ def check_data(
             f"column {shown(later)} minus column {shown(earlier)} gives the label away; are both known when a "
             "prediction is needed?"
         )
+    lines += [
+        f"{code} is far from the other values of {listed(names)}; if it stands for a missing value, set "
+        f"data.missing={code} data.fill=median"
+        for code, names in coded.items()
+    ]
     lines += list(odd.values())[:10]
     if others := list(odd)[10:]:
         lines.append(f"further columns are constant or far off at a site: {listed(others, 20)}")
@@ -140,6 +151,15 @@ def _gives_away(x: NDArray[Any], kind: str, y: NDArray[Any], are_classes: bool, 
     # Numbers that separate the classes by thresholds have one change for each threshold.
     changes = max(0, int((y[1:] != y[:-1])[is_pair].sum()) - (0 if by_value else np.count_nonzero(shares) - 1))
     return bool(by_chance >= 15 and changes + np.sqrt(changes) <= 0.05 * by_chance)
+
+
+def _missing_codes(values: NDArray[Any]) -> Iterator[int]:
+    """Yield the repeated codes that are the only negative value, or further from the others than their range."""
+    for code in {round(values.min()), round(values.max())}.intersection(MISSING_CODES):
+        others = values[np.abs(values - code) > 0.01]  # undoing the scaling leaves a small error
+        span = np.ptp(others) if 0 < len(others) <= len(values) - 3 else 0
+        if span and (code < -0.01 < others.min() or np.abs(others - code).min() > span):
+            yield code
 
 
 def _compared_rows(sites: Sites | None) -> tuple[NDArray[np.int64], NDArray[np.int64]]:

@@ -15,7 +15,7 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import EARLIER, SCALINGS, Encoding
 from fedsim.data.files.image_files import ImageFiles, raw_pixels
-from fedsim.data.files.image_paths import Labelled, describe_left_out, labelled_images
+from fedsim.data.files.image_paths import BOXES, UNLABELLED, Labelled, describe_left_out, labelled_images
 from fedsim.data.files.pixels import DecodingStep
 from fedsim.data.image_source import ImageSource
 from fedsim.data.scaling import Bytes
@@ -100,7 +100,8 @@ class ImageFolder(ImageSource):
         steps: Steps = Counter()
         data = (self._load_lazily if self.lazy else self._load_all)(files, labels, clients, encoding, steps)
         notes = describe_left_out(left_out)
-        if within := [each for names in left_out.values() for each in names if os.sep in each]:  # not a README
+        unexpected = [names for reason, names in left_out.items() if reason not in (BOXES, UNLABELLED)]
+        if within := [each for names in unexpected for each in names if os.sep in each]:  # not a README
             warn_once(f"{name}: {counted(len(within), 'file')} left out, such as {shown(within[0])}")
         read = [f"{count:,} of {len(files):,} images {step.value}" for step, count in steps.items()]
         return data.described(*read, *notes, kind="images", **({"as_stored": True} if as_stored else {}))
@@ -141,6 +142,11 @@ class ImageFolder(ImageSource):
     def _check_nesting(self, images: list[Labelled]) -> None:
         """Report folders that are probably no classes, because they contain nothing but further folders."""
         level = int(self.clients)
+        if self.clients and {each.folders[1] for each in images} == {"images"}:
+            raise ConfigError(
+                f"data.clients=true: the only class in {self.path} would be 'images'; leave out data.clients and "
+                "partition=natural"
+            )
         if any(len(each.folders) == level + 1 for each in images):
             return
         outer, inner = (sorted({each.folders[at] for each in images}) for at in (level, level + 1))
@@ -149,10 +155,10 @@ class ImageFolder(ImageSource):
                 f"data.path={self.path}: holds only the folder {images[0].folders[0]}, which would be the only "
                 f"{'client' if self.clients else 'class'}; give the folder that holds one folder for each"
             )
-        if not self.clients and len({each.folders[:2] for each in images}) > len(inner):
+        if not self.clients and len({each.folders[:2] for each in images}) > len(inner) and inner != ["images"]:
             warn_once(
                 f"data.path={self.path}: the classes are {listed(outer, 3)}; if these are clients, and "
-                f"{shown(inner[0])} is a class, add data.clients=true partition=natural"
+                f"{shown(inner[0])} is a class, add data.clients=true partition=natural clients={len(outer)}"
             )
 
 

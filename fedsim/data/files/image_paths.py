@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import os
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, error_text
 from fedsim.data.files.pixels import is_image
 from fedsim.data.files.splits import SPLITS, UNUSED_VALIDATION
 from fedsim.data.summary import listed
+from fedsim.data.tables.charsets import read_utf8
 
 IMAGE_SUFFIXES = (".bmp", ".gif", ".jpeg", ".jpg", ".pgm", ".png", ".ppm", ".tif", ".tiff", ".webp")
 """Files with these ends must be images. Other files are images if Pillow identifies their content."""
@@ -21,6 +23,11 @@ SYSTEM_NAMES = ("__macosx", "@eadir", "$recycle.bin", "thumbs.db", "desktop.ini"
 
 MAXIMUM_DEPTH = 32
 """Maximum number of folders within each other that are searched."""
+
+ANNOTATIONS = os.path.join("val", "val_annotations.txt")
+
+NO_IMAGE, UNLABELLED, BOXES = "no image that Pillow decodes", "test images without a class", "bounding boxes"
+"""Reasons for leaving files out."""
 
 LeftOut = dict[str, list[str]]
 """The relative paths of the files that are not used, by the reason."""
@@ -43,7 +50,7 @@ def find_images(root: Path) -> tuple[list[Path], LeftOut]:
         elif path.suffix.lower() in IMAGE_SUFFIXES or (os.path.isfile(path) and is_image(path)):
             images.append(path)
         else:
-            left_out["no image that Pillow decodes"].append(path)
+            left_out[BOXES if path.name == f"{path.parent.name}_boxes.txt" else NO_IMAGE].append(path)
     return images, {reason: [str(each.relative_to(root)) for each in paths] for reason, paths in left_out.items()}
 
 
@@ -101,9 +108,32 @@ def labelled_images(root: Path, clients: bool) -> tuple[list[list[Labelled]], Le
             parts[part].append(Labelled(image.path, folders))
     if not parts["train"]:
         raise _no_images(root, clients, describe_left_out(left_out))
+    if not clients and all(each.folders[0] != "images" for each in parts["train"]):
+        # Tiny-ImageNet has the classes of val/images in a file, and none for test/images.
+        parts["val"] = _annotated(root, parts["val"], left_out)
+        for part in ("val", "test"):
+            if all(each.folders == ("images",) for each in parts[part]):
+                for image in parts.pop(part):
+                    leave_out(UNLABELLED if part == "test" else f"without a class, as there is no {ANNOTATIONS}", image)
     for image in parts["val"] if parts["test"] else ():
         leave_out(UNUSED_VALIDATION, image)
     return [each for each in (parts["train"], parts["test"] or parts["val"]) if each], left_out
+
+
+def _annotated(root: Path, images: list[Labelled], left_out: LeftOut) -> list[Labelled]:
+    """Give the images in ``val/images`` their classes from ``ANNOTATIONS``, and remove that file from ``left_out``."""
+    where = f"data.path={root}: {ANNOTATIONS}"
+    if ANNOTATIONS not in left_out.get(NO_IMAGE, ()) or {each.folders[0] for each in images} != {"images"}:
+        return images
+    left_out[NO_IMAGE].remove(ANNOTATIONS)
+    try:
+        lines = read_utf8(where, root / ANNOTATIONS)[0].decode().splitlines()
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"{where} cannot be read ({error_text(error)})") from None
+    classes = {cells[0]: cells[1] for line in lines if len(cells := re.findall(r'[^\s,;"]+', line)) > 1}
+    if lacking := [each.path.name for each in images if each.path.name not in classes]:
+        raise ConfigError(f"{where} lacks {listed(lacking, 3)}; add a line with the name and the class of each")
+    return [Labelled(each.path, (classes[each.path.name],)) for each in images]
 
 
 def _level_of_splits(folders: list[tuple[str, ...]], depth: int) -> int | None:
@@ -124,7 +154,7 @@ def _level_of_splits(folders: list[tuple[str, ...]], depth: int) -> int | None:
 
 def describe_left_out(left_out: LeftOut) -> list[str]:
     """Return a line for each reason, with the number of files and the first of them."""
-    return [f"left out {listed(names, 3)}: {reason}" for reason, names in left_out.items()]
+    return [f"left out {listed(names, 3)}: {reason}" for reason, names in left_out.items() if names]
 
 
 def _no_images(folder: Path, clients: bool, notes: Sequence[str] = ()) -> ConfigError:

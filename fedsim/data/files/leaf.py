@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -78,8 +80,8 @@ class Leaf(ImageSource):
     def load(self, targets: str = "classes", encoding: Encoding | None = None) -> Dataset:
         """Read the examples. Arguments are those of :meth:`fedsim.Dataset.from_arrays`."""
         name, notes = f"data.path={self.path}", list[str]()
-        train, train_y, users = _leaf_part(self.path, "train", notes)
-        test, test_y, test_users = _leaf_part(self.path, "test", notes)
+        train, train_y, users = _leaf_part(self.path, "train", notes, np.float64)
+        test, test_y, test_users = _leaf_part(self.path, "test", notes, np.float64)
         label_names, inputs = None, {"kind": "leaf", "item": self.item, "size": self.size}
         x: Any = [*train, *test]  # converted together, so that a character has the same code in both
         if self.item is not None:
@@ -87,6 +89,11 @@ class Leaf(ImageSource):
                 x = [each[self.item] for each in x]
             except (IndexError, TypeError):
                 raise ConfigError(f"data.item={self.item}: an example of {self.path} has no such item") from None
+        elif isinstance(x[0], list) and x[0] and all(isinstance(each, str) for each in x[0]):
+            raise ConfigError(
+                f"{name}: each example is a list of {len(x[0])} texts; choose one by data.item, from 0 (for Sent140: "
+                "data.item=4 data.length=140)"
+            )
         if self.images is not None:
             x = read_images([Path(self.images, str(each)) for each in x], self.size, encoding is EARLIER)
         elif any(isinstance(each, str) for each in x):
@@ -123,12 +130,16 @@ class Leaf(ImageSource):
             character_labels: labels of one character, which get codes, too.
             known: the characters of another data set's encoding, whose codes are used; None for those that occur.
         """
+        if str(texts[0]).lower().endswith(IMAGE_SUFFIXES):
+            raise ConfigError(f"data.path={self.path}: the examples name images; give their folder, data.images")
         lengths = {len(each) if isinstance(each, str) else -1 for each in texts}  # -1 stands for "not a text"
         if -1 in lengths or (self.length is None and len(lengths) > 1):
-            what = "not all texts; give data.item" if -1 in lengths else "of several lengths; give data.length"
+            what = (
+                "not all texts; correct or remove the others"
+                if -1 in lengths
+                else "of several lengths; give data.length"
+            )
             raise ConfigError(f"data.path={self.path}: the examples are {what}")
-        if texts[0].lower().endswith(IMAGE_SUFFIXES):
-            raise ConfigError(f"data.path={self.path}: the examples name images; give their folder, data.images")
         length = self.length or max(lengths)
         check_fits(f"data.path={self.path}", f"{len(texts):,} texts of {length:,} characters", 12 * len(texts) * length)
         joined = "".join(each[:length].ljust(length) for each in texts)
@@ -155,15 +166,16 @@ def _leaf_folder(path: str | None) -> str:
     return folder
 
 
-def _leaf_part(folder: str, part: str, notes: list[str]) -> tuple[list[Any], list[Any], list[str]]:
+def _leaf_part(folder: str, part: str, notes: list[str], dtype: Any) -> tuple[list[Any], list[Any], list[str]]:
     """Read the examples in the folder ``train`` or ``test``, their labels, and the user of each example.
 
-    Lines about files and users that were left out, or read twice, are added to ``notes``.
+    Lines about files and users that were left out, or read twice, are added to ``notes``. Examples of floats
+    become arrays of ``dtype``.
     """
     examples: list[Any] = []
     labels: list[Any] = []
     users: list[str] = []
-    for user, x, y in read_leaf(Path(folder, part), notes):
+    for user, x, y in _read_folder(Path(folder, part), notes, dtype):
         examples += x
         labels += y
         users += [user] * len(x)
@@ -182,7 +194,10 @@ def read_leaf(folder: Path, notes: list[str] | None = None) -> Iterator[tuple[st
     Raises:
         ConfigError: if the folder has no json file, or a file has another format.
     """
-    notes = [] if notes is None else notes
+    return _read_folder(folder, [] if notes is None else notes, None)
+
+
+def _read_folder(folder: Path, notes: list[str], dtype: Any) -> Iterator[tuple[str, list[Any], list[Any]]]:
     entries = sorted(each for each in folder.glob("*") if not each.name.startswith("."))
     files = [each for each in entries if each.suffix == ".json"]
     files = files or [each for each in entries if each.suffix.lower() == ".json"]
@@ -194,8 +209,9 @@ def read_leaf(folder: Path, notes: list[str] | None = None) -> Iterator[tuple[st
     twice: dict[str, None] = {}
     empty = 0
     for path in files:
-        for user, x, y in _users(path, notes):
-            key = user, hashlib.sha256(repr((x[:1], x[-1:], y)).encode()).digest()
+        for user, x, y in _users(path, notes, dtype):
+            ends = [each.tobytes() if isinstance(each, np.ndarray) else each for each in x[:1] + x[-1:]]
+            key = user, hashlib.sha256(repr((ends, y)).encode()).digest()
             if x and key in seen:
                 twice[path.name if seen[key] == path else f"{seen[key].name} and {path.name}"] = None
             seen[key] = path
@@ -208,14 +224,15 @@ def read_leaf(folder: Path, notes: list[str] | None = None) -> Iterator[tuple[st
         notes.append(f"left out in {folder.name}/: {counted(empty, 'user')} without examples")
 
 
-def _users(path: Path, notes: list[str]) -> Iterator[tuple[str, list[Any], list[Any]]]:
+def _users(path: Path, notes: list[str], dtype: Any) -> Iterator[tuple[str, list[Any], list[Any]]]:
     """Yield the name, the examples and the labels of each user in one file."""
     wanted = "LEAF's json"
 
     def as_mapping(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         if doubled := [key for key, count in Counter(key for key, _ in pairs).items() if count > 1]:
             _warn(path, notes, f"{path.name} has the key {shown(doubled[0])} twice, and only the last is read")
-        return dict(pairs)
+        # Converted while the file is parsed, because a float in a list takes 32 bytes.
+        return {key: _compact(each, dtype) if dtype and key == "x" else each for key, each in pairs}
 
     try:
         content = json.loads(read_utf8(f"data.path={path}", path)[0], object_pairs_hook=as_mapping)
@@ -240,6 +257,22 @@ def _users(path: Path, notes: list[str]) -> Iterator[tuple[str, list[Any], list[
         yield user, x, y
     if isinstance(content["user_data"], dict) and (unlisted := set(content["user_data"]) - dict(users).keys()):
         _warn(path, notes, f"{path.name} has examples of {listed(sorted(unlisted))}, left out because users lacks them")
+
+
+def _compact(examples: Any, dtype: Any) -> Any:
+    """Return rows of floats as an array, and anything else unchanged."""
+    with suppress(LookupError, TypeError, ValueError):
+        if not isinstance(examples[0][0], str) and (array := np.asarray(examples)).dtype.kind == "f":
+            return array.astype(dtype, copy=False)
+    return examples
+
+
+def _squared_deviations(values: NDArray[np.float32], mean: float) -> float:
+    """Return the sum that ``np.std`` forms of flat values, in its order, but without its copy of all in float64."""
+    if len(values) <= 2**16:
+        return float(np.square(values.astype(np.float64) - mean).sum())
+    half = len(values) // 16 * 8
+    return _squared_deviations(values[:half], mean) + _squared_deviations(values[half:], mean)
 
 
 def _warn(path: Path, notes: list[str], text: str) -> None:
@@ -271,16 +304,21 @@ class Femnist(ImageSource):
     def load(self) -> Dataset:
         """Read the images, their labels and their writers."""
         name, notes = f"data.path={self.path}", list[str]()
-        train, train_y, writers = _leaf_part(self.path, "train", notes)
-        test, test_y, test_writers = _leaf_part(self.path, "test", notes)
-        pixels = self._pixels(train)
+        rows, train_y, writers = _leaf_part(self.path, "train", notes, np.float32)
+        train = self._pixels(rows)
+        del rows
+        rows, test_y, test_writers = _leaf_part(self.path, "test", notes, np.float32)
+        test = self._pixels(rows)
+        del rows
         # Dataset.from_arrays would round in another order, and results would differ from those of earlier versions.
-        mean, std = float(pixels.mean(dtype=np.float64)), float(pixels.std(dtype=np.float64)) or 1.0
+        mean = float(train.mean(dtype=np.float64))
+        std = math.sqrt(_squared_deviations(train.ravel(), mean) / train.size) or 1.0
         if given := given_moments(self.mean, self.std, 1):
             ((mean, std),) = given
-        train_x, test_x = (
-            torch.from_numpy((x - mean) / std).reshape(-1, 1, 28, 28) for x in (pixels, self._pixels(test))
-        )
+        for pixels in (train, test):
+            pixels -= mean
+            pixels /= std
+        train_x, test_x = (torch.from_numpy(each).reshape(-1, 1, 28, 28) for each in (train, test))
         fitted = Encoding(scaling="images", moments=((mean, std),), white=1)
         more: dict[str, Any] = {**self._own_fields(), "notes": tuple(notes), "fitted": fitted}
         more["test_clients"] = assign_test(name, test_writers, len(test))[1]

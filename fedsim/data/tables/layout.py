@@ -68,6 +68,12 @@ def first_data_row(rows: Sequence[Row], form: FileFormat, wanted: Collection[str
     wide = [at for at in filled if extent(rows[at]) >= width - 1 and filled[at] > width / 2]
     named = [at for at in list(filled)[:50] if filled[at] >= min(2, width - 1) and names_in(rows[at], wanted)]
     first = min([*wide[:1], *named[:1]], default=min(filled))
+    # Rows that begin with # may describe the columns, as in cBioPortal's files, and use some of their names.
+    below = next((at for at in filled if at >= first and not rows[at][0].startswith("#")), first)
+    if below > first and below in named and not _has_numbers(rows[below]):
+        above, names = ({plain_name(each) for each in rows[at]} & set(wanted) for at in (first, below))
+        if above and (above < names or (above == names and below > first + 1)):
+            return below + 1
     if first in named and extent(rows[first]) >= width:
         return first + 1
     # A title with commas may be as wide as the header, which then is the row with the wanted names and no numbers.

@@ -24,6 +24,9 @@ from fedsim.data.tables.settings import FileFormat
 
 BETWEEN = re.compile(r"[\s,\x1e]*")
 
+MOST_RARE_KEYS = 2000
+"""Limit on the keys that at most a tenth of the rows have. Each becomes a whole column, however small the file is."""
+
 REMEDY = "write one object for each row, as pandas does with to_json(orient='records', lines=True)"
 
 
@@ -57,6 +60,11 @@ def read_records(
                 raise ConfigError(f"{where}: row {count} has the key {shown(key)} twice; rename one")
             column[count] = value
     check_fits(where, f"{count:,} rows of {len(columns):,} keys", 8 * count * len(columns), REMEDY)
+    if (rare := sum(10 * len(each) <= count for each in columns.values())) > MOST_RARE_KEYS:
+        raise ConfigError(
+            f"{where}: has {rare:,} keys that at most a tenth of the rows have, the limit is {MOST_RARE_KEYS:,}; "
+            "remove rare keys, or save the features as an array for data=npz"
+        )
     cells, lists = [], {}
     for name, column in columns.items():
         values = [column.get(row) for row in range(1, count + 1)]
