@@ -49,6 +49,7 @@ from .core.vectors import widened as widened
 from .data.dataset import Dataset as Dataset
 from .data.hashing import content_sha256 as content_sha256
 from .devices import System as System
+from .devices.graphs import Graph as Graph
 from .federation import SERVER as SERVER
 from .federation import Federation as Federation
 from .federation import Reply as Reply

@@ -71,6 +71,8 @@ def metropolis(adjacency: Adjacency) -> Tensor:
     """Return the mixing matrix ``[n, n]`` with Metropolis weights in float64; see the top of this module."""
     if not isinstance(adjacency, np.ndarray):
         return _sparse_metropolis(adjacency)
+    adjacency = adjacency.copy()
+    np.fill_diagonal(adjacency, False)  # a peer is no neighbour of itself
     degree = adjacency.sum(axis=1)
     weights = np.where(adjacency, 1.0 / (1.0 + np.maximum(degree[:, None], degree[None, :])), 0.0)
     np.fill_diagonal(weights, 1.0 - weights.sum(axis=1))

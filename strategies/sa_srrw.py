@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim import Draw, Federation, LocalSGD, Reply, Ring, Strategy, Topology, check_number, only_uniform
+from fedsim import Draw, Federation, Graph, LocalSGD, Reply, Ring, Strategy, Topology, check_number, only_uniform
 
 
 def next_probabilities(adjacency: Any, client: int, visits: NDArray[np.float64], alpha: float) -> NDArray[np.float64]:
@@ -84,7 +84,8 @@ class SelfRepellentWalk(Strategy):
     ) -> None:
         local = local if local is not None else LocalSGD()
         super().__init__(local.replace(steps=1 if local.steps is None else local.steps))
-        self.topology = topology if topology is not None else Ring()
+        topology = topology if topology is not None else Ring()
+        self.topology = topology if hasattr(topology, "check") else Graph(topology)
         self.weighting = only_uniform(weighting, "the model visits all clients equally often")
         self.alpha = check_number("alpha", alpha, minimum=0, maximum=1000)
         self.visit_decay = check_number("visit_decay", visit_decay, above=0.5, maximum=1)

@@ -1,2 +1,2 @@
-# The graph in a file with one edge per line
+# Your own graph: a file of edges or neighbours, an adjacency or mixing matrix, GML or GraphML
 _target_: fedsim.devices.edges.EdgeFile

@@ -6,15 +6,18 @@ import csv
 import hashlib
 import re
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+from torch import Tensor
 from typing_extensions import override
 
-from fedsim.core.checks import check_path, suggest
+from fedsim.core.checks import check_choice, check_path, suggest
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.randomness import Draw
-from fedsim.devices.names import ClientNames, positions_of
+from fedsim.devices.graphs import Graph, in_order, warn_of_parts
+from fedsim.devices.names import ClientNames, plain_id, positions_of
 from fedsim.topology import Adjacency, Topology, _graph
 
 __all__ = ["EdgeFile"]
@@ -25,38 +28,57 @@ PEER_COLUMNS = (
 )  # fmt: skip
 """Usual names of the two columns in a header, in lower case and without punctuation."""
 
+BYTES_PER_CELL = 200
+"""Memory that a cell takes while a file is read."""
+
 ROW_NUMBERS = ("", "id", "index", "row", "rowid", "unnamed0", "edge", "edgeid")
 """Names of a first column that numbers the rows."""
 
 
 class EdgeFile(Topology):
-    """The graph in a text file, which has a line with two neighbours for each edge. Edges hold in both directions.
+    """The graph in a file: a list of edges or of neighbours, an adjacency or mixing matrix, GML, GraphML or JSON.
 
-    Peers are given by their numbers from 0, or by their names in the data, and separated by a comma, semicolon, tab or
+    Nodes become clients as in :class:`~fedsim.devices.graphs.Graph`.
+
+    A list of edges has a line with two numbers or names for each edge, separated by a comma, semicolon, tab or
     space. They are in the columns that a header calls ``source`` and ``target``, or ``from`` and ``to``, and otherwise
     in the first two besides row numbers. Comments begin with ``#``.
 
     Args:
         path: the file.
+        rows: what the rows of a text file are: ``edges``, ``neighbours`` (a peer, then its neighbours) or ``matrix``;
+            None takes them as edges, unless they clearly have one of the other forms.
     """
 
     _client_names: tuple[str, ...] | None = None
+    _fedsim_graph: Graph | None = None
+    """The content of a file that is no list of edges."""
 
-    def __init__(self, path: str | None = None) -> None:
+    def __init__(self, path: str | None = None, rows: str | None = None) -> None:
         if path is None:
             raise ConfigError("path=null: give a file with a line such as 0,1 for each edge")
         self.path = str(check_path("path", path))
-        self._rows = _read_rows(f"path={self.path}", Path(self.path))
-        self.sha256 = hashlib.sha256(repr([row[1:] for row in self._rows]).encode()).hexdigest()
+        if rows is not None:
+            check_choice("rows", rows, ("edges", "neighbours", "matrix"))
+        graph, self._rows = _read(f"path={self.path}", Path(self.path), rows)
+        if graph is None:
+            self.sha256 = hashlib.sha256(repr([row[1:] for row in self._rows]).encode()).hexdigest()
+        else:
+            self._fedsim_graph = Graph(graph, f"topology.path={self.path}")
+            self.sha256 = self._fedsim_graph.sha256
         self._edges: dict[int, NDArray[np.int64]] = {}
         """Results of :meth:`_edges_of`, which each gossip step needs."""
 
     def use_client_names(self, names: ClientNames) -> None:
         """Let the file name peers as the data do."""
         self._client_names, self._edges = names(), {}
+        if self._fedsim_graph:
+            self._fedsim_graph.use_client_names(names)
 
     def is_numbered(self) -> bool:
         """Return whether the file gives peers by their numbers in the run, and not by their names in the data."""
+        if self._fedsim_graph:
+            return self._fedsim_graph.is_numbered()
         return self._client_names is None or max(positions_of(self._cells(), self._client_names)) < 0
 
     def _cells(self) -> list[str]:
@@ -64,23 +86,45 @@ class EdgeFile(Topology):
 
     @override
     def check(self, peers: int) -> None:
-        self._edges_of(peers)
+        (self._fedsim_graph or self)._edges_of(peers)
 
     @override
     def adjacency(self, peers: int, draw: Draw) -> Adjacency:
+        if self._fedsim_graph:
+            return self._fedsim_graph.adjacency(peers, draw)
         return _graph(peers, *self._edges_of(peers).T)
+
+    @override
+    def mixing_matrix(self, peers: int, draw: Draw, round: int = 0) -> Tensor:
+        if self._fedsim_graph and self._fedsim_graph._weights is not None:
+            return self._fedsim_graph.mixing_matrix(peers, draw, round)
+        return super().mixing_matrix(peers, draw, round)
+
+    def _fedsim_nodes(self, peers: int) -> tuple[str, ...]:
+        """Return what the file calls each peer, if it does not use the names in the data."""
+        cells = list(map(plain_id, self._cells()))
+        first, nodes = cells[:2], set(cells[2:])
+        are_numbers = any(map(str.isdecimal, nodes or first))
+        may_be_header = nodes.isdisjoint(first) and not any(map(str.isdecimal, first))
+        if not (may_be_header and (are_numbers or len(nodes) == peers or _peer_columns(first))):
+            nodes.update(first)
+        if not nodes or (are_numbers and ("0" in nodes or len(nodes) != peers or not all(map(str.isdecimal, nodes)))):
+            return tuple(map(str, range(peers)))
+        if len(nodes) != peers:
+            raise ConfigError(
+                f"topology.path={self.path}: has {len(nodes)} peers, but clients={peers}; set clients={len(nodes)}"
+            )
+        return in_order(nodes)
 
     def _edges_of(self, peers: int) -> NDArray[np.int64]:
         """Return the two peers of each edge, ``[edges, 2]``."""
-        from scipy.sparse import coo_array, csgraph
-
         from fedsim.data.summary import shown
 
         if peers in self._edges:
             return self._edges[peers]
         where, rows, names = f"topology.path={self.path}", self._rows, self._client_names
         if is_numbered := self.is_numbered():
-            names = tuple(map(str, range(peers)))
+            names = self._fedsim_nodes(peers)
         assert names is not None
         edges = np.array(positions_of(self._cells(), names)).reshape(-1, 2)
         if len(rows) > 1 and edges[0].max() < 0 and not any(each.isdigit() for each in rows[0][1:]):  # a header
@@ -94,24 +138,56 @@ class EdgeFile(Topology):
         if peers > 1 and not is_linked.all():
             fewer = f", or set clients={edges.max() + 1}" if is_linked[: edges.max() + 1].all() else ""
             raise ConfigError(f"{where}: peer {shown(names[is_linked.argmin()])} has no neighbour; add an edge{fewer}")
-        graph = coo_array((np.ones(len(edges)), (edges[:, 0], edges[:, 1])), shape=(peers, peers))
-        if (parts := csgraph.connected_components(graph, directed=False)[0]) > 1:
-            warn_once(f"{where}: the graph has {parts} parts without an edge between them, so peers never agree")
+        warn_of_parts(where, peers, edges)
         self._edges[peers] = edges
         return edges
 
 
-def _read_rows(where: str, path: Path) -> list[tuple[int, str, str]]:
+def _read(where: str, path: Path, kind: str | None) -> tuple[Any, list[tuple[int, str, str]]]:
+    """Return the argument for a :class:`Graph`, or else None and the rows of a list of edges."""
+    from fedsim.data.tables.layout import extent
+    from fedsim.devices import graph_files  # late, because NetworkX and pandas take a second
+
+    if not path.is_file():
+        raise ConfigError(f"{where}: there is no such file")
+    text = None if path.suffix.lower() == ".npy" else _read_text(where, path)
+    graph = graph_files.read_npy(where, path) if text is None else graph_files.parse_document(where, text)
+    if text is None or graph is not None:
+        if kind:
+            warn_once(f"topology.rows={kind}: has no effect, because {path} is no text file of rows")
+        return graph, []
+    lines, count = _cells_of(where, text), None
+    if (
+        len(lines) > 1
+        and extent(lines[0][1]) == 1
+        and re.fullmatch(r"[1-9]\d{0,8}", lines[0][1][0])
+        and kind != "neighbours"
+    ):
+        count = int(lines.pop(0)[1][0])
+    if cells := [each[: extent(each)] for _, each in lines]:
+        if kind in (None, "matrix"):
+            graph = graph_files.as_matrix(where, cells, kind is not None)
+        if graph is None and kind in (None, "neighbours"):
+            graph = graph_files.as_neighbours(cells, kind is not None)
+    rows = _edge_rows(where, lines) if graph is None else []
+    if count and count != (found := len({each for row in rows for each in row[1:]} or graph)):
+        raise ConfigError(f"{where}: begins with {count} as the number of peers, but has {found}; correct that line")
+    return graph, rows
+
+
+def _edge_rows(where: str, lines: list[tuple[int, list[str]]]) -> list[tuple[int, str, str]]:
     """Return the number and the two peers of each line with an edge. The first line may be a header."""
-    lines = _read_cells(where, path)
     skipped, columns = _find_columns([cells for _, cells in lines]) if lines else (0, (0, 1))
     rows = []
     for number, cells in lines[columns != (0, 1) :]:
-        one, other = (cells[at] if at < len(cells) else "" for at in columns)
+        one, other = (_whole(cells[at]) if at < len(cells) else "" for at in columns)
         if not (one and other):
             raise ConfigError(f"{where}: row {number} must have two peers in {_named(columns)}, such as 0,1")
         if any(cell for at, cell in enumerate(cells) if at >= skipped and at not in columns):
-            warn_once(f"{where}: only {_named(columns)} are used; weights follow from the numbers of neighbours")
+            warn_once(
+                f"{where}: only {_named(columns)} are used; weights follow from the numbers of neighbours. "
+                "If the rows are no edges, set topology.rows=neighbours or matrix"
+            )
         rows.append((number, one, other))
     if not rows:
         raise ConfigError(f"{where}: has no edge; write a line such as 0,1 for each")
@@ -125,7 +201,7 @@ def _named(columns: tuple[int, int]) -> str:
 def _find_columns(lines: list[list[str]]) -> tuple[int, tuple[int, int]]:
     """Return how many columns only number the rows, and the two columns of the peers, given all cells."""
     header = [re.sub(r"[\W_]", "", each).casefold() for each in lines[0]]
-    pair = next((each for each in PEER_COLUMNS if set(each) <= set(header)), None)
+    pair = _peer_columns(header)
     if pair is not None and len(lines[-1]) == len(header) + 1 and _counts_rows(lines[1:]):
         header.insert(0, "")  # R's write.table gives its column of row numbers no name
     skipped = int(len(header) > 2 and header[0] in ROW_NUMBERS)
@@ -133,29 +209,44 @@ def _find_columns(lines: list[list[str]]) -> tuple[int, tuple[int, int]]:
     return skipped, (one, other)
 
 
+def _peer_columns(header: list[str]) -> tuple[str, str] | None:
+    return next((each for each in PEER_COLUMNS if set(each) <= set(header)), None)
+
+
 def _counts_rows(rows: list[list[str]]) -> bool:
     return all(cells[0] == str(number) for number, cells in enumerate(rows, 1))
 
 
-def _read_cells(where: str, path: Path) -> list[tuple[int, list[str]]]:
-    """Return the number and the cells of each line that is not empty or a comment."""
+def _read_text(where: str, path: Path) -> str:
     from fedsim.data.tables.charsets import read_utf8
 
-    if not path.is_file():
-        raise ConfigError(f"{where}: there is no such file")
     try:
-        lines = [
-            re.sub(r"(^|\s)#.*|\s\{.*\}\s*$", "", each)
-            for each in read_utf8(where, path, None)[0].decode().splitlines()
-        ]
-        separator = next((each for each in "\t;," if any(each in line for line in lines)), " ")
+        content = read_utf8(where, path, None)[0]
+    except ConfigError:
+        raise
+    except (OSError, EOFError, ValueError) as error:
+        raise ConfigError(f"{where}: cannot be read ({error_text(error)})") from None
+    return content.decode()
+
+
+def _cells_of(where: str, text: str) -> list[tuple[int, list[str]]]:
+    """Return the number and the cells of each line that is not empty or a comment."""
+    from fedsim.data.limits import check_fits
+
+    check_fits(where, "its cells", BYTES_PER_CELL * sum(map(text.count, "\n\t;, ")), "use a smaller graph")
+    lines = [re.sub(r"(^|\s)#.*|\s\{.*\}\s*$", "", each) for each in text.splitlines()]
+    separator = next((each for each in "\t;," if any(each in line for line in lines)), " ")
+    try:
         rows = [
             (number, next(csv.reader([line], delimiter=separator, skipinitialspace=True), []))
             for number, line in enumerate(lines, 1)
             if not line.startswith("sep=")
         ]
-    except ConfigError:
-        raise
-    except (OSError, EOFError, ValueError, csv.Error) as error:
+    except csv.Error as error:
         raise ConfigError(f"{where}: cannot be read ({error_text(error)})") from None
     return [(number, [each.strip() for each in cells]) for number, cells in rows if "".join(cells).strip()]
+
+
+def _whole(cell: str) -> str:
+    """Return ``12`` for ``1.200e+01``, which ``np.savetxt`` writes."""
+    return f"{float(cell):.15g}" if re.fullmatch(r"\d\.\d+e\+\d\d", cell) else cell

@@ -27,7 +27,7 @@ class Peers(Strategy):
 
     Args:
         local: the local rule: what clients compute when they train.
-        topology: the graph of neighbours; a ring by default.
+        topology: the graph of neighbours, also as a NetworkX graph or a matrix; a ring by default.
         weighting: must be ``"uniform"``, because gossip steps lead to the plain mean of all models. The setting exists
             so that other values are rejected with this reason.
         keep_variance: scale the weight matrices after each gossip step to the mean variance of those that were mixed.
@@ -56,9 +56,9 @@ class Peers(Strategy):
     ) -> None:
         super().__init__((local if local is not None else LocalSGD()).replace(uploads="model"))
         self.weighting = only_uniform(weighting, "peers agree on the plain mean of their models")
-        if topology is not None and (isinstance(topology, type) or not hasattr(topology, "check")):
-            raise ConfigError(f"topology={topology!r}: must be a Topology object")
-        self.topology = topology if topology is not None else Ring()
+        from fedsim.devices.graphs import as_topology
+
+        self.topology: Topology = Ring() if topology is None else as_topology(topology)
         self.keep_variance = check_bool("keep_variance", keep_variance)
         self.own_start = check_bool("own_start", own_start)
         self.models: Tensor
@@ -154,8 +154,12 @@ class Peers(Strategy):
 
     def mix_again(self, fed: Federation, models: Tensor) -> None:
         """Start another gossip step with the last graph, also if the topology draws a new one for every step."""
+        from fedsim.devices.graphs import check_mixing
+
         draw = fed.rng("topology", self.gossip_steps - 1)
-        self.exchange(fed, models, self.topology.mixing_matrix(fed.clients, draw, self.finished))
+        mixing_matrix = self.topology.mixing_matrix(fed.clients, draw, self.finished)
+        check_mixing(self.topology, mixing_matrix)
+        self.exchange(fed, models, mixing_matrix)
 
     def exchange(self, fed: Federation, models: Tensor, mixing_matrix: Tensor) -> None:
         """Start a gossip step with a mixing matrix ``[clients, clients]``."""

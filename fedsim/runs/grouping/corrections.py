@@ -53,6 +53,11 @@ def _has_own_code(run: Run) -> bool:
     return any(not str(each).startswith("fedsim.") for each in _values(run, "_target_"))
 
 
+def _has_own_topology(run: Run) -> bool:
+    graphs = [str(each.get("_target_")) for each in _values(run, "topology") if isinstance(each, Mapping)]
+    return any(not each.startswith("fedsim.") for each in graphs)
+
+
 def _has_foreign_module(run: Run) -> bool:
     models = [str(each.get("_target_")) for each in _values(run, "model") if isinstance(each, Mapping)]
     return any(not each.startswith("fedsim.problems.models.") for each in models)
@@ -329,6 +334,7 @@ CORRECTIONS = (
         and _had_data_at_nodes(run),
         "the metrics of a deployment's clients were measured on the server's examples",
     ),
+    CorrectedResult("0.6.0", _has_own_topology, "self-loops, if a topology has any, shrank the models of the peers"),
 )  # fmt: skip
 
 

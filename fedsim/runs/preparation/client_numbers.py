@@ -9,6 +9,7 @@ from fedsim.core.errors import warn_once
 from fedsim.data.encoding import IN_ORDER
 from fedsim.devices import System
 from fedsim.devices.edges import EdgeFile
+from fedsim.devices.graphs import Graph
 from fedsim.devices.traces import TraceAvailability, TraceCompute, TraceNetwork
 from fedsim.problems import Problem
 from fedsim.problems.labelled import LabelledProblem, client_number
@@ -59,8 +60,8 @@ def _ids(strategy: Strategy, attack: Attack) -> Iterator[str]:
     """Yield the settings that name clients by their numbers."""
     if attack.clients:
         yield "attack.clients"
-    if isinstance(topology := getattr(strategy, "topology", None), EdgeFile) and topology.is_numbered():
-        yield "topology.path"
+    if isinstance(topology := getattr(strategy, "topology", None), (EdgeFile, Graph)) and topology.is_numbered():
+        yield "topology.path" if isinstance(topology, EdgeFile) else "topology"
 
 
 def _lists(problem: Problem, system: System, strategy: Strategy) -> Iterator[str]:

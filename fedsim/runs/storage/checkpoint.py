@@ -47,7 +47,7 @@ RESERVE = "reserve"
 
 STATE_MODULES = re.compile(
     r"fedsim\.(aggregation|client|communication|core\.(checks|randomness|vectors)|federation|local_rules|optimizers"
-    r"|simulation|strategies|strategy|topology|training)(\.|$)"
+    r"|devices\.graphs|simulation|strategies|strategy|topology|training)(\.|$)"
 )
 """Modules and packages of fedsim whose objects every checkpoint may contain, as they are in the stored names of the
 classes. A crafted checkpoint cannot misuse the methods of these objects, because they neither start processes nor open

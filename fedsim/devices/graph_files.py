@@ -1,0 +1,125 @@
+"""Reads the files of graphs that are no lists of edges: GML, GraphML, JSON, matrices and lists of neighbours."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import networkx as nx
+import numpy as np
+import pandas as pd
+
+from fedsim.core.errors import ConfigError, error_text
+from fedsim.data.limits import check_bytes
+from fedsim.devices.names import plain_id
+from fedsim.topology import MAXIMUM_DENSE
+
+__all__: list[str] = []
+
+MOST_BYTES = 16 * 10**6
+"""Limit for the formats that NetworkX parses, which takes long."""
+
+AS_EDGES = "save it with a line such as 0,1 for each edge"
+
+BEGINNINGS = {"GraphML": r"\A\s*<(\?xml|graphml|!)", "GML": r"(?m)^[ \t]*graph\s*\[", "JSON": r'\A\s*(\{\s*"|\[\s*\[)'}
+
+
+def read_npy(where: str, path: Path) -> Any:
+    """Return the matrix in a file of NumPy."""
+    try:
+        matrix = np.lib.format.open_memmap(path, mode="r")
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"{where}: is no npy file of numbers ({error_text(error)}); {AS_EDGES}") from None
+    _check_peers(where, max(matrix.shape, default=0))
+    return matrix
+
+
+def parse_document(where: str, text: str) -> Any:
+    """Return the graph or the matrix in GML, GraphML or JSON; None for other text."""
+    kind = next((name for name, pattern in BEGINNINGS.items() if re.search(pattern, text[:10_000])), None)
+    if kind is None:
+        return None
+    check_bytes(where, len(text), MOST_BYTES, AS_EDGES)
+    try:
+        if kind == "JSON":
+            return _of_json(json.loads(text))
+        if kind == "GraphML":
+            graph = nx.parse_graphml(text.strip())
+        else:  # published files repeat edges without declaring a multigraph
+            graph = nx.parse_gml(re.sub(BEGINNINGS[kind], "graph [ multigraph 1 ", text, count=1), label=None)
+    except Exception as error:  # the parsers raise many types of errors
+        raise ConfigError(f"{where}: cannot be read as {kind} ({error_text(error)[:100]!r}); {AS_EDGES}") from None
+    labels = {node: str(each.get("label", each.get("name", node))) for node, each in graph.nodes(data=True)}
+    return nx.relabel_nodes(graph, labels) if len(set(labels.values())) == len(graph) else graph
+
+
+def _of_json(content: Any) -> Any:
+    if isinstance(content, list):
+        return nx.Graph(content) if len(content) != 2 == len(content[0]) else content
+    if "nodes" in content:
+        return nx.node_link_graph(content, edges="links" if "links" in content else "edges")
+    if not all(isinstance(each, list) and all(map(np.isscalar, each)) for each in content.values()):
+        raise ValueError("it must have a list of neighbours for each peer")
+    return nx.from_dict_of_lists({peer: list(map(str, others)) for peer, others in content.items()})
+
+
+def as_matrix(where: str, rows: list[list[str]], is_declared: bool) -> Any:
+    """Return the matrix in rows of cells, which may have names above and to the left; None if they may be edges."""
+    names, left = None, [plain_id(row[0]) for row in rows[1 : len(rows[0]) + 1]]
+    has_names = len(set(left)) == len(rows) - 1 and list(map(plain_id, rows[0][-len(left) :])) == left
+    if has_names and not _is_square(rows):
+        names, rows = [row[0] for row in rows[1:]], [row[1:] for row in rows[1:]]
+        is_declared |= len(names) > 3
+    elif len(rows) == len(rows[0]) + 1 == len(set(rows[0])) + 1 > 3:
+        names, rows = rows[0], rows[1:]
+    if _is_square(rows):
+        _check_peers(where, len(rows))
+        matrix = np.array([list(map(_number, row)) for row in rows])
+        is_weighted = (matrix == matrix.T).all() and not matrix.diagonal().any()
+        may_be_edges = len(rows) <= 2 and np.isin(matrix, (0, 1)).all()
+        if is_declared or (not may_be_edges and (np.abs(matrix).max() <= 1 or is_weighted)):
+            return pd.DataFrame(matrix, columns=names)
+    # Otherwise a damaged matrix would be taken for many edges between the peers 0 and 1.
+    elif is_declared or (3 < len(rows) < 2 * len(rows[-2]) and all(map(_has_only_weights, rows[-4:-1]))):
+        raise ConfigError(
+            f"{where}: a matrix must have a number in each cell, as many rows as columns, and the same names for both, "
+            "if any; for a list of edges, set topology.rows=edges"
+        )
+    return None
+
+
+def _has_only_weights(row: list[str]) -> bool:
+    return len(row) > 3 and all(abs(_number(each)) <= 1 for each in row[1:])
+
+
+def _is_square(rows: list[list[str]]) -> bool:
+    return all(len(row) == len(rows) and not np.isnan(list(map(_number, row))).any() for row in rows)
+
+
+def _number(cell: str) -> float:
+    try:
+        return float(cell.replace(",", "."))
+    except ValueError:
+        return {"true": 1.0, "false": 0.0}.get(cell.lower(), np.nan)
+
+
+def _check_peers(where: str, peers: int) -> None:
+    if peers > MAXIMUM_DENSE:
+        raise ConfigError(f"{where}: is a matrix of {peers:,} peers, the limit is {MAXIMUM_DENSE:,}; {AS_EDGES}")
+
+
+def as_neighbours(rows: list[list[str]], is_declared: bool) -> Any:
+    """Return the graph in rows of a peer and its neighbours; None if they may be edges with further columns."""
+    if all(re.search(r":(\s|$)", row[0]) for row in rows):
+        rows, is_declared = [[*row[0].rsplit(":", 1), *row[1:]] for row in rows], True
+    if not is_declared and (len({row[0] for row in rows} - {""}) < len(rows) or all(len(row) == 2 for row in rows)):
+        return None
+    graph = nx.DiGraph()
+    for row in rows:
+        nx.add_star(graph, [plain_id(name) for each in row if (name := each.strip(" []"))])
+    # Such a list has a row for each peer. It has each edge twice, or once, so that some peer stands alone.
+    is_twice = all(graph.has_edge(other, one) for one, other in graph.edges)
+    is_list = len(graph) == len(rows) and (is_twice or any(not others for others in graph.adj.values()))
+    return graph.to_undirected() if is_declared or is_list else None
