@@ -12,8 +12,9 @@ Traffic     2 d down (x, g), 1 d up per client and round
 Defaults    beta = 0.1, as in the code of FedCM (arXiv 2106.10874), which is the same method; the paper tunes beta.
             eta_g = 1 and uniform weights.
 Departures  This is the paper's Algorithm 1, except that clients may make different numbers of steps. The paper sets the
-            server's step by gamma = eta_g eta_l sum_i w_i K_i, here it is set by eta_g. Local momentum, weight decay
-            and a proximal term are rejected: they would become part of g, and be applied again in every later round.
+            server's step by gamma = eta_g eta_l sum_i w_i K_i, here it is set by eta_g. Local momentum and a proximal
+            term are rejected: they would become part of g, and be applied again in every later round.
+            Weight decay is part of F_i, so g_i(x) includes weight_decay x. ``local.clip`` limits the whole direction.
             Private parameters (``problem.private``) have no g, and follow g_i alone.
 
 With beta = 1 this is FedAvg. FedAvgM (arXiv 1909.06335) is another method, whose momentum is on the server.
@@ -55,6 +56,15 @@ def where_shared(ctx: Context, direction: Tensor, gradient: Tensor) -> Tensor:
     return direction if ctx.private is None else torch.where(ctx.private, gradient, direction)
 
 
+def with_decay(ctx: Context, gradient: Tensor, x: Tensor, weight_decay: float) -> Tensor:
+    """Return ``gradient + weight_decay x``, ``[n, d]``. It stays 0 for clients that have made all their steps."""
+    if not weight_decay:
+        return gradient
+    decay = weight_decay * x
+    decay[ctx.running :] = 0
+    return gradient + decay
+
+
 @dataclass
 class MomentumSteps(LocalSGD):
     """Local steps along a mixture of the client's gradient and the clients' mean direction of the last round.
@@ -67,16 +77,17 @@ class MomentumSteps(LocalSGD):
     """
 
     beta: float = 0.1
+    direction_has_weight_decay = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
         self.beta = check_number("beta", self.beta, above=0, maximum=1)
-        self.require_zero("momentum", "weight_decay", "prox", because="it would be applied again in every later round")
+        self.require_zero("momentum", "prox", because="it would be applied again in every later round")
         self.require_sgd("g is computed from the length of the clients' steps")
 
     def own_gradient(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
-        """Return g_i(x), computed by the wrapped local rule."""
-        return super().direction(ctx, x, batch)
+        """Return g_i(x): the direction of the wrapped local rule, with weight decay."""
+        return with_decay(ctx, super().direction(ctx, x, batch), x, self.weight_decay)
 
     def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
         """Return beta g_i(x) + (1 - beta) g^t."""
@@ -85,7 +96,8 @@ class MomentumSteps(LocalSGD):
 
     def as_correction(self, ctx: Context) -> Correction | None:
         """Declare the same direction for compiled steps."""
-        return Correction(self.beta, plus=(1 - self.beta) * ctx.message["momentum"]) if ctx.private is None else None
+        shared = Correction(self.beta, plus=(1 - self.beta) * ctx.message["momentum"])
+        return shared if ctx.private is None and not self.weight_decay else None
 
 
 class FedAvgMomentum(FedAvg):

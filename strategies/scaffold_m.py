@@ -14,11 +14,12 @@ State       d on every client that has taken part (c_i), 3 d on the server (x, c
 Traffic     2 d down (x, beta c + (1 - beta) g), 2 d up (Delta_i, c_i^+ - c_i) per client and round
 Defaults    beta = 0.1, as in the code of FedCM (arXiv 2106.10874); the paper tunes beta. eta_g = 1 and uniform weights.
 Departures  This is the paper's Algorithm 2, except that clients may make different numbers of steps. The paper sets the
-            server's step by gamma = eta_g eta_l sum_i w_i K_i, here it is set by eta_g. Local momentum, weight decay
-            and a proximal term are rejected: they would become part of g, and be applied again in every later round.
+            server's step by gamma = eta_g eta_l sum_i w_i K_i, here it is set by eta_g. Local momentum and a proximal
+            term are rejected: they would become part of g, and be applied again in every later round.
+            Weight decay is part of F_i, so g_i(x) includes weight_decay x. ``local.clip`` limits the whole direction.
             Private parameters (``problem.private``) have neither c nor g, and follow g_i alone.
 
-With beta = 1 this is SCAFFOLD.
+With beta = 1 this is SCAFFOLD, except that SCAFFOLD adds weight decay after the clipping and leaves it out of c_i.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ from fedsim import (
 )
 
 from .fedavg import FedAvg
-from .fedavg_m import where_shared
+from .fedavg_m import where_shared, with_decay
 from .scaffold import Scaffold, ScaffoldSteps
 
 
@@ -60,12 +61,17 @@ class ScaffoldMomentumSteps(ScaffoldSteps):
     """
 
     beta: float = 0.1
+    direction_has_weight_decay = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
         self.beta = check_number("beta", self.beta, above=0, maximum=1)
-        self.require_zero("momentum", "weight_decay", "prox", because="it would be applied again in every later round")
+        self.require_zero("momentum", "prox", because="it would be applied again in every later round")
         self.require_sgd("g is computed from the length of the clients' steps")
+
+    def own_gradient(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
+        """Return g_i(x): the direction of the wrapped local rule, with weight decay."""
+        return with_decay(ctx, super().own_gradient(ctx, x, batch), x, self.weight_decay)
 
     def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
         """Return beta (g_i(x) - c_i) + (beta c + (1 - beta) g^t)."""
@@ -75,7 +81,7 @@ class ScaffoldMomentumSteps(ScaffoldSteps):
     def as_correction(self, ctx: Context) -> Correction | None:
         """Declare the same direction for compiled steps."""
         shared = Correction(self.beta, ctx.state["control"], ctx.message["correction"], self.gradient_sum)
-        return shared if ctx.private is None else None
+        return shared if ctx.private is None and not self.weight_decay else None
 
 
 class ScaffoldMomentum(Scaffold):

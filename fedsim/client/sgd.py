@@ -109,6 +109,8 @@ class LocalSGD(Overridable, Recorded):
     """True if the rule calls :meth:`Context.grad_at`. Clients are then trained one by one, by the problem itself."""
     uses_copies: ClassVar[bool] = False
     """True if the rule calls :meth:`Context.grad_of_part`, so that updates depend on other clients' examples, too."""
+    direction_has_weight_decay: ClassVar[bool] = False
+    """True if :meth:`direction` adds the weight decay itself, so that :meth:`apply_gradient` leaves it out."""
     keeps_previous_model: ClassVar[bool] = False
     """True if :meth:`client_loss` uses ``client.previous``. Each client that has taken part then keeps a model."""
     keeps_all_layers: ClassVar[bool] = False
@@ -381,7 +383,8 @@ class LocalSGD(Overridable, Recorded):
             raise TypeError(f"direction() must return a tensor like x, {list(x.shape)}, got {found}") from error
 
     def _terms(self) -> StepTerms:
-        return StepTerms(self.clip, self.weight_decay, self.prox, self.momentum)
+        weight_decay = 0.0 if self.direction_has_weight_decay else self.weight_decay
+        return StepTerms(self.clip, weight_decay, self.prox, self.momentum)
 
     def apply_gradient(self, ctx: Context, x: Tensor, g: Tensor, memory: Memory) -> Tensor:
         """Return the parameters ``[n, d]`` after one step from ``x`` with the gradient ``g [n, d]``.
@@ -391,7 +394,7 @@ class LocalSGD(Overridable, Recorded):
         if self.clip is not None:
             norm = g.norm(dim=-1, keepdim=True)
             g = g * (self.clip / norm.clamp_min(torch.finfo(norm.dtype).tiny)).clamp_max(1.0)
-        if self.weight_decay:
+        if self.weight_decay and not self.direction_has_weight_decay:
             g = g + self.weight_decay * x
         if self.prox:
             g = g + self.prox * (x - ctx.start)

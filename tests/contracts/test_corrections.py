@@ -154,7 +154,7 @@ def test_what_travels_is_counted(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["fedavg_m", "scaffold_m", "fedavg_m_vr", "scaffold_m_vr"])
 def test_settings_that_would_come_back_with_the_momentum_are_refused(name: str) -> None:
-    for key in ("momentum", "weight_decay", "prox"):
+    for key in ("momentum", "prox"):
         with pytest.raises(fedsim.ConfigError, match=rf"^local\.{key}=0\.1: must be 0"):
             METHODS[name](LocalSGD(**{key: 0.1}), beta=0.5)
     for beta in (0.0, 1.1):
