@@ -70,6 +70,8 @@ from fedsim.strategy import Peers, Strategy, Synchronous
 if TYPE_CHECKING:
     import pyarrow as pa
 
+    from fedsim.simulation.slots import RoundSlots
+
 MAXIMUM_IDLE_CHANGES = 20_000
 """After this many changes of availability without any other event, a run ends with an error, because it may never reach
 its limits."""
@@ -125,6 +127,7 @@ class Simulation(AccountedRun):
         self.updates = 0
         self.current = problem.initial()
         self.warnings = Counter()
+        self._round_slots: RoundSlots | None = None
         self.queue = EventQueue(limit=100_000 + 20 * self.clients)  # an instant may have several events for each client
         self.channel = channel or Channel(self.layout, self.clients, randomness)
         parts = replace(Combination.of(self), selection=selection or Selection())
@@ -158,6 +161,11 @@ class Simulation(AccountedRun):
         code = [strategy, *vars(strategy).values(), *strategy.jobs.values(), *vars(system).values(), *of_problem]
         self._needs_seeds = needs_seeding(*code, self.selection)
         """Whether user code that runs in this process may draw from the global generators."""
+        if system.availability.slotted:
+            from fedsim.simulation import slots
+
+            self._round_slots = slots.RoundSlots.of(self, self.tasks)
+            self.add_account(slots.FewDraws())
 
     def add_account(self, account: Account) -> None:
         """Let the run count one more thing; called before the run is started or restored."""
@@ -203,6 +211,8 @@ class Simulation(AccountedRun):
     @property
     @override
     def online(self) -> NDArray[np.bool_]:
+        if self._round_slots is not None:
+            self._round_slots.follow(self)
         online = self.system.availability.online
         for retired in self.accounts.retired:
             if self.strategy.has_server:  # a retired peer still exchanges models
@@ -229,6 +239,8 @@ class Simulation(AccountedRun):
     @override
     def pick(self, k: int, among: Any = None) -> NDArray[np.int64]:
         self.picks += 1
+        if self._round_slots is not None:
+            self._round_slots.follow(self)
         if self._selects:
             return self._select(k, among)
         if among is None and 0 < 4 * k <= self.clients:  # with fewer clients, many candidates would be the same
@@ -647,6 +659,8 @@ class Simulation(AccountedRun):
             self.strategy.schedule(self)
         elif self.tasks.dispatched:
             self.tasks.start_dispatched()
+        elif self._round_slots is not None:
+            return self._round_slots.conclude(self, may_repeat=self._idle_changes < MAXIMUM_IDLE_CHANGES)
         else:
             return False
         return True
@@ -659,10 +673,7 @@ class Simulation(AccountedRun):
 
     def _change_availability(self) -> None:
         came_online, went_offline = self.system.availability.advance(self.queue.now)
-        for call in self.accounts.on_availability:
-            call(self, came_online, went_offline)
-        self.tasks.went_offline(went_offline)
-        self.tasks.came_online(came_online)
+        self.tasks.change_availability(came_online, went_offline)
         self._report_online(came_online)
         self._schedule_availability()
         # The queue always has the next change of availability. Any other event or task might let the run go on.

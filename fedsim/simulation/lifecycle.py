@@ -591,6 +591,13 @@ class Lifecycle:
 
     # ---- availability ----------------------------------------------------------------------------------
 
+    def change_availability(self, came_online: NDArray[np.int64], went_offline: NDArray[np.int64]) -> None:
+        """Apply a change of availability to the accounts and to the running tasks."""
+        for call in self.sim.accounts.on_availability:
+            call(self.sim, came_online, went_offline)
+        self.went_offline(went_offline)
+        self.came_online(came_online)
+
     def went_offline(self, clients: NDArray[np.int64]) -> None:
         """Continue, lose or pause the tasks of clients that go offline now, depending on ``faults.on_offline``."""
         if self._on_offline == "finish":

@@ -8,7 +8,7 @@ The simulator calls a model with its virtual time, in whole nanoseconds::
 
 There are two kinds of models. In *slotted* models (:class:`Slotted`), time is divided into slots of equal length, and
 states change only at the start of a slot. In *switching* models (:class:`Switching`), the state of each client can
-change at any time. All settings are in seconds.
+change at any time. All times are in seconds, but a slot may also be a round.
 """
 
 from fedsim.devices.availability.base import Always, Availability

@@ -41,7 +41,7 @@ class LabelCorrelated(Slotted):
         alpha: concentration of ``q``; with small values, only few classes have an effect.
         p_return: probability per slot that an offline client comes online, for ``markov``.
         cycle: number of slots in a cycle, for ``cyclic``.
-        slot: seconds per slot.
+        slot: seconds per slot, or ``round`` for a new slot in each round, as in the paper.
     """
 
     rates: NDArray[np.float64]
@@ -55,7 +55,7 @@ class LabelCorrelated(Slotted):
         alpha: float = 0.1,
         p_return: float = 0.05,
         cycle: int = 100,
-        slot: float = 60.0,
+        slot: float | str = 60.0,
     ) -> None:
         self.pattern = check_choice("pattern", pattern, ("bernoulli", "markov", "cyclic"))
         self.mean = check_number("mean", mean, above=0, maximum=1)

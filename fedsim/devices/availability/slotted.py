@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from abc import abstractmethod
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
 from fedsim.core.checks import check_number, check_seconds
-from fedsim.core.errors import warn_once
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.event_queue import SHORTEST, to_ns
 from fedsim.core.randomness import Ids, Randomness
 from fedsim.devices.availability.base import Availability, Change, States
@@ -18,13 +19,22 @@ from fedsim.devices.availability.base import Availability, Change, States
 class Slotted(Availability):
     """Base class of models whose states change only every ``slot`` seconds; a subclass defines :meth:`states`.
 
-    Slot ``n`` begins at ``n * slot`` seconds.
+    Slot ``n`` begins at ``n * slot`` seconds. With ``slot="round"``, the simulator begins a slot with each round.
     """
 
     slotted = True
+    _fedsim_round: int | None = None
+    """The round of the current slot; None if slots are measured in seconds."""
 
-    def __init__(self, slot: float) -> None:
-        self.slot = check_seconds("slot", slot, minimum=SHORTEST)
+    def __init__(self, slot: float | str) -> None:
+        self.slot: Any = slot
+        if slot == "round":
+            self._fedsim_round = 0
+            return
+        try:
+            self.slot = check_seconds("slot", slot, minimum=SHORTEST)
+        except ConfigError as error:
+            raise ConfigError(f"{error}, or round") if isinstance(slot, str) else error from None
         self._slot_ns = to_ns(self.slot)
 
     @abstractmethod
@@ -45,16 +55,22 @@ class Slotted(Availability):
     def prepare(self, clients: int, randomness: Randomness) -> None:
         self._randomness = randomness
         self._slot_number = 0  # number of the current slot
+        if self._fedsim_round is not None:
+            self._fedsim_round = 0
         self.online = self.states(np.arange(clients), 0, None)
 
     @override
     def next_change(self) -> int | None:
-        return (self._slot_number + 1) * self._slot_ns
+        return (self._slot_number + 1) * self._slot_ns if self._fedsim_round is None else None
 
     @override
     def advance(self, now: int) -> Change:
+        return self._fedsim_draw(now // self._slot_ns - self._slot_number if self._fedsim_round is None else 1)
+
+    def _fedsim_draw(self, slots: int) -> Change:
+        """Move on by a number of slots, and return which clients have changed."""
         states, ids = self.online, np.arange(len(self.online))
-        while self._slot_number < now // self._slot_ns:
+        for _ in range(slots):
             self._slot_number += 1
             states = self.states(ids, self._slot_number, states)
         return self._flip(np.flatnonzero(states != self.online))
@@ -67,10 +83,10 @@ class Bernoulli(Slotted):
 
     Args:
         p: probability of being online in a slot.
-        slot: seconds per slot.
+        slot: seconds per slot, or ``round`` for a new draw in each round.
     """
 
-    def __init__(self, p: float = 0.5, slot: float = 60.0) -> None:
+    def __init__(self, p: float = 0.5, slot: float | str = 60.0) -> None:
         super().__init__(slot)
         self.long_run_share = self.p = check_number("p", p, minimum=0, maximum=1)
 
@@ -98,6 +114,8 @@ class Diurnal(Slotted):
         slot: seconds per slot.
     """
 
+    slot: float
+
     def __init__(
         self,
         mean: float = 0.5,
@@ -106,7 +124,7 @@ class Diurnal(Slotted):
         phase_spread: float = 0.25,
         slot: float = 600.0,
     ) -> None:
-        super().__init__(slot)
+        super().__init__(check_seconds("slot", slot, minimum=SHORTEST))  # a day has no rounds
         self.long_run_share = self.mean = check_number("mean", mean, above=0, maximum=1)
         self.amplitude = check_number("amplitude", amplitude, minimum=0, maximum=min(1.0, 1 / self.mean - 1))
         self.period = check_seconds("period", period, minimum=SHORTEST)

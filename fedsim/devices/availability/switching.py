@@ -197,6 +197,8 @@ class _ContinuousMarkov(Switching):
 
 
 class _SlottedMarkov(Slotted):
+    slot: float
+
     def __init__(self, online_time: float, offline_time: float, slot: float) -> None:
         super().__init__(slot)
         self.online_time, self.offline_time = online_time, offline_time

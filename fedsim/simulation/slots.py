@@ -1,0 +1,89 @@
+"""Relates the slots of an availability model to the rounds of a run."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Self
+
+import numpy as np
+from typing_extensions import override
+
+from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.event_queue import Phase
+from fedsim.devices.availability import Bernoulli, LabelCorrelated, Slotted
+from fedsim.simulation.accounts import Account, AccountedRun
+from fedsim.simulation.lifecycle import Lifecycle
+from fedsim.simulation.program import ServerProgram
+
+__all__: list[str] = []
+
+FEW_DRAWS, MANY_ROUNDS_PER_DRAW = 10, 10
+"""A run gets a warning if it has at most so many draws, and at least so many rounds for each."""
+
+
+@dataclass
+class RoundSlots:
+    """Begins a slot with each round, for ``availability.slot=round``. All state is in the model.
+
+    Args:
+        model: the run's availability.
+        tasks: the run's tasks.
+    """
+
+    model: Slotted
+    tasks: Lifecycle
+
+    @classmethod
+    def of(cls, sim: AccountedRun, tasks: Lifecycle) -> Self | None:
+        """Return the slots of a run; None if they are measured in seconds."""
+        model = sim.system.availability
+        if not isinstance(model, Slotted) or model._fedsim_round is None:
+            return None
+        if isinstance(sim.strategy, ServerProgram):
+            raise ConfigError("availability.slot=round: a Flower app waits for its nodes by the clock; give seconds")
+        return cls(model, tasks)
+
+    def follow(self, sim: AccountedRun) -> bool:
+        """Draw the clients of a round that has begun, and return whether there was one.
+
+        A strategy may end a round and begin the next in one call, so this is called whenever it reads who is online.
+        """
+        # Dispatched tasks must start first, or those of clients that go offline would be lost.
+        if not sim.queue.is_in_instant or self.tasks.dispatched:
+            return False
+        if (rounds := sim.round - (self.model._fedsim_round or 0)) <= 0:
+            return False
+        self.model._fedsim_round = sim.round
+        came_online, went_offline = self.model._fedsim_draw(rounds)
+        self.tasks.change_availability(came_online, went_offline)
+        # By an event, because the strategy may be in another handler now. It also leads to a call of `schedule`, which
+        # a synchronous server would count as a second draw if no client is online.
+        if len(came_online := came_online[sim.samples[came_online] > 0]):
+            sim.queue.add(sim.queue.now, Phase.AVAILABILITY, ("revived", came_online))
+        return True
+
+    def conclude(self, sim: AccountedRun, may_repeat: bool) -> bool:
+        """At the end of an instant, do :meth:`follow`, or plan another draw if the round cannot go on with this one."""
+        if self.follow(sim):
+            return True
+        has_no_client = not (sim.in_flight or len(sim.idle()) or any(sim.open_transfers()))
+        if (has_no_client or not sim.has_events()) and may_repeat:
+            sim.queue.add(sim.queue.now + 1, Phase.AVAILABILITY, ("availability", None))
+        return False
+
+
+class FewDraws(Account):
+    """Warns if the same clients were online for many rounds, in the models that papers draw for each round."""
+
+    @override
+    def on_run_end(self, sim: AccountedRun) -> None:
+        model = sim.system.availability
+        if sim.stopped is None or not isinstance(model, Bernoulli | LabelCorrelated) or np.all(model.online):
+            return
+        draws = model._slot_number + 1
+        if draws <= FEW_DRAWS and sim.round >= MANY_ROUNDS_PER_DRAW * draws:
+            warn_once(
+                f"availability.slot={model.slot:g}: the online clients were drawn only "
+                f"{'once' if draws == 1 else f'{draws} times'} in {sim.round} rounds, so the same ones trained again "
+                "and again; for a draw in each round, set availability.slot=round"
+            )
