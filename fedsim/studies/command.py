@@ -104,6 +104,8 @@ def compare(
         described, remarks = for_the_data(described, changes, trust) if path == SITES else (described, [])
         plan = Plan(described, hydra_overrides, trust, check_bool("overwrite", rerun))
         plan.warnings += remarks
+        if isinstance(launch, Launch):
+            launch.final_runs = len(plan.study.seeds) * sum(len(plan.folds[each.name]) for each in plan.methods)
         if address is not None and plan.has_workers:
             raise ConfigError(
                 f"address={address}: gives each run one core of the cluster; leave out pool=ray or address"

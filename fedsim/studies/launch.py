@@ -22,6 +22,7 @@ from fedsim.core.shell import quoted
 from fedsim.runs import Run, is_complete, load, print_warning
 from fedsim.studies.longer import continue_shorter
 from fedsim.studies.plan import PlannedRun
+from fedsim.studies.result import TUNING
 from fedsim.sweeps.checks import MemberChecks
 from fedsim.sweeps.command import _compose_sweep, _plugin_settings
 from fedsim.sweeps.internals import Callbacks
@@ -50,6 +51,8 @@ class Launch:
         overrides += [f"{key}=fedsim" for key in PLUGINS if not any(each.startswith(f"{key}=") for each in overrides)]
         self._overrides = [*overrides, *_plugin_settings(_compose_sweep(overrides), overrides, jobs)]
         self._allow_changes, self._verbose = allow_changes, verbose
+        self.final_runs = 0
+        """The number of runs after the tuning, for the estimate of the study's time."""
 
     def __call__(self, runs: Sequence[PlannedRun], folder: Path, columns: Sequence[str]) -> None:
         """Run what is not complete in ``folder``. ``columns`` are the settings for its ``index.csv``."""
@@ -59,6 +62,7 @@ class Launch:
         paths = folders_of(runs, folder)
         runs = continue_shorter(runs, paths, folder)
         runner, checks = MemberRunner(self._allow_changes, verbose=self._verbose), MemberChecks()
+        runner.final_runs = self.final_runs if folder.name == TUNING else 0
         for each in runs if plugin_choice(config, "launcher") != "fedsim" else ():  # fedsim's launcher does the same
             assembly = Assembly({**each.config, "out": None}, each.choices)
             checks.action_for(assembly, paths[each.name], runner, print_warning, whole=False)

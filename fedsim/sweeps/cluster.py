@@ -28,11 +28,12 @@ from fedsim.legacy.old_runs.sweeps import Readings
 from fedsim.pool.connection import connect, endpoints, head_answers, import_ray, is_reachable
 from fedsim.pool.nodes import NodeWait
 from fedsim.runs import load, print_warning
-from fedsim.runs.monitoring.progress import LiveProgress
+from fedsim.runs.monitoring.progress import LiveProgress, time_left
 from fedsim.runs.parts import named_code, objects_of
 from fedsim.runs.preparation.prepare import starting_model
 from fedsim.runs.provenance.given_code import GivenCode, given_code, receive
 from fedsim.runs.provenance.identity import PROCESSOR, data_identity, identify, initial_identity, loads_other_data
+from fedsim.runs.results import format_seconds
 from fedsim.sweeps.checks import changed_files
 from fedsim.sweeps.index import Index
 from fedsim.sweeps.members import data_key
@@ -96,6 +97,7 @@ def run_on_cluster(
     surroundings = os.getcwd(), given_code(), process_settings(), inputs.readings
     head, (_, this_node) = ray.get_runtime_context().gcs_address, endpoints(ray)
     running: dict[Any, ClusterRun] = {}
+    began, status = time.monotonic(), f"0 of {len(runs)} ended"
     with LiveProgress(index.folder.name) as progress:
         try:
             while waiting or running:
@@ -112,7 +114,7 @@ def run_on_cluster(
                     _check_head(head, this_node)
                     for gpus in {run.gpus for run in running.values()}:
                         nodes[gpus].has_node()
-                    progress.show(ended / len(runs), f"{ended} of {len(runs)} ended")
+                    progress.show(ended / len(runs), status)
                 result = _result(ray, done[0], head, this_node)
                 run = running.pop(done[0])
                 nodes[run.gpus].restart()
@@ -123,7 +125,11 @@ def run_on_cluster(
                     print_repetition(run.path.name, run.overrides, run.choices["pool"])
                 elif verbose:
                     print(load(run.path).describe())
-                progress.show((ended + 1) / len(runs), f"{ended + 1} of {len(runs)} ended")
+                status = f"{ended + 1} of {len(runs)} ended"
+                # Nodes do not report the progress within a run, so the pace is that of the ended runs alone.
+                if seconds := time_left(time.monotonic() - began, ended + 1, len(runs)):
+                    status += f" · up to {format_seconds(seconds)} left"
+                progress.show((ended + 1) / len(runs), status)
         finally:
             index.write()
             for each in running:

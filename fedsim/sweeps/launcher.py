@@ -185,6 +185,7 @@ class ProcessLauncher(Launcher):
         if address := job_address():
             self._use_cluster(address)
         self.progress.total = max(self.progress.total, len(self.waiting))  # `setup` has set the total of a search
+        self.progress.final_runs = self.runner.final_runs
         have_workers = any(each.choices["pool"] != "inline" for each in distinct)
         self._gpus = GpuShares({_device_of(each) for each in self.waiting}, self.processes)
         threads = max((each.values["pool"].get("threads") or 1 for each in distinct), default=1)

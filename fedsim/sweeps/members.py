@@ -241,6 +241,7 @@ class MemberRunner:
         values: those in the user's modules in that process.
         redo: make runs again for which the user's files have changed.
         outdated: the changed files of such runs, by folder. They are set aside after all members have been checked.
+        final_runs: while a study tunes, the number of runs that follow, for the estimate of its time.
     """
 
     allow_changes: bool = False
@@ -255,6 +256,7 @@ class MemberRunner:
     values: Mapping[str, str] = field(default_factory=module_values)
     redo: bool = False
     outdated: dict[Path, list[str]] = field(default_factory=dict)
+    final_runs: int = 0
 
     def __call__(self, config: DictConfig, observer: Observer | None = None) -> float | None:
         """Execute the actions that :func:`next_action` returns, until the member is complete.

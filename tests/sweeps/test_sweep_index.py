@@ -129,6 +129,19 @@ def test_the_estimate_leaves_out_the_start_and_waits_for_a_tenth(monkeypatch: py
     assert lines == [*[""] * 8, "35.5 s left", "35.0 s left"]
 
 
+@pytest.mark.parametrize(("resumed_at", "hours"), [(0.0, 100), (0.5, 95)])
+def test_a_long_study_gets_an_early_estimate(resumed_at: float, hours: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    now, stream = [0.0], io.StringIO()
+    monkeypatch.setattr("fedsim.runs.monitoring.progress.time", SimpleNamespace(monotonic=lambda: now[0]))
+    screen = SweepProgress("tuning", 10, Console(file=stream))
+    screen.final_runs = 3
+    screen.start("a")
+    for seconds in range(0, 80, 10):  # a run takes ten hours
+        now[0] = seconds
+        screen.update("a", resumed_at + seconds / 36_000, "")
+    assert stream.getvalue().endswith(f"about {hours}.0 h left · then 30.0 h for 3 final runs\n")
+
+
 def test_screen_counts_what_is_done_running_failed_and_waiting() -> None:
     stream = io.StringIO()
     with SweepProgress("mine", 5, Console(file=stream, force_terminal=True, width=120)) as screen:
@@ -157,6 +170,7 @@ def test_screen_says_what_counts_whatever_the_width(width: int) -> None:
         for name in names[:10]:
             screen.end(name, succeeded=name < names[5])
         for name in names[10:]:
+            screen.update(name, 0.0, "round 0")
             screen.update(name, 0.37, "12.3 min · round 37 · 1480 updates · staleness 3.2 · accuracy 0.8123")
         stream.truncate(0)
         screen._display.refresh()

@@ -227,6 +227,12 @@ MINIMUM_WIDTH_FOR_BARS = 100
 MINIMUM_NAME_WIDTH = 16
 """Names of runs are not shortened to fewer characters than this."""
 
+ESTIMATE_SECONDS = 30.0
+"""Time from the first progress of a long sweep to the first estimate of its end."""
+
+ROUNDING = 1e-9
+"""A smaller difference between sums of shares is no progress."""
+
 
 class SweepProgress:
     """Shows the progress of several parallel runs.
@@ -244,10 +250,14 @@ class SweepProgress:
         self.console = console or Console(stderr=True)
         self.title, self.total = title, total
         self.done = self.failed = 0
+        self.final_runs = 0
+        """While a study tunes, the number of runs that follow this sweep."""
+        self._head_starts: dict[str, float] = {}
+        """The first share that each run has reported. A resumed run has not taken any time for it."""
         self._shares: dict[str, float] = {}
         """The completed share of each running run, from 0 to 1."""
         self._first: tuple[float, float] | None = None
-        """The time of the first progress, and :meth:`_completed` then. Before it, processes start and data load."""
+        """The time of the first progress, and :meth:`_gained` then. Before it, processes start and data load."""
         self._display: _SweepDisplay | None = None
         """The display on a terminal; None for other outputs."""
         self._line_ids: dict[str, TaskID] = {}
@@ -281,6 +291,7 @@ class SweepProgress:
     def update(self, name: str, share: float, status: str) -> None:
         """Show the progress of a run: its completed share, from 0 to 1, and a line of text in rich's markup."""
         self._shares[name] = share
+        self._head_starts.setdefault(name, share)
         if self._display is not None:
             self._display.update(self._line_ids[name], completed=share, status=status)
         self._show()
@@ -302,26 +313,32 @@ class SweepProgress:
         if self.failed:
             parts.append(f"[red]{self.failed} failed[/red]")
         parts.append(f"{max(0, self.total - ended - running)} waiting")
-        if seconds := self._seconds_left():
-            parts.append(f"about {format_seconds(seconds)} left")
+        if (pace := self._seconds_per_run()) and (left := self.total - self._completed()) > 0:
+            parts.append(f"about {format_seconds(pace * left)} left")
+            if self.final_runs:
+                parts.append(f"then {format_seconds(pace * self.final_runs)} for {self.final_runs} final runs")
         return " · ".join(parts)
 
     def _completed(self) -> float:
         """Return the number of runs that have ended, plus the completed shares of the running ones."""
         return self.done + self.failed + sum(self._shares.values())
 
-    def _seconds_left(self) -> float | None:
-        """Estimate the time left from the pace since the first progress; None before a tenth of the runs, or ten."""
+    def _gained(self) -> float:
+        """Return the part of :meth:`_completed` that this sweep has computed."""
+        return self._completed() - sum(self._head_starts.values())
+
+    def _seconds_per_run(self) -> float | None:
+        """Return the pace since the first progress, after a tenth of the runs, ten runs or ``ESTIMATE_SECONDS``."""
         if self._first is None:
             return None
         began, before = self._first
-        if (since := self._completed() - before) < min(self.total / 10, 10):
-            return None
-        return time_left(time.monotonic() - began, since, self.total - before)
+        elapsed, since = time.monotonic() - began, self._gained() - before
+        is_early = since < min(self.total / 10, 10) and elapsed < ESTIMATE_SECONDS
+        return None if is_early or since < ROUNDING else elapsed / since
 
     def _show(self) -> None:
-        if self._first is None and self._completed():
-            self._first = time.monotonic(), self._completed()
+        if self._first is None and self._gained() > ROUNDING:
+            self._first = time.monotonic(), self._gained()
         share = self._completed() / (self.total or 1)
         if self._display is None:
             self._plain_output.show(share, self.status())
