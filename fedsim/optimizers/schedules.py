@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -42,17 +42,30 @@ class ExponentialDecay(Schedule):
         return self.factor**round
 
 
-@dataclass
+@dataclass(init=False)
 class StepDecay(Schedule):
     """Multiplies the learning rate by a factor after every ``every`` rounds: ``factor^floor(round / every)``.
 
     Args:
         every: rounds between two changes.
         factor: factor of the learning rate at each change, in (0, 1].
+        milestones: the numbers of rounds after which the rate changes, in place of ``every``, as in ``MultiStepLR``.
     """
 
     every: int = 30
     factor: float = 0.1
+    # A user's subclass may have an attribute `milestones` of its own.
+    _fedsim_milestones: list[int] | None = field(default=None, init=False)
+
+    def __init__(self, every: int = every, factor: float = factor, milestones: list[int] | None = None) -> None:
+        self.every, self.factor = every, factor
+        if milestones is not None:
+            if not isinstance(without_omegaconf(milestones), list | tuple | range):
+                raise ConfigError(f"milestones={milestones}: must be a list of rounds, such as [150,225]")
+            if every != StepDecay.every:
+                raise ConfigError(f"every={every}: has no effect with milestones; leave out one of the two")
+            self._fedsim_milestones = [check_int("milestones", each) for each in milestones]
+        self.__post_init__()
 
     def __post_init__(self) -> None:
         self.every = check_int("every", self.every, minimum=1)
@@ -60,6 +73,8 @@ class StepDecay(Schedule):
 
     @override
     def __call__(self, round: int) -> float:
+        if self._fedsim_milestones is not None:
+            return self.factor ** sum(round >= each for each in self._fedsim_milestones)
         return self.factor ** (round // self.every)
 
 

@@ -242,9 +242,14 @@ class ResNet18Gn(Recorded, Model):
 
     Args:
         groups: number of groups of channels in every GroupNorm: 1, 2, 4, 8, 16, 32 or 64.
+        stem: the first layer: ``cifar`` for the 3x3 convolution, or ``torchvision`` for a 7x7 convolution and max
+            pooling, each of stride 2. Both start with PyTorch's default weights, not with torchvision's.
     """
 
-    def __init__(self, groups: int = 2) -> None:
+    _fedsim_stem = "cifar"
+
+    def __init__(self, groups: int = 2, stem: str = "cifar") -> None:
+        self._fedsim_stem = check_choice("stem", stem, ("cifar", "torchvision"))
         self.groups = check_int("groups", groups, minimum=1, maximum=64)
         if 64 % self.groups:
             raise ConfigError(
@@ -254,7 +259,10 @@ class ResNet18Gn(Recorded, Model):
     @override
     def build(self, shape: tuple[int, ...], outputs: int) -> nn.Module:
         channels, _, _ = _check_image("resnet18_gn", shape, minimum=8)
-        layers: list[nn.Module] = [*_convolution(channels, 64, 3, 1, self.groups), nn.ReLU()]
+        if self._fedsim_stem == "torchvision":
+            layers = [*_convolution(channels, 64, 7, 2, self.groups), nn.ReLU(), nn.MaxPool2d(3, 2, padding=1)]
+        else:
+            layers = [*_convolution(channels, 64, 3, 1, self.groups), nn.ReLU()]
         inputs = 64
         for width, stride in ((64, 1), (128, 2), (256, 2), (512, 2)):
             layers += [_Residual(inputs, width, stride, self.groups), _Residual(width, width, 1, self.groups)]

@@ -99,6 +99,13 @@ def test_resnet_agrees_with_a_second_computation(groups):
         torch.testing.assert_close(module(x), expected, rtol=1e-9, atol=1e-9)
 
 
+def test_resnet_with_the_stem_of_torchvision_has_its_sizes():
+    with torch.device("meta"):
+        module = ResNet18Gn(stem="torchvision").build((3, 224, 224), 1000)
+        assert module[:4](torch.zeros(1, 3, 224, 224)).shape == (1, 64, 56, 56)
+    assert count(module) == 11_689_512  # as torchvision.models.resnet18
+
+
 def test_resnet_halves_the_image_three_times():
     sizes = []
     module = ResNet18Gn().build((1, 28, 28), 10)

@@ -352,3 +352,15 @@ def test_a_users_optimizer_may_draw_and_is_reproducible() -> None:
         return flat(simulate(FedBuff(rule), small(), pool=pool, stop=Stop(rounds=3), clients=8, cohort=4))
 
     assert torch.equal(model(1), model(4))
+
+
+def test_milestones_are_those_of_torch() -> None:
+    schedule, optimizer = StepDecay(factor=0.5, milestones=[5, 2, 5]), torch.optim.SGD([torch.zeros(1)], lr=1.0)
+    theirs = torch.optim.lr_scheduler.MultiStepLR(optimizer, [5, 2, 5], gamma=0.5)
+    for round in range(35):
+        assert [schedule(round)] == theirs.get_last_lr()
+        optimizer.step()
+        theirs.step()
+    for wrong in ({"milestones": 5}, {"milestones": [0.5]}, {"milestones": [-1]}, {"milestones": [5], "every": 2}):
+        with pytest.raises(fedsim.ConfigError, match="milestones"):
+            StepDecay(**wrong)
