@@ -48,7 +48,8 @@ SETTINGS = {
     **dict.fromkeys(("fedpe", "fedpg"), "problem=pca problem.components=1 local.lr=0.1 strategy.rho=3"),
     **dict.fromkeys(("dylu", "async_fedavg"), "strategy.server_lr=0.3"),
     "async_diloco": "rounds=70 optimizer.eps=1 server.momentum=0.3 strategy.server_lr=0.5 server.window=1",
-    "fedasync": "strategy.staleness=constant",
+    # With equal speeds, the moment of joining decides for good whose updates are discounted.
+    **dict.fromkeys(("fedasync", "fedbuff"), "strategy.staleness=constant"),
     "fedat": "rounds=60",
     "fedadmm": "strategy.rho=0.3",
     "fedamd": "strategy.period=2 rounds=60",
