@@ -457,6 +457,8 @@ _FIFTH = (
 )
 
 _SIXTH = (
+    ("runs.compared_settings", "runs.grouping.run_values", "UNSET DATA_HASH DATA_PATHS DEVICE_MODELS"),
+    ("runs.compared_settings", "runs.grouping.run_values", "ComparedSettings short_name"),
     ("flower.dropin.tasks", "flower.failures", "FIRST_FAILURES LATER_FAILURES"),
     ("runs.provenance.identity", "runs.provenance.changes", "changed_setting setting_changes"),
     ("runs.grouping.compared_settings", "legacy.old_runs.compared", "RANDOMNESS"),

@@ -8,10 +8,11 @@ from fedsim.plots.names import shown_label
 from fedsim.report.comparison import by_seed
 from fedsim.report.tables import NONE, TextTable
 from fedsim.runs import Run, parts
-from fedsim.runs.grouping.compared_settings import UNSET, comparable_settings, short_name
+from fedsim.runs.grouping.compared_settings import comparable_settings
 from fedsim.runs.grouping.folds import of_each_seed
 from fedsim.runs.grouping.groups import Groups, configuration_differences, distinctions, without_references
 from fedsim.runs.grouping.labels import is_within, strategy_name, unused_keys
+from fedsim.runs.grouping.run_values import UNSET, short_name
 from fedsim.runs.limits import LIMITS
 from fedsim.runs.settings import settings_view
 

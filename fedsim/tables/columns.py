@@ -21,10 +21,11 @@ from fedsim.report.claims import target_of
 from fedsim.report.comparison import Target, choose_target, cost_to_target, how_diverged, late_mean
 from fedsim.runs import Run
 from fedsim.runs.grouping.cases import label_in, listed_cases
-from fedsim.runs.grouping.compared_settings import DATA_HASH, comparable_settings
+from fedsim.runs.grouping.compared_settings import comparable_settings
 from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.group_list import ListedRun
 from fedsim.runs.grouping.labels import is_within, strategy_name
+from fedsim.runs.grouping.run_values import DATA_HASH
 from fedsim.runs.loading import run_statuses
 from fedsim.runs.parts import PARTS
 from fedsim.runs.reference import is_reference

@@ -14,14 +14,8 @@ from typing import Any
 from fedsim.legacy.migrations import OLD_BEHAVIOUR
 from fedsim.legacy.old_runs.twins import adopt_twins
 from fedsim.legacy.stored import with_file_hashes
-from fedsim.runs.grouping.compared_settings import (
-    UNSET,
-    ComparedSettings,
-    add_models,
-    remove_copies_of_seed,
-    with_hashes,
-)
 from fedsim.runs.grouping.evidence import Evidence
+from fedsim.runs.grouping.run_values import UNSET, ComparedSettings, add_models, remove_copies_of_seed, with_hashes
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, sections
 from fedsim.runs.provenance.added_settings import Completer
 from fedsim.runs.results import Run

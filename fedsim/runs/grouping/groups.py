@@ -20,12 +20,7 @@ import numpy.typing as npt
 from scipy.special import stdtrit
 
 from fedsim.core.errors import ConfigError
-from fedsim.runs.grouping.compared_settings import (
-    DATA_HASH,
-    ComparedSettings,
-    comparable_settings,
-    settings_and_evidence,
-)
+from fedsim.runs.grouping.compared_settings import comparable_settings, settings_and_evidence
 from fedsim.runs.grouping.evidence import Evidence, differing, without_copies
 from fedsim.runs.grouping.folds import run_key
 from fedsim.runs.grouping.group_list import ListedRun, listed_groups
@@ -38,6 +33,7 @@ from fedsim.runs.grouping.labels import (
     sort_key,
 )
 from fedsim.runs.grouping.origins import named_groups, origin_warnings
+from fedsim.runs.grouping.run_values import DATA_HASH, ComparedSettings
 from fedsim.runs.loading import Warn, load_all, print_warning, readable
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats, Run

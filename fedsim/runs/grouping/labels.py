@@ -10,13 +10,8 @@ from typing import Any
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError, one_line
 from fedsim.runs.choice_names import class_text
-from fedsim.runs.grouping.compared_settings import (
-    DATA_HASH,
-    UNSET,
-    ComparedSettings,
-    settings_of,
-    short_name,
-)
+from fedsim.runs.grouping.compared_settings import settings_of
+from fedsim.runs.grouping.run_values import DATA_HASH, UNSET, ComparedSettings, short_name
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Run
 from fedsim.runs.settings import flat_settings, is_from_python, record_of

@@ -6,8 +6,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fedsim.core.gpu_keys import GPU_KEYS
-from fedsim.runs.grouping.compared_settings import DATA_HASH, settings_of
+from fedsim.runs.grouping.compared_settings import settings_of
 from fedsim.runs.grouping.folds import fold_of
+from fedsim.runs.grouping.run_values import DATA_HASH
 from fedsim.runs.results import Run
 
 MAXIMUM_NAMED = 3
