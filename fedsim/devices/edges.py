@@ -165,10 +165,10 @@ def _read(where: str, path: Path, kind: str | None) -> tuple[Any, list[tuple[int
     ):
         count = int(lines.pop(0)[1][0])
     if cells := [each[: extent(each)] for _, each in lines]:
-        if kind in (None, "matrix"):
-            graph = graph_files.as_matrix(where, cells, kind is not None)
-        if graph is None and kind in (None, "neighbours"):
+        if kind in (None, "neighbours"):
             graph = graph_files.as_neighbours(cells, kind is not None)
+        if graph is None and kind in (None, "matrix"):
+            graph = graph_files.as_matrix(where, cells, kind is not None)
     rows = _edge_rows(where, lines) if graph is None else []
     if count and count != (found := len({each for row in rows for each in row[1:]} or graph)):
         raise ConfigError(f"{where}: begins with {count} as the number of peers, but has {found}; correct that line")

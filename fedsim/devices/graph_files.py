@@ -74,6 +74,11 @@ def as_matrix(where: str, rows: list[list[str]], is_declared: bool) -> Any:
         is_declared |= len(names) > 3
     elif len(rows) == len(rows[0]) + 1 == len(set(rows[0])) + 1 > 3:
         names, rows = rows[0], rows[1:]
+    elif 4 < len(rows) <= len(rows[0]):  # a matrix whose columns have another order than its rows
+        is_declared |= any(
+            len(set(column)) == len(column) and set(column) <= set(rows[0]) and np.isnan(_number(column[0]))
+            for column in zip(*rows[1:], strict=False)
+        )
     if _is_square(rows):
         _check_peers(where, len(rows))
         matrix = np.array([list(map(_number, row)) for row in rows])
@@ -115,6 +120,8 @@ def as_neighbours(rows: list[list[str]], is_declared: bool) -> Any:
     if all(re.search(r":(\s|$)", row[0]) for row in rows):
         rows, is_declared = [[*row[0].rsplit(":", 1), *row[1:]] for row in rows], True
     if not is_declared and (len({row[0] for row in rows} - {""}) < len(rows) or all(len(row) == 2 for row in rows)):
+        return None
+    if not is_declared and any(len(set(row[1:])) < len(row) - 1 for row in rows):  # weights repeat, neighbours do not
         return None
     graph = nx.DiGraph()
     for row in rows:

@@ -92,6 +92,12 @@ def test_runs_on_other_graphs_are_no_seeds_of_one_group(tmp_path):
     assert run(GRAPH, resume=True, **more).metrics.loss.iloc[-1] == runs[0].metrics.loss.iloc[-1]
 
 
+@pytest.mark.parametrize("names", ["01234", "abcde"])
+def test_the_neighbours_in_a_complete_graph_are_no_matrix(tmp_path, names):
+    lines([[each, *names.replace(each, "")] for each in names])(tmp_path / "g")
+    assert EdgeFile(str(tmp_path / "g")).adjacency(5, DRAW).sum() == 20
+
+
 def test_nodes_are_the_clients_of_their_names():
     graph = fedsim.Graph(nx.path_graph(["Bern", "Oslo", "Rome"]))
     graph.use_client_names(lambda: ("Oslo", "Rome", "Bern"))
@@ -129,6 +135,7 @@ def test_self_loops_do_not_shrink_models_and_other_such_matrices_get_a_warning(c
         ("0 1 1 1\n" * 5, "a matrix must have"),
         ("0 1 1 1 1\n" * 5, "is a matrix of 5 peers, the limit is 4"),
         ("4\n0 1\n1 2", "begins with 4 as the number of peers, but has 3"),
+        ("b,,a,c,d\n1,a,0,1,1\n0,b,1,1,1\n1,c,1,0,1\n1,d,1,1,0", "a matrix must have"),
         ("graph [ node", "cannot be read as GML"),
         ("<graphml>" + " " * 100, "has 0.0 MB, the limit"),
     ],
