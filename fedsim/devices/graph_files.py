@@ -74,7 +74,7 @@ def as_matrix(where: str, rows: list[list[str]], is_declared: bool) -> Any:
         is_declared |= len(names) > 3
     elif len(rows) == len(rows[0]) + 1 == len(set(rows[0])) + 1 > 3:
         names, rows = rows[0], rows[1:]
-    elif 4 < len(rows) <= len(rows[0]):  # a matrix whose columns have another order than its rows
+    elif 4 < len(rows) <= len(rows[-1]):  # a matrix whose columns have another order than its rows
         is_declared |= any(
             len(set(column)) == len(column) and set(column) <= set(rows[0]) and np.isnan(_number(column[0]))
             for column in zip(*rows[1:], strict=False)
