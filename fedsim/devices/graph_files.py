@@ -72,7 +72,7 @@ def as_matrix(where: str, rows: list[list[str]], is_declared: bool) -> Any:
     if has_names and not _is_square(rows):
         names, rows = [row[0] for row in rows[1:]], [row[1:] for row in rows[1:]]
         is_declared |= len(names) > 3
-    elif len(rows) == len(rows[0]) + 1 == len(set(rows[0])) + 1 > 3:
+    elif len(rows) == len(rows[0]) + 1 == len(set(rows[0])) + 1 > 3 and _is_square(rows[1:]):
         names, rows = rows[0], rows[1:]
     elif 4 < len(rows) <= len(rows[-1]):  # a matrix whose columns have another order than its rows
         is_declared |= any(

@@ -136,6 +136,7 @@ def test_self_loops_do_not_shrink_models_and_other_such_matrices_get_a_warning(c
         ("0 1 1 1 1\n" * 5, "is a matrix of 5 peers, the limit is 4"),
         ("4\n0 1\n1 2", "begins with 4 as the number of peers, but has 3"),
         ("b,,a,c,d\n1,a,0,1,1\n0,b,1,1,1\n1,c,1,0,1\n1,d,1,1,0", "a matrix must have"),
+        ("a,b,c,d,\n0,1,1,1,a\n1,0,1,1,b\n1,1,0,1,c\n1,1,1,0,d", "a matrix must have"),
         ("graph [ node", "cannot be read as GML"),
         ("<graphml>" + " " * 100, "has 0.0 MB, the limit"),
     ],
