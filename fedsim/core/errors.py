@@ -51,6 +51,8 @@ class TaskError(SimulationError):
         super().__init__(text)
         self.task = task
         self.fatal = fatal
+        self.packages: set[str] = set()
+        """The packages that define the local rule. Their frames count as the user's, even if they are installed."""
         self._frames: list[Frame] = []
         """The user's frames, if the error comes from another process."""
 
@@ -109,12 +111,16 @@ def user_frames(error: BaseException) -> list[Frame]:
     current: BaseException | None = error
     while isinstance(current, ConfigError):  # a user's class that rejects a setting has no bug
         current = current.__cause__ or current.__context__
+    packages: set[str] = set()
     while current is not None:
         for frame, line in traceback.walk_tb(current.__traceback__):
             file, module = frame.f_code.co_filename, str(frame.f_globals.get("__name__"))
-            if file.endswith(".py") and is_user_code(file) and not is_fedsim(module):
+            is_own = is_user_code(file) or module.partition(".")[0] in packages
+            if file.endswith(".py") and is_own and not is_fedsim(module):
                 frames.append((file, line, frame.f_code.co_name, None))
-        frames += current._frames if isinstance(current, TaskError) else []
+        if isinstance(current, TaskError):
+            frames += current._frames
+            packages |= current.packages
         current = current.__cause__ if isinstance(current, FedsimError) else None
     return frames
 

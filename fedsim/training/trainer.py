@@ -21,6 +21,7 @@ Where stacks would change results, each task is trained alone.
 from __future__ import annotations
 
 import copy
+import itertools
 import math
 from bdb import BdbQuit
 from collections.abc import Mapping, Sequence
@@ -412,13 +413,15 @@ class GroupTrainer(Trainer):
         fatal, text = is_memory_error(error), error_text(error)
         if fatal:
             text = f"{out_of_memory_message(self._minimum_group_size)} ({text})"
+        kind = type(self._rules[task.job].rule)
         task_error = TaskError(
-            f"{type(self._rules[task.job].rule).__name__} raised {type(error).__name__}: {text} "
+            f"{kind.__name__} raised {type(error).__name__}: {text} "
             f"(client {task.client}, task {task.id}, job '{task.job}', local step {step})",
             task.id,
             fatal=fatal,
         )
         task_error.__cause__ = error
+        task_error.packages = {each.__module__.partition(".")[0] for each in kind.__mro__}
         return TaskResult({}, {}, 0, self._minimum_group_size, error=task_error)
 
     # ---- the trial of users' rules ---------------------------------------------------------------
@@ -442,12 +445,14 @@ class GroupTrainer(Trainer):
                 from one task to the next.
         """
         task = replace(task, steps=min(task.steps, MAX_TRIAL_STEPS))
-        other = replace(
-            task,
-            start=_other_numbers(task.start),
-            message={name: _other_numbers(tensor) for name, tensor in task.message.items()},
-            state={name: _other_numbers(tensor) for name, tensor in task.state.items()},
-        )
+        if self._depends_on_stack(rule, task):
+            return True
+        # Messages and states usually begin as zeros, and `v / (v.norm() + eps)` is then zero in any stack.
+        return bool(self.engines and (task.message or task.state)) and self._depends_on_stack(rule, _other_task(task))
+
+    def _depends_on_stack(self, rule: LocalSGD, task: TaskInput) -> bool:
+        """Return the result of the test in :meth:`_mixes_rows` for one task."""
+        other = _other_task(task)
         try:
             rule = copy.deepcopy(rule)
         except Exception:  # user code may raise anything
@@ -494,9 +499,19 @@ def is_memory_error(error: BaseException) -> bool:
     return isinstance(error, RuntimeError) and ("can't allocate memory" in text or "not enough memory" in text)
 
 
-def _other_numbers(tensor: Tensor) -> Tensor:
-    """Return a tensor with other values of similar magnitude; integers stay as they are."""
-    return 1.5 * tensor + 0.01 if tensor.is_floating_point() else tensor
+def _other_task(task: TaskInput) -> TaskInput:
+    """Return a task whose tensors have other values of similar magnitude; integers stay as they are."""
+    divisors = itertools.count(1)  # with equal offsets, a difference such as `c - c_i` would stay zero
+
+    def changed(tensor: Tensor) -> Tensor:
+        return 1.5 * tensor + 0.01 / next(divisors) if tensor.is_floating_point() else tensor
+
+    return replace(
+        task,
+        start=changed(task.start),
+        message={name: changed(tensor) for name, tensor in task.message.items()},
+        state={name: changed(tensor) for name, tensor in task.state.items()},
+    )
 
 
 def _are_equal(one: Sequence[Tensor], other: Sequence[Tensor]) -> bool:

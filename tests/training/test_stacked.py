@@ -201,6 +201,24 @@ def vectors(results: Sequence[TaskResult]) -> list[Tensor]:
     return [tensor for one in results for tensor in (*one.payload.values(), *one.state.values())]
 
 
+@pytest.mark.parametrize("dim", [None, -1])
+@pytest.mark.parametrize("factor", [0, 1])
+def test_rows_stay_apart_if_the_first_task_has_only_zeros(dim: int | None, factor: int) -> None:
+    class Normalised(fedsim.LocalSGD):
+        def direction(self, ctx, x, batch):
+            drift = ctx.state["one"] - factor * ctx.state["two"]
+            return ctx.grad(x, batch) + drift / (drift.norm(dim=dim, keepdim=True) + 1e-7)
+
+    made = problem(SIZES)
+    trainer = stacked(made, Normalised(lr=0.1, batch_size=5), KERNELS[-1])
+    zeros = torch.zeros(len(SIZES), made.layout.size)
+    trainer.train(tasks(made, STEPS, one=zeros, two=zeros))
+    later = tasks(made, STEPS, one=zeros + 1, two=zeros)
+    alone = [trainer.train([each])[0] for each in later]
+    assert all(map(torch.equal, vectors(trainer.train(later)), vectors(alone)))
+    assert trainer._rules["train"].mixes_rows == (dim is None)
+
+
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("model", [Mlp(17), Mlp([10, 62]), Logistic(), Mlp(1)], ids=["17", "10-62", "logistic", "1"])
 @pytest.mark.parametrize("batch_size", [1, 2, 3, 5, 10, 16, 50, None])
