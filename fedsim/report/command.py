@@ -10,9 +10,9 @@ from typing import Any, Unpack
 
 from fedsim.core.checks import check_choice, check_optional_int
 from fedsim.core.errors import ConfigError
-from fedsim.core.outputs import check_outputs
+from fedsim.core.outputs import check_outputs, is_output
 from fedsim.plots.options import CommandOptions, figure_options
-from fedsim.report.base import FORMATS, file_names
+from fedsim.report.base import FORMATS, TABLE_FILE, file_names
 from fedsim.report.figures import FIGURE_FILES
 from fedsim.report.making import make_report
 from fedsim.report.scenarios import study_figure
@@ -114,10 +114,13 @@ def main(
     else:
         if is_study and not best:
             drawn = study_figure(report, report._with_stated(drawn))
-        report.write(folder, html=html, latex=format == "latex", overwrite=overwrite, **drawn)
+        # The page and the tables of an earlier report would contradict the new figure.
+        html = html or is_output(folder, "report.html")
+        latex = format == "latex" or (is_output(folder, "report.tex") and is_output(folder, TABLE_FILE))
+        report.write(folder, html=html, latex=latex, overwrite=overwrite, **drawn)
         message = f"page: {folder / 'report.html'}\n" if html else ""
-        latex = ", report.tex, report_table.tex" if format == "latex" else ""
-        message += f"figure: {folder / 'report.png'} (also report.pdf, report.csv, report.md{latex})"
+        tables = ", report.tex, report_table.tex" if latex else ""
+        message += f"figure: {folder / 'report.png'} (also report.pdf, report.csv, report.md{tables})"
     # With the formats for other programs, standard output contains only the tables.
     print(printable(message), file=sys.stdout if format in (None, "rich") else sys.stderr)
     return 0

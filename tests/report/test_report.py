@@ -496,6 +496,17 @@ def test_rich_table_is_whole_in_a_pipe(sweep: Path, capsys: pytest.CaptureFixtur
 
 
 @pytest.mark.slow
+def test_a_second_report_renews_the_page_and_the_latex_unless_edited(sweep: Path) -> None:
+    report.main([str(sweep)], format="latex", html=True)
+    report.main([str(sweep)], target=0.123)
+    for name in ("report.html", "report.tex", "report_table.tex"):
+        assert "0.123" in (sweep / name).read_text()
+        (sweep / name).write_text("mine")
+    report.main([str(sweep)])
+    assert (sweep / "report.html").read_text() == (sweep / "report_table.tex").read_text() == "mine"
+
+
+@pytest.mark.slow
 def test_figure_is_written_whole_and_not_blank(sweep: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = sweep / "deep" / "figures"
     report.main([str(sweep)], out=str(out))
