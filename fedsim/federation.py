@@ -25,6 +25,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Draw
 from fedsim.core.vectors import Layout
@@ -74,7 +75,11 @@ class Reply:
     """The tensors of the update by name."""
 
     def __getitem__(self, name: str) -> Tensor:
-        return self.payload[name]
+        try:
+            return self.payload[name]
+        except KeyError as error:
+            error.add_note(f"The reply has no upload of this name; {suggest(name, self.payload)}")
+            raise
 
     @property
     def client(self) -> int:

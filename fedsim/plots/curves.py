@@ -15,7 +15,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
-from fedsim.core.checks import check_choice
+from fedsim.core.checks import check_choice, suggest
 from fedsim.core.errors import ConfigError
 from fedsim.plots.bands import Band, band_name, common_points, evaluations, mean_and_band, trailing_mean
 from fedsim.plots.legends import explain, explain_lines
@@ -114,7 +114,10 @@ def draw_curves(
     metric = metric or _default_metric(all_runs)
     for run in all_runs:
         if not run.has_metric(metric):
-            raise ConfigError(f"metric={metric}: not in the metrics of {run.path}")
+            advice = suggest(metric, filter(run.has_metric, run.history.columns))
+            if having := [label for label, group in groups.items() if all(each.has_metric(metric) for each in group)]:
+                advice = f"choose the groups that have it with --order (in Python order=): {'; '.join(having)}"
+            raise ConfigError(f"metric={metric}: not in the metrics of {run.path}; {advice}")
     columns, is_accuracy = [run.column(metric) for run in all_runs], "accuracy" in metric
     scale = options.get("yscale") or ("log" if not is_accuracy and _spans_magnitudes(columns) else "linear")
     geometric = scale == "log" and not is_accuracy and not any((column < 0).any() for column in columns)

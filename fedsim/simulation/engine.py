@@ -35,6 +35,7 @@ from fedsim.aggregation import reply_weights
 from fedsim.aggregation.robust import RobustRule
 from fedsim.communication import Channel
 from fedsim.core.budget import MemoryBudget
+from fedsim.core.checks import suggest
 from fedsim.core.costs import optional_costs
 from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.core.event_queue import NS, EventQueue, Phase, to_ns
@@ -406,7 +407,13 @@ class Simulation(AccountedRun):
 
     @override
     def client_states(self, name: str) -> dict[int, Tensor]:
-        return self.tasks.client_states.copies(name)
+        states = self.tasks.client_states
+        copies = states.copies(name)
+        if states.stored and not copies and name != "own":  # `Strategy.own_models` reads it with any local rule
+            names = {each for client in states.stored for each in states.stored[client]}
+            text = f"fed.client_states({name!r}): no client has this entry so far; {suggest(name, names)}"
+            self.announce(text, "unknown entries of the clients' state")
+        return copies
 
     @override
     def states_on_demand(self, name: str) -> Mapping[int, Tensor]:

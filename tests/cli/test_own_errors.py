@@ -130,3 +130,29 @@ def test_a_wrong_result_names_her_method(result: str, named: str, capsys: Any) -
     Path("slip.py").write_text(CODE.replace("x + x[:, :3]", result))
     assert main(["run", *WORDS]) == 1
     assert re.search(rf"direction\(\) must return a tensor like x, .* got {re.escape(named)}", capsys.readouterr().err)
+
+
+def test_an_installed_rule_shows_its_frames(monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("site-packages").mkdir()
+    Path("slip.py").rename("site-packages/slip.py")
+    monkeypatch.syspath_prepend(Path("site-packages").resolve())
+    with pytest.raises(fedsim.SimulationError) as caught:
+        fedsim.simulate(import_module("slip").Slip(), fedsim.Quadratic(), clients=2)
+    for error in (caught.value, pickle.loads(pickle.dumps(caught.value))):
+        assert lines_in(user_traceback(error)) == [7, 4]
+
+
+def test_a_missing_upload_names_the_others() -> None:
+    server = "    def aggregate(self, fed, replies):\n        return replies[0]['detla']\n"
+    Path("slip.py").write_text(CODE.replace("x + x[:, :3]", "x") + server)
+    with pytest.raises(KeyError, match="did you mean 'delta'"):
+        main(["run", *WORDS])
+
+
+@pytest.mark.parametrize(("name", "warnings"), [("drift", 0), ("drifts", 1), ("own", 0)])
+def test_a_state_that_no_client_has_is_named_once(name: str, warnings: int) -> None:
+    server = f"    def metrics(self, fed):\n        return {{'count': len(fed.client_states('{name}'))}}\n"
+    Path("slip.py").write_text(CODE.replace("return helper(x)", "ctx.state['drift'] = x + 0; return x") + server)
+    assert main(["run", *WORDS]) == 0
+    log = Path("out/run.log").read_text()
+    assert log.count("fed.client_states") == log.count("did you mean 'drift'") == warnings

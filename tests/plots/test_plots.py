@@ -292,6 +292,7 @@ def test_command_writes_png_and_pdf_where_the_run_is(folder: Path, capsys: pytes
         (["timelime", "server"], "plot=timelime: unknown name, did you mean 'timeline'?"),
         (["time", "server", "--out", "figure.jpg"], "out=figure.jpg: must end with .png, .pdf or .svg"),
         (["time", "server", "--metric", "acuracy"], "metric=acuracy: not in"),
+        (["time", "server", "--metric", "los"], "did you mean 'loss'"),
         (
             ["timeline", "server", "--metric", "loss"],
             "metric=loss: the figure timeline does not show a metric; leave it out",
