@@ -164,7 +164,14 @@ def _index(_: Any, state: Any) -> Any:
     return state.get("data")
 
 
+def _plain_dict(*_: Any) -> dict[Any, Any]:
+    """Replaces ``collections.defaultdict``, and drops its factory."""
+    return {}
+
+
 REPLACEMENTS = {
+    ("collections", "defaultdict"): _plain_dict,
+    ("builtins", "list"): None,  # only the factory of a defaultdict, and never called
     ("pandas.core.frame", "DataFrame"): _Frame,
     ("pandas.core.internals.managers", "BlockManager"): _as_tuple,
     ("pandas._libs.internals", "_unpickle_block"): _as_tuple,

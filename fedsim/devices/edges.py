@@ -34,6 +34,9 @@ BYTES_PER_CELL = 200
 ROW_NUMBERS = ("", "id", "index", "row", "rowid", "unnamed0", "edge", "edgeid")
 """Names of a first column that numbers the rows."""
 
+TUPLE = re.compile(r"\(-?\d+(, ?-?\d+)+\)")
+"""A node of NetworkX's grids and hypercubes, or an edge as Python prints it."""
+
 
 class EdgeFile(Topology):
     """The graph in a file: a list of edges or of neighbours, an adjacency or mixing matrix, GML, GraphML or JSON.
@@ -186,7 +189,8 @@ def _edge_rows(where: str, lines: list[tuple[int, list[str]]]) -> list[tuple[int
         if any(cell for at, cell in enumerate(cells) if at >= skipped and at not in columns):
             warn_once(
                 f"{where}: only {_named(columns)} are used; weights follow from the numbers of neighbours. "
-                "If the rows are no edges, set topology.rows=neighbours or matrix"
+                "If the rows are no edges, set topology.rows=neighbours or matrix. "
+                "If names have spaces, separate the peers by commas"
             )
         rows.append((number, one, other))
     if not rows:
@@ -235,7 +239,13 @@ def _cells_of(where: str, text: str) -> list[tuple[int, list[str]]]:
 
     check_fits(where, "its cells", BYTES_PER_CELL * sum(map(text.count, "\n\t;, ")), "use a smaller graph")
     lines = [re.sub(r"(^|\s)#.*|\s\{.*\}\s*$", "", each) for each in text.splitlines()]
-    separator = next((each for each in "\t;," if any(each in line for line in lines)), " ")
+    unquoted, filled = lines, [each.strip() for each in lines if each.strip()]
+    if all(map(TUPLE.fullmatch, filled)):  # each tuple is an edge
+        lines = [each.strip().strip("()") for each in lines]
+    elif all(map(TUPLE.match, filled)):  # each tuple is a peer, so its commas separate no cells
+        unquoted = [TUPLE.sub("", each) for each in lines]
+        lines = [TUPLE.sub(r'"\g<0>"', each) for each in lines]
+    separator = next((each for each in "\t;," if any(each in line for line in unquoted)), " ")
     try:
         rows = [
             (number, next(csv.reader([line], delimiter=separator, skipinitialspace=True), []))

@@ -58,6 +58,8 @@ def parse_document(where: str, text: str) -> Any:
 def _of_json(content: Any) -> Any:
     if isinstance(content, list):
         return nx.Graph(content) if len(content) != 2 == len(content[0]) else content
+    if "nodes" in content and "adjacency" in content:
+        return nx.adjacency_graph(content)
     if "nodes" in content:
         return nx.node_link_graph(content, edges="links" if "links" in content else "edges")
     if not all(isinstance(each, list) and all(map(np.isscalar, each)) for each in content.values()):

@@ -48,7 +48,7 @@ class StepDecay(Schedule):
 
     Args:
         every: rounds between two changes.
-        factor: factor of the learning rate at each change, in (0, 1].
+        factor: gamma, the factor of the learning rate at each change, in (0, 1].
         milestones: the numbers of rounds after which the rate changes, in place of ``every``, as in ``MultiStepLR``.
     """
 

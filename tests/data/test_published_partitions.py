@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pickle
+from collections import defaultdict
 
 import numpy as np
 import pandas as pd
@@ -75,6 +76,7 @@ WRITERS = {
     "arrays.npz": lambda path: np.savez_compressed(path, *PARTS),
     "objects.npz": lambda path: np.savez(path, parts=np.array(PARTS, dtype=object)),
     "mapping.npy": lambda path: np.save(path, ARRAYS),
+    "defaultdict.pkl": lambda path: path.write_bytes(pickle.dumps(defaultdict(list, enumerate(PARTS)))),
     "mapping.pkl": lambda path: path.write_bytes(pickle.dumps(ARRAYS)),
 }
 

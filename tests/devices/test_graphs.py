@@ -21,6 +21,7 @@ from fedsim.strategies.dfedavg import DFedAvg
 GRAPH = nx.frucht_graph()  # without symmetries, so any other order of the nodes gives another matrix
 MATRIX = nx.to_numpy_array(GRAPH, range(12))
 NAMED = nx.relabel_nodes(GRAPH, "Zürich{}".format)
+GRID = nx.relabel_nodes(GRAPH, lambda node: divmod(node, 11))  # named as by nx.grid_2d_graph
 MIXING = 0.7 * np.eye(12) + 0.1 * MATRIX
 DRAW = fedsim.Draw(0)
 
@@ -45,6 +46,11 @@ WRITERS = {
     "neighbours.txt": lines([[each, *GRAPH[each]] for each in GRAPH]),
     "colons.txt": lines([[f"{each}:", list(GRAPH[each])] for each in GRAPH]),
     "named.adjlist": lambda path: nx.write_adjlist(NAMED, path),
+    "grid.edgelist": lambda path: nx.write_edgelist(GRID, path),
+    "grid.csv": lambda path: nx.write_edgelist(GRID, path, delimiter=",", data=False),
+    "grid.adjlist": lambda path: nx.write_adjlist(GRID, path),
+    "printed.txt": lines([[each] for each in GRAPH.edges]),
+    "adjacency.json": lambda path: path.write_text(json.dumps(nx.adjacency_data(NAMED))),
     "named.gml": lambda path: nx.write_gml(NAMED, path),
     "multi.gml.gz": lambda path: nx.write_gml(nx.MultiGraph(GRAPH), path),
     "named.graphml": lambda path: nx.write_graphml(NAMED, path),
@@ -85,6 +91,7 @@ def test_a_mixing_matrix_keeps_its_weights_also_after_a_resume(tmp_path):
 def test_runs_on_other_graphs_are_no_seeds_of_one_group(tmp_path):
     runs = [run(each, seed=seed) for seed, each in enumerate([GRAPH, GRAPH.copy(), nx.path_graph(12)])]
     assert sorted(map(len, group(runs).values())) == [1, 2]
+    assert "None" not in str(list(group(runs)))
     more = {"out": tmp_path / "run", "checkpoint": fedsim.CheckpointSchedule(keep_final=True)}
     run(GRAPH, 1, **more)
     with pytest.raises(fedsim.FedsimError):
@@ -96,6 +103,17 @@ def test_runs_on_other_graphs_are_no_seeds_of_one_group(tmp_path):
 def test_the_neighbours_in_a_complete_graph_are_no_matrix(tmp_path, names):
     lines([[each, *names.replace(each, "")] for each in names])(tmp_path / "g")
     assert EdgeFile(str(tmp_path / "g")).adjacency(5, DRAW).sum() == 20
+
+
+@pytest.mark.parametrize("write", [nx.write_edgelist, nx.write_adjlist])
+def test_names_with_spaces_get_a_remedy_that_works(tmp_path, caplog, write):
+    graph = nx.davis_southern_women_graph()
+    write(graph, tmp_path / "g")
+    with pytest.raises(fedsim.ConfigError):
+        EdgeFile(str(tmp_path / "g")).check(32)
+    assert "separate the peers by commas" in caplog.text
+    write(graph, tmp_path / "g", delimiter=",")
+    assert np.array_equal(EdgeFile(str(tmp_path / "g")).adjacency(32, DRAW), fedsim.Graph(graph).adjacency(32, DRAW))
 
 
 def test_nodes_are_the_clients_of_their_names():

@@ -88,7 +88,7 @@ def with_hashes(run: Run, values: dict[str, Any]) -> ComparedSettings:
         trace_hash = trace_hashes.get(class_name)
         if trace_hash is not None:
             key = f"{part}.path"
-            texts[key] = f"{str(trace_hash)[:8]} ({values.get(key)})"
+            texts[key] = str(trace_hash)[:8] + ("" if values.get(key) is None else f" ({values[key]})")
             values[key] = str(trace_hash)
     values["clock"] = run.clock
     preset = preset_values(manifest.get("choices"))
