@@ -254,12 +254,15 @@ class Deployment(RemoteRun):
             self._add_nodes(self.pool.poll())
         connected = len(self.pool.nodes)
         reasons = "".join(f"; rejected: {reason}" for reason in dict.fromkeys(self.pool.rejected.values()))
+        if starting := self.pool.starting_nodes:
+            reasons += f"; {starting} connected but did not reply in time: raise deployment.wait_seconds"
+        verb = "joined" if reasons else "connected"
         if not connected:
-            raise SimulationError(f"no node has connected within {wait_seconds:g} s{reasons}")
+            raise SimulationError(f"no node has {verb} within {wait_seconds:g} s{reasons}")
         self.connections.connected[:] = [client in self.pool.nodes for client in range(self.clients)]
         if not clients <= self.pool.nodes.keys():
-            logger.warning("the run starts with %d of %d clients: the others have not connected within %g s%s",
-                           connected, self.clients, wait_seconds, reasons)  # fmt: skip
+            logger.warning("the run starts with %d of %d clients: the others have not %s within %g s%s",
+                           connected, self.clients, verb, wait_seconds, reasons)  # fmt: skip
         elif connected < self.clients:
             logger.info("the run starts with %d of %d clients, as at its checkpoint", connected, self.clients)
         else:
@@ -320,6 +323,8 @@ class Deployment(RemoteRun):
             self.connections.connected[node.client] = False
             self.tasks.interrupt(node.client)
         self._add_nodes(changes)
+        for joined in changes.joined:  # as visible as the warning that the client is missing
+            logger.warning("client %d has joined, with %d examples", joined.client, joined.samples)
         if changes.joined or changes.left:
             self._update_availability()
 

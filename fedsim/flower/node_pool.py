@@ -326,6 +326,11 @@ class NodePool(Pool):
         return self._send(node.id, EVALUATE, {"evaluation": request.pack(), "model": pack_tensors({"model": model})})
 
     @property
+    def starting_nodes(self) -> int:
+        """The number of nodes that have connected, but have not replied to their first message yet."""
+        return len({node_id for node_id, _ in self._offers.values()} - self.rejected.keys())
+
+    @property
     def has_running_tasks(self) -> bool:
         """Whether the server waits for the reply to a task."""
         return bool(self._sent)

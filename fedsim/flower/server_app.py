@@ -55,7 +55,11 @@ def main(grid: Grid, context: Context) -> None:
     warnings.setFormatter(logging.Formatter("fedsim: %(message)s"))
     logger.addHandler(warnings)
     use_named_code()
-    run = deploy(grid, DeploymentConfig.parse(context.run_config), LiveProgress("fedsim"))
+    config = DeploymentConfig.parse(context.run_config)
+    print(f"fedsim: the run's number for flwr stop is {context.run_id}", flush=True)  # each resume has a new one
+    if config.loader or config.settings.node_data:
+        print("The nodes have their own data. A summary of data below describes only the server's.", flush=True)
+    run = deploy(grid, config, LiveProgress("fedsim"))
     print(run.describe(), flush=True)
 
 

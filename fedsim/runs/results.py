@@ -229,6 +229,8 @@ class Run:
     @cached_property
     def clients(self) -> pd.DataFrame:
         """One row per client: data, device, number of tasks."""
+        if not self.finished and self.path is not None and not self._file("clients.parquet").exists():
+            raise FedsimError(f"{shown(self.path)}: has no table of clients until it has finished; see fedsim resume")
         return self._table("clients")
 
     @cached_property
