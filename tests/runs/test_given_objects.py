@@ -26,6 +26,7 @@ class Scaled(FedAvg):
         self.given, self.advance = given, advance
 
     def aggregate(self, fed, replies):
+        self.jobs["train"].lr *= 0.9
         return fed.model + fedsim.mean_update(replies, "samples") / (2 + float(self.advance(self.given)))
 
 
@@ -74,6 +75,7 @@ SAVED = {
     "order": (lambda: OrderedDict.fromkeys(range(5)), lambda given: given.move_to_end(key := next(iter(given))) or key),
     "array": (lambda: Namespace(a=np.zeros(30)), lambda given: np.add(given.a, 1, out=given.a)[0]),
     "class": (lambda: type("Config", (), {"a": 0}), count),
+    "class of an object": (lambda: type("Config", (), {"a": 0})(), lambda given: count(type(given))),
     "slots": (make_dataclass("Config", [("a", int, 0)], slots=True), count),
     "pydantic": (create_model("Config", a=(int, 0)), count),
     "table": (lambda: pd.DataFrame({"a": [1]}), lambda given: given["a"].sum()),

@@ -129,7 +129,9 @@ class CheckpointFolder:
 
         These are the arguments of its constructors, and the objects that a checkpoint cannot contain.
         """
-        roots = {}
+        strategy, roots = parts["strategy"], {}
+        if not is_fedsim(type(strategy).__module__):  # it may change its rules, such as their learning rate
+            roots = {f"job {name}": rule for name, rule in strategy.jobs.items()}
         for key, part in parts.items():
             calls = Calls.of(part)
             for name, value in attributes_of(part).items():
@@ -139,7 +141,7 @@ class CheckpointFolder:
                     is_given = not is_copied and calls.argument_with(value) is not None
                 except Exception:  # a user's object may raise anything
                     is_given = True
-                if is_given:
+                if is_given and not any(value is each for each in self.shared.values()):
                     roots[f"{key}.{name}"] = value
         self._given = GivenObjects(roots, self.shared.values())
 

@@ -24,6 +24,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedsim.client import LocalSGD
 from fedsim.core.checks import is_omegaconf
 from fedsim.core.descriptions import SCALARS, array_items, dotted_name
 from fedsim.core.errors import warn_once
@@ -49,7 +50,7 @@ class GivenObjects:
         self.named: dict[str, Any] = {}
         self._before: dict[str, Any] = {}
         """A copy of each object's entries; for an object without entries, a hash of its state."""
-        seen, waiting, count = set(map(id, shared)), deque(roots.items()), 0
+        seen, waiting, count = set(map(id, shared)) - set(map(id, roots.values())), deque(roots.items()), 0
         while waiting:
             name, value = waiting.popleft()
             if (count := count + 1) > MOST:
@@ -59,6 +60,7 @@ class GivenObjects:
                 seen.add(id(value))
                 self.named[name], entries = value, _entries(value)
                 self._before[name] = _state(value) if entries is None else entries
+                waiting.append((f"{name}.__class__", type(value)))
                 for index, (key, each) in enumerate((entries or {}).items()):
                     place = key if isinstance(key, SCALARS) else index
                     waiting.append((f"{name}.{key}" if isinstance(key, str) else f"{name}[{place}]", each))
@@ -126,6 +128,8 @@ def _entries(value: Any) -> dict[Any, Any] | None:
         return {}
     if isinstance(value, (type, ModuleType)):
         return variables_of(value)
+    if isinstance(value, LocalSGD):  # each start prepares its private attributes again
+        return {name: each for name, each in vars(value).items() if not name.startswith("_")}
     if isinstance(value, weakref.ref):
         return {"target": value()}
     if isinstance(value, (dict, list, tuple)):
