@@ -47,6 +47,7 @@ def required(tmp_path_factory: pytest.TempPathFactory) -> dict[tuple[str, str], 
     presence = {"device": np.array([0]), "online": np.zeros(1), "offline": np.ones(1)}
     write_trace(trace, dict.fromkeys(("seconds_per_step", "down", "up", "period"), np.full(1, 2.0)), presence)
     (data / "edges.txt").write_text("0,1\n")
+    (data / "parts.txt").write_text("0: 0 1\n1: 2\n")
     images = ("cifar10", "cifar100", "emnist", "fashion_mnist", "fashion_mnist_rgb", "mnist")
     return {
         **{("data", name): {"path": str(data)} for name in (*images, "femnist", "image_folder", "leaf")},
@@ -56,6 +57,7 @@ def required(tmp_path_factory: pytest.TempPathFactory) -> dict[tuple[str, str], 
         ("model", "architectures"): {"models": [{"_target_": "fedsim.problems.models.Mlp"}]},
         ("topology", "file"): {"path": str(data / "edges.txt")},
         ("partition", "size"): {"sizes": [1, 2]},
+        ("partition", "file"): {"path": str(data / "parts.txt")},
         ("schedule", "refined"): {"norms": [3.0, 2.0, 1.0]},
         **{(group, "trace"): {"path": str(trace)} for group in ("compute", "network", "availability")},
     }

@@ -308,6 +308,7 @@ class Everything(Strategy):
 NOT_IN_EVERY_RUN = {"rounds", "uses_aggregator", "publishes_noise_alone", "absence_leaves_gap", "weights_on_arrival"}
 NOT_IN_EVERY_RUN |= {"kept_units"}  # only with narrow models
 NOT_IN_EVERY_RUN |= {"planned_workload"}  # only with privacy.epsilon
+NOT_IN_EVERY_RUN |= {"on_samples"}  # only in deployments
 
 
 @pytest.mark.sample(2)

@@ -77,6 +77,8 @@ def share_stages(patch: pytest.MonkeyPatch) -> None:
             merged[id(defaults)] = merge(loader, defaults, repo)
         return copy.deepcopy(merged[id(defaults)])
 
+    for each in (read_once, list_once, merge_once):  # they stand for Hydra, so messages must not call them the user's
+        each.__code__ = each.__code__.replace(co_filename="<shared stages>")
     patch.setattr(Metadata, "__deepcopy__", _copy_metadata, raising=False)
     patch.setattr(ConfigRepository, "load_config", read_once)
     patch.setattr(config_loader_impl, "create_defaults_list", list_once)
