@@ -96,8 +96,9 @@ class MomentumSteps(LocalSGD):
 
     def as_correction(self, ctx: Context) -> Correction | None:
         """Declare the same direction for compiled steps."""
-        shared = Correction(self.beta, plus=(1 - self.beta) * ctx.message["momentum"])
-        return shared if ctx.private is None and not self.weight_decay else None
+        if ctx.private is not None or self.weight_decay:
+            return None
+        return Correction(self.beta, plus=(1 - self.beta) * ctx.message["momentum"])
 
 
 class FedAvgMomentum(FedAvg):
