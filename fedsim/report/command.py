@@ -15,6 +15,7 @@ from fedsim.plots.options import CommandOptions, figure_options
 from fedsim.report.base import FORMATS, TABLE_FILE, file_names
 from fedsim.report.figures import FIGURE_FILES
 from fedsim.report.making import make_report
+from fedsim.report.result import Report
 from fedsim.report.scenarios import study_figure
 from fedsim.report.terminal import printable
 from fedsim.runs import print_warning
@@ -114,16 +115,21 @@ def main(
     else:
         if is_study and not best:
             drawn = study_figure(report, report._with_stated(drawn))
-        # The page and the tables of an earlier report would contradict the new figure.
-        html = html or is_output(folder, "report.html")
-        latex = format == "latex" or (is_output(folder, "report.tex") and is_output(folder, TABLE_FILE))
-        report.write(folder, html=html, latex=latex, overwrite=overwrite, **drawn)
-        message = f"page: {folder / 'report.html'}\n" if html else ""
-        tables = ", report.tex, report_table.tex" if latex else ""
-        message += f"figure: {folder / 'report.png'} (also report.pdf, report.csv, report.md{tables})"
+        message = _write(report, folder, html, format == "latex", overwrite, drawn)
     # With the formats for other programs, standard output contains only the tables.
     print(printable(message), file=sys.stdout if format in (None, "rich") else sys.stderr)
     return 0
+
+
+def _write(report: Report, folder: Path, html: bool, latex: bool, overwrite: bool, drawn: dict[str, Any]) -> str:
+    """Write the files of a report, and return the lines that name them."""
+    # The page and the tables of an earlier report would contradict the new figure.
+    html = html or is_output(folder, "report.html")
+    latex = latex or (is_output(folder, "report.tex") and is_output(folder, TABLE_FILE))
+    report.write(folder, html=html, latex=latex, overwrite=overwrite, **drawn)
+    page = f"page: {folder / 'report.html'}\n" if html else ""
+    tables = ", report.tex, report_table.tex" if latex else ""
+    return f"{page}figure: {folder / 'report.png'} (also report.pdf, report.csv, report.md{tables})"
 
 
 def parse_levels(texts: Sequence[str] | None) -> list[float] | None:
