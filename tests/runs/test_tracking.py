@@ -164,6 +164,15 @@ def test_runs_of_one_name_are_separate_curves_and_a_replaced_run_is_one(folder: 
     assert steps == {"seed0": [0, 1, 2], "slow-seed0": [0, 1, 2, 3], "run": [0, 1, 2], "run-2": [0, 1]}
 
 
+def test_files_of_one_curve_are_named_after_different_seconds(folder: Path) -> None:
+    """Within a second, a counter decides the order of the names, and 10 comes before 9."""
+    for _ in range(3):
+        tracker = tensorboard.TensorBoard()
+        tracker.begin(folder, {}, first_round=0)
+        tracker.end(None)
+    assert len({each.name.split(".")[3] for each in (folder / "tensorboard").glob("events.*")}) == 3
+
+
 def test_tensorboard_has_every_round_once_after_a_kill(folder: Path) -> None:
     killed_and_resumed(tensorboard.TensorBoard(), tensorboard.TensorBoard(), folder / "run")
     assert [step for step, *_ in scalars(folder / "run/tensorboard")["loss"]] == [0, 1, 2, 3, 4]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import time
 from collections.abc import Callable, Mapping
 from importlib.util import find_spec
 from pathlib import Path
@@ -172,6 +173,9 @@ class TensorBoard(Tracker):
             target = folder / "tensorboard"
         else:
             target = self._subfolder(folder, is_continued=first_round > 0)
+        # TensorBoard reads files in the order of their names, which is that of their creation only to the second.
+        if any(target.glob(f"events.out.tfevents.{int(time.time())}.*")):
+            time.sleep(1 - time.time() % 1)
         self._writer = SummaryWriter(str(target), purge_step=first_round)  # hides rows that are sent again
         if not first_round:
             text = yaml.safe_dump(dict(config), sort_keys=False)
