@@ -213,13 +213,13 @@ def cluster(pytestconfig: pytest.Config) -> Iterator[None]:
 @pytest.fixture
 def no_task_is_short(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray pools send all tasks to workers. They would train tasks as short as those of tests in this process."""
-    monkeypatch.setattr("fedsim.pool.ray.SHORT_SECONDS", 0.0)
+    monkeypatch.setattr("fedsim.pool.ray_queue.SHORT_SECONDS", 0.0)
 
 
 @pytest.fixture
 def far(monkeypatch: pytest.MonkeyPatch) -> None:
     """Workers share no memory with the driver, as on another machine."""
-    monkeypatch.setattr("fedsim.pool.ray.new_region", lambda: None)
+    monkeypatch.setattr("fedsim.pool.ray_actors.new_region", lambda: None)
 
 
 @pytest.fixture

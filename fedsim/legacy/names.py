@@ -462,6 +462,12 @@ _SIXTH = (
     ("flower.dropin.tasks", "flower.failures", "FIRST_FAILURES LATER_FAILURES"),
     ("runs.provenance.identity", "runs.provenance.changes", "changed_setting setting_changes"),
     ("runs.grouping.compared_settings", "legacy.old_runs.compared", "RANDOMNESS"),
+    ("pool.ray", "pool.ray_queue", "FULL_GROUP FULL_GROUP_BYTES SHORT_SECONDS TaskGroup"),
+    ("pool.ray", "pool.ray_actors", "CHECK_SECONDS EXAMPLES MAXIMUM_FAILED_STARTS NO_ROOM_SECONDS QUIET_SECONDS"),
+    ("pool.ray", "pool.ray_actors", "OTHER_ROUNDING WorkerHandle"),
+    ("pool.ray", "pool.ray_calls", "MAXIMUM_RETRIES"),
+    ("pool.ray", "pool.ray_evaluation", "SHORT_EVALUATION_SECONDS"),
+    ("pool.ray", "pool.transport", "STORED_BYTES"),
 )
 
 

@@ -96,6 +96,14 @@ class Pool(ABC):
         """
         return None
 
+    def _fedsim_expect(self, due: Mapping[int, int]) -> None:
+        """Take the virtual times (ns) at which the next submitted tasks are due, by id, to train those first."""
+        return
+
+    def _fedsim_workers(self) -> tuple[int, float]:
+        """Return the number of this open pool's workers, and for how many seconds they have trained in all."""
+        return 0, 0.0
+
     @abstractmethod
     def open(self, problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness) -> None:
         """Prepare for the tasks of one run.

@@ -100,13 +100,18 @@ class InlinePool(Pool):
             reason = self._trainer.why_one_thread
             self.how_trained += f"; on one thread, because {reason}" if reason else f"; up to {count} threads at once"
 
+    @property
+    def _fedsim_stacks(self) -> bool:
+        """Whether this pool is open, and trains the tasks of a group as a stack."""
+        return bool(getattr(self._trainer, "engines", None))
+
     @override
     def tasks_at_once(self, model_bytes: int) -> int | None:
-        if self.device != "cpu" and getattr(self._trainer, "engines", None):
+        if self.device != "cpu" and self._fedsim_stacks:
             # One full stack. Its size changes the last bits, so it depends on the configuration only.
             return max(1, min(MAX_CLIENTS, 4 * MAX_PARAMETERS // model_bytes))
         # A stack of one task may be computed with a second row, see `SingleAsPair`.
-        for_one = max(2 if getattr(self._trainer, "engines", ()) else 1, BYTES_AT_ONCE // model_bytes)
+        for_one = max(2 if self._fedsim_stacks else 1, BYTES_AT_ONCE // model_bytes)
         return for_one * self._trainer.threads_in_memory() if isinstance(self._trainer, ThreadedTrainer) else for_one
 
     @override

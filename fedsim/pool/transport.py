@@ -47,6 +47,10 @@ RegionAddress: TypeAlias = tuple[str, str]
 OF_THE_PROCESS = ("__builtins__", "__loader__", "__spec__")
 """The variables of a Python module that are not sent with it."""
 
+STORED_BYTES = 100 * 1024
+"""Tensors of at least this size are stored in Ray once, for all groups that use them. Smaller tensors are sent with
+each group."""
+
 GROWTH = 2**20
 """Regions grow in steps of this many bytes."""
 

@@ -23,7 +23,8 @@ from fedsim.core.gpu import gpu_identity
 from fedsim.data.partitions import Iid
 from fedsim.flower.deployable import is_pool_of_nodes
 from fedsim.pool import InlinePool
-from fedsim.pool.ray import RayPool, WorkerHandle
+from fedsim.pool.ray import RayPool
+from fedsim.pool.ray_actors import Actors, WorkerHandle
 from fedsim.pool.ray_worker import WorkerInfo
 from fedsim.runs.provenance.identity import differences, identify
 from fedsim.strategies.fedavg import FedAvg
@@ -109,13 +110,12 @@ def test_the_identity_has_the_gpu_and_is_compared_where_a_run_has_it() -> None:
 
 @pytest.mark.parametrize(("mixed", "used"), [(False, [0, 2]), (True, [0, 1, 2])])
 def test_ray_uses_the_workers_with_the_gpu_of_the_first(mixed: bool, used: list[int]) -> None:
-    pool = RayPool(device="cuda", mixed=mixed)
-    pool._ray = SimpleNamespace(get=lambda report: report, kill=lambda _: None)
+    actors = Actors(SimpleNamespace(get=lambda report: report, kill=lambda _: None), RayPool(device="cuda"), mixed)
     kinds = [{"gpu": gpu, "instruction_set": cpu} for gpu, cpu in (("H100", "a"), ("V100", "a"), ("H100", "b"))]
-    pool._handles = [WorkerHandle(i, None, WorkerInfo("node", kind, False)) for i, kind in enumerate(kinds)]
-    for worker in list(pool._handles):
-        pool._on_started(worker)
-    assert [each.number for each in pool._handles] == used
+    actors.handles = [WorkerHandle(i, None, WorkerInfo("node", kind, False)) for i, kind in enumerate(kinds)]
+    for worker in list(actors.handles):
+        actors._on_started(worker)
+    assert [each.number for each in actors.handles] == used
 
 
 class Watching(nn.Linear):

@@ -90,7 +90,7 @@ def test_workers_and_groups_do_not_show(strategy: str, workers: int, group: int)
 
 @pytest.mark.usefixtures("cluster")
 def test_short_tasks_are_trained_in_this_process_with_the_same_bits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedsim.pool.ray.SHORT_SECONDS", 60.0)  # from the second batch on
+    monkeypatch.setattr("fedsim.pool.ray_queue.SHORT_SECONDS", 60.0)  # from the second batch on
     assert hashes(run(RayPool(1, group=2), "message")) == hashes(run(InlinePool(), "message"))
 
 
@@ -182,6 +182,32 @@ def test_ready_never_waits_and_hands_over_once(opened: Callable[..., RayPool]) -
                 each.result(task)
 
 
+class Leaving(fedsim.LocalSGD):
+    """Leaves a file for each client that is trained."""
+
+    folder = Path()
+
+    def begin(self, ctx: fedsim.Context) -> None:
+        for client in ctx.clients.tolist():
+            with (self.folder / "trained").open("a") as file:
+                print(client, file=file)
+
+
+@pytest.mark.usefixtures("cluster")
+def test_workers_train_what_is_due_first_and_nothing_forgotten(opened: Callable[..., RayPool], tmp_path: Path) -> None:
+    rule = Leaving(steps=1)
+    rule.folder = tmp_path
+    pool = opened(rule, workers=1, group=1)
+    pool._fedsim_expect({0: 30, 1: 10, 2: 40, 3: 20})
+    pool.submit([task_input(task) for task in range(4)])
+    pool.forget(0)  # the worker has yet to start
+    checked(pool.result(2))
+    assert list(dict.fromkeys((tmp_path / "trained").read_text().split())) == ["1", "3", "2"]
+    workers, seconds = pool._fedsim_workers()
+    assert workers == 1
+    assert seconds > 0
+
+
 @pytest.mark.usefixtures("cluster")
 def test_an_error_comes_with_the_result_and_is_not_raised(opened: Callable[..., RayPool]) -> None:
     pool, inline = opened(Hungry(), workers=1), InlinePool()
@@ -246,7 +272,7 @@ class Deadly(fedsim.LocalSGD):
 
 @pytest.mark.usefixtures("cluster")
 def test_client_code_that_kills_its_worker_every_time_ends_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedsim.pool.ray.MAXIMUM_RETRIES", 1)
+    monkeypatch.setattr("fedsim.pool.ray_calls.MAXIMUM_RETRIES", 1)
     with pytest.raises(
         fedsim.SimulationError, match=r"Ray worker 0 failed on clients .*\b3\b.*, tasks .*: ActorDiedError"
     ):

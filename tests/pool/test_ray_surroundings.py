@@ -100,7 +100,7 @@ def test_workers_have_the_settings_and_modules_of_the_script(modules: list[Any],
 
     def replace_worker(fed: fedsim.Federation) -> None:
         if fed.version == 1 and not pool.restarts:
-            pool._ray.kill(pool._handles[0].actor)
+            pool._actors.ray.kill(pool._handles[0].actor)
 
     torch.set_default_dtype(torch.float64)
     flat.FACTOR, flat.Of.factor, values.of.factor, late.FACTOR = 2.0, 3.0, 5.0, 0.5

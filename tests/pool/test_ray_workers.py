@@ -67,9 +67,9 @@ def test_a_worker_without_a_core_does_not_delay_the_others(opened: Callable[...,
 def test_a_busy_cluster_is_waited_for_with_a_warning(
     caplog: pytest.LogCaptureFixture, opened: Callable[..., RayPool], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fedsim.pool.ray.QUIET_SECONDS", 0.5)
-    monkeypatch.setattr("fedsim.pool.ray.NO_ROOM_SECONDS", 0.3)
-    monkeypatch.setattr("fedsim.pool.ray.CHECK_SECONDS", 0.2)
+    monkeypatch.setattr("fedsim.pool.ray_actors.QUIET_SECONDS", 0.5)
+    monkeypatch.setattr("fedsim.pool.ray_actors.NO_ROOM_SECONDS", 0.3)
+    monkeypatch.setattr("fedsim.pool.ray_actors.CHECK_SECONDS", 0.2)
     taken = hold_cores(3)
     pool = opened(workers=2)
     pool.submit([task_input(0)])
@@ -82,8 +82,8 @@ def test_a_busy_cluster_is_waited_for_with_a_warning(
 def test_a_run_ends_if_no_node_can_run_a_worker(
     opened: Callable[..., RayPool], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fedsim.pool.ray.NO_ROOM_SECONDS", 0.3)
-    monkeypatch.setattr("fedsim.pool.ray.CHECK_SECONDS", 0.2)
+    monkeypatch.setattr("fedsim.pool.ray_actors.NO_ROOM_SECONDS", 0.3)
+    monkeypatch.setattr("fedsim.pool.ray_actors.CHECK_SECONDS", 0.2)
     taken, nodes = hold_cores(3), ray.nodes()
     pool = opened(workers=1)
     monkeypatch.setattr(ray, "nodes", lambda: [{**node, "Alive": False} for node in nodes])
@@ -129,7 +129,7 @@ def test_a_worker_that_cannot_start_ends_the_run(
 
         def info(self, address: object) -> None: ...
 
-    monkeypatch.setattr("fedsim.pool.ray.Worker", Stillborn)
+    monkeypatch.setattr("fedsim.pool.ray_actors.Worker", Stillborn)
     pool = opened(workers=1)
     pool.submit([task_input(0)])
     with pytest.raises(fedsim.SimulationError, match="Ray worker 0 cannot be started: "):
@@ -144,7 +144,7 @@ def test_an_error_in_the_worker_itself_ends_the_run_and_names_the_tasks(
             self._trainer = None  # type: ignore[assignment]
             return super().info(address)
 
-    monkeypatch.setattr("fedsim.pool.ray.Worker", Failing)
+    monkeypatch.setattr("fedsim.pool.ray_actors.Worker", Failing)
     pool = opened(workers=1)
     pool.submit([task_input(0)])
     with pytest.raises(fedsim.SimulationError, match="failed on clients 0, tasks 0: AttributeError: 'NoneType' object"):
@@ -163,7 +163,7 @@ def test_results_come_back_if_shared_memory_is_full(
             self._regions[address] = Full(address)
             return super().train_in_region(address, places)
 
-    monkeypatch.setattr("fedsim.pool.ray.Worker", WithoutRoom)
+    monkeypatch.setattr("fedsim.pool.ray_actors.Worker", WithoutRoom)
     pool = opened(workers=1)
     pool.submit([task_input(0)])
     assert checked(pool.result(0)).steps == 1

@@ -277,7 +277,7 @@ class Noisy(nn.Module):
 def test_workers_evaluate_with_the_same_bits(model: Any, shares: int, monkeypatch: pytest.MonkeyPatch) -> None:
     from fedsim.pool.ray import RayPool
 
-    monkeypatch.setattr("fedsim.pool.ray.SHORT_EVALUATION_SECONDS", 0.0)
+    monkeypatch.setattr("fedsim.pool.ray_evaluation.SHORT_EVALUATION_SECONDS", 0.0)
     monkeypatch.setattr("fedsim.problems.supervised.EVALUATED_AT_ONCE", 500)  # as in the workers
     counts = []
 

@@ -1,0 +1,69 @@
+"""Divides the batches of a long evaluation among the workers of a Ray pool."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from torch import Tensor
+
+from fedsim.core.errors import ConfigError, PoolLostError
+from fedsim.pool.ray_actors import Actors, WorkerHandle
+from fedsim.pool.transport import pack, unpack
+
+SHORT_EVALUATION_SECONDS = 0.05
+"""Shorter evaluations are made by the driver, while the workers train."""
+
+
+class SharedEvaluation:
+    """The evaluations of one run, whose workers are ``actors``."""
+
+    def __init__(self, actors: Actors) -> None:
+        self._actors = actors
+        self._seconds = 0.0
+        """The last measured duration of an evaluation by the driver; minus infinity if workers cannot evaluate."""
+
+    def shares(
+        self, model: Tensor, in_driver: Callable[[], Any], wait: Callable[[Sequence[Any]], list[Any]]
+    ) -> list[Any]:
+        """Return the shares of an evaluation: one of each worker, or all as one by the driver.
+
+        Args:
+            model: the model ``[d]``.
+            in_driver: makes the whole evaluation in this process.
+            wait: waits for one report of a worker, and returns those of the given calls that have ended.
+        """
+        workers = self._actors.started
+        if len(workers) > 1 and self._seconds >= SHORT_EVALUATION_SECONDS:
+            # A failure of Ray or of a worker is found by the next tasks; an error of user code occurs again below.
+            with suppress(PoolLostError, self._actors.ray.exceptions.RayError):
+                shares = self._of_workers(model, workers, wait)
+                if all(each is not None for each in shares):
+                    return shares
+                self._seconds = -math.inf
+        started = time.perf_counter()
+        share = in_driver()
+        if self._seconds >= 0:
+            self._seconds = time.perf_counter() - started
+        return [share]
+
+    def _of_workers(
+        self, model: Tensor, workers: Sequence[WorkerHandle], wait: Callable[[Sequence[Any]], list[Any]]
+    ) -> list[Any]:
+        ray = self._actors.ray
+        self._actors.check_ray()
+        stored = ray.put(pack(model))
+        calls = [each.actor.evaluate.remote(stored, n, len(workers)) for n, each in enumerate(workers)]
+        running, self._actors.last_report = set(calls), time.monotonic()
+        while running:
+            running.difference_update(wait(list(running)))
+        for worker, call in zip(workers, calls, strict=True):
+            try:
+                ray.get(call)
+            except ray.exceptions.RayTaskError as error:
+                with suppress(ConfigError):
+                    self._actors.sends_module(worker, error)  # for the next evaluation
+        return [unpack(each) for each in ray.get(calls)]
