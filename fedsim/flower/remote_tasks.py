@@ -247,7 +247,7 @@ class RemoteTasks(Lifecycle):
     @override
     def restore(self, snapshot: dict[str, Any], rows: list[Any]) -> None:
         super().restore(snapshot, rows)
-        self._to_train.clear()  # nodes train them
+        self._handover.waiting.clear()  # nodes train them
 
     @override
     def _close(self, task: LiveTask, outcome: str, applied_version: int | None = None) -> None:

@@ -42,6 +42,7 @@ from fedsim.core.event_queue import NS, EventQueue, Phase, to_ns
 from fedsim.core.introspection import attributes_of
 from fedsim.core.process import rare_garbage_collection
 from fedsim.core.randomness import Draw, Randomness, needs_seeding, seeded
+from fedsim.core.stopwatch import Stopwatch
 from fedsim.core.vectors import all_finite
 from fedsim.devices import System
 from fedsim.federation import SERVER, Clients, Reply, Timer
@@ -127,7 +128,7 @@ class Simulation(AccountedRun):
         self.samples.flags.writeable = False
         self.updates = 0
         self.current = problem.initial()
-        self.warnings = Counter()
+        self.warnings, self.stopwatch = Counter(), Stopwatch()
         self._round_slots: RoundSlots | None = None
         self.queue = EventQueue(limit=100_000 + 20 * self.clients)  # an instant may have several events for each client
         self.channel = channel or Channel(self.layout, self.clients, randomness)
@@ -491,6 +492,7 @@ class Simulation(AccountedRun):
                     observer(self)
             return self.stopped is None
 
+        self.stopwatch = Stopwatch()
         for observer in observers:
             getattr(observer, "begin", lambda sim: None)(self)
         with self._attached(), rare_garbage_collection():

@@ -137,7 +137,8 @@ class Evaluation:
         include_clients = bool(self.client_every) and round >= self._clients_due
         if include_clients:
             self._clients_due = (round // self.client_every + 1) * self.client_every
-        self._evaluate(include_clients)
+        with self.sim.stopwatch.part("evaluation"):
+            self._evaluate(include_clients)
 
     def evaluate_end(self) -> None:
         """Evaluate at the end of the run, unless the newest evaluation was made at this moment and is complete.
@@ -146,7 +147,8 @@ class Evaluation:
         """
         self.finish_deferred()
         if self.every:
-            self._evaluate_last()
+            with self.sim.stopwatch.part("evaluation"):
+                self._evaluate_last()
         sim = self.sim
         rejected = sim.warnings["rejected results"]
         outcomes = {"rejected": rejected, "applied": sim.updates - rejected}
@@ -275,7 +277,8 @@ class Evaluation:
         """Make the deferred evaluation, if there is one."""
         deferred, self._deferred = self._deferred, None
         if deferred is not None:
-            deferred()
+            with self.sim.stopwatch.part("evaluation"):
+                deferred()
 
     def snapshot(self) -> dict[str, Any]:
         """Return the state for :meth:`restore`, including the whole table, which is short."""

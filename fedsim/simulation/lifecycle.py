@@ -29,9 +29,8 @@ Their inputs are copied then, and the device models give the times at which thei
 A limited link of the server makes them later (:mod:`fedsim.simulation.transfers`). If the server takes time itself, an
 update that has arrived first waits in a queue, and its task is still running (:mod:`fedsim.simulation.server_queue`).
 
-**Training** is deferred until the first update is due. Then all tasks that are not trained yet go to the worker pool,
-which trains them together. The real duration of training has no effect on virtual time. Tasks of large models go to
-the pool a few at a time, in the order in which they are due (:mod:`fedsim.simulation.large_models`).
+**Training** is deferred, so that the pool can train many tasks together, and need not train those that will be too late
+(:mod:`fedsim.simulation.handover`). The real duration of training has no effect on virtual time.
 
 **Lost tasks.** A client may drop out, which is a random fault of one task (``faults.dropout``), or go offline. If it
 stops before its update has arrived, the server notices this after a delay. Only then is the task closed and the client
@@ -45,7 +44,6 @@ the task may be rejected with it (:mod:`fedsim.simulation.waiting`).
 from __future__ import annotations
 
 import copy
-import heapq
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
@@ -65,6 +63,7 @@ from fedsim.core.log import EVENT_COLUMNS, Log
 from fedsim.core.vectors import RunningSum, all_finite, widened
 from fedsim.federation import Clients, Reply
 from fedsim.simulation.accounts import AccountedRun
+from fedsim.simulation.handover import Handover
 from fedsim.simulation.large_models import large_bytes
 from fedsim.simulation.server_queue import ServerQueue
 from fedsim.simulation.starting import Preparation, plan_times, timed_steps, untrained_payload
@@ -130,8 +129,6 @@ class Lifecycle:
         """Tasks that will start after all other events of the current time."""
         self._open: dict[int, LiveTask] = {}
         """All tasks that are not closed, by id."""
-        self._to_train: dict[int, LiveTask] = {}
-        """Running tasks that have not been given to the pool yet, by id."""
         self._untrained: dict[int, dict[str, Tensor]] = {}
         """Results of :meth:`fedsim.LocalSGD.untrained_payload` by id, if the channel changes the task's update."""
         self._errors: dict[int, TaskError] = {}
@@ -151,6 +148,7 @@ class Lifecycle:
         self.server_queue = ServerQueue(*(own_times if sim.strategy.has_server else (0, 0, False)))
         self._while_training = while_training
         self._large_bytes = large_bytes(sim.layout)
+        self._handover = Handover(self._large_bytes)
         self.sums: dict[str, RunningSum] | None = None
         """The running sums of the updates that wait at the server, by name of the tensor; None if the run has none."""
 
@@ -244,7 +242,7 @@ class Lifecycle:
             if task.stops_at is not None:
                 task.input = task.result = None  # there will be no update, so there is no need to train
             elif task.result is None:
-                self._to_train[task.id] = task
+                self._handover.waiting[task.id] = task
 
     def ready_at(self) -> int:
         """Return when the download of a task begins that starts now (ns). Edges do not wait for the server's step."""
@@ -281,6 +279,7 @@ class Lifecycle:
 
     def _schedule_end(self, task: LiveTask) -> None:
         """Let a running task go on from now until its end or its deadline."""
+        self._handover.plans_changed = True
         self.carry_on(task, self.sim.queue.now)
         if task.arguments.deadline is not None:
             self._schedule_deadline(task)
@@ -311,48 +310,44 @@ class Lifecycle:
 
     # ---- training --------------------------------------------------------------------------------------
     #
-    # A running task waits for its training (it has an input and is in `_to_train`), is at the pool (it has an input
+    # A running task waits for its training (it has an input and is in `_handover`), is at the pool (it has an input
     # only), or is trained (it has a result instead of the input). A task that will be lost has neither.
 
     def _result(self, task: LiveTask) -> TaskResult:
         """Return the result of a task. If this task is not trained yet, train it together with other such tasks."""
-        if task.result is None and task.id in self._to_train:
-            self._train(self._next_to_train(task))
+        if task.result is None and (
+            tasks := self._handover.choose(self.sim, self.of_client.values(), self.server_link, task)
+        ):
+            self._train(tasks)
+        if task.result is None and self.sim.pool.trains_in_background:
+            self._fetch_ready([task])  # the workers get their next tasks before this process does other work
         if task.result is None:
             self._while_training()
-            self._store(task, self.sim.pool.result(task.id))
+            with self.sim.stopwatch.part("training"):
+                self._store(task, self.sim.pool.result(task.id))
         assert task.result is not None
         return task.result
 
-    def _next_to_train(self, due: LiveTask | None = None) -> list[LiveTask]:
-        """Return the tasks to give to the pool now, among them ``due``: all of a small model, few of a large one."""
-        limit = self.sim.pool.tasks_at_once(self._large_bytes) if self._large_bytes else None
-        if limit is None:
-            return [] if due is None else list(self._to_train.values())
-        ahead = sum(task.result is not None or self._in_training(task) for task in self.of_client.values())
-        return heapq.nsmallest(
-            max(limit - ahead, int(due is not None)),
-            self._to_train.values(),
-            key=lambda task: (task is not due, task.paused_at is not None, task.arrives_at, task.client),
-        )
-
     def _train(self, tasks: Sequence[LiveTask]) -> None:
-        """Give tasks to the pool, and store the results that are ready at once."""
+        """Give tasks to the pool, and store their results if it has trained them in this process."""
+        pool = self.sim.pool
         for task in tasks:
-            self._to_train.pop(task.id, None)
+            self._handover.waiting.pop(task.id, None)
             if task.input is not None and task.input.state:
                 task.input.state = loaded(task.input.state)
-        self.sim.pool.submit([task.input for task in tasks if task.input is not None])
-        self._fetch_ready(tasks)
+        if pool.trains_in_background:
+            pool._fedsim_expect(self._handover.due_times(self.sim, tasks))
+        with self.sim.stopwatch.part("training"):
+            pool.submit([task.input for task in tasks if task.input is not None])
+        if not pool.trains_in_background:
+            self._fetch_ready(tasks)
 
     def _fetch_ready(self, tasks: Iterable[LiveTask]) -> None:
         """Store the results of those tasks that the pool has finished."""
-        for task_id, result in self.sim.pool.ready([task.id for task in tasks]).items():
+        with self.sim.stopwatch.part("training"):
+            results = self.sim.pool.ready([task.id for task in tasks])
+        for task_id, result in results.items():
             self._store(self._open[task_id], result)
-
-    def _in_training(self, task: LiveTask) -> bool:
-        """Return whether the pool has the task, and its result has not been fetched yet."""
-        return task.input is not None and task.id not in self._to_train
 
     def _store(self, task: LiveTask, result: TaskResult) -> None:
         """Store the result of a task and delete its input, which is no longer needed."""
@@ -444,8 +439,6 @@ class Lifecycle:
         sim = self.sim
         result.payload, task.downloaded = {}, None
         self._untrained.pop(task.id, None)
-        if sim.pool.trains_in_background and (tasks := self._next_to_train()):  # so that no worker waits
-            self._train(tasks)
         sim.strategy.on_reply(sim, reply)
         if self.sums is not None and task.status == ARRIVED:
             self._add_to_sums(self.sums, reply)
@@ -565,9 +558,9 @@ class Lifecycle:
         # Otherwise the client has finished, or has stopped before for another reason.
         if not task.at_server and (task.stops_at is None or task.stops_at > now):
             task.stops_at, task.why_lost = task.active_until(now), why
-        if self._in_training(task):
+        if self._handover.is_at_pool(task):
             self.sim.pool.forget(task.id)
-        self._to_train.pop(task.id, None)
+        self._handover.waiting.pop(task.id, None)
         task.input = task.result = None
 
     def _halt(self, task: LiveTask) -> bool:
@@ -770,7 +763,7 @@ class Lifecycle:
 
         It contains the results that are ready. Tasks that are still in training are trained again after a restart.
         """
-        self._fetch_ready(task for task in self._open.values() if self._in_training(task))
+        self._fetch_ready(task for task in self._open.values() if self._handover.is_at_pool(task))
         rows_on_disk = self.log.count_before_open()  # the run directory has the rows before the first open task
         return {
             "outcomes": self.outcomes,
@@ -796,7 +789,7 @@ class Lifecycle:
         self._closed_bytes = snapshot["closed_bytes"]
         self.of_client = {task.client: task for task in snapshot["busy"]}
         self._open = {task.id: task for task in snapshot["open"]}
-        self._to_train = {task.id: task for task in snapshot["open"] if task.input is not None}
+        self._handover.waiting = {task.id: task for task in snapshot["open"] if task.input is not None}
         self.preparation.started, self._next_id = snapshot["started"], snapshot["next_id"]
         self._untrained = snapshot["untrained"]
         self.sums = snapshot["sums"]

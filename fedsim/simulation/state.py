@@ -22,6 +22,7 @@ from fedsim.core.budget import MemoryBudget, OnDemand, loaded, tensor_of
 from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.core.event_queue import NS, EventQueue
 from fedsim.core.randomness import Randomness
+from fedsim.core.stopwatch import Stopwatch
 from fedsim.core.vectors import Layout
 from fedsim.devices import System
 from fedsim.federation import Federation, ServerExamples
@@ -53,6 +54,7 @@ class RunState(Federation):
     limits: Stop
     randomness: Randomness
     queue: EventQueue
+    stopwatch: Stopwatch
     channel: Channel
     """Changes models and updates between sender and receiver, by compression, privacy noise and attacks."""
     current: Tensor

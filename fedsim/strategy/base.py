@@ -22,6 +22,13 @@ Integers = NDArray[np.int64]
 """Ids of ``k`` clients, or a whole number for each of them, ``[k]``."""
 
 
+class Cutoff(NamedTuple):
+    """The end of a round: after a number of further updates, or some seconds after its model was ready."""
+
+    updates: int
+    seconds: float | None
+
+
 class Workload(NamedTuple):
     """The work that a strategy gives its clients if all are online and answer."""
 
@@ -179,6 +186,10 @@ class Strategy(Overridable, Recorded):
         if self.all_clients_participate or self._trains_at_once == "all":
             return fed.clients, "", 1
         return (fed.cohort, "cohort", 1) if self._trains_at_once == "cohort" else None
+
+    def _fedsim_cutoff(self) -> Cutoff | None:
+        """Return when all running tasks will be cancelled, if that is known. It only spares the pool their training."""
+        return None
 
     def planned_workload(self, rounds: int, cohort: int, clients: Integers, edge_of: Integers | None) -> Workload:
         """Return the work of a run, for which ``privacy.epsilon`` chooses the noise of ``privacy=examples``.

@@ -19,7 +19,7 @@ from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_choice, check_number, check_optional_seconds
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.federation import Federation, Reply, Task, Timer
-from fedsim.strategy.base import Integers, Strategy, Workload
+from fedsim.strategy.base import Cutoff, Integers, Strategy, Workload
 
 
 @dataclass
@@ -189,6 +189,13 @@ class Synchronous(Strategy, ABC):
         if self.sampling == "online" or self.all_clients_participate:
             return fed.clients, "", 1
         return self._over_selected(fed.cohort), "cohort", self.round.over_selection
+
+    @override
+    def _fedsim_cutoff(self) -> Cutoff | None:
+        # Late updates must be trained, because they count in the training loss.
+        if self.redefines(Synchronous, "schedule") or self.round.stragglers != "cancel":
+            return None
+        return Cutoff(self._needed_updates - len(self._replies), self.round.deadline)
 
     def _over_selected(self, cohort: int) -> int:
         # 10 * 1.1 is 11.000000000000002: round the product before taking the ceiling.

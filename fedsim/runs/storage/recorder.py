@@ -45,6 +45,7 @@ from fedsim.runs.storage.directory import RunDirectory
 from fedsim.runs.storage.saved_models import SavedModels
 from fedsim.runs.storage.serialization import CheckpointError
 from fedsim.runs.storage.summary import allowance_of, client_table, hint_entry, summarise
+from fedsim.runs.storage.wall_time import wall_time_line
 from fedsim.runs.trained.saved_encoding import encoding_files
 from fedsim.runs.trained.trained_model import remember
 from fedsim.runs.trust import SIGNATURE_FILE, foreign_code, is_trusted, settings_signature, sign
@@ -260,7 +261,8 @@ class Recorder:
             self._disable_resume(sim.strategy.no_checkpoint_reason)
             return
         try:
-            size = len(self._checkpoints.serialize(sim.snapshot()))
+            with sim.stopwatch.part("checkpoints"):
+                size = len(self._checkpoints.serialize(sim.snapshot()))
         except CheckpointError as error:
             self._disable_resume(f"its state {error}")
         else:
@@ -350,11 +352,12 @@ class Recorder:
     def _disk_errors(self, sim: Simulation) -> Iterator[None]:
         """Context that converts errors of the disk to a :class:`SimulationError` with the command to continue.
 
-        If the disk is full, the reserved space is freed, and the run is saved again. If there is still not enough
-        space, the older checkpoint is deleted, too.
+        Its time counts as that of checkpoints. If the disk is full, the reserved space is freed, and the run is saved
+        again. If there is still not enough space, the older checkpoint is deleted, too.
         """
         try:
-            yield
+            with sim.stopwatch.part("checkpoints"):
+                yield
         except OSError as error:
             assert self.directory is not None
             is_saved = self._has_final_state  # a later checkpoint would lack the tasks that a larger budget continues
@@ -392,6 +395,7 @@ class Recorder:
             else:
                 model = shown(self.directory.path / "model.safetensors")
                 text += f"; it cannot be resumed, but its model is in {model}, and run.log has the reason"
+            logger.info("%s", wall_time_line(sim))
             logger.warning("run %s", text)
         finally:
             self.close()
@@ -421,10 +425,11 @@ class Recorder:
             pool: the pool's description of its workers and kernel, for the manifest.
         """
         self.identity["read_round_limit"] = sim.read_round_limit  # before the hint, which reads it, too
-        sites = site_table(sim)
-        self._final_summary = class_summary(sim) | data_entries(sim) | hint_entry(sim)
+        with sim.stopwatch.part("evaluation"):
+            sites, clients = site_table(sim), client_table(sim)
+            self._final_summary = class_summary(sim) | data_entries(sim) | hint_entry(sim)
         self._final_tables = {} if sites is None else {"sites": sites}
-        summary, manifest, clients = self._summary(sim), self._manifest(sim, pool), client_table(sim)
+        summary, manifest = self._summary(sim), self._manifest(sim, pool)
         if "cut_short" in summary:
             sim.announce(summary["cut_short"], "a budget that is cut short")
         if self.schedule.keep_final and not self._has_final_state:
@@ -455,6 +460,7 @@ class Recorder:
         for name, table in {"clients": clients, **self._final_tables}.items():
             directory.write_table(name, table)
         self._models.write_all()
+        logger.info("%s", wall_time_line(sim))
         logger.info("run ends: %s at %.6g s of %s time", sim.stopped, sim.now, sim.clock)
         if manifest.get("choices") and foreign_code(self.config) and is_trusted(directory.path):
             manifest |= settings_signature(self.config)  # for `fedsim deploy`; the other one goes with the checkpoints
