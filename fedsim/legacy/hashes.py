@@ -21,7 +21,7 @@ def without_later_groups(sections: Any) -> dict[str, Any]:
 
 def without_later_settings(config: Mapping[str, Any]) -> Any:
     """Return a configuration without the later settings of classes that have their defaults."""
-    hashed = _without_drop_last(config)
+    hashed = _without_channels_last(_without_drop_last(config))
     for group, later in UNHASHED_SETTINGS.items():
         if isinstance(section := hashed.get(group), Mapping):
             older = ("startup",) if section.get("_target_") == "fedsim.devices.compute.BurstyCompute" else ()
@@ -49,6 +49,14 @@ def _without_drop_last(value: Any) -> Any:
         return value
     is_later = value.get("drop_last") is False and "keep_optimizer" in value
     return {key: _without_drop_last(each) for key, each in value.items() if not (is_later and key == "drop_last")}
+
+
+def _without_channels_last(config: dict[str, Any]) -> dict[str, Any]:
+    """Return settings without ``problem.channels_last=False``, which 0.5.0 lacks. A user's class may have had it."""
+    problem = config.get("problem")
+    if not (isinstance(problem, Mapping) and str(problem.get("_target_")).startswith("fedsim.")):
+        return config
+    return config | {"problem": {k: each for k, each in problem.items() if (k, each) != ("channels_last", False)}}
 
 
 def _without_later_defaults(section: Mapping[str, Any]) -> dict[str, Any]:

@@ -77,7 +77,8 @@ class TaskLoss:
             return self._loss(client, self.problem.batch_of(client, batch, seed))
 
     def _loss(self, client: int, batch: Batch) -> Tensor:
-        loss: Any = self.rule.client_loss(self.module, batch, _Client(self, client, batch))
+        with self.problem.call.computing():
+            loss: Any = self.rule.client_loss(self.module, batch, _Client(self, client, batch))
         if not isinstance(loss, Tensor) or loss.shape not in ((), (len(batch),)):
             result = list(loss.shape) if isinstance(loss, Tensor) else type(loss).__name__
             raise TypeError(

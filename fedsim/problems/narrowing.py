@@ -25,11 +25,11 @@ from fedsim.problems.gradients.layers import (
     ManualLayer,
     _Activation,
     _Conv2d,
-    _damages_memory,
     _Dropout,
     _MaxPool2d,
     _Reshape,
     _Scale,
+    damages_memory,
     is_altered,
     sequence,
 )
@@ -303,7 +303,7 @@ class _Traced(nn.Module):
 def _with_module(whole: Gradients, module: nn.Module, factors: dict[str, float]) -> Gradients:
     """Return the gradients of a narrow module; ``factors`` multiply the outputs of its layers."""
     layers = whole.layers()
-    if layers is None or any(isinstance(x, nn.Conv2d) and _damages_memory(x) for x in module.modules()):
+    if layers is None or any(isinstance(x, nn.Conv2d) and damages_memory(x.weight, x.stride) for x in module.modules()):
         return whole.with_module(module, None)
     return whole.with_module(module, Trace(_with_factors(layers, factors)))
 

@@ -57,6 +57,7 @@ from fedsim.problems.evaluating.measuring import Evaluator, load_model
 from fedsim.problems.gradients.accumulation import accumulated, weight_in_mean
 from fedsim.problems.gradients.backbone import frozen_weights
 from fedsim.problems.gradients.batch import Batch, Objective
+from fedsim.problems.gradients.channels_last import use_channels_last
 from fedsim.problems.gradients.copy_trial import REMEDY, Through, Trial, copy_fault, has_own_code, trial
 from fedsim.problems.gradients.gradients import Gradients
 from fedsim.problems.gradients.kept_features import FrozenBackbone, TrainingFeatures
@@ -210,6 +211,8 @@ class Supervised(LabelledProblem):
             examples, which no client gets, or the path of a file, which needs no labels for distillation.
         output: position or key of the logits or predicted numbers, if the module returns a tuple or a mapping, such as
             ``0`` for ``(logits, features)``. Default: the key ``logits``, or the only item.
+        channels_last: whether 2-d convolutions use torch's memory format ``channels_last``, in training and evaluation.
+            This is faster for many CNNs, and changes the rounding. Saved models keep the usual format.
 
     Raises:
         ConfigError: from the constructor for wrong arguments, from :meth:`prepare` if the model cannot take the data.
@@ -268,6 +271,7 @@ class Supervised(LabelledProblem):
     """The rows of ``train_x`` that belong to the server."""
     _output: int | str | None = None
     """The argument ``output``, which is kept apart for the same reason."""
+    _fedsim_channels_last = False
 
     server_examples: Any = None
     output: Any = None
@@ -309,6 +313,7 @@ class Supervised(LabelledProblem):
         intervals: list[float] | int | None = None,
         server_examples: float | str | None = None,
         output: int | str | None = None,
+        channels_last: bool = False,
     ) -> None:
         if not targets and isinstance(data, TableFile) and data.default_targets in self.allowed_targets:
             targets = data.default_targets
@@ -344,6 +349,10 @@ class Supervised(LabelledProblem):
         self._has_personal_models = private != "none" or buffers == "local"
         self.precision = check_choice("precision", precision, PRECISIONS)
         self.compile = check_bool("compile", compile)
+        if check_bool("channels_last", channels_last):  # otherwise no attribute, which would change the problem's hash
+            if self.compile:
+                raise ConfigError("channels_last=true: does not work with compile=true; leave one of them out")
+            self.channels_last = self._fedsim_channels_last = True
         if self.compile:
             check_compiler()
         if not (isinstance(self.model, (nn.Module, Model)) or callable(self.model)):
@@ -435,6 +444,8 @@ class Supervised(LabelledProblem):
         if isinstance(self.model, nn.Module):
             _check_copy(self, in_main_memory(self.model))
         self._choose_gradients()
+        if self._fedsim_channels_last:
+            self.remarks = (*self.remarks, *use_channels_last(self._module_gradients, prepared.trial))
         evaluator = evaluator_of(self)
         outputs = output_count(self, data)
         interface = interface_of(self, as_read, outputs, evaluator.at_once, held_out.is_personal(self))
@@ -561,8 +572,9 @@ class Supervised(LabelledProblem):
         if fault_of_copies(self, lambda module, tensors: partial(functional_call, module, tensors)):
             return None  # vmap would miss a parameter that a closure or a list holds
         return StackableModule(
-            flat.module, flat.layout, self.train_x, self.train_y, self.training_rows, self.precision, self._loss
-        )
+            flat.module, flat.layout, self.train_x, self.train_y, self.training_rows, self.precision, self._loss,
+            flat.call.computing,
+        )  # fmt: skip
 
     @override
     def to_device(self, device: torch.device) -> Supervised:

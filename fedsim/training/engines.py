@@ -349,7 +349,7 @@ class Vmapped(Engine):
 
     def __init__(self, problem: StackableModule, device: torch.device | str) -> None:
         self.layout, self.precision, self.examples_of = problem.layout, problem.precision, problem.examples_of
-        self.loss = problem.loss
+        self.loss, self._computing = problem.loss, problem.computing
         self.inputs, self.targets = problem.inputs.to(device), problem.targets.to(device)
         self.module = copy_to_device(problem.module, torch.device(device))
         self._gradients = vmap(grad_and_value(self._loss))
@@ -413,7 +413,7 @@ class Vmapped(Engine):
 
     def _loss(self, x: Tensor, inputs: Tensor, targets: Tensor, scale: Tensor) -> Tensor:
         """Return the loss of one client at ``x [d]``, with the factors ``scale [size]`` for its examples."""
-        with computing_in(self.precision, inputs.device):
+        with computing_in(self.precision, inputs.device), self._computing():
             outputs = functional_call(self.module, self.layout.split(x), (inputs,))
         losses: Tensor = self.loss(outputs.to(x.dtype), targets)
         return (losses * scale).sum()

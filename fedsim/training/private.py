@@ -241,7 +241,7 @@ class _Vectorised:
         self._gradients = vmap(grad(self._loss), in_dims=(None, 0, 0))
 
     def _loss(self, parameters: dict[str, Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
-        with computing_in(self.problem.precision, inputs.device):
+        with computing_in(self.problem.precision, inputs.device), self.problem.computing():
             outputs = functional_call(self.problem.module, parameters, (inputs.unsqueeze(0),))
         loss: Tensor = self.problem.loss(outputs.to(self.problem.layout.dtype), targets.unsqueeze(0)).sum()
         return loss

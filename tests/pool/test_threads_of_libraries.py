@@ -83,9 +83,10 @@ SAFE = {
 }
 
 
-def run(model: Any, threads: int) -> fedsim.Run:
+def run(model: Any, threads: int, channels_last: bool = False) -> fedsim.Run:
     x, y = torch.randn(70, 3, 32, 32, generator=torch.Generator().manual_seed(0)), torch.arange(70) % 3
-    problem = fedsim.Classification(fedsim.Dataset(x[:36], y[:36], x[36:], y[36:], 3), model, Iid(), validation=0)
+    data = fedsim.Dataset(x[:36], y[:36], x[36:], y[36:], 3)
+    problem = fedsim.Classification(data, model, Iid(), validation=0, channels_last=channels_last)
     strategy, pool = FedAvg(fedsim.LocalSGD(0.01, 6, momentum=0.9)), InlinePool(threads=threads)
     return fedsim.simulate(strategy, problem, pool=pool, stop=fedsim.Stop(rounds=2), clients=3, cohort=3)
 
@@ -95,6 +96,14 @@ def test_models_use_threads_with_the_same_bits(name: str, monkeypatch: pytest.Mo
     helped = all_threads_work(monkeypatch)
     assert_same(run(SAFE[name], 1), run(SAFE[name], 3))
     assert helped == {"train", "forward"}
+
+
+@pytest.mark.parametrize("name", ["EfficientNet", "NFNet", "torchvision's DenseNet"])
+def test_models_use_threads_with_the_channels_last(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    helped, alone = all_threads_work(monkeypatch), run(SAFE[name], 1, channels_last=True)
+    assert_same(alone, run(SAFE[name], 3, channels_last=True))
+    assert helped == {"train", "forward"}
+    assert alone.manifest["model_sha256"] != run(SAFE[name], 1).manifest["model_sha256"]
 
 
 def test_common_models_have_no_side_effects() -> None:

@@ -11,7 +11,7 @@ the sizes of the layers, the loss and the examples, with which :mod:`fedsim.trai
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate
 from math import prod
@@ -417,7 +417,7 @@ def _manual_layer(prefix: str, part: nn.Module, dimensions: int, previous: Manua
     if _is_exactly(part, nn.Linear) and dimensions == 1:
         return LinearLayer(f"{prefix}weight", bias)
     if _is_exactly(part, nn.Conv2d) and dimensions == 3:
-        if part.padding_mode != "zeros" or isinstance(part.padding, str) or _damages_memory(part):
+        if part.padding_mode != "zeros" or isinstance(part.padding, str) or damages_memory(part.weight, part.stride):
             return None
         return _Conv2d(f"{prefix}weight", bias, part)
     if _is_exactly(part, nn.MaxPool2d) and dimensions == 3 and not part.return_indices:
@@ -432,14 +432,13 @@ def _manual_layer(prefix: str, part: nn.Module, dimensions: int, previous: Manua
     return _Activation("tanh") if _is_exactly(part, nn.Tanh) else None
 
 
-def _damages_memory(convolution: nn.Conv2d) -> bool:
-    """Whether torch may write beyond a buffer if the convolution gets images with the channels last.
+def damages_memory(weight: Tensor, strides: Iterable[int]) -> bool:
+    """Whether torch may write beyond a buffer if a convolution gets images with the channels last.
 
     Torch 2.13 does so for a 1x1 kernel with a stride in any direction, if a pixel has fewer input channels than a
     vector register has floats. This was seen with up to 7 channels on AVX2; the registers of AVX-512 have 16 floats.
     """
-    is_strided = any(stride > 1 for stride in convolution.stride)
-    return convolution.weight.shape[2:] == (1, 1) and is_strided and convolution.weight.shape[1] < 16
+    return weight.shape[2:] == (1, 1) and weight.shape[1] < 16 and any(stride > 1 for stride in strides)
 
 
 def _is_exactly(part: nn.Module, kind: type[Kind]) -> TypeGuard[Kind]:

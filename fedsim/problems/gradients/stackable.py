@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -36,3 +38,5 @@ class StackableModule:
     """Precision of forward passes, one of ``PRECISIONS``."""
     loss: Measure = CROSS_ENTROPY
     """The loss, which returns one number for each example."""
+    computing: Callable[[], AbstractContextManager[Any]] = nullcontext
+    """Returns the context of a forward pass."""

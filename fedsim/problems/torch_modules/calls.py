@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, is_dataclass, replace
 from typing import Any, NamedTuple
 
@@ -71,6 +71,10 @@ class ModuleCall:
     def on_gpu(self, module: nn.Module) -> ModuleCall:
         """Return the call for a copy of the module on a GPU."""
         return replace(self, packs=any(isinstance(each, nn.RNNBase) for each in module.modules()))
+
+    def computing(self) -> AbstractContextManager[Any]:
+        """Return a context in which code that calls the module directly computes as this call does."""
+        return nullcontext()
 
     def __call__(self, module: Any, inputs: Any, targets: Tensor) -> Forward:
         """Return the result of a forward pass for a batch."""
