@@ -19,6 +19,7 @@ from pathlib import Path
 
 from experiments.benchmarks import (
     any_class,
+    channels_last,
     image_folders,
     language_model,
     large_model,
@@ -46,12 +47,13 @@ PARTS = (
     "start",
     "machine",
     *any_class.ROWS,
+    *channels_last.ROWS,
     "resnet",
     "distilgpt2",
     "folders",
 )
 
-LONG_ONLY = ("link", "machine", *any_class.ROWS, "resnet", "distilgpt2", "folders")
+LONG_ONLY = ("link", "machine", *any_class.ROWS, *channels_last.ROWS, "resnet", "distilgpt2", "folders")
 """Parts that the short form measures only if ``--only`` names them."""
 
 EXAMPLES = """examples:
@@ -322,6 +324,8 @@ def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mappin
         measure_whole_machine(report, effort.repeats, folder)
     if names := [name for name in any_class.ROWS if name in parts]:
         any_class.measure_any_class(report, names, effort.repeats, folder)
+    if names := [name for name in channels_last.ROWS if name in parts]:
+        channels_last.measure_channels_last(report, names, effort.repeats, folder)
     if "resnet" in parts:
         large_model.measure_large_model(report)
     if "distilgpt2" in parts:

@@ -58,13 +58,13 @@ def both(row: str, rounds: int, folder: Path, *options: str) -> tuple[float, flo
     return seconds_of([*program, "loop", *arguments]), ours
 
 
-def check_agreement(row: str, folder: Path) -> float:
+def check_agreement(row: str, folder: Path, *options: str) -> float:
     """Return by which share of their change the weights, or the running statistics, differ after one round.
 
     Raises:
         RuntimeError: if this is above ``AGREEMENT``, or the test losses differ.
     """
-    both(row, 1, folder, "--one-thread")  # torch's threads would add in another order
+    both(row, 1, folder, "--one-thread", *options)  # torch's threads would add in another order
     ours, loop = (torch.load(folder / f"{each}.pt") for each in ("fedsim", "loop"))
     names, shares = [name for name, each in ours["initial"].items() if each.is_floating_point()], []
     # Apart, because the statistics change far more.

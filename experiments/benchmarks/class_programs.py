@@ -2,7 +2,7 @@
 
 The models are classes as people write them, or those of timm. The loop imports nothing of fedsim, and uses PyTorch's
 default threads. It takes its first weights, its batches and the seeds of dropout from ``FOLDER/plan.pt``, so both train
-the same model.
+the same model. With ``--channels-last``, both use that memory format.
 """
 
 from __future__ import annotations
@@ -99,6 +99,7 @@ def of_timm(name: str, **settings: Any) -> nn.Module:
 
 CLASSES = {
     "resnet20": (ResNet20, (3, 32, 32)),
+    "mobilenet": (lambda: library("torchvision.models").mobilenet_v2(num_classes=10), (3, 32, 32)),
     "signals": (Signals, (9, 128)),
     "lstm": (Lstm, (64, 9)),
     "timm_resnet18": (partial(of_timm, "resnet18"), (3, 32, 32)),
@@ -138,7 +139,7 @@ def save_minilm(folder: Path) -> None:
     transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="0").save_pretrained(folder)
 
 
-def with_fedsim(row: str, rounds: int, folder: Path) -> None:
+def with_fedsim(row: str, rounds: int, folder: Path, channels_last: bool) -> None:
     """Train with fedsim's defaults, and save the first and the last model, the cohorts and each client's rows."""
     import fedsim
     from fedsim.data.partitions import Natural
@@ -154,7 +155,7 @@ def with_fedsim(row: str, rounds: int, folder: Path) -> None:
         pairs = list(zip(x, y.tolist(), strict=True))
         data = fedsim.Dataset.from_examples(pairs[:n], pairs[n:], clients=owners.tolist())
         model = HuggingFace(str(folder / "minilm"), lora=RANK)
-    problem = fedsim.Classification(data, model, Natural(), validation=0)
+    problem = fedsim.Classification(data, model, Natural(), validation=0, channels_last=channels_last)
     strategy = FedAvg(fedsim.LocalSGD(lr=LR, momentum=MOMENTUM, batch_size=batch, steps=STEPS))
     run = fedsim.simulate(strategy, problem, stop=fedsim.Stop(rounds=rounds), clients=CLIENTS, cohort=COHORT)
     cohorts = [each.tolist() for _, each in run.events.query("outcome == 'applied'").groupby("version").client]
@@ -163,7 +164,7 @@ def with_fedsim(row: str, rounds: int, folder: Path) -> None:
     torch.save(result, folder / "fedsim.pt")
 
 
-def with_loop(row: str, rounds: int, folder: Path) -> None:
+def with_loop(row: str, rounds: int, folder: Path, channels_last: bool) -> None:
     """Train by a hand-written FedAvg, evaluate after each round, and save the last model."""
     (x, y, n), plan = examples(row), torch.load(folder / "plan.pt")
     if row in CLASSES:
@@ -186,6 +187,8 @@ def with_loop(row: str, rounds: int, folder: Path) -> None:
         return [state[name] for name, each in plan["initial"].items() if each.is_floating_point()]
 
     model.load_state_dict(plan["initial"], strict=False)
+    if channels_last:
+        model, x = model.to(memory_format=torch.channels_last), x.contiguous(memory_format=torch.channels_last)
     local = copy.deepcopy(model).train()
     for tasks in plan["rounds"][:rounds]:
         total = [torch.zeros_like(each) for each in averaged(model)]
@@ -208,4 +211,5 @@ def with_loop(row: str, rounds: int, folder: Path) -> None:
 if __name__ == "__main__":
     if "--one-thread" in sys.argv:
         torch.set_num_threads(1)
-    {"fedsim": with_fedsim, "loop": with_loop}[sys.argv[1]](sys.argv[2], int(sys.argv[3]), Path(sys.argv[4]))
+    program = {"fedsim": with_fedsim, "loop": with_loop}[sys.argv[1]]
+    program(sys.argv[2], int(sys.argv[3]), Path(sys.argv[4]), "--channels-last" in sys.argv)

@@ -44,7 +44,9 @@ class Report:
         old, new = _sections(path.read_text()), _sections("\n\n".join(self.sections))
         old[""] = [each for each in old[""] if not each.startswith(note.partition(": ")[0])] + [note]
         for key, paragraphs in list(new.items())[1:]:
-            if key in old and key.startswith(("Speed per core", "People's own models", "Classes", "Targets")):
+            if key in old and key.startswith(
+                ("Speed per core", "People's own models", "Classes", "Channels", "Targets")
+            ):
                 paragraphs = [paragraphs[0], _merged(old[key][1], paragraphs[1]), *old[key][2:]]
             old[key] = paragraphs
         ordered = sorted(old, key=lambda key: key == "Targets")
@@ -150,8 +152,9 @@ def workers_line(workload: Workload, one: Measured, two: Measured) -> str:
     """Return a sentence about the gain from a second Ray worker."""
     each = [f"{1000 * workload.cohort * measured.seconds_per_task('wall'):.1f}" for measured in (one, two)]
     return (
-        f"Without other contestants, a round takes {each[0]} ms with one Ray worker and {each[1]} ms with two, "
-        f"which is {two.speed('wall'):.2f} times as fast."
+        f"Without other contestants, a round takes {each[0]} ms with one Ray worker and {each[1]} ms with two "
+        f"(the median of each). Compared within each repeat, two are {two.speed('wall'):.2f} times as fast (the median "
+        "of these ratios)."
     )
 
 

@@ -64,6 +64,8 @@ TARGETS = (
     Target("wall_timm_resnet18", "timm's ResNet-18 on all cores, wall", 1.3, "x loop"),
     Target("wall_timm_vit", "a small ViT of timm on all cores, wall", 1.3, "x loop"),
     Target("wall_minilm", "MiniLM with LoRA on all cores, wall", 1.2, "x loop"),
+    Target("last_resnet20", "ResNet-20 with channels last on all cores, wall", 1.5, "x default loop"),
+    Target("last_mobilenet", "MobileNetV2 with channels last on all cores, wall", 1.5, "x default loop"),
     Target("resnet fedavg", "ResNet-18, FedAvg, cohorts of 10 and 40", 10.0, "copies", maximum=True),
     Target("resnet fedbuff", "ResNet-18, FedBuff, with three versions in flight", 13.0, "copies", maximum=True),
     Target("resnet scaffold", "ResNet-18, SCAFFOLD, 100 clients seen, budget of 1 GB", 2.0, "GB", maximum=True),

@@ -296,9 +296,11 @@ def test_speeds_are_medians_of_ratios_within_repeats() -> None:
 
 def test_the_gain_of_a_second_worker_is_that_of_the_blocks() -> None:
     workload = next(iter(WORKLOADS.values()))
-    one, two = ([Block(wall, 0.0, workload.cohort)] for wall in (0.4, 0.25))
+    walls = (0.4, 0.5, 0.3), (0.2, 0.25, 0.3)  # the medians come from different repeats
+    one, two = ([Block(wall, 0.0, workload.cohort) for wall in each] for each in walls)
     line = tables.workers_line(workload, Measured("one", 0.0, one, one), Measured("two", 0.0, two, one))
-    assert line.endswith("400.0 ms with one Ray worker and 250.0 ms with two, which is 1.60 times as fast.")
+    assert "400.0 ms with one Ray worker and 250.0 ms with two (the median of each)." in line
+    assert line.endswith("two are 2.00 times as fast (the median of these ratios).")
 
 
 def test_schedules_are_timed_from_a_warm_start_to_the_last_table(tmp_path: Path) -> None:
