@@ -325,7 +325,7 @@ def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mappin
     if names := [name for name in any_class.ROWS if name in parts]:
         any_class.measure_any_class(report, names, effort.repeats, folder)
     if names := [name for name in channels_last.ROWS if name in parts]:
-        channels_last.measure_channels_last(report, names, effort.repeats, folder)
+        channels_last.measure_channels_last(report, names, folder)
     if "resnet" in parts:
         large_model.measure_large_model(report)
     if "distilgpt2" in parts:

@@ -5,11 +5,10 @@ The programs are those of ``any_class.py``.
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import Sequence
 from pathlib import Path
 
-from experiments.benchmarks.any_class import REPEATS, both, check_agreement
+from experiments.benchmarks.any_class import both, check_agreement
 from experiments.benchmarks.tables import Report, markdown
 
 ROWS = {
@@ -26,19 +25,18 @@ HEADS = (
 )  # fmt: skip
 
 
-def measure_channels_last(report: Report, names: Sequence[str], repeats: int, folder: Path) -> None:
+def measure_channels_last(report: Report, names: Sequence[str], folder: Path) -> None:
     """Check and measure some of the ``ROWS``, and add them to the report."""
     lines = []
     for name in names:
         row, (description, rounds) = name.removeprefix("last_"), ROWS[name]
         difference = check_agreement(row, folder, OPTION)
-        times = [(*both(row, rounds, folder), *both(row, rounds, folder, OPTION)) for _ in range(min(repeats, REPEATS))]
-        loop, ours, loop_last, ours_last = map(statistics.median, zip(*times, strict=True))
+        (loop, ours), (loop_last, ours_last) = both(row, rounds, folder), both(row, rounds, folder, OPTION)
         seconds = [f"{each:.1f}" for each in (loop, loop_last, ours, ours_last)]
         speeds = [f"{each / ours_last:.2f}" for each in (loop, loop_last)]
         lines.append([f"{description}, {rounds} rounds", f"{difference:.0e}", *seconds, *speeds])
         report.results[name] = loop / ours_last
     report.add(
-        "## Channels last on all cores: wall time of a program; speeds are those of fedsim with channels last",
+        "## Channels last on all cores: wall time of a program, measured once; speeds are fedsim's in this format",
         markdown(HEADS, lines),
     )

@@ -20,6 +20,7 @@ import fedsim
 sys.path.insert(0, str(ROOT))  # experiments/ is not installed
 
 from experiments.benchmarks import (
+    channels_last,
     ours,
     own_models,
     plain,
@@ -301,6 +302,16 @@ def test_the_gain_of_a_second_worker_is_that_of_the_blocks() -> None:
     line = tables.workers_line(workload, Measured("one", 0.0, one, one), Measured("two", 0.0, two, one))
     assert "400.0 ms with one Ray worker and 250.0 ms with two (the median of each)." in line
     assert line.endswith("two are 2.00 times as fast (the median of these ratios).")
+
+
+def test_channels_last_is_compared_with_both_loops(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(channels_last, "check_agreement", lambda *_: 0.0)
+    monkeypatch.setattr(channels_last, "both", lambda *given: (6.0, 4.0) if "--channels-last" in given else (8.0, 7.0))
+    report = tables.Report()
+    channels_last.measure_channels_last(report, list(channels_last.ROWS), tmp_path)
+    assert report.results == dict.fromkeys(channels_last.ROWS, 2.0)
+    assert report.results.keys() <= targets.KEYS
+    assert report.sections[-1].replace(" ", "").endswith("|8.0|6.0|7.0|4.0|2.00|1.50|")
 
 
 def test_schedules_are_timed_from_a_warm_start_to_the_last_table(tmp_path: Path) -> None:
