@@ -59,6 +59,7 @@ class RecordMaker:
         if config is not None and is_command(config):
             self._add_command(with_present_names(described(dict(config))))
         self._places = self._find_places()
+        self._attributes.pop("strategy", None)  # its first list of replies would keep their updates for the whole run
         self._lists = {key: (each, len(each)) for key, each in self._roots().items() if isinstance(each, list)}
         self._evidence = self._read_evidence()
 
