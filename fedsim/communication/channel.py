@@ -479,13 +479,12 @@ class Channel:
         """
         if not self.compression.active:
             return mix(models)
-        copies = torch.zeros_like(models) if self.peer_copies is None else self.peer_copies
-        decoded = [
-            self._compress(difference, "compression of gossip", key, peer).value
-            for peer, difference in enumerate(models - copies)
-        ]
-        self.peer_copies = copies + torch.stack(decoded)
-        return models + self.compression.consensus * (mix(self.peer_copies) - self.peer_copies)
+        copies = self.peer_copies = torch.zeros_like(models) if self.peer_copies is None else self.peer_copies
+        differences = models - copies
+        for peer in range(len(models)):
+            copies[peer] += self._compress(differences[peer], "compression of gossip", key, peer).value
+        del differences  # each expression of this size is a copy of all models
+        return mix(copies).sub_(copies).mul_(self.compression.consensus).add_(models)
 
     # ---- privacy -----------------------------------------------------------------------------------
 
