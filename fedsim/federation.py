@@ -414,6 +414,21 @@ class Federation(ABC):
                 of the variances before; see :func:`fedsim.topology.mix_with_variance`.
         """
 
+    # ---- what lets fedsim's own peers save memory --------------------------------------------------
+
+    @property
+    def _has_large_model(self) -> bool:
+        """Whether the two methods below may be used; see :mod:`fedsim.simulation.large_models`."""
+        return False
+
+    def _dispatch_without_copy(self, clients: NDArray[np.int64], models: Tensor) -> None:
+        """Let peers train their rows of ``models [clients, d]``, which must not change until the tasks have ended."""
+        self.dispatch(clients, start=models[clients], transfer=False)
+
+    def _exchange_in_place(self, vectors: Tensor, mixing_matrix: Tensor, keep_variance: bool) -> None:
+        """Start a gossip step as :meth:`exchange` does, whose result may overwrite ``vectors``."""
+        self.exchange(vectors, mixing_matrix, keep_variance=keep_variance)
+
     # ---- everything else ---------------------------------------------------------------------------
 
     @abstractmethod

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, ClassVar, TypeAlias
 
 import numpy as np
@@ -25,7 +26,7 @@ from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_choice, check_int, check_number, check_optional_number
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Draw
-from fedsim.core.vectors import Layout, widened
+from fedsim.core.vectors import Layout, column_blocks, widened
 from fedsim.optimizers import CosineDecay, LinearDecay
 
 if TYPE_CHECKING:
@@ -37,6 +38,9 @@ matrices."""
 
 MAXIMUM_DENSE = 2048
 """Maximum number of peers with dense matrices. Up to this size, they are as fast as sparse ones and take 32 MB."""
+
+KERNEL_COLUMNS = 48
+"""The largest number of columns that the kernels of matrix products compute together."""
 
 
 class Topology(Recorded, ABC):
@@ -90,30 +94,48 @@ def _sparse_metropolis(adjacency: coo_array) -> Tensor:
     return torch.sparse_coo_tensor(torch.from_numpy(indices), values, check_invariants=True).coalesce()
 
 
-def mix(mixing_matrix: Tensor, models: Tensor) -> Tensor:
-    """Return ``mixing_matrix @ models``, also for a sparse matrix; computed in float32 or better."""
+def mix(mixing_matrix: Tensor, models: Tensor, *, in_place: bool = False) -> Tensor:
+    """Return ``mixing_matrix @ models``, also for a sparse matrix; computed in float32 or better.
+
+    With ``in_place``, the result overwrites ``models [n, d]`` block by block, unless this would change its last bits.
+    """
+    if in_place and _rounds_all_columns_alike(mixing_matrix, models.dtype):
+        for block in column_blocks(models):
+            block.copy_(mix(mixing_matrix, block))
+        return models
     wide = widened(models)
     weights = mixing_matrix.to(wide.dtype)
     mixed: Tensor = torch.sparse.mm(weights, wide) if weights.is_sparse else weights @ wide
     return mixed.to(models.dtype)
 
 
-def mix_with_variance(mixing_matrix: Tensor, models: Tensor, layout: Layout) -> Tensor:
+def _rounds_all_columns_alike(mixing_matrix: Tensor, dtype: torch.dtype) -> bool:
+    """Return whether the bits of a column of :func:`mix` are the same if it is among the last ones of a product.
+
+    They are with MKL on AVX-512. On AVX2, MKL sums the last columns of its own blocks in another order.
+    """
+    generator = torch.Generator().manual_seed(0)
+    models = widened(torch.rand(len(mixing_matrix), 2 * KERNEL_COLUMNS, dtype=dtype, generator=generator))
+    whole, widths = mix(mixing_matrix, models), range(KERNEL_COLUMNS, 2 * KERNEL_COLUMNS)
+    return all(mix(mixing_matrix, models[:, :width]).equal(whole[:, :width]) for width in widths)
+
+
+def mix_with_variance(mixing_matrix: Tensor, models: Tensor, layout: Layout, *, in_place: bool = False) -> Tensor:
     """Return ``mixing_matrix @ models``, with weight matrices of the same variance as before.
 
     The mean of ``n`` uncorrelated weight matrices has only ``1 / n`` of their variance. Here the items of each tensor
     with two or more dimensions are stretched around their mean, until their variance is the weighted mean of the
-    variances in ``models [n, d]``. Source: arXiv 2404.04616.
+    variances in ``models [n, d]``. With ``in_place``, these may be overwritten. Source: arXiv 2404.04616.
     """
     dtype, models = models.dtype, widened(models)
-    mixed, end = mix(mixing_matrix, models), 0
-    for shape in layout.shapes:
-        start, end = end, end + math.prod(shape)
-        if len(shape) > 1:
-            a = mixed[:, start:end]
-            wanted = mix(mixing_matrix, models[:, start:end].var(dim=1, correction=0, keepdim=True))
-            variance, mean = torch.var_mean(a, dim=1, correction=0, keepdim=True)
-            a.sub_(mean).mul_(torch.where(variance > 0, wanted / variance, 1.0).sqrt()).add_(mean)
+    ends = pairwise(accumulate(map(math.prod, layout.shapes), initial=0))
+    matrices = [slice(*each) for each, shape in zip(ends, layout.shapes, strict=True) if len(shape) > 1]
+    variances = [mix(mixing_matrix, models[:, each].var(dim=1, correction=0, keepdim=True)) for each in matrices]
+    mixed = mix(mixing_matrix, models, in_place=in_place)
+    for columns, wanted in zip(matrices, variances, strict=True):
+        a = mixed[:, columns]
+        variance, mean = torch.var_mean(a, dim=1, correction=0, keepdim=True)
+        a.sub_(mean).mul_(torch.where(variance > 0, wanted / variance, 1.0).sqrt()).add_(mean)
     return mixed.to(dtype)
 
 

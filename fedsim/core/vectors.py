@@ -103,6 +103,19 @@ def is_aligned(stack: Tensor) -> bool:
     return stack.stride(1) == 1 and stack.data_ptr() % ALIGNED == 0
 
 
+BLOCK_COLUMNS = 768
+"""Width of :func:`column_blocks`. The blocks of 100 models fit into the processor's cache."""
+
+
+def column_blocks(stack: Tensor) -> tuple[Tensor, ...]:
+    """Return views of the columns of ``stack [n, d]``, for operations that would otherwise copy the whole stack.
+
+    torch sums the columns that do not fill its registers in another order. So that these are the same columns as in the
+    whole stack, the width is a multiple of 256, and the last block includes the rest.
+    """
+    return stack.tensor_split(list(range(BLOCK_COLUMNS, stack.shape[1] - BLOCK_COLUMNS + 1, BLOCK_COLUMNS)), dim=1)
+
+
 # ---- arithmetic ----------------------------------------------------------------------------------------
 
 

@@ -54,7 +54,7 @@ from fedsim.simulation.accounts import Account, AccountedRun, Accounts
 from fedsim.simulation.combination import Combination
 from fedsim.simulation.compatibility import check
 from fedsim.simulation.evaluation import Evaluation
-from fedsim.simulation.large_models import sums_on_arrival
+from fedsim.simulation.large_models import large_bytes, sums_on_arrival
 from fedsim.simulation.lifecycle import Lifecycle
 from fedsim.simulation.links import Links
 from fedsim.simulation.messages import Transfer
@@ -401,6 +401,22 @@ class Simulation(AccountedRun):
     @override
     def exchange(self, vectors: Tensor, mixing_matrix: Tensor, tag: Any = None, *, keep_variance: bool = False) -> None:
         self.links.exchange(vectors, mixing_matrix, tag, keep_variance)
+
+    @property
+    @override
+    def _has_large_model(self) -> bool:
+        return large_bytes(self.layout) > 0
+
+    @override
+    def _dispatch_without_copy(self, clients: NDArray[np.int64], models: Tensor) -> None:
+        self.dispatch(clients, transfer=False)
+        rows = models.detach().to(self.layout.dtype).unbind()
+        for client in clients.tolist():
+            self.tasks.of_client[client].start_model = rows[client]
+
+    @override
+    def _exchange_in_place(self, vectors: Tensor, mixing_matrix: Tensor, keep_variance: bool) -> None:
+        self.links.exchange(vectors, mixing_matrix, None, keep_variance, in_place=True)
 
     @override
     def state(self, client: int, name: str) -> Tensor:

@@ -28,6 +28,7 @@ from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import to_ns
 from fedsim.core.log import METRIC_COLUMNS, PERSONAL, Log
 from fedsim.core.randomness import needs_seeding, seeded
+from fedsim.core.vectors import column_blocks
 from fedsim.problems import Problem
 from fedsim.problems.architectures import architectures_of, each_model
 from fedsim.simulation import divergence
@@ -530,5 +531,10 @@ def _model_metrics(problem: Problem, vector: Tensor) -> dict[str, float]:
 
 def consensus(models: Tensor) -> float:
     """Return the mean squared distance of models ``[k, d]`` from their mean; 0 if all are equal."""
-    mean = models.mean(dim=0, dtype=torch.float64)
-    return float(sum((each - mean).square().sum() for each in models) / len(models))
+    models = models.detach()
+    # torch converts its whole input to float64 before it takes a mean. Results are written to existing vectors: small
+    # new ones between the large temporary ones would keep the heap from using these again.
+    mean, scratch = (models.new_empty(models.shape[1], dtype=torch.float64) for _ in range(2))
+    for block, part in zip(column_blocks(models), column_blocks(mean[None]), strict=True):
+        part.copy_(block.mean(dim=0, dtype=torch.float64))
+    return float(sum(scratch.copy_(each).sub_(mean).square_().sum() for each in models) / len(models))

@@ -115,8 +115,13 @@ class Links:
         """Return how long messages between clients wait, and how long they then take (ns)."""
         return self._peer_links.send(self.sim.system.network, src, dst, nbytes, self.sim.queue.now)
 
-    def exchange(self, vectors: Tensor, mixing_matrix: Tensor, tag: Any, keep_variance: bool) -> None:
-        """Start a gossip step; see :meth:`fedsim.Federation.exchange`. Clients that are offline keep their vectors."""
+    def exchange(
+        self, vectors: Tensor, mixing_matrix: Tensor, tag: Any, keep_variance: bool, in_place: bool = False
+    ) -> None:
+        """Start a gossip step; see :meth:`fedsim.Federation.exchange`. Clients that are offline keep their vectors.
+
+        With ``in_place``, the result may overwrite ``vectors``.
+        """
         sim = self.sim
         count, size = sim.clients, sim.layout.size
         if tuple(vectors.shape) != (count, size) or tuple(mixing_matrix.shape) != (count, count):
@@ -135,7 +140,8 @@ class Links:
         # last argument, so they differ between gossip steps.
         vectors = vectors.detach().to(sim.layout.dtype)
         mixing = partial(mix_with_variance, layout=sim.layout) if keep_variance else mix
-        mixed = sim.channel.gossip(vectors, partial(mixing, weights), sim.queue.now)
+        in_place = in_place and not sim.channel.compression.active  # which mixes copies that it keeps
+        mixed = sim.channel.gossip(vectors, partial(mixing, weights, in_place=in_place), sim.queue.now)
         tensors, rows = {"mixed": mixed}, torch.from_numpy(np.unique(sparse.indices()[0].numpy()))
         if len(rows) < count and not sim.channel.compression.active:
             # The other rows are 0. With them, many exchanges between pairs of peers would fill the memory.

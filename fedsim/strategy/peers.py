@@ -17,6 +17,12 @@ from fedsim.federation import Federation, Reply
 from fedsim.strategy.base import Strategy
 from fedsim.topology import Ring, Topology
 
+METHODS_IN_ROUND = frozenset({
+    "schedule", "train", "message", "mix", "mix_again", "exchange", "complete", "on_reply", "on_lost", "on_exchange",
+    "on_message", "on_timer", "on_online", "rounds", "metrics", "views", "own_models",
+})  # fmt: skip
+"""The methods that are called during a round, in which users' code could read, keep or change the models."""
+
 
 class Peers(Strategy):
     """Clients without a server.
@@ -24,6 +30,9 @@ class Peers(Strategy):
     Each client has a model. In each round, every client trains its model. Then a gossip step replaces each model by a
     weighted mean of this model and those of the neighbours. If a client is offline, its model does not change, and each
     neighbour gives the weight of the missing model to its own. The model of the run is the mean of all clients' models.
+
+    To save memory, gossip steps may overwrite the trained models if these have at least 4 MiB. They never do if a
+    subclass overrides a method that is called during a round, so it may keep or change all tensors that it gets.
 
     Args:
         local: the local rule: what clients compute when they train.
@@ -35,7 +44,7 @@ class Peers(Strategy):
 
     Attributes:
         models: the clients' models, ``[clients, d]``.
-        replies: the updates of this round.
+        replies: the updates of this round. They lack the tensor ``model`` if gossip steps may overwrite it.
         in_round: True from the start of the local training until the end of the last gossip step.
         mixing: True during a gossip step.
         gossip_steps: number of calls of :meth:`mix` so far.
@@ -45,6 +54,8 @@ class Peers(Strategy):
     all_clients_participate = True
     has_server = False
     no_server_reason = "has no server"
+    _fedsim_trained: Tensor | None = None
+    """``models`` with the updates that have arrived; None if the replies have these, and during the gossip steps."""
 
     def __init__(
         self,
@@ -104,7 +115,9 @@ class Peers(Strategy):
 
     @override
     def vectors_per_client(self, fed: Federation) -> float:
-        return 4  # its model before the training, as sent, after the training, and after the gossip step
+        # Its model, the trained one, the reply, and the result of a gossip step. Without copies, the last two are the
+        # trained one, but some processors and methods need one of them.
+        return 2.5 if _avoids_copies(self, fed) else 4
 
     @override
     def start(self, fed: Federation) -> None:
@@ -124,9 +137,11 @@ class Peers(Strategy):
         if fed.in_flight or self.mixing:
             return
         if self.in_round:  # all clients have trained
-            trained = self.models.clone()
-            for reply in self.replies:
-                trained[reply.client] = reply["model"]
+            trained, self._fedsim_trained = self._fedsim_trained, None
+            if trained is None:
+                trained = self.models.clone()
+                for reply in self.replies:
+                    trained[reply.client] = reply["model"]
             self.mix(fed, trained)
         else:
             self.train(fed)
@@ -134,6 +149,8 @@ class Peers(Strategy):
     @override
     def on_reply(self, fed: Federation, reply: Reply) -> None:
         self.replies.append(reply)
+        if self._fedsim_trained is not None:
+            self._fedsim_trained[reply.client] = reply.payload.pop("model")
 
     @override
     def on_exchange(self, fed: Federation, vectors: Tensor, tag: Any) -> None:
@@ -144,8 +161,14 @@ class Peers(Strategy):
         """Give every available client the task to train its model. No model is sent."""
         clients = fed.idle()
         self.in_round = len(clients) > 0
-        if self.in_round:
+        if not self.in_round:
+            return
+        if not _avoids_copies(self, fed):
             fed.dispatch(clients, start=self.models[clients], transfer=False)
+            return
+        fed._dispatch_without_copy(clients, self.models)
+        if not self.redefines(Peers, "schedule"):  # another schedule reads the replies
+            self._fedsim_trained = self.models.clone()
 
     def mix(self, fed: Federation, models: Tensor) -> None:
         """Start a gossip step with ``models [clients, d]``. :meth:`on_exchange` gets the result."""
@@ -163,7 +186,10 @@ class Peers(Strategy):
 
     def exchange(self, fed: Federation, models: Tensor, mixing_matrix: Tensor) -> None:
         """Start a gossip step with a mixing matrix ``[clients, clients]``."""
-        fed.exchange(models, mixing_matrix, keep_variance=self.keep_variance)
+        if _avoids_copies(self, fed) and models is not self.models:  # evaluations read these during the round
+            fed._exchange_in_place(models, mixing_matrix, self.keep_variance)
+        else:
+            fed.exchange(models, mixing_matrix, keep_variance=self.keep_variance)
         self.mixing = True
 
     def complete(self, fed: Federation, models: Tensor) -> None:
@@ -181,3 +207,12 @@ class Peers(Strategy):
     @override
     def views(self, fed: Federation) -> Mapping[str, Tensor]:
         return {"global": fed.model, "nodes": self.models}
+
+
+def _avoids_copies(strategy: Peers, fed: Federation) -> bool:
+    """Return whether the model is large, and ``METHODS_IN_ROUND`` are fedsim's, also those that ``super()`` reaches."""
+    return fed._has_large_model and all(
+        members[name] is members.get("_originals", {}).get(name)  # only fedsim's classes have originals
+        for members in map(vars, (strategy, *type(strategy).__mro__))
+        for name in METHODS_IN_ROUND.intersection(members)
+    )

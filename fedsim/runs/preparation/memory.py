@@ -15,6 +15,7 @@ from fedsim.core.randomness import seeded
 from fedsim.simulation import ClientStates
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.large_models import large_bytes, sums_on_arrival
+from fedsim.strategy import Peers
 
 LARGE_MEMORY = 2e9
 """A run that will keep more bytes than this for its clients gets a warning."""
@@ -109,6 +110,8 @@ def _updates(sim: Simulation) -> Need:
     is_summed = sums_on_arrival(strategy, sim.selection, sim.layout)
     count = 1 if is_summed else strategy.updates_at_once(sim)
     setting = "strategy.buffer_size" if getattr(strategy, "buffer_size", None) else "cohort"
+    if isinstance(strategy, Peers):  # their vectors_per_client() includes the updates
+        return Need(0, "no updates", "")
     if isinstance(strategy.aggregator, RobustRule):
         what = f"{count:,} updates in {type(strategy.aggregator).__name__}"
         return Need(ROBUST_COPIES * count * update, what, f"lower {setting}, or set aggregator=mean")
