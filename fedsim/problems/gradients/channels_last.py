@@ -113,8 +113,8 @@ def _evaluated(flat: FlatModule, batch: Batch) -> Tensor:
     module = copy_module(flat.module, share_frozen=True)
     with evaluation_mode(module):
         forward = batch.forward(module)
-    result: Tensor = forward.loss if forward.outputs is None else forward.outputs
-    return result.double()
+    result = forward.loss if forward.outputs is None else forward.outputs
+    return torch.as_tensor(result, dtype=torch.float64)
 
 
 def _try_training(flat: FlatModule, call: ModuleCall, batch: Batch) -> None:
