@@ -23,6 +23,7 @@ from experiments.benchmarks import (
     image_folders,
     language_model,
     large_model,
+    many_workers,
     tables,
     targets,
     training,
@@ -41,6 +42,7 @@ PARTS = (
     *ROWS,
     "private",
     "async",
+    "workers",
     "schedule",
     "link",
     "million",
@@ -53,7 +55,7 @@ PARTS = (
     "folders",
 )
 
-LONG_ONLY = ("link", "machine", *any_class.ROWS, *channels_last.ROWS, "resnet", "distilgpt2", "folders")
+LONG_ONLY = ("workers", "link", "machine", *any_class.ROWS, *channels_last.ROWS, "resnet", "distilgpt2", "folders")
 """Parts that the short form measures only if ``--only`` names them."""
 
 EXAMPLES = """examples:
@@ -312,6 +314,8 @@ def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mappin
         measure_private_steps(report, short=not effort.seconds)
     if "async" in parts:
         measure_asynchronous(report, effort, folder)
+    if "workers" in parts:
+        many_workers.measure_many_workers(report)
     if "schedule" in parts:
         measure_schedules(report, effort, folder)
     if "link" in parts:

@@ -52,6 +52,8 @@ TARGETS = (
     Target("W2b ray", "W2b, Ray with 2 workers against 1, wall", 1.7, "x"),
     Target("W3 ray memory", "W3, memory of two Ray workers beyond one process", 1.5, "GB", maximum=True),
     Target("asynchronous", "FedBuff's samples per second against FedAvg's, W1a, 50 in flight", 0.8, "x"),
+    Target("workers busy", "16 workers, least share of the possible busy workers", 85.0, "%"),
+    Target("workers used", "16 workers, least share of the training that is used", 90.0, "%"),
     Target("link", "a round of 10,000 devices through a shared link", 5.0, "CPU s", maximum=True),
     Target("link growth", "the same with ten times the devices", 10.0, "x", maximum=True),
     Target("million", "a million clients, peak memory", 2.0, "GB", maximum=True),

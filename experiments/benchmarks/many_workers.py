@@ -1,0 +1,167 @@
+"""Measures how many of 16 Ray workers a run keeps busy, how much training it discards, and the driver's time per task.
+
+A local step sleeps instead of computing, so that two cores can hold all workers.
+``python -m experiments.benchmarks.many_workers`` makes the measurements, and prints them as JSON.
+"""
+
+from __future__ import annotations
+
+import heapq
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+import fedsim
+from experiments.benchmarks.tables import Report, markdown
+from fedsim.core.randomness import Randomness
+from fedsim.devices.compute import LognormalCompute
+from fedsim.pool.connection import connect, import_ray
+from fedsim.pool.ray import RayPool
+from fedsim.strategies.afa import AfaCd
+from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.fedbuff import FedBuff
+from fedsim.strategies.fedcompass import FedCompass
+
+WORKERS, CLIENTS, UPDATES, STEP_SECONDS = 16, 100, 2560, 0.02
+
+LOCAL = fedsim.LocalSGD(lr=0.01, steps=10)
+CASES: dict[str, tuple[Callable[[], fedsim.Strategy], int]] = {
+    "FedAvg": (lambda: FedAvg(LOCAL), 64),
+    "FedAvg with a deadline": (lambda: FedAvg(LOCAL, round=fedsim.Round(deadline=0.8)), 64),
+    "FedAvg with over-selection": (lambda: FedAvg(LOCAL, round=fedsim.Round(over_selection=1.3)), 64),
+    "FedBuff": (lambda: FedBuff(LOCAL, buffer_size=10), 64),
+    "AFA-CD": (lambda: AfaCd(fedsim.LocalSGD(lr=0.01), buffer_size=10, server_lr=0.01), 10),
+    "FedCompass": (lambda: FedCompass(fedsim.LocalSGD(lr=0.01), min_steps=4, max_steps=20), 10),
+}
+"""The strategy and the cohort of each row."""
+
+SIZES = {"ResNet-20": 270_000, "ResNet-18": 11_200_000}
+"""Numbers of parameters for which the driver's time is measured."""
+
+
+class Sleeping(fedsim.Problem):
+    """A quadratic problem with ``size`` parameters whose gradient takes :data:`STEP_SECONDS`."""
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+
+    def prepare(self, clients: int, randomness: Randomness) -> None:
+        self.clients, self.samples = clients, np.full(clients, 100)
+        self.layout = fedsim.Layout.flat(self.size, torch.float32)
+
+    def initial(self) -> Tensor:
+        return self.layout.zeros()
+
+    def gradient(self, x: Tensor, client: int, batch: Any, seed: int) -> Tensor:
+        time.sleep(STEP_SECONDS)
+        return x - client / self.clients
+
+    def evaluate(self, x: Tensor) -> dict[str, float]:
+        return {"loss": (x[0].item() - 0.5) ** 2}
+
+
+class TimedPool(RayPool):
+    """Times a run from the moment at which all workers have started, and counts the steps that they train."""
+
+    def open(self, problem: fedsim.Problem, jobs: Mapping[str, fedsim.LocalSGD], randomness: Randomness) -> None:
+        super().open(problem, jobs, randomness)
+        while any(worker.start_report is not None for worker in self._handles):
+            self._handle_reports(blocks=True)
+        self.steps, send = 0, self._calls._send
+
+        def counting(group: Any, worker: Any) -> None:
+            self.steps += sum(task.steps for task in group.tasks)
+            send(group, worker)
+
+        vars(self._calls)["_send"] = counting
+        self._began = time.perf_counter(), time.process_time()
+
+    def close(self) -> None:
+        if self._handles:
+            self.wall, self.cpu = time.perf_counter() - self._began[0], time.process_time() - self._began[1]
+        super().close()
+
+
+def greedy_seconds(tasks: list[Any], workers: int) -> float:
+    """Return the wall time of an ideal pool, whose free workers take the task that is due first.
+
+    A task can start once all updates are trained that arrived before its dispatch. ``tasks`` are rows of ``events``.
+    """
+    due = sorted(tasks, key=lambda task: task.arrived)
+    waiting, running, done, now, first = list(due), list[tuple[float, int]](), set[int](), 0.0, 0
+    while first < len(due):
+        startable = [task for task in waiting if task.dispatched < due[first].arrived]
+        for task in startable[: workers - len(running)]:
+            waiting.remove(task)
+            heapq.heappush(running, (now + task.steps * STEP_SECONDS, task.task))
+        now, number = heapq.heappop(running)
+        done.add(number)
+        while first < len(due) and due[first].task in done:
+            first += 1
+    return now
+
+
+def simulate(strategy: fedsim.Strategy, size: int, pool: RayPool, updates: int, cohort: int) -> fedsim.Run:
+    """Run a strategy with log-normal speeds."""
+    system, stop = fedsim.System(compute=LognormalCompute()), fedsim.Stop(rounds=None, updates=updates)
+    return fedsim.simulate(strategy, Sleeping(size), system, pool, stop, clients=CLIENTS, cohort=cohort, progress=False)
+
+
+def measure_case(name: str) -> dict[str, float]:
+    """Return the busy and the possible workers of a row of :data:`CASES`, and the discarded share of its training."""
+    (strategy, cohort), pool = CASES[name], TimedPool(WORKERS)
+    events = simulate(strategy(), 1000, pool, UPDATES, cohort).events
+    used = list(events.query("outcome == 'applied'").itertuples())
+    steps = sum(task.steps for task in used)
+    work = steps * STEP_SECONDS
+    return {"busy": work / pool.wall, "possible": work / greedy_seconds(used, WORKERS), "lost": 1 - steps / pool.steps}
+
+
+def driver_seconds(size: int) -> float:
+    """Return the driver's processor time per task of FedBuff, with two workers and one step per task."""
+    pool, updates = TimedPool(2), 200
+    simulate(FedBuff(LOCAL.replace(steps=1), buffer_size=10), size, pool, updates, cohort=10)
+    return pool.cpu / updates
+
+
+def measure_many_workers(report: Report) -> None:
+    """Make the measurements in a new process, and add them to the report.
+
+    Raises:
+        RuntimeError: with the end of its output, if the process fails.
+    """
+    command = [sys.executable, "-m", "experiments.benchmarks.many_workers"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise RuntimeError(f"many workers: {done.stderr[-2000:]}")
+    cases, driver = json.loads(done.stdout.splitlines()[-1])
+    shares = {name: each["busy"] / each["possible"] for name, each in cases.items()}
+    rows = [
+        [name, f"{each['busy']:.1f}", f"{each['possible']:.1f}", f"{shares[name]:.0%}", f"{each['lost']:.1%}"]
+        for name, each in cases.items()
+    ]
+    report.add(
+        f"## Many workers: {WORKERS} Ray workers, {CLIENTS} clients, {UPDATES:,} updates",
+        markdown(["", "busy workers", "possible", "share of the possible", "discarded training"], rows),
+        "Steps sleep, so this measures scheduling alone: not memory traffic, shared caches, a network or GPUs.",
+        markdown(
+            ["size of the model", "driver, CPU ms / task", "down and up, MB / task"],
+            [[name, f"{1000 * driver[name]:.1f}", f"{8 * size / 1e6:.1f}"] for name, size in SIZES.items()],
+        ),
+    )
+    report.results["workers busy"] = 100 * min(shares.values())
+    report.results["workers used"] = 100 * (1 - max(each["lost"] for each in cases.values()))
+
+
+if __name__ == "__main__":
+    torch.set_num_threads(1)
+    with connect(import_ray(), None, WORKERS):
+        found = {name: measure_case(name) for name in CASES}
+        print(json.dumps([found, {name: driver_seconds(size) for name, size in SIZES.items()}]))
