@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ctypes
 import math
+import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import prod
@@ -212,6 +214,22 @@ def same_values(one: Tensor, other: Tensor) -> bool:
     if torch.equal(one, other):
         return True
     return one.shape == other.shape and bool(((one == other) | (one.isnan() & other.isnan())).all())
+
+
+def same_bits(one: Tensor, other: Tensor) -> bool:
+    """Return whether two dense tensors in main memory have the same type, shape and bits; False for other tensors.
+
+    ``torch.equal`` takes several times as long as a copy, and does not distinguish -0.0 from 0.0.
+    """
+    is_dense = one.is_cpu and other.is_cpu and one.layout is other.layout is torch.strided
+    if not is_dense or one.dtype != other.dtype or one.shape != other.shape:
+        return False
+    one, other = one.contiguous(), other.contiguous()
+    return not _memcmp(one.data_ptr(), other.data_ptr(), one.nbytes)
+
+
+_memcmp = ctypes.CDLL("msvcrt" if os.name == "nt" else None).memcmp
+_memcmp.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
 
 
 def all_finite(tensor: Tensor) -> bool:

@@ -9,12 +9,10 @@ from typing import Any
 
 from fedsim.aggregation import Mean
 from fedsim.communication.privacy import PrivateMean
+from fedsim.core.process.memory import LARGE_MODEL
 from fedsim.core.vectors import Layout
 from fedsim.simulation.selection import Oort, Selection
 from fedsim.strategy import Asynchronous, Strategy, Synchronous
-
-LARGE_MODEL = 2**22
-"""A model is large if its vector has at least this many bytes. Smaller ones are faster in large groups."""
 
 
 def large_bytes(layout: Layout) -> int:

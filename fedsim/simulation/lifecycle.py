@@ -60,6 +60,7 @@ from fedsim.core.budget import loaded
 from fedsim.core.errors import SimulationError, TaskError, with_place
 from fedsim.core.event_queue import NS, Phase, to_ns
 from fedsim.core.log import EVENT_COLUMNS, Log
+from fedsim.core.process import HeapGaps
 from fedsim.core.vectors import RunningSum, all_finite, widened
 from fedsim.federation import Clients, Reply
 from fedsim.simulation.accounts import AccountedRun
@@ -149,6 +150,7 @@ class Lifecycle:
         self._while_training = while_training
         self._large_bytes = large_bytes(sim.layout)
         self._handover = Handover(self._large_bytes)
+        self._gaps = HeapGaps(self._large_bytes)
         self.sums: dict[str, RunningSum] | None = None
         """The running sums of the updates that wait at the server, by name of the tensor; None if the run has none."""
 
@@ -442,6 +444,8 @@ class Lifecycle:
         sim.strategy.on_reply(sim, reply)
         if self.sums is not None and task.status == ARRIVED:
             self._add_to_sums(self.sums, reply)
+        if sim.pool.trains_in_background:  # otherwise this process has a trainer, which does it
+            self._gaps.before_tasks(1)
 
     def _add_to_sums(self, sums: dict[str, RunningSum], reply: Reply) -> None:
         """Add the tensors of a waiting update to the running sums, and replace them by their summands."""

@@ -12,7 +12,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from fedsim.client import LocalSGD, PlannedTask, TensorSpec
@@ -21,6 +20,7 @@ from fedsim.communication import message_bytes
 from fedsim.core.checks import check_number
 from fedsim.core.errors import SimulationError
 from fedsim.core.randomness import Randomness
+from fedsim.core.vectors import same_bits
 from fedsim.devices import System
 from fedsim.problems.architectures import architectures_of, part_of_job, trains_part
 from fedsim.problems.base import details_of
@@ -93,7 +93,7 @@ class Preparation:
             train_now: a function that trains a task and sets its steps, for rules that choose the steps while they
                 train (``trains_at_dispatch``).
         """
-        copies: dict[int, tuple[Tensor, Tensor]] = {}
+        copies: dict[int | str, Tensor] = {}
         rules = self.sim.strategy.jobs
         for job, rule in rules.items():
             of_job = tasks if len(rules) == 1 else [task for task in tasks if task.arguments.job == job]
@@ -132,9 +132,7 @@ class Preparation:
             )  # fmt: skip
             task.timed_examples = flops.of_task(rule, planned, job) / unit
 
-    def _set_inputs(
-        self, tasks: Sequence[LiveTask], job: str, rule: LocalSGD, copies: dict[int, tuple[Tensor, Tensor]]
-    ) -> None:
+    def _set_inputs(self, tasks: Sequence[LiveTask], job: str, rule: LocalSGD, copies: dict[int | str, Tensor]) -> None:
         """Set the inputs and bytes of tasks of one job. For ``copies`` see :meth:`_message`."""
         sim, known_result, gradients = self.sim, self.known_results.get(job), rule.gradients_per_step
         rate = 0.0 if known_result is not None else rule.rate(sim.round)
@@ -171,22 +169,24 @@ class Preparation:
             state = state if part is None else part.cut(state)
             task.input = TaskInput(task.id, client, earlier_tasks, job, start, message, state, rate, task.steps)
 
-    def _message(self, task: LiveTask, copies: dict[int, tuple[Tensor, Tensor]]) -> dict[str, Tensor]:
+    def _message(self, task: LiveTask, copies: dict[int | str, Tensor]) -> dict[str, Tensor]:
         """Return copies of the tensors that the strategy sends with a task, so that it can change the originals later.
 
         Args:
             task: the task.
-            copies: pairs of a tensor and its copy, by the tensor's ``id()``. Tasks that start together share copies.
+            copies: the latest copy for each ``id()`` and each name of a tensor. Tasks that start together share equal
+                copies, also if the strategy computes its message anew for each of them.
         """
         message = self.sim.strategy.message(self.sim, task.view())
         if not isinstance(message, Mapping) or not all(isinstance(each, Tensor) for each in message.values()):
             name = type(self.sim.strategy).__name__
             raise SimulationError(f"{name}.message() must return a dict of tensors, got {message!r}")
-        for tensor in message.values():
-            copied = copies.get(id(tensor))
-            if copied is None or not torch.equal(copied[1], tensor):  # the strategy may have changed the tensor since
-                copies[id(tensor)] = tensor, tensor.detach().clone()
-        return {name: copies[id(tensor)][1] for name, tensor in message.items()}
+        for name, tensor in message.items():
+            # The strategy may have changed a tensor since it was copied, and a new tensor may have the id of an old one.
+            keys = id(tensor), name
+            copy = next((copies[key] for key in keys if key in copies and same_bits(copies[key], tensor)), None)
+            copies[id(tensor)] = copies[name] = tensor.detach().clone() if copy is None else copy
+        return {name: copies[name] for name in message}
 
     def _set_steps(self, tasks: Sequence[LiveTask], job: str, rule: LocalSGD) -> None:
         """Set how many local steps each task makes and how many examples it processes."""

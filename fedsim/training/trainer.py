@@ -38,7 +38,7 @@ from fedsim.client import LocalSGD
 from fedsim.client.sgd import TRAINING_METHODS
 from fedsim.core.errors import ConfigError, TaskError, error_text, warn_once
 from fedsim.core.gpu import reproducible
-from fedsim.core.process import keep_freed_vectors, return_freed_memory
+from fedsim.core.process import HeapGaps, keep_freed_vectors
 from fedsim.core.randomness import Randomness, has_drawn, needs_seeding, seeded
 from fedsim.core.step_losses import collecting
 from fedsim.problems import Problem
@@ -59,10 +59,6 @@ STACK_SEED = 0
 
 MAX_TRIAL_STEPS = 3
 """The largest number of local steps in the trial of a user's local rule."""
-
-TASKS_BETWEEN_RETURNS = 8
-"""After this many tasks, freed vectors of a large model go back to the system. Each update that the server keeps may
-leave a gap in the heap, which is just too small for another aligned vector."""
 
 
 @dataclass(slots=True)
@@ -107,9 +103,10 @@ class GroupTrainer(Trainer):
     ) -> None:  # fmt: skip
         self.problem, self.randomness = problem, randomness
         self.device, self._fused_attention = torch.device(device), fused_attention
-        self._vector_bytes = problem.layout.size * problem.layout.dtype.itemsize
-        self._reuses_vectors = any(map(_gains_from_reuse, jobs.values())) and keep_freed_vectors(self._vector_bytes)
-        self._tasks_since_return = 0
+        vector_bytes = problem.layout.size * problem.layout.dtype.itemsize
+        if any(map(_gains_from_reuse, jobs.values())):
+            keep_freed_vectors(vector_bytes)
+        self._gaps = HeapGaps(vector_bytes)
         self.engines = tuple(engines)
         self._has_losses = isinstance(problem, Supervised)
         """Whether steps compute losses. Other problems only compute gradients, or evaluate their training loss."""
@@ -138,12 +135,7 @@ class GroupTrainer(Trainer):
 
     @override
     def train(self, group: Sequence[TaskInput]) -> list[TaskResult]:
-        if self._reuses_vectors:
-            self._tasks_since_return += len(group)
-            if self._tasks_since_return > TASKS_BETWEEN_RETURNS:
-                self._tasks_since_return = 0
-                return_freed_memory()
-                keep_freed_vectors(self._vector_bytes)
+        self._gaps.before_tasks(len(group))
         self._minimum_group_size = 1 if self.engines else len(group)
         tasks_by_key: dict[Any, list[TaskInput]] = {}
         for task in group:

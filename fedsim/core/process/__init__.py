@@ -1,6 +1,7 @@
 """The running process: its cores and memory, its garbage collector, its signals, and its arithmetic."""
 
 from fedsim.core.process.memory import (
+    HeapGaps,
     keep_freed_memory,
     keep_freed_vectors,
     rare_garbage_collection,
@@ -17,6 +18,7 @@ from fedsim.core.process.signals import (
 )
 
 __all__ = [
+    "HeapGaps",
     "SignalHandler",
     "arithmetic",
     "cores",

@@ -1,4 +1,4 @@
-"""Makes the memory allocator and the garbage collector take less time during a run."""
+"""Makes the memory allocator and the garbage collector take less time and memory during a run."""
 
 from __future__ import annotations
 
@@ -23,6 +23,13 @@ KEPT_MEMORY = 2**28
 
 KEPT_VECTORS = 10
 """The same in vectors of a large model, of which a local step frees several."""
+
+LARGE_MODEL = 2**22
+"""A model is large if its vector has at least this many bytes. Smaller ones are faster in large groups."""
+
+TASKS_BETWEEN_RETURNS, TOLERATED_GROWTH = 8, 2**27
+""":class:`HeapGaps` waits for this many tasks, and until the process has grown by this many bytes. A return also takes
+the pages that the next task needs again, and requesting them costs as much as several passes over the model."""
 
 DEFAULT_MMAP_MAX = 65536
 """The C library's default for the number of blocks that it keeps outside the heap."""
@@ -69,6 +76,38 @@ def return_freed_memory() -> None:
     if trim is not None:
         _heap_function("mallopt")(M_MMAP_MAX, DEFAULT_MMAP_MAX)
         trim(0)
+
+
+class HeapGaps:
+    """Returns the pages of the gaps that freed vectors of a large model leave in the heap.
+
+    torch aligns its tensors, for which the GNU C library looks for a free block that is a little larger than the
+    tensor. So a vector often does not fit where another one was freed, and the heap gets about one gap for each vector
+    that the run keeps, such as a client's state. Mapping each vector by itself leaves no gaps, but slows down each step.
+
+    Args:
+        vector_bytes: size of the model in memory. Nothing is returned for a small model.
+    """
+
+    def __init__(self, vector_bytes: int) -> None:
+        self._is_active = vector_bytes >= LARGE_MODEL and _heap_function("malloc_trim") is not None
+        self._tasks = 0
+        self._resident = _resident_bytes() if self._is_active else 0
+
+    def before_tasks(self, count: int) -> None:
+        """Count tasks whose vectors are about to be made, and return the gaps if that is due."""
+        if not self._is_active:
+            return
+        self._tasks += count
+        if self._tasks > TASKS_BETWEEN_RETURNS and _resident_bytes() > self._resident + TOLERATED_GROWTH:
+            ctypes.CDLL(None).malloc_trim(0)
+            self._tasks, self._resident = 0, _resident_bytes()
+
+
+def _resident_bytes() -> int:
+    import psutil  # only runs of large models pay for the import
+
+    return int(psutil.Process().memory_info().rss)
 
 
 def _heap_function(name: str) -> Any:
