@@ -185,7 +185,7 @@ class AfaCs(AfaCd):
         """Replace the client's G_i, or for sample weights n_i G_i; after every m updates publish x <- x - eta G."""
         new = widened(reply["gradient"]) * (reply.samples if self.weighting == "samples" else 1)
         old = self.G.get(reply.client)
-        self.G_sum += new if old is None else new.double() - old
+        self.G_sum += new if old is None else new.to(torch.float64, copy=True).sub_(old)
         self.G[reply.client] = new
         super().on_reply(fed, reply)
 

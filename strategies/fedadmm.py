@@ -164,6 +164,7 @@ class FedADMM(Synchronous):
     """
 
     no_server_reason = "keeps its model equal to the mean of the clients' augmented models"
+    methods_with_replies = (*Synchronous.methods_with_replies, "delta")
     _terms = ClientTerms()
 
     def __init__(
@@ -269,11 +270,19 @@ class FedADMM(Synchronous):
             weights = objective_weights(fed.samples, self.weighting)[clients].tolist()
         else:
             weights = [eta * each for each in reply_weights(replies, self.weighting)]
-        deltas = [widened(self.delta(each)) for each in replies]
+        # An update that is in a running sum is no tensor any more, and was converted on its arrival.
+        deltas = [widened(self.delta(each)) if isinstance(each["delta"], Tensor) else each["delta"] for each in replies]
         self.theta = self.theta + weighted_sum(deltas, weights)
         self._terms.add(replies, deltas)
         self.joined[clients] = True
         return self.quantise_theta(fed)
+
+    def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
+        """Convert the update to Delta_i and return p_i, so that those of a large model are added up as they arrive."""
+        if self.server_lr is not None or self.later_server_lr is not None:
+            return {}  # a_i is only known at the end of the round
+        reply.payload["delta"] = widened(self.delta(reply))
+        return {"delta": objective_weights(fed.samples, self.weighting)[reply.client]}
 
     def delta(self, reply: Reply) -> Tensor:
         """Return Delta_i. A client's first update lacks the term -w_i = -theta^0, which is added here."""

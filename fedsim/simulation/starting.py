@@ -182,7 +182,7 @@ class Preparation:
             name = type(self.sim.strategy).__name__
             raise SimulationError(f"{name}.message() must return a dict of tensors, got {message!r}")
         for name, tensor in message.items():
-            # The strategy may have changed a tensor since it was copied, and a new tensor may have the id of an old one.
+            # A tensor may have changed since it was copied, and a new one may have the id of an old one.
             keys = id(tensor), name
             copy = next((copies[key] for key in keys if key in copies and same_bits(copies[key], tensor)), None)
             copies[id(tensor)] = copies[name] = tensor.detach().clone() if copy is None else copy

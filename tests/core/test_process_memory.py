@@ -75,6 +75,34 @@ def test_what_the_user_has_set_stays(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not keep_freed_memory()
 
 
+GAPS = """
+import ctypes, sys, psutil
+from fedsim.core.process import HeapGaps, keep_freed_memory
+if not keep_freed_memory():
+    sys.exit()
+c, size = ctypes.CDLL(None), int(sys.argv[1])
+c.malloc.argtypes, c.malloc.restype = [ctypes.c_size_t], ctypes.c_void_p
+c.free.argtypes = [ctypes.c_void_p]
+gaps, before = HeapGaps(size), psutil.Process().memory_info().rss
+blocks = [ctypes.memset(c.malloc(size), 1, size) for _ in range(81)]
+for block in blocks[1::2]:
+    c.free(block)
+gaps.before_tasks(10)
+print(round((psutil.Process().memory_info().rss - before) / size))
+"""
+"""Prints the resident vectors of a process that keeps 41, with 40 gaps between them."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("size", "resident"), [(5_000_000, 41), (4_000_000, 81)])
+def test_the_gaps_between_vectors_are_returned_for_large_models_only(size: int, resident: int) -> None:
+    own = {name: value for name, value in os.environ.items() if name not in HEAP_VARIABLES}
+    done = subprocess.run([sys.executable, "-c", GAPS, str(size)], env=own, capture_output=True, text=True, check=True)
+    if not done.stdout:
+        pytest.skip("only the GNU C library has the setting that is tested")
+    assert int(done.stdout) == resident
+
+
 @pytest.fixture
 def usual_collector() -> Iterator[None]:
     """The garbage collector as Python starts it. For the other tests, ``conftest.py`` has changed it."""

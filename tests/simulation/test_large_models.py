@@ -25,6 +25,7 @@ from fedsim.devices.availability import Bernoulli
 from fedsim.pool import InlinePool
 from fedsim.simulation import large_models
 from fedsim.simulation.selection import Oort, Selection
+from fedsim.strategies.fedadmm import FedADMM
 from fedsim.strategies.fedau import FedAU, KnownProbability
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedavg_m import FedAvgMomentumVR
@@ -33,7 +34,7 @@ from fedsim.strategies.feddyn import FedDyn
 from fedsim.strategies.fedhyper import FedHyper
 from fedsim.strategies.fednova import FedNova
 from fedsim.strategies.scaffold import Scaffold
-from fedsim.strategies.scaffold_m import ScaffoldMomentumVR
+from fedsim.strategies.scaffold_m import ScaffoldMomentum, ScaffoldMomentumVR
 
 LOCAL = fedsim.LocalSGD(steps=1, batch_size=4)
 SOMETIMES = fedsim.System(availability=Bernoulli(0.5, slot=0.1))
@@ -79,6 +80,12 @@ KNOWN_WEIGHTS: dict[str, Callable[..., fedsim.Run]] = {
     "scaffold_m": lambda **more: simulate(ScaffoldMomentumVR(LOCAL), **more),
     "fedau": lambda **more: simulate(FedAU(LOCAL, cutoff=2), system=SOMETIMES, **more),
     "known": lambda **more: simulate(KnownProbability(LOCAL), system=SOMETIMES, **more),
+    "fedadmm": lambda **more: simulate(
+        FedADMM(LOCAL, weighting="samples"), system=fedsim.System(faults=Faults(dropout=0.3)), **more
+    ),
+    "fedadmm grid": lambda **more: fedsim.simulate(
+        FedADMM(LOCAL, grid=0.01), fedsim.Quadratic(), stop=fedsim.Stop(rounds=3), clients=12, cohort=5, **more
+    ),
     "fedhyper": lambda **more: simulate(FedHyper(LOCAL), **more),
     "channel": lambda **more: simulate(FedAvg(LOCAL), compression=TopK(share=0.3), attack=SignFlip(), **more),
     "oort": lambda **more: simulate(FedAvg(LOCAL), selection=Oort(), **more),
@@ -110,7 +117,7 @@ def test_a_running_sum_gives_the_model_of_a_sum_at_the_end(name: str, enlarge: C
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("name", ["late", "dropouts", "samples", "private"])
+@pytest.mark.parametrize("name", ["late", "dropouts", "samples", "private", "fedadmm"])
 def test_groups_and_a_resume_within_a_sum_change_no_bit(
     name: str, enlarge: Callable[[], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -132,7 +139,7 @@ def test_ray_changes_no_bit(enlarge: Callable[[], None]) -> None:
         assert hashes(RUNS[name](pool=RayPool(1))) == hashes(RUNS[name]())
 
 
-@pytest.mark.parametrize("make", [FedAvg, FedBuff, Scaffold])
+@pytest.mark.parametrize("make", [FedAvg, FedBuff, Scaffold, FedADMM])
 def test_updates_are_freed_as_they_arrive(make: Any, enlarge: Callable[[], None]) -> None:
     updates: list[weakref.ref[Tensor]] = []
     alive: list[int] = []
@@ -154,6 +161,31 @@ def test_updates_are_freed_as_they_arrive(make: Any, enlarge: Callable[[], None]
     assert max(alive) <= 3
 
 
+def messages_of_a_round(strategy: fedsim.Strategy) -> list[Tensor]:
+    sent: list[Tensor] = []
+
+    class Watched(InlinePool):
+        def submit(self, tasks: Sequence[Any]) -> None:
+            sent.extend(each.message["correction"] for each in tasks)
+            super().submit(tasks)
+
+    fedsim.simulate(strategy, fedsim.Quadratic(), pool=Watched(), stop=fedsim.Stop(rounds=1), clients=6, cohort=6)
+    return sent
+
+
+def test_equal_messages_of_a_round_share_one_copy() -> None:
+    assert len({each.data_ptr() for each in messages_of_a_round(ScaffoldMomentum())}) == 1
+
+
+def test_messages_that_differ_in_one_bit_are_not_shared() -> None:
+    class Signed(ScaffoldMomentum):
+        def message(self, fed: Any, task: Any) -> dict[str, Tensor]:
+            self.control[-1] = -0.0 if task.client % 2 else 0.0
+            return {"correction": self.control}
+
+    assert sum(each.signbit().sum() for each in messages_of_a_round(Signed())) == 3
+
+
 class OwnAggregate(FedAvg):
     def aggregate(self, fed: Any, replies: Any) -> Tensor:
         assert all(isinstance(reply["delta"], Tensor) for reply in replies)
@@ -172,6 +204,11 @@ class OwnReply(FedAvg):
 class ReadsBuffer(FedBuff):
     def metrics(self, fed: Any) -> dict[str, float]:
         return {"norms": sum(float(each["delta"].norm()) for each in self.buffer)}
+
+
+class OwnDelta(FedADMM):
+    def delta(self, reply: Any) -> Tensor:
+        return super().delta(reply) / len(self._asked)
 
 
 class OwnSelection(Selection):
@@ -199,6 +236,8 @@ def assigned() -> FedAvg:
         lambda **more: simulate(OwnReply(LOCAL), **more),
         lambda **more: simulate(ReadsBuffer(LOCAL), **more),
         lambda **more: simulate(assigned(), **more),
+        lambda **more: simulate(OwnDelta(LOCAL), **more),
+        lambda **more: simulate(FedADMM(LOCAL, server_lr=0.5), **more),
         lambda **more: simulate(FedAvg(LOCAL), selection=OwnSelection(), **more),
         lambda **more: simulate(FedAvg(LOCAL, aggregator=OwnMean()), **more),
         lambda **more: simulate(FedBuff(LOCAL, aggregator=Median()), **more),

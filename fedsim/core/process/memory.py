@@ -83,7 +83,7 @@ class HeapGaps:
 
     torch aligns its tensors, for which the GNU C library looks for a free block that is a little larger than the
     tensor. So a vector often does not fit where another one was freed, and the heap gets about one gap for each vector
-    that the run keeps, such as a client's state. Mapping each vector by itself leaves no gaps, but slows down each step.
+    that the run keeps, such as a client's state. Mapping each vector by itself leaves no gaps, but is slower.
 
     Args:
         vector_bytes: size of the model in memory. Nothing is returned for a small model.
