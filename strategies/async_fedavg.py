@@ -47,6 +47,7 @@ class AsyncFedAvg(Strategy):
     """
 
     _trains_at_once = "all"
+    _fedsim_publishes_each_update = True
 
     def __init__(
         self,

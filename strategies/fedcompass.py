@@ -303,6 +303,7 @@ class FedCompass(Strategy):
     """
 
     _trains_at_once = "all"
+    _fedsim_publishes_each_update = True  # at first; later, a client may have a waiting update instead
     needs_local_steps = True
     staleness_at, late_updates = "arrival", "all"  # checkpoints of earlier releases lack them
 

@@ -66,6 +66,8 @@ class Strategy(Overridable, Recorded):
     """True if every client takes part in every round, so that the run's ``cohort`` has no effect."""
     _trains_at_once: ClassVar[str] = ""
     """``all`` or ``cohort``: the clients that may have a task at the same time; empty if this is not stated."""
+    _fedsim_publishes_each_update: ClassVar[bool] = False
+    """True if every task in flight may have another version of the model; for the estimate of a run's memory."""
     clients_compute_model: ClassVar[bool] = False
     """True if clients do not download the model, but compute it from all earlier messages of the server. They cannot
     miss a round, so devices that go offline or drop out are rejected."""

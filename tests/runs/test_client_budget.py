@@ -28,8 +28,11 @@ from fedsim.runs.preparation import memory
 from fedsim.runs.storage.checkpoint import CheckpointFolder
 from fedsim.runs.storage.serialization import KIND, CheckpointError
 from fedsim.simulation import large_models
+from fedsim.strategies.afa import AfaCd
+from fedsim.strategies.fedasync import FedAsync
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
+from fedsim.strategies.fedcompass import FedCompass
 from fedsim.strategies.scaffold import Scaffold
 
 VECTOR = 8000
@@ -189,6 +192,10 @@ def test_the_command_line_checks_the_budget(tmp_path: Path, capsys: pytest.Captu
         (FedAvg, {"cohort": 60}, False, "60 updates; lower cohort"),
         (lambda: FedAvg(aggregator=Median()), {"cohort": 20}, True, "lower cohort, or set aggregator=mean"),
         (lambda: FedBuff(concurrency=60), {}, False, "lower strategy.concurrency"),
+        (lambda: FedBuff(concurrency=40), {"stop": fedsim.Stop(updates=200)}, True, None),
+        (lambda: FedAsync(concurrency=60), {"stop": fedsim.Stop(updates=60)}, True, "versions of the model; lower"),
+        (FedCompass, {"stop": fedsim.Stop(updates=60)}, True, "versions of the model; lower clients"),
+        (AfaCd, {}, False, "60 updates; lower clients"),
         (Scaffold, {"cohort": 60}, True, "set checkpoint.client_gigabytes="),
         (Scaffold, {"cohort": 60, "gigabytes": 0}, True, None),
         (FedAvg, {"cohort": 60, "compression": TopK()}, True, "set checkpoint.client_gigabytes="),
@@ -201,8 +208,10 @@ def test_a_run_that_will_not_fit_is_warned_with_the_setting(
     warnings: list[str] = []
     monkeypatch.setattr(memory, "warn_once", warnings.append)
     monkeypatch.setattr(memory, "usable_memory", lambda: 50 * VECTOR)
+    monkeypatch.setattr(memory, "BYTES_AT_ONCE", VECTOR)
+    monkeypatch.setattr(memory, "GAP_BYTES", 0)
     monkeypatch.setattr(large_models, "LARGE_MODEL", VECTOR if is_large else VECTOR + 1)
-    quadratic(make(), clients=60, stop=fedsim.Stop(updates=1), **more)
+    quadratic(make(), clients=60, **{"stop": fedsim.Stop(updates=1), **more})
     assert ["not fit" in each and str(remedy) in each for each in warnings] == [True] * (remedy is not None)
 
 

@@ -11,11 +11,13 @@ import torch
 from fedsim.aggregation.robust import RobustRule
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.process import cores, total_memory, usable_memory
+from fedsim.core.process.memory import TOLERATED_GROWTH
 from fedsim.core.randomness import seeded
+from fedsim.pool.base import BYTES_AT_ONCE
 from fedsim.simulation import ClientStates
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.large_models import large_bytes, sums_on_arrival
-from fedsim.strategy import Peers
+from fedsim.strategy import Peers, Synchronous
 
 LARGE_MEMORY = 2e9
 """A run that will keep more bytes than this for its clients gets a warning."""
@@ -25,6 +27,12 @@ USABLE_SHARE = 0.8
 
 SERVER_VECTORS, TRAINING_VECTORS = 5, 4
 """Vectors of the model's size that the server needs, and that a process needs to train a task with SGD."""
+
+STATE_COPIES = 3
+"""Copies of a client's state while its task is trained: the one that the rule may change, the new one, and a term."""
+
+GAP_BYTES = TOLERATED_GROWTH // 2
+"""The usual size of the gaps in the heap of a process that trains a large model."""
 
 ROBUST_COPIES = 4
 """Copies of each update in a robust rule: the update, a stack of all updates, and this stack in float64."""
@@ -38,6 +46,30 @@ class Need(NamedTuple):
     remedy: str
 
 
+class Kept(NamedTuple):
+    """What a run keeps for its clients, in bytes."""
+
+    clients: int
+    """Number of clients that can take part. Only these have a state."""
+    at_server: float
+    """The strategy's vectors for one client, or those of a peer."""
+    initial: int
+    """The state with which a client begins."""
+    later: int
+    """The state that a client gains with its first task."""
+    budget: float
+    """The limit of all clients' state in memory."""
+
+    def state(self, count: int) -> float:
+        """Return the memory that ``count`` states take."""
+        return min(count * (self.initial + self.later), self.budget)
+
+
+def estimated_bytes(sim: Simulation, budget: float | None = None) -> float:
+    """Return the memory that a run will probably need at its peak; arguments as for :func:`check_memory`."""
+    return sum(each.bytes for each in _needs(sim, _kept(sim, budget)))
+
+
 def check_memory(sim: Simulation, budget: float | None = None) -> None:
     """Warn if a run will probably not fit into memory, or if the vectors that it keeps for its clients take much of it.
 
@@ -48,38 +80,76 @@ def check_memory(sim: Simulation, budget: float | None = None) -> None:
     Raises:
         ConfigError: if the vectors of the first round's clients alone need more memory than this machine has.
     """
-    strategy, layout, limits = sim.strategy, sim.layout, sim.limits
-    vector = layout.size * layout.dtype.itemsize
-    at_server, initial, later = strategy.vectors_per_client(sim) * vector, 0, 0
-    # A user's rule may draw from the global generators. If it fails, the first task reports the error.
-    with seeded(0), suppress(Exception):
-        initial = sum(each.nbytes for each in ClientStates(strategy.jobs, layout).initial.values())
-        later = _later_state(sim)
-    # Only clients that have taken part have a state.
-    most_updates = (limits.updates, limits.rounds and limits.rounds * sim.cohort)
-    clients = max(sim.cohort, min([sim.clients, *(each for each in most_updates if each)]))
-    limit = math.inf if budget is None else budget
-    state = min(clients * (initial + later), limit)
-    kept = clients * at_server + state
+    kept = _kept(sim, budget)
+    needs = _needs(sim, kept)
+    at_server, remedy = kept.clients * kept.at_server, needs[0].remedy
+    lasting = at_server + kept.state(kept.clients)
     text = (
-        f"clients={sim.clients}: {type(strategy).__name__} keeps {(at_server + initial + later) / 1e6:,.2f} MB for a "
-        f"client with this model of {layout.size:,} parameters, up to {kept / 1e9:,.1f} GB in memory"
+        f"clients={sim.clients}: {type(sim.strategy).__name__} keeps "
+        f"{(kept.at_server + kept.initial + kept.later) / 1e6:,.2f} MB for a client with this model of "
+        f"{sim.layout.size:,} parameters, up to {lasting / 1e9:,.1f} GB in memory"
     )
-    remedy = "take a smaller model or fewer clients"
-    if 2 * state > kept:
-        gigabytes = min(1.0, state / 4e9)
-        remedy = f"set checkpoint.client_gigabytes={gigabytes:.1g}, which moves the rest to the disk, or {remedy}"
-    if kept > LARGE_MEMORY and sim.cohort * at_server + min(sim.cohort * initial, limit) > total_memory():
+    first_round = sim.cohort * kept.at_server + min(sim.cohort * kept.initial, kept.budget)
+    if lasting > LARGE_MEMORY and first_round > total_memory():
         raise ConfigError(f"{text}, and this machine has {total_memory() / 1e9:.1f} GB; {remedy}")
-    needs = [Need(kept, "the vectors of clients", remedy), _updates(sim), _training(sim)]
     total, largest = sum(each.bytes for each in needs), max(needs)
     if total > USABLE_SHARE * usable_memory():
         warn_once(
             f"this run will probably not fit into memory: it needs about {total / 1e9:,.1f} GB of "
             f"{usable_memory() / 1e9:,.1f} GB, {largest.bytes / 1e9:,.1f} GB for {largest.what}; {largest.remedy}"
         )
-    elif kept > LARGE_MEMORY and (budget is None or clients * at_server > LARGE_MEMORY):
+    elif lasting > LARGE_MEMORY and (budget is None or at_server > LARGE_MEMORY):
         warn_once(f"{text}; if memory is short, {remedy}")
+
+
+def _needs(sim: Simulation, kept: Kept) -> list[Need]:
+    """Return the parts of a run's memory, first the vectors of its clients."""
+    return [_of_clients(sim, kept), _updates(sim), _versions(sim), _training(sim, kept)]
+
+
+def _kept(sim: Simulation, budget: float | None) -> Kept:
+    at_server, initial, later = sim.strategy.vectors_per_client(sim) * _vector_bytes(sim), 0, 0
+    # A user's rule may draw from the global generators. If it fails, the first task reports the error.
+    with seeded(0), suppress(Exception):
+        initial = sum(each.nbytes for each in ClientStates(sim.strategy.jobs, sim.layout).initial.values())
+        later = _later_state(sim)
+    clients = max(sim.cohort, min(sim.clients, _most_updates(sim) or sim.clients))
+    return Kept(clients, at_server, initial, later, math.inf if budget is None else budget)
+
+
+def _vector_bytes(sim: Simulation) -> int:
+    return sim.layout.size * sim.layout.dtype.itemsize
+
+
+def _most_updates(sim: Simulation) -> int | None:
+    """Return about how many updates the limits of a run allow; None if they only limit other things."""
+    limits = sim.limits.updates, sim.limits.rounds and sim.limits.rounds * sim.cohort
+    return min((each for each in limits if each), default=None)
+
+
+def _in_flight(sim: Simulation) -> int:
+    """Return how many clients train at the same time."""
+    allowed = sim.strategy._allowed_clients(sim)
+    return min(sim.clients, allowed[0] if allowed else getattr(sim.strategy, "concurrency", None) or sim.cohort)
+
+
+def _waiting(sim: Simulation) -> int:
+    """Return how many updates the server collects for one model."""
+    strategy = sim.strategy
+    if strategy._fedsim_publishes_each_update:
+        return 1
+    return getattr(strategy, "buffer_size", None) or strategy.updates_at_once(sim)
+
+
+def _of_clients(sim: Simulation, kept: Kept) -> Need:
+    """Return the memory for the clients' state, and for the vectors that the strategy has for each client."""
+    # The old state of a client stays until the server has used the update, which it may also reject.
+    states = min(kept.clients + _waiting(sim), _most_updates(sim) or math.inf)
+    state, remedy = kept.state(max(kept.clients, int(states))), "take a smaller model or fewer clients"
+    if state > kept.clients * kept.at_server:
+        gigabytes = min(1.0, state / 4e9)
+        remedy = f"set checkpoint.client_gigabytes={gigabytes:.1g}, which moves the rest to the disk, or {remedy}"
+    return Need(kept.clients * kept.at_server + state, "the vectors of clients", remedy)
 
 
 def _later_state(sim: Simulation) -> int:
@@ -105,28 +175,51 @@ def _optimizer_vectors(sim: Simulation, kept: bool = False) -> int:
 
 def _updates(sim: Simulation) -> Need:
     """Return the memory for updates that are trained and not yet used."""
-    strategy, specs = sim.strategy, sim.tasks.preparation.specs.values()
-    update = max((sum(math.prod(shape) * dtype.itemsize for shape, dtype in job.values()) for job in specs), default=0)
-    is_summed = sums_on_arrival(strategy, sim.selection, sim.layout)
-    count = 1 if is_summed else strategy.updates_at_once(sim)
+    strategy, update = sim.strategy, _update_bytes(sim)
+    count = 1 if sums_on_arrival(strategy, sim.selection, sim.layout) else _waiting(sim)
     setting = "strategy.buffer_size" if getattr(strategy, "buffer_size", None) else "cohort"
     if isinstance(strategy, Peers):  # their vectors_per_client() includes the updates
         return Need(0, "no updates", "")
     if isinstance(strategy.aggregator, RobustRule):
         what = f"{count:,} updates in {type(strategy.aggregator).__name__}"
         return Need(ROBUST_COPIES * count * update, what, f"lower {setting}, or set aggregator=mean")
-    concurrency = getattr(strategy, "concurrency", None) or 0
-    if not large_bytes(sim.layout) and concurrency > count:  # all tasks in flight are trained together
-        count, setting = min(concurrency, sim.clients), "strategy.concurrency"
+    if not large_bytes(sim.layout) and _in_flight(sim) > count:  # all tasks in flight are trained together
+        count, setting = _in_flight(sim), _concurrency_setting(sim)
     return Need(count * update, f"{count:,} updates", f"lower {setting}")
 
 
-def _training(sim: Simulation) -> Need:
+def _update_bytes(sim: Simulation) -> int:
+    specs = sim.tasks.preparation.specs.values()
+    return max((sum(math.prod(shape) * dtype.itemsize for shape, dtype in job.values()) for job in specs), default=0)
+
+
+def _concurrency_setting(sim: Simulation) -> str:
+    allowed = sim.strategy._allowed_clients(sim)
+    return "cohort" if allowed is None else allowed[1] or "clients"
+
+
+def _versions(sim: Simulation) -> Need:
+    """Return the memory for the earlier models from which the untrained tasks of an asynchronous method start."""
+    strategy, count = sim.strategy, 0
+    if large_bytes(sim.layout) and strategy.has_server and not isinstance(strategy, Synchronous):
+        # A version stays until the slowest of its m tasks ends. That takes the mean duration if all tasks are equal,
+        # and H_m = 1 + 1/2 + ... + 1/m times as long if their durations are exponential. Most runs lie in between.
+        tasks, m = _in_flight(sim), max(1, _waiting(sim))
+        slowest = 1 + math.log(m) / 2
+        count = math.ceil(min(tasks, tasks / m * slowest, (_most_updates(sim) or math.inf) / m))
+    return Need(count * _vector_bytes(sim), f"{count:,} versions of the model", f"lower {_concurrency_setting(sim)}")
+
+
+def _training(sim: Simulation, kept: Kept) -> Need:
     """Return the memory for the server's vectors, and for those of the processes that train on this machine."""
-    pool, layout = sim.pool, sim.layout
+    pool, vector, state = sim.pool, _vector_bytes(sim), kept.initial + kept.later
     has_local_workers = pool.trains_in_background and getattr(pool, "address", "") is None
     workers = (getattr(pool, "workers", None) or cores()) if has_local_workers else 1
-    vectors = SERVER_VECTORS + workers * (TRAINING_VECTORS + _optimizer_vectors(sim))
-    vectors += bool(sim.evaluation.every and sim.evaluation.best.metric)  # the best model
+    of_worker = (TRAINING_VECTORS + _optimizer_vectors(sim)) * vector + STATE_COPIES * state
+    if large_bytes(sim.layout):
+        ahead = min(BYTES_AT_ONCE // vector, _in_flight(sim))  # results that are not due yet
+        of_worker += ahead * _update_bytes(sim) + GAP_BYTES
+    has_best = bool(sim.evaluation.every and sim.evaluation.best.metric)
+    total = (SERVER_VECTORS + has_best) * vector + workers * of_worker
     remedy = "lower pool.workers" if workers > 1 else "train fewer parameters, or take a smaller model"
-    return Need(vectors * layout.size * layout.dtype.itemsize, f"{vectors} copies of the model", remedy)
+    return Need(total, f"{round(total / max(vector, 1))} copies of the model", remedy)
