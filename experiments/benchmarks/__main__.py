@@ -24,6 +24,7 @@ from experiments.benchmarks import (
     language_model,
     large_model,
     many_workers,
+    paper_size,
     tables,
     targets,
     training,
@@ -51,11 +52,14 @@ PARTS = (
     *any_class.ROWS,
     *channels_last.ROWS,
     "resnet",
+    "methods",
     "distilgpt2",
     "folders",
 )
 
-LONG_ONLY = ("workers", "link", "machine", *any_class.ROWS, *channels_last.ROWS, "resnet", "distilgpt2", "folders")
+LONG_ONLY = (
+    "workers", "link", "machine", *any_class.ROWS, *channels_last.ROWS, "resnet", "methods", "distilgpt2", "folders",
+)  # fmt: skip
 """Parts that the short form measures only if ``--only`` names them."""
 
 EXAMPLES = """examples:
@@ -332,6 +336,8 @@ def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mappin
         channels_last.measure_channels_last(report, names, folder)
     if "resnet" in parts:
         large_model.measure_large_model(report)
+    if "methods" in parts:
+        paper_size.measure_methods(report)
     if "distilgpt2" in parts:
         language_model.measure_language_model(report)
     if "folders" in parts:

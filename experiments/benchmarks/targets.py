@@ -43,6 +43,9 @@ OWN_SPEEDS = {
 }  # fmt: skip
 """The same for people's own models, relative to a loop with ``torch.optim``."""
 
+SERVER_METHODS = ("fedavg", "fedau", "fedbuff", "scaffold_m", "fedadmm", "afa_cd", "afa_cs", "fedcompass")
+"""Methods whose memory with a large model is compared with what their algorithms need."""
+
 TARGETS = (
     *(Target(name, f"{name} inline, speed per core", speed, "x naive") for name, speed in SPEEDS.items()),
     *(Target(name, f"{name} inline, speed per core", speed, "x plain") for name, speed in OWN_SPEEDS.items()),
@@ -72,6 +75,10 @@ TARGETS = (
     Target("resnet fedbuff", "ResNet-18, FedBuff, with three versions in flight", 13.0, "copies", maximum=True),
     Target("resnet scaffold", "ResNet-18, SCAFFOLD, 100 clients seen, budget of 1 GB", 2.0, "GB", maximum=True),
     Target("resnet adamw", "ResNet-18 with AdamW, processor time", 1.3, "x plain", maximum=True),
+    *(Target(f"{x} memory", f"{x}, 100 clients, peak memory", 1.0, "x target", maximum=True) for x in SERVER_METHODS),
+    Target("gossip copies", "DFedSAM-MGS's gossip, 100 peers, peak memory", 230.0, "copies", maximum=True),
+    Target("gossip passes", "the same, time outside the pool per update", 40.0, "passes", maximum=True),
+    Target("estimate", "the estimate of memory against the peak, largest deviation", 25.0, "%", maximum=True),
     Target("distilgpt2 memory", "distilgpt2 with LoRA, growth of the peak", 500.0, "MB", maximum=True),
     Target("distilgpt2 file", "distilgpt2 with LoRA, size of the model file", 1.01, "x adapter", maximum=True),
     Target("image folder", "lazy folders, memory for 20,000 images against 2,000", 1.2, "x", maximum=True),
