@@ -97,7 +97,7 @@ class Pool(ABC):
         return None
 
     def _fedsim_expect(self, due: Mapping[int, int]) -> None:
-        """Take the virtual times (ns) at which the next submitted tasks are due, by id, to train those first."""
+        """Take the virtual times (ns) at which the next submitted tasks are due, by id; none if all are at once."""
         return
 
     def _fedsim_workers(self) -> tuple[int, float]:

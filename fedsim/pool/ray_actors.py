@@ -87,7 +87,7 @@ class Actors:
         self.handles: list[WorkerHandle] = []
         self.used: dict[tuple[tuple[str, str], ...], set[int]] = {}
         """The numbers of all workers used so far, by their arithmetic."""
-        self.last_report = 0.0
+        self.last_report = time.monotonic()
         """When a worker last reported something, or the pool began to wait, on the clock of ``time.monotonic``."""
         self._endpoints: list[tuple[str, int]] = []
         """Hosts and ports at which Ray accepts connections as long as it runs."""

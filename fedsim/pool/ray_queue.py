@@ -32,6 +32,9 @@ size."""
 SHORT_SECONDS = 0.008
 """Tasks whose total time is shorter are not worth a message to a worker."""
 
+LONG_SECONDS = 0.1
+"""Beside a group that takes this long, the time of its messages does not matter."""
+
 
 @dataclass(slots=True, eq=False)
 class TaskGroup:
@@ -74,6 +77,7 @@ class TaskQueue:
         """The tasks without a group, by id."""
         self._order: list[tuple[int, int, int]] = []
         """A heap with the due time, the negative steps and the id of these tasks, and of discarded ones."""
+        self._has_due_times = False
         self._costs: Counter[str] = Counter()
         """The total :func:`_cost_in_steps` of these tasks, by job: the name of a local rule."""
         self._step_seconds: dict[str, float] = {}
@@ -83,7 +87,8 @@ class TaskQueue:
         return task_id in self._tasks
 
     def add(self, tasks: Sequence[TaskInput], due: Mapping[int, int]) -> None:
-        """Add tasks with the times at which they are due, by id. Of tasks with one time, the longest comes first."""
+        """Add tasks with the times at which they are due, by id. Without times, the longest task comes first."""
+        self._has_due_times = bool(due)
         for task in tasks:
             self._tasks[task.id] = task
             self._costs[task.job] += _cost_in_steps(task)
@@ -122,20 +127,24 @@ class TaskQueue:
             are_idle: whether the free workers have no group at all.
         """
         waiting = len(self._tasks)
-        # A second group spares a worker the wait for the driver. But in a short queue the next idle worker would be
-        # left without tasks, and urgent tasks could no longer overtake.
-        needed = 1 if are_idle else max(workers, FULL_GROUP if self._stacks else 1)
-        if not free or waiting < needed or self.is_short():
+        # An urgent task cannot overtake those that were sent ahead. In FedCompass, that cost 1 worker in 10.
+        keeps_order = self._has_due_times and not self._stacks
+        # A second group spares a worker the wait for the driver. But from a short queue it would leave nothing for the
+        # worker that finishes first.
+        sends_ahead = not keeps_order and waiting >= max(workers, FULL_GROUP)
+        if not (free and waiting and (are_idle or sends_ahead)) or self.is_short():
             return []
         if isinstance(self._group, int):
             tasks = self.take(free * self._group)
             return _deal(tasks, math.ceil(len(tasks) / self._group))
-        # Without stacks, groups shrink with the queue, so that all workers finish at about the same time.
-        share = max(FULL_GROUP, math.ceil(waiting / workers)) if self._stacks else waiting // (2 * workers)
-        worthwhile = max(1, math.floor(waiting * SHORT_SECONDS / (self._expected_seconds() or math.inf)))
-        size = min(max(share, worthwhile), _largest_group(next(iter(self._tasks.values()))))
+        per_second = waiting / (self._expected_seconds() or math.inf)
+        least = max(1, int(per_second * SHORT_SECONDS))
+        size = max(math.ceil(waiting / workers), FULL_GROUP if self._stacks else 1)
+        if keeps_order:
+            size = min(size, int(per_second * LONG_SECONDS))
+        size = min(max(size, least), _largest_group(next(iter(self._tasks.values()))))
         tasks = self.take(free * size)
-        return _deal(tasks, min(free, len(tasks) // min(worthwhile, size)))
+        return _deal(tasks, min(free, len(tasks) // min(least, size)))
 
     def is_short(self) -> bool:
         """Return whether the driver would train all tasks in less time than it takes to send them."""

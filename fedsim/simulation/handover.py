@@ -67,10 +67,10 @@ class Handover:
         return task.input is not None and task.id not in self.waiting
 
     def due_times(self, sim: RunState, tasks: Collection[LiveTask]) -> dict[int, int]:
-        """Return the order in which the pool should train tasks, as times (ns) by id."""
+        """Return the times (ns) by id in whose order the pool should train tasks; none if the order does not matter."""
         # A round needs all of its updates. Only those of a large model make room for further tasks before its end.
         if not self._large_bytes and sim.strategy._fedsim_cutoff() is not None:
-            return {task.id: task.arguments.dispatched_at for task in tasks}
+            return {}
         return {task.id: task.arrives_at for task in tasks}
 
     def _wanted(self, sim: RunState, running: Collection[LiveTask], link: ServerLink, due: LiveTask) -> list[LiveTask]:

@@ -13,7 +13,7 @@ from fedsim.pool.ray_queue import TaskQueue
 
 def filled(count, group="auto", stacks=False, step_seconds=1.0, due=None):
     queue, tasks = TaskQueue(group, stacks), [task_input(each) for each in range(count)]
-    queue.add(tasks, due or {each: each for each in range(count)})
+    queue.add(tasks, due or {})
     queue.measure(tasks[:1], step_seconds * (tasks[0].steps + 1))
     return queue
 
@@ -34,14 +34,23 @@ def test_the_longest_tasks_of_a_round_come_first():
     assert [task.steps for task in queue.take()] == [9, 5, 2]
 
 
-def test_stacks_divide_a_round_evenly_and_single_tasks_leave_a_rest_for_the_fastest_worker():
-    assert [len(each) for each in ids(filled(11, stacks=True).take_groups(2, 2, are_idle=True))] == [6, 5]
-    assert [len(each) for each in ids(filled(11).take_groups(2, 2, are_idle=True))] == [2, 2]
+@pytest.mark.parametrize("stacks", [False, True])
+def test_a_round_is_divided_evenly(stacks):
+    assert [len(each) for each in ids(filled(11, stacks=stacks).take_groups(2, 2, are_idle=True))] == [6, 5]
 
 
 def test_a_busy_worker_gets_a_second_group_only_from_a_long_queue():
     assert filled(3).take_groups(4, 4, are_idle=False) == []
-    assert ids(filled(4).take_groups(4, 4, are_idle=False)) == [[0], [1], [2], [3]]
+    assert len(filled(40).take_groups(4, 4, are_idle=False)) == 4
+
+
+def test_long_tasks_that_could_be_overtaken_go_alone_and_to_idle_workers():
+    due = {each: each for each in range(40)}
+    queue = filled(40, due=due)
+    assert queue.take_groups(4, 4, are_idle=False) == []
+    assert ids(queue.take_groups(2, 4, are_idle=True)) == [[0], [1]]
+    (group,) = ids(filled(40, step_seconds=0.01, due=due).take_groups(1, 4, are_idle=True))
+    assert 1 < len(group) < 10
 
 
 def test_short_tasks_wait_until_they_are_worth_a_message():
