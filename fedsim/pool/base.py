@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import torch
 
@@ -21,6 +21,16 @@ if TYPE_CHECKING:
 
 BYTES_AT_ONCE = 2**25
 """Size of the parameters of all tasks of a large model that one process trains ahead of their arrival."""
+
+
+class WorkerTimes(NamedTuple):
+    """How a run has used the workers of its pool so far."""
+
+    workers: int = 0
+    training: float = 0.0
+    """The seconds for which they have trained, added up."""
+    evaluation_delay: float = 0.0
+    """The seconds for which evaluations have waited for their training."""
 
 
 class Pool(ABC):
@@ -100,9 +110,9 @@ class Pool(ABC):
         """Take the virtual times (ns) at which the next submitted tasks are due, by id; none if all are at once."""
         return
 
-    def _fedsim_workers(self) -> tuple[int, float]:
-        """Return the number of this open pool's workers, and for how many seconds they have trained in all."""
-        return 0, 0.0
+    def _fedsim_worker_times(self) -> WorkerTimes:
+        """Return the times of this open pool's workers, for the log."""
+        return WorkerTimes()
 
     @abstractmethod
     def open(self, problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness) -> None:

@@ -32,7 +32,7 @@ from fedsim.client import LocalSGD
 from fedsim.core.checks import check_bool, check_optional_int, check_optional_number
 from fedsim.core.errors import ConfigError, PoolLostError, SimulationError
 from fedsim.core.randomness import Randomness
-from fedsim.pool.base import BYTES_AT_ONCE, Pool, no_result
+from fedsim.pool.base import BYTES_AT_ONCE, Pool, WorkerTimes, no_result
 from fedsim.pool.connection import can_grow, connect, import_ray
 from fedsim.pool.inline import InlinePool
 from fedsim.pool.ray_actors import Actors, WorkerHandle
@@ -136,8 +136,8 @@ class RayPool(Pool):
         return super().description() | {"workers": used}
 
     @override
-    def _fedsim_workers(self) -> tuple[int, float]:
-        return len(self._handles), self._calls.seconds
+    def _fedsim_worker_times(self) -> WorkerTimes:
+        return WorkerTimes(len(self._handles), self._calls.seconds, self._evaluation.delay)
 
     # ---- start and end ---------------------------------------------------------------------------
 

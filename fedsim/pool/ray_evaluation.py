@@ -23,6 +23,8 @@ class SharedEvaluation:
 
     def __init__(self, actors: Actors) -> None:
         self._actors = actors
+        self.delay = 0.0
+        """The seconds for which evaluations have waited for workers that were still training."""
         self._seconds = 0.0
         """The last measured duration of an evaluation by the driver; minus infinity if workers cannot evaluate."""
 
@@ -57,7 +59,8 @@ class SharedEvaluation:
         self._actors.check_ray()
         stored = ray.put(pack(model))
         calls = [each.actor.evaluate.remote(stored, n, len(workers)) for n, each in enumerate(workers)]
-        running, self._actors.last_report = set(calls), time.monotonic()
+        running = set(calls)
+        sent_at = self._actors.last_report = time.monotonic()
         while running:
             running.difference_update(wait(list(running)))
         for worker, call in zip(workers, calls, strict=True):
@@ -66,4 +69,6 @@ class SharedEvaluation:
             except ray.exceptions.RayTaskError as error:
                 with suppress(ConfigError):
                     self._actors.sends_module(worker, error)  # for the next evaluation
-        return [unpack(each) for each in ray.get(calls)]
+        shares, seconds = zip(*map(unpack, ray.get(calls)), strict=True)
+        self.delay += max(0.0, time.monotonic() - sent_at - max(seconds))
+        return list(shares)

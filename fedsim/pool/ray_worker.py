@@ -146,9 +146,11 @@ class Worker:
         return pack((results, time.perf_counter() - started))
 
     def evaluate(self, model: Parts, share: int, shares: int) -> Parts:
-        """Return the packed result of ``Evaluator.measure_share`` for a packed model."""
+        """Return a packed pair: ``Evaluator.measure_share`` for a packed model, and its duration (s)."""
         with self._working():
-            return pack(evaluator_of(self._problem).measure_share(unpack(model), share, shares))
+            started = time.perf_counter()
+            result = evaluator_of(self._problem).measure_share(unpack(model), share, shares)
+        return pack((result, time.perf_counter() - started))
 
     def train_in_region(self, region_address: RegionAddress, places: Places) -> Places | Parts:
         """Train a group of tasks that is in a region, and write the result of :meth:`train` to the same region.

@@ -8,6 +8,7 @@ import pytest
 
 import fedsim
 from fedsim.pool import InlinePool
+from fedsim.pool.base import WorkerTimes
 from fedsim.runs.storage.checkpoint import CheckpointFolder
 from fedsim.strategies.fedavg import FedAvg
 
@@ -15,8 +16,8 @@ from fedsim.strategies.fedavg import FedAvg
 class WithWorkers(InlinePool):
     trains_in_background = True  # evaluations are then made while the run waits for a result
 
-    def _fedsim_workers(self):
-        return 4, 1800.0
+    def _fedsim_worker_times(self):
+        return WorkerTimes(4, training=1800.0, evaluation_delay=7.0)
 
 
 @pytest.mark.parametrize("kind", [InlinePool, WithWorkers])
@@ -44,6 +45,8 @@ def test_each_second_counts_once_for_the_part_that_took_it(kind, tmp_path, monke
     (line,) = [each for each in (tmp_path / "run/run.log").read_text().splitlines() if "wall time" in each]
     total = sum(spent.values())
     assert all(spent.values())
+    if kind is WithWorkers:
+        spent |= {"training": spent["training"] + 7, "evaluation": spent["evaluation"] - 7}
     assert f"wall time {total:.1f} s: " + ", ".join(f"{part} {each:.1f} s" for part, each in spent.items()) in line
     usage = "no workers" if kind is InlinePool else f"{1800 / total:.1f} of 4 workers were training on average"
     assert line.endswith(f"; {usage}")
