@@ -468,6 +468,7 @@ _SIXTH = (
     ("pool.ray", "pool.ray_calls", "MAXIMUM_RETRIES"),
     ("pool.ray", "pool.ray_evaluation", "SHORT_EVALUATION_SECONDS"),
     ("pool.ray", "pool.transport", "STORED_BYTES"),
+    ("training.trainer", "core.process.memory", "TASKS_BETWEEN_RETURNS"),
 )
 
 
