@@ -23,6 +23,8 @@ from fedsim.communication.privacy import GaussianNoise
 from fedsim.core import budget, files
 from fedsim.core.process import resources
 from fedsim.data.partitions import Iid
+from fedsim.devices.compute import LognormalCompute
+from fedsim.devices.network import NoNetwork
 from fedsim.optimizers import AdamW
 from fedsim.runs.preparation import memory
 from fedsim.runs.storage.checkpoint import CheckpointFolder
@@ -213,6 +215,25 @@ def test_a_run_that_will_not_fit_is_warned_with_the_setting(
     monkeypatch.setattr(large_models, "LARGE_MODEL", VECTOR if is_large else VECTOR + 1)
     quadratic(make(), clients=60, **{"stop": fedsim.Stop(updates=1), **more})
     assert ["not fit" in each and str(remedy) in each for each in warnings] == [True] * (remedy is not None)
+
+
+@pytest.mark.parametrize("concurrency", [40, 100])
+@pytest.mark.parametrize("sigma", [0.2, 1.0])
+@pytest.mark.slow
+def test_the_estimate_of_versions_follows_the_devices(sigma, concurrency, monkeypatch):
+    monkeypatch.setattr(large_models, "LARGE_MODEL", 1)
+    counted, estimates = [], []
+
+    def count(sim):
+        counted.append(len({task.version for task in sim.tasks.of_client.values()}))
+        if not estimates:
+            estimates.append(memory._versions(sim).bytes / (sim.layout.size * sim.layout.dtype.itemsize))
+
+    strategy = FedBuff(fedsim.LocalSGD(lr=0.001, steps=2), buffer_size=5, concurrency=concurrency)
+    system = fedsim.System(LognormalCompute(sigma=sigma), NoNetwork())
+    stop = fedsim.Stop(rounds=None, updates=600)
+    fedsim.simulate(strategy, fedsim.Quadratic(), system, stop=stop, clients=100, observer=count)
+    assert estimates[0] == pytest.approx(max(counted), rel=0.25)
 
 
 def test_the_memory_of_a_container_counts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,8 +6,10 @@ import math
 from contextlib import suppress
 from typing import NamedTuple
 
+import numpy as np
 import torch
 
+from fedsim.aggregation import expected_task_seconds
 from fedsim.aggregation.robust import RobustRule
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.process import cores, total_memory, usable_memory
@@ -202,12 +204,23 @@ def _versions(sim: Simulation) -> Need:
     """Return the memory for the earlier models from which the untrained tasks of an asynchronous method start."""
     strategy, count = sim.strategy, 0
     if large_bytes(sim.layout) and strategy.has_server and not isinstance(strategy, Synchronous):
-        # A version stays until the slowest of its m tasks ends. That takes the mean duration if all tasks are equal,
-        # and H_m = 1 + 1/2 + ... + 1/m times as long if their durations are exponential. Most runs lie in between.
+        # A version stays until the slowest of its m tasks ends.
         tasks, m = _in_flight(sim), max(1, _waiting(sim))
-        slowest = 1 + math.log(m) / 2
+        slowest = _slowest_of(m, sim)
         count = math.ceil(min(tasks, tasks / m * slowest, (_most_updates(sim) or math.inf) / m))
     return Need(count * _vector_bytes(sim), f"{count:,} versions of the model", f"lower {_concurrency_setting(sim)}")
+
+
+def _slowest_of(count: int, sim: Simulation) -> float:
+    """Return the expected duration of the slowest of ``count`` tasks, as a multiple of the mean duration of a task."""
+    # Some rules choose their steps while they train. If a user's rule fails, the first task reports the error.
+    with seeded(0), suppress(Exception):
+        seconds = np.sort(expected_task_seconds(sim, sim.strategy.jobs["train"]))
+        # If all clients train all the time, the fast ones get more tasks.
+        weights = 1 / seconds if _in_flight(sim) == sim.clients else np.ones_like(seconds)
+        shares = weights / weights.sum()
+        return float(np.diff(shares.cumsum() ** count, prepend=0) @ seconds / (shares @ seconds))
+    return 1.0
 
 
 def _training(sim: Simulation, kept: Kept) -> Need:
