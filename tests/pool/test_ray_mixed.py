@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+from functools import partial
 from typing import Any
 
 import pytest
@@ -12,6 +14,7 @@ import fedsim
 from fedsim.core.process import arithmetic
 from fedsim.pool import InlinePool, Pool
 from fedsim.pool.ray import RayPool
+from fedsim.pool.ray_actors import Actors
 from fedsim.pool.ray_worker import Worker
 from fedsim.strategies.fedavg import FedAvg
 
@@ -32,17 +35,19 @@ class Mixed(RayPool):
 
     first = 1
 
-    def _start_actor(self) -> tuple[Any, Any]:
-        if len(self._references) >= self.first:
-            self._actor_class = ray.remote(Worker).options(num_cpus=1, runtime_env=OLD)
-        started = super()._start_actor()
-        self._references.append(started[1])
-        return started
-
     def open(self, *given: Any) -> None:
-        self._references: list[Any] = []
-        super().open(*given)
-        ray.wait(self._references, num_returns=len(self._references))
+        start, numbers = Actors._start_actor, itertools.count()
+
+        def start_actor(actors: Actors) -> tuple[Any, Any]:
+            if next(numbers) >= self.first:
+                old, usual = ray.remote(Worker).options(num_cpus=1, runtime_env=OLD), actors._new_actor
+                actors._new_actor = partial(old.remote, *usual.args, **usual.keywords)
+            return start(actors)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Actors, "_start_actor", start_actor)
+            super().open(*given)
+        ray.wait([each.start_report for each in self._handles], num_returns=len(self._handles))
 
 
 class Old(Mixed):
