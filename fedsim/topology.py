@@ -99,7 +99,7 @@ def mix(mixing_matrix: Tensor, models: Tensor, *, in_place: bool = False) -> Ten
 
     With ``in_place``, the result overwrites ``models [n, d]`` block by block, unless this would change its last bits.
     """
-    if in_place and _rounds_all_columns_alike(mixing_matrix, models.dtype):
+    if in_place and rounds_all_columns_alike(mixing_matrix, models.dtype):
         for block in column_blocks(models):
             block.copy_(mix(mixing_matrix, block))
         return models
@@ -109,7 +109,7 @@ def mix(mixing_matrix: Tensor, models: Tensor, *, in_place: bool = False) -> Ten
     return mixed.to(models.dtype)
 
 
-def _rounds_all_columns_alike(mixing_matrix: Tensor, dtype: torch.dtype) -> bool:
+def rounds_all_columns_alike(mixing_matrix: Tensor, dtype: torch.dtype) -> bool:
     """Return whether the bits of a column of :func:`mix` are the same if it is among the last ones of a product.
 
     They are with MKL on AVX-512. On AVX2, MKL sums the last columns of its own blocks in another order.

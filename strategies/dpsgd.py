@@ -52,6 +52,10 @@ class DPSGD(Peers):
                 "take local"
             )
 
+    @override
+    def vectors_per_client(self, fed: Federation) -> float:
+        return 3  # x_i, the trained model, and the mixed one
+
     def schedule(self, fed: Federation) -> None:
         """When all gradients and all neighbours' models have arrived, end the round and begin the next one."""
         if fed.in_flight or self.mixing:

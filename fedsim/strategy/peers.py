@@ -13,9 +13,10 @@ from fedsim.aggregation import only_uniform
 from fedsim.client import LocalSGD
 from fedsim.core.checks import check_bool
 from fedsim.core.errors import ConfigError
+from fedsim.core.randomness import Draw
 from fedsim.federation import Federation, Reply
 from fedsim.strategy.base import Strategy
-from fedsim.topology import Ring, Topology
+from fedsim.topology import Ring, Topology, rounds_all_columns_alike
 
 METHODS_IN_ROUND = frozenset({
     "schedule", "train", "message", "mix", "mix_again", "exchange", "complete", "on_reply", "on_lost", "on_exchange",
@@ -115,9 +116,11 @@ class Peers(Strategy):
 
     @override
     def vectors_per_client(self, fed: Federation) -> float:
-        # Its model, the trained one, the reply, and the result of a gossip step. Without copies, the last two are the
-        # trained one, but some processors and methods need one of them.
-        return 2.5 if _avoids_copies(self, fed) else 4
+        if not _avoids_copies(self, fed):
+            return 4  # its model, the trained one, the reply, and the result of a gossip step
+        # The last two are the trained one, unless this processor rounds blocks of a product differently.
+        ring = Ring().mixing_matrix(fed.clients, Draw(0))
+        return 2 if rounds_all_columns_alike(ring, fed.layout.dtype) else 3
 
     @override
     def start(self, fed: Federation) -> None:

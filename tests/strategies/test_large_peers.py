@@ -155,10 +155,27 @@ def test_vectors_per_peer(
     make: Any, more: dict[str, Any], vectors: int, enlarge: Callable[[], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     enlarge()
-    monkeypatch.setattr(topology, "_rounds_all_columns_alike", lambda *_: True)  # it depends on the processor
+    monkeypatch.setattr(topology, "rounds_all_columns_alike", lambda *_: True)  # it depends on the processor
     with PeakBytes() as memory:
         fedsim.simulate(make(), Flat(), stop=fedsim.Stop(rounds=2), clients=30, **more)
     assert vectors <= memory.peak / (30 * 16_000 * 4) < vectors + 0.5
+
+
+@pytest.mark.parametrize("overwrites", [False, True])
+@pytest.mark.parametrize("method", [DFedAvg, DPSGD, OwnMetrics])
+def test_the_estimate_counts_the_vectors_that_peers_have(
+    method: Any, overwrites: bool, enlarge: Callable[[], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    enlarge()
+    for module in ("topology", "strategy.peers"):
+        monkeypatch.setattr(f"fedsim.{module}.rounds_all_columns_alike", lambda *_: overwrites)
+    expected = []
+    with PeakBytes() as memory:
+        fedsim.simulate(
+            method(LOCAL), Flat(), stop=fedsim.Stop(rounds=2), clients=30,
+            observer=lambda sim: expected or expected.append(sim.strategy.vectors_per_client(sim)),
+        )  # fmt: skip
+    assert expected == [memory.peak // (30 * 16_000 * 4)]
 
 
 def test_the_updates_of_the_first_round_are_freed() -> None:
