@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -16,7 +15,7 @@ import torch
 from torch import nn
 
 import fedsim
-from experiments.benchmarks.processes import peak_bytes
+from experiments.benchmarks.processes import in_new_process, peak_bytes
 from experiments.benchmarks.tables import Report, markdown
 from fedsim.data import Iid, ImageFolder
 from fedsim.data.files.image_folder import read_images
@@ -61,21 +60,13 @@ def measure_once(folder: Path, method: str) -> int:
 
 
 def measure_image_folders(report: Report) -> None:
-    """Make all measurements, and add them to the report.
-
-    Raises:
-        RuntimeError: with the end of its output, if a process fails.
-    """
+    """Make all measurements, and add them to the report."""
     peaks: dict[str, list[int]] = {method: [] for method in METHODS}
     for count in COUNTS:
         with tempfile.TemporaryDirectory() as folder:
             write_folder(Path(folder), count)
             for method, found in peaks.items():
-                command = [sys.executable, "-m", "experiments.benchmarks.image_folders", folder, method]
-                done = subprocess.run(command, capture_output=True, text=True, check=False)
-                if done.returncode:
-                    raise RuntimeError(f"{METHODS[method]}: {done.stderr[-2000:]}")
-                found.append(int(done.stdout.splitlines()[-1]))
+                found.append(in_new_process(__name__, folder, method))
     rows = [[METHODS[method], *(f"{each / 1e6:,.0f}" for each in found)] for method, found in peaks.items()]
     report.add(
         f"## Folders of images of {SIDE} x {SIDE}: peak memory of the process",

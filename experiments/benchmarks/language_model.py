@@ -7,7 +7,6 @@ mapped from their file. ``python -m experiments.benchmarks.language_model METHOD
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 import tempfile
 import time
@@ -18,7 +17,7 @@ import torch
 from torch import Tensor
 
 import fedsim
-from experiments.benchmarks.processes import peak_bytes
+from experiments.benchmarks.processes import in_new_process, peak_bytes
 from experiments.benchmarks.tables import Report, markdown
 from fedsim.data.partitions import Iid
 from fedsim.strategies.fedavg import FedAvg
@@ -92,23 +91,11 @@ def measure_once(method: str, saved: str) -> dict[str, float]:
         return {"seconds": seconds, "bytes": growth, "file": next(out.glob("*model.safetensors")).stat().st_size}
 
 
-def _in_new_process(*arguments: str) -> str:
-    command = [sys.executable, "-m", "experiments.benchmarks.language_model", *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise RuntimeError(f"distilgpt2, {arguments[0]}: {done.stderr[-2000:]}")
-    return done.stdout
-
-
 def measure_language_model(report: Report) -> None:
-    """Make all measurements, and add them to the report.
-
-    Raises:
-        RuntimeError: with the end of its output, if a process fails.
-    """
+    """Make all measurements, and add them to the report."""
     with tempfile.TemporaryDirectory() as saved:
-        _in_new_process("save", saved)
-        found = {method: json.loads(_in_new_process(method, saved).splitlines()[-1]) for method in ROWS}
+        in_new_process(__name__, "save", saved)
+        found = {method: in_new_process(__name__, method, saved) for method in ROWS}
     rows = [
         [ROWS[method], f"{each['bytes'] / 1e6:,.0f}", f"{each['file'] / 1e6:.1f}", f"{each['seconds']:.1f}"]
         for method, each in found.items()

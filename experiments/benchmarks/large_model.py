@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 import tempfile
 import time
@@ -16,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 import fedsim
-from experiments.benchmarks.processes import peak_bytes
+from experiments.benchmarks.processes import in_new_process, peak_bytes
 from experiments.benchmarks.tables import Report, markdown
 from fedsim.data.partitions import Iid
 from fedsim.optimizers import AdamW
@@ -100,18 +99,10 @@ def measure_once(method: str, cohort: int, rounds: int) -> dict[str, float]:
 
 
 def measure_large_model(report: Report) -> None:
-    """Make all measurements, and add them to the report.
-
-    Raises:
-        RuntimeError: with the end of its output, if a process fails.
-    """
+    """Make all measurements, and add them to the report."""
     found, rows = {}, []
     for method, cohort, rounds, text in ROWS:
-        command = [sys.executable, "-m", "experiments.benchmarks.large_model", method, str(cohort), str(rounds)]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise RuntimeError(f"{text}: {done.stderr[-2000:]}")
-        found[method, cohort] = each = json.loads(done.stdout.splitlines()[-1])
+        found[method, cohort] = each = in_new_process(__name__, method, cohort, rounds)
         rows.append([text, f"{each['bytes'] / 1e6:,.0f}", f"{each['copies']:.1f}", f"{each['seconds']:.1f}"])
     report.add(
         f"## ResNet-18 (44.7 MB), images of 8 x 8, batches of {BATCH}",

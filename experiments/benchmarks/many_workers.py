@@ -8,17 +8,16 @@ from __future__ import annotations
 
 import heapq
 import json
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
 import fedsim
+from experiments.benchmarks.paper_size import Distances
+from experiments.benchmarks.processes import in_new_process
 from experiments.benchmarks.tables import Report, markdown
 from fedsim.core.randomness import Randomness
 from fedsim.devices.compute import LognormalCompute
@@ -46,25 +45,12 @@ SIZES = {"ResNet-20": 270_000, "ResNet-18": 11_200_000}
 """Numbers of parameters for which the driver's time is measured."""
 
 
-class Sleeping(fedsim.Problem):
-    """A quadratic problem with ``size`` parameters whose gradient takes :data:`STEP_SECONDS`."""
-
-    def __init__(self, size: int) -> None:
-        self.size = size
-
-    def prepare(self, clients: int, randomness: Randomness) -> None:
-        self.clients, self.samples = clients, np.full(clients, 100)
-        self.layout = fedsim.Layout.flat(self.size, torch.float32)
-
-    def initial(self) -> Tensor:
-        return self.layout.zeros()
+class Sleeping(Distances):
+    """A problem whose gradient takes :data:`STEP_SECONDS`."""
 
     def gradient(self, x: Tensor, client: int, batch: Any, seed: int) -> Tensor:
         time.sleep(STEP_SECONDS)
-        return x - client / self.clients
-
-    def evaluate(self, x: Tensor) -> dict[str, float]:
-        return {"loss": (x[0].item() - 0.5) ** 2}
+        return super().gradient(x, client, batch, seed)
 
 
 class TimedPool(RayPool):
@@ -132,16 +118,8 @@ def driver_seconds(size: int) -> float:
 
 
 def measure_many_workers(report: Report) -> None:
-    """Make the measurements in a new process, and add them to the report.
-
-    Raises:
-        RuntimeError: with the end of its output, if the process fails.
-    """
-    command = [sys.executable, "-m", "experiments.benchmarks.many_workers"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise RuntimeError(f"many workers: {done.stderr[-2000:]}")
-    cases, driver = json.loads(done.stdout.splitlines()[-1])
+    """Make the measurements in a new process, and add them to the report."""
+    cases, driver = in_new_process(__name__)
     shares = {name: each["busy"] / each["possible"] for name, each in cases.items()}
     rows = [
         [name, f"{each['busy']:.1f}", f"{each['possible']:.1f}", f"{shares[name]:.0%}", f"{each['lost']:.1%}"]

@@ -7,7 +7,6 @@ A gradient is one pass over the model, so the results are the memory and the tim
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -20,7 +19,7 @@ from torch import Tensor
 from typing_extensions import override
 
 import fedsim
-from experiments.benchmarks.processes import peak_bytes
+from experiments.benchmarks.processes import in_new_process, peak_bytes
 from experiments.benchmarks.tables import Report, markdown
 from experiments.benchmarks.targets import TARGETS
 from fedsim.core.randomness import Randomness
@@ -157,19 +156,11 @@ def measure_once(name: str, parameters: int) -> dict[str, float]:
 
 
 def measure_methods(report: Report) -> None:
-    """Make all measurements, and add them to the report.
-
-    Raises:
-        RuntimeError: with the end of its output, if a process fails.
-    """
+    """Make all measurements, and add them to the report."""
     limits, rows, deviations = {each.key: each.value for each in TARGETS}, [], []
     for name in METHODS:
         parameters = GOSSIP_PARAMETERS if name == GOSSIP else PARAMETERS
-        command = [sys.executable, "-m", "experiments.benchmarks.paper_size", name, str(parameters)]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise RuntimeError(f"{name}: {done.stderr[-2000:]}")
-        found = json.loads(done.stdout.splitlines()[-1])
+        found = in_new_process(__name__, name, parameters)
         if name == GOSSIP:
             report.results |= {"gossip copies": found["peak"], "gossip passes": found["passes"]}
             target = limits["gossip copies"]

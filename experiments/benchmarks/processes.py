@@ -1,12 +1,29 @@
-"""Measures the processor time and the memory of other processes on Linux."""
+"""Makes measurements in new processes, and reads the processor time and the memory of processes on Linux."""
 
 from __future__ import annotations
 
+import json
+import subprocess
+import sys
 import time
 from collections import defaultdict
 from pathlib import Path
+from typing import Any
 
 PROC = Path("/proc")
+
+
+def in_new_process(module: str, *arguments: object) -> Any:
+    """Run a module as a program, and return the last line of its output, read as JSON; None without any output.
+
+    Raises:
+        RuntimeError: with the end of its output, if the process fails.
+    """
+    command = [sys.executable, "-m", module, *map(str, arguments)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise RuntimeError(f"{' '.join(command[2:])}: {done.stderr[-2000:]}")
+    return json.loads(done.stdout.splitlines()[-1]) if done.stdout else None
 
 
 def tree(root: int) -> list[int]:
