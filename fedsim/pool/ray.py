@@ -160,8 +160,11 @@ class RayPool(Pool):
             self.close()
             raise
         self._queue = TaskQueue(self.group, self._inline._fedsim_stacks)
-        self._calls, self._evaluation = TrainingCalls(actors, self._queue), SharedEvaluation(actors)
-        self._calls.restarts = self.restarts
+        self._calls = TrainingCalls(actors, self._queue, self._count_restart)
+        self._evaluation = SharedEvaluation(actors)
+
+    def _count_restart(self) -> None:
+        self.restarts += 1
 
     def worker_resources(self, total: Mapping[str, float]) -> tuple[int, float]:
         """Return the number of workers, and how many GPUs each worker reserves.
@@ -342,7 +345,6 @@ class RayPool(Pool):
         for reference in ended:
             if reference not in others:
                 self._store(self._calls.receive(reference))
-        self.restarts = self._calls.restarts
         self._calls.send_groups()
         self._last_poll = time.monotonic()
         return [reference for reference in ended if reference in others]

@@ -10,6 +10,7 @@ the dead one are trained again.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from typing import Any
 
 from torch import Tensor
@@ -33,16 +34,15 @@ class TrainingCalls:
     Args:
         actors: the workers.
         queue: the source of groups, to which failed groups return.
+        on_restart: called when a worker is replaced because it has died.
     """
 
-    def __init__(self, actors: Actors, queue: TaskQueue) -> None:
-        self._actors, self._ray, self._queue = actors, actors.ray, queue
+    def __init__(self, actors: Actors, queue: TaskQueue, on_restart: Callable[[], None]) -> None:
+        self._actors, self._ray, self._queue, self._on_restart = actors, actors.ray, queue, on_restart
         self.sent: dict[Any, TaskGroup] = {}
         """Groups that have been sent to a worker, by Ray's reference to their results."""
         self.seconds = 0.0
         """The total time for which workers have trained."""
-        self.restarts = 0
-        """How many workers have been replaced because they died."""
         self._stored = WeakIdKeyDictionary()
         """References to the large tensors that are stored in Ray. An entry disappears when its tensor is deleted."""
 
@@ -126,7 +126,7 @@ class TrainingCalls:
         affected = [reference]
         if isinstance(error, self._ray.exceptions.RayActorError):
             affected = [each for each, other in self.sent.items() if other.worker is worker]
-            self.restarts += 1
+            self._on_restart()
             self._actors.restart(worker)
         else:
             worker.load -= group.load
