@@ -220,7 +220,7 @@ def test_a_loss_may_take_a_view_of_the_outputs() -> None:
     ("layers", "reason"),
     [
         ((nn.Flatten(), nn.Linear(64, 3)), "the model calls no 2-d convolution"),
-        ((nn.Conv2d(1, 2, 7), nn.Flatten(), nn.Linear(8, 3)), "fedsim trains this model with its own layers"),
+        ((nn.Conv2d(1, 2, 7), nn.Flatten(), nn.Linear(8, 3)), "fedsim trains this model without autograd"),
     ],
 )
 def test_a_setting_without_effect_is_reported(layers: Any, reason: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -231,14 +231,60 @@ def test_a_setting_without_effect_is_reported(layers: Any, reason: str, caplog: 
 
 def writes_into_view(x: Tensor) -> Tensor:
     x = x + 0
-    x.view(-1, 128).mul_(2)
+    if torch.is_grad_enabled():  # no trial of the outputs sees this
+        x.view(-1, 128)[:, :50] = 0
+    return x.flatten(1)
+
+
+def writes_behind_view(x: Tensor) -> Tensor:
+    x = x + 0
+    flat = x.view(-1, 128)
+    x[:, :3] *= 2
+    return flat
+
+
+def writes_into_one_of_two_views(x: Tensor) -> Tensor:
+    y = x + 0
+    first, second = y.view(-1, 128), y.view(-1, 2, 64)
+    second.add_((x - x.detach()).reshape(-1, 2, 64))  # changes only the gradient
+    return first
+
+
+def activates_view(x: Tensor) -> Tensor:
+    return (x + 0).view(-1, 128).relu_()
+
+
+@pytest.mark.parametrize(
+    "flatten", [writes_into_view, writes_behind_view, writes_into_one_of_two_views, activates_view]
+)
+def test_a_view_shares_writes_with_its_tensor(flatten: Any) -> None:
+    module = Net(flatten=flatten)
+    problem = prepared(module, **ON)
+    gradient = problem.gradient(problem._initial.clone(), 0, None, 7)
+    functional.cross_entropy(module(X), Y).backward()
+    expected = torch.cat([each.grad.flatten() for each in module.parameters()])
+    torch.testing.assert_close(gradient[: len(expected)], expected)
+    with problem.call.without_gradients():
+        torch.testing.assert_close(problem.call(module, X, Y).outputs, module(X))
+
+
+@pytest.mark.slow
+def test_a_view_shares_writes_in_the_gradients_of_single_examples() -> None:
+    model = partial(GROUP_NORM, flatten=writes_into_view)
+    usual, other = (run(None, model=model, privacy=ExampleNoise(), problem=each) for each in ({}, ON))
+    torch.testing.assert_close(dict(other.model), dict(usual.model))
+
+
+def writes_into_flattened(x: Tensor) -> Tensor:
+    x = x + 0
+    x.flatten(1).mul_(2)
     return x.flatten(1)
 
 
 @pytest.mark.parametrize(
     ("flatten", "reason"),
     [
-        (writes_into_view, "gives other outputs"),
+        (writes_into_flattened, "gives other outputs"),
         (partial(checkpoint, nn.Flatten(), use_reentrant=False), "gradient checkpointing"),
         (partial(checkpoint, nn.Flatten(), use_reentrant=True), "gradient checkpointing"),
         ("script", "TorchScript"),

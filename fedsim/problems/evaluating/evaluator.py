@@ -143,7 +143,7 @@ def forwards_in_threads(
     """Yield the forward pass of each batch, for a module without user code. Only the calling thread reads batches."""
 
     def forward(batch: tuple[Any, Tensor]) -> Forward:
-        with torch.inference_mode():
+        with call.without_gradients():
             outputs, targets = call(module, *batch)[:2]
         # A user's metric could neither change nor differentiate tensors of inference mode.
         return Forward(outputs.clone(), targets.clone(), None, None)

@@ -7,6 +7,7 @@ it. The module's own weights stay views of the flat vector, so nothing outside a
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any
 
 import numpy as np
@@ -29,21 +30,56 @@ __all__: list[str] = []
 _SETTING = "problem.channels_last=true"
 
 
+class _Copy:
+    """A copy of a tensor in the usual format, which stands for it where a view needs this format."""
+
+    def __init__(self, source: Tensor) -> None:
+        self.source, self.value = source, source.contiguous()
+        self._versions = self._current_versions()
+
+    def _current_versions(self) -> list[int]:
+        return [0 if each.is_inference() else each._version for each in (self.source, self.value)]
+
+    def repeat_writes(self) -> bool:
+        """If one of the two tensors was changed in place, change the other one, too. Return whether one was."""
+        versions = self._current_versions()
+        if versions == self._versions:
+            return False
+        if versions[0] == self._versions[0]:
+            self.source.copy_(self.value)
+        else:
+            self.value.copy_(self.source)
+        self._versions = self._current_versions()
+        return True
+
+
 class _ChannelsLast(TorchFunctionMode):
     """Context for one thread. Unlike hooks, it also reaches layers that call ``functional.conv2d`` themselves."""
 
-    has_converted = False
+    def __init__(self) -> None:
+        super().__init__()
+        self.has_converted = False
+        self._copies: list[_Copy] = []
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if function is torch.conv2d or function is torch.conv_transpose2d:
             return self._convolve(function, *args, **kwargs)
         if function is Tensor.view or function is Tensor.view_as:
-            try:
-                return function(*args, **kwargs)
-            except RuntimeError:  # x.view(len(x), -1) needs the usual format
-                return function(args[0].contiguous(), *args[1:], **kwargs)
-        return function(*args, **kwargs)
+            return self._view(function, *args, **kwargs)
+        result = function(*args, **kwargs)
+        while any(each.repeat_writes() for each in self._copies):  # a tensor may have several copies
+            pass
+        return result
+
+    def _view(self, function: Callable[..., Tensor], tensor: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+        try:
+            return function(tensor, *args, **kwargs)
+        except RuntimeError:  # x.view(len(x), -1) needs the usual format
+            if tensor.is_contiguous():
+                raise
+        self._copies.append(_Copy(tensor))
+        return function(self._copies[-1].value, *args, **kwargs)
 
     def _convolve(
         self, function: Callable[..., Tensor], input: Tensor, weight: Tensor, bias: Any = None, stride: Any = 1,
@@ -65,6 +101,10 @@ class _ChannelsLastCall(ModuleCall):
         return _ChannelsLast()
 
     @override
+    def without_gradients(self) -> AbstractContextManager[Any]:
+        return torch.no_grad()  # in inference mode, tensors do not count their changes
+
+    @override
     def __call__(self, module: Any, inputs: Any, targets: Tensor) -> Forward:
         with self.computing():
             forward = super().__call__(module, inputs, targets)
@@ -82,7 +122,7 @@ def use_channels_last(gradients: Gradients, batch: Batch) -> tuple[str, ...]:
     flat = gradients.flat
     call, name = _ChannelsLastCall(**vars(flat.call)), type(flat.module).__name__
     if gradients.manual is not None:
-        return _without_effect("fedsim trains this model with its own layers, which always use this format")
+        return _without_effect("fedsim trains this model without autograd, and always in this format")
     try:
         with call.computing() as mode:
             outputs = _evaluated(flat, batch)
@@ -95,8 +135,8 @@ def use_channels_last(gradients: Gradients, batch: Batch) -> tuple[str, ...]:
     expected = _evaluated(flat, batch)
     if (outputs - expected).norm() > max(1e-3, 8 * torch.finfo(flat.layout.dtype).eps) * expected.norm():
         raise ConfigError(
-            f"{_SETTING}: {name} gives other outputs in this format, as it does if it writes into a view() of images "
-            "or calls as_strided(); leave it out"
+            f"{_SETTING}: {name} gives other outputs in this format, as it does if it writes into the result of "
+            "reshape() or flatten(), or calls as_strided(); leave it out"
         )
     flat.call = call
     return ()

@@ -76,6 +76,10 @@ class ModuleCall:
         """Return a context in which code that calls the module directly computes as this call does."""
         return nullcontext()
 
+    def without_gradients(self) -> AbstractContextManager[Any]:
+        """Return the fastest context in which this call can evaluate."""
+        return torch.inference_mode()
+
     def __call__(self, module: Any, inputs: Any, targets: Tensor) -> Forward:
         """Return the result of a forward pass for a batch."""
         returned = self.returned(module, inputs, targets)
