@@ -418,12 +418,16 @@ class Federation(ABC):
 
     @property
     def _has_large_model(self) -> bool:
-        """Whether the two methods below may be used; see :mod:`fedsim.simulation.large_models`."""
+        """Whether the three methods below may be used; see :mod:`fedsim.simulation.large_models`."""
         return False
 
     def _dispatch_without_copy(self, clients: NDArray[np.int64], models: Tensor) -> None:
         """Let peers train their rows of ``models [clients, d]``, which must not change until the tasks have ended."""
         self.dispatch(clients, start=models[clients], transfer=False)
+
+    def _exchanges_in_place(self) -> bool:
+        """Return whether the next method can be expected to overwrite its vectors, for an estimate of the memory."""
+        return False
 
     def _exchange_in_place(self, vectors: Tensor, mixing_matrix: Tensor, keep_variance: bool) -> None:
         """Start a gossip step as :meth:`exchange` does, whose result may overwrite ``vectors``."""

@@ -54,7 +54,7 @@ class DPSGD(Peers):
 
     @override
     def vectors_per_client(self, fed: Federation) -> float:
-        return 3  # x_i, the trained model, and the mixed one
+        return max(3, super().vectors_per_client(fed))  # x_i, the trained model, and the mixed one
 
     def schedule(self, fed: Federation) -> None:
         """When all gradients and all neighbours' models have arrived, end the round and begin the next one."""

@@ -189,7 +189,7 @@ def simulate(
     record = RecordMaker(setup, config)
     with one_thread(), stored_kernel(pool, setup.resumed), record.running():
         sim = prepare(setup)
-        check_memory(sim, _budget_bytes(checkpoint))
+        warning = check_memory(sim, _budget_bytes(checkpoint))
 
         settings = {**config_of(sim, seed), "initial": initial and str(initial)} if config is None else config
         settings = {**settings, "group": setup.group} if setup.group else settings
@@ -207,7 +207,7 @@ def simulate(
         pool.open(prepare_training(sim), strategy.jobs, sim.randomness)  # may fail, so before any file is written
         with contextlib.closing(pool):
             directory = open_directory(out, overwrite, resume)
-            recorder = Recorder(directory, settings, identity, checkpoint, record.with_state)
+            recorder = Recorder(directory, settings, identity, checkpoint, record.with_state, warning)
             display = with_progress(sim, observer, progress, announces=config is None)
             with _limited_memory(sim, _budget_bytes(checkpoint), directory), display as watch:
                 return run_recorded(sim, recorder, tracker, watch, resume)

@@ -415,6 +415,10 @@ class Simulation(AccountedRun):
             self.tasks.of_client[client].start_model = rows[client]
 
     @override
+    def _exchanges_in_place(self) -> bool:
+        return self.links.overwrites()
+
+    @override
     def _exchange_in_place(self, vectors: Tensor, mixing_matrix: Tensor, keep_variance: bool) -> None:
         self.links.exchange(vectors, mixing_matrix, None, keep_variance, in_place=True)
 

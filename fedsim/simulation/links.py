@@ -26,6 +26,7 @@ from fedsim.client import TensorSpec
 from fedsim.communication import message_bytes
 from fedsim.core.event_queue import LONGEST, NS, Phase, to_ns
 from fedsim.core.log import LINK_COLUMNS, Log
+from fedsim.core.randomness import Draw
 from fedsim.federation import SERVER
 from fedsim.simulation.accounts import AccountedRun
 from fedsim.simulation.messages import Transfer
@@ -34,7 +35,7 @@ from fedsim.simulation.shared_link import Flow, SharedLink
 from fedsim.simulation.state import weakly
 from fedsim.simulation.tasks import LiveTask
 from fedsim.simulation.transfers import Awaited, ServerLink
-from fedsim.topology import mix, mix_with_variance
+from fedsim.topology import Ring, mix, mix_with_variance, rounds_all_columns_alike
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -115,6 +116,11 @@ class Links:
         """Return how long messages between clients wait, and how long they then take (ns)."""
         return self._peer_links.send(self.sim.system.network, src, dst, nbytes, self.sim.queue.now)
 
+    def overwrites(self) -> bool:
+        """Return whether :meth:`exchange` with ``in_place`` overwrites the vectors of this run on a ring."""
+        ring = Ring().mixing_matrix(self.sim.clients, Draw(0))
+        return not self.sim.channel.compression.active and rounds_all_columns_alike(ring, self.sim.layout.dtype)
+
     def exchange(
         self, vectors: Tensor, mixing_matrix: Tensor, tag: Any, keep_variance: bool, in_place: bool = False
     ) -> None:
@@ -123,7 +129,7 @@ class Links:
         With ``in_place``, the result may overwrite ``vectors``.
         """
         sim = self.sim
-        count, size = sim.clients, sim.layout.size
+        count, size, mixing_matrix = sim.clients, sim.layout.size, torch.as_tensor(mixing_matrix)
         if tuple(vectors.shape) != (count, size) or tuple(mixing_matrix.shape) != (count, count):
             raise ValueError(
                 f"exchange needs vectors [{count}, {size}] and a mixing matrix [{count}, {count}], "

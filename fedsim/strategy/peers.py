@@ -13,10 +13,9 @@ from fedsim.aggregation import only_uniform
 from fedsim.client import LocalSGD
 from fedsim.core.checks import check_bool
 from fedsim.core.errors import ConfigError
-from fedsim.core.randomness import Draw
 from fedsim.federation import Federation, Reply
 from fedsim.strategy.base import Strategy
-from fedsim.topology import Ring, Topology, rounds_all_columns_alike
+from fedsim.topology import Ring, Topology
 
 METHODS_IN_ROUND = frozenset({
     "schedule", "train", "message", "mix", "mix_again", "exchange", "complete", "on_reply", "on_lost", "on_exchange",
@@ -118,9 +117,7 @@ class Peers(Strategy):
     def vectors_per_client(self, fed: Federation) -> float:
         if not _avoids_copies(self, fed):
             return 4  # its model, the trained one, the reply, and the result of a gossip step
-        # The last two are the trained one, unless this processor rounds blocks of a product differently.
-        ring = Ring().mixing_matrix(fed.clients, Draw(0))
-        return 2 if rounds_all_columns_alike(ring, fed.layout.dtype) else 3
+        return 2 if fed._exchanges_in_place() else 3  # the reply is the trained model, and the result may be
 
     @override
     def start(self, fed: Federation) -> None:
@@ -146,7 +143,7 @@ class Peers(Strategy):
                 for reply in self.replies:
                     trained[reply.client] = reply["model"]
             self.mix(fed, trained)
-        else:
+        if not self.in_round:
             self.train(fed)
 
     @override
@@ -157,6 +154,7 @@ class Peers(Strategy):
 
     @override
     def on_exchange(self, fed: Federation, vectors: Tensor, tag: Any) -> None:
+        """End the gossip step and the round. An override calls either this method or :meth:`mix_again`."""
         self.mixing = False
         self.complete(fed, vectors)
 
@@ -174,7 +172,10 @@ class Peers(Strategy):
             self._fedsim_trained = self.models.clone()
 
     def mix(self, fed: Federation, models: Tensor) -> None:
-        """Start a gossip step with ``models [clients, d]``. :meth:`on_exchange` gets the result."""
+        """Start a gossip step with ``models [clients, d]``. :meth:`on_exchange` gets the result.
+
+        For a round without gossip, an override calls :meth:`complete` instead.
+        """
         self.gossip_steps += 1
         self.mix_again(fed, models)
 
@@ -196,7 +197,7 @@ class Peers(Strategy):
         self.mixing = True
 
     def complete(self, fed: Federation, models: Tensor) -> None:
-        """End the round. ``models [clients, d]`` become the clients' models."""
+        """End the round. ``models [clients, d]`` become the clients' models; an override may pass other ones."""
         self.models = models
         self.in_round = False
         self.finished += 1

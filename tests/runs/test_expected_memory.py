@@ -51,6 +51,13 @@ def test_a_first_round_that_cannot_fit_is_rejected(
     assert not (tmp_path / "run").exists()
 
 
+def test_each_run_has_the_warning_in_its_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory, "usable_memory", lambda: 10_000)
+    for name in ("first", "second"):  # the terminal shows it only once
+        simulate(Scaffold(), out=tmp_path / name)
+        assert (tmp_path / name / "run.log").read_text().count("WARNING this run will probably not fit") == 1
+
+
 def test_an_exchange_of_two_peers_keeps_only_their_rows() -> None:
     rows: set[int] = set()
 

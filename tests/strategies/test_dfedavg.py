@@ -184,3 +184,21 @@ def test_the_cohort_of_peers_is_everybody(tmp_path: Any) -> None:
         observer=lambda sim: seen.append(sim.cohort) if isinstance(sim, Simulation) else None,
     )
     assert set(seen) == {7}
+
+
+class EveryThirdRound(fedsim.Peers):
+    def mix(self, fed: Any, models: Any) -> None:
+        if self.finished % 3 == 2:
+            self.exchange(fed, models, torch.full((4, 4), 0.25).numpy())
+        else:
+            self.complete(fed, models)
+
+
+def test_a_subclass_may_skip_gossip_and_mix_by_an_array() -> None:
+    def model(strategy: fedsim.Strategy, rounds: int) -> Any:
+        return dict(
+            fedsim.simulate(strategy, fedsim.Quadratic(), stop=fedsim.Stop(rounds=rounds), clients=4, cohort=4).model
+        )
+
+    rarely = model(EveryThirdRound(fedsim.LocalSGD(lr=0.05, steps=1, batch_size=None)), 6)
+    torch.testing.assert_close(rarely, model(FedAvg(fedsim.LocalSGD(lr=0.05, steps=3, batch_size=None)), 2))

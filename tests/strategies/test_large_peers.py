@@ -21,6 +21,7 @@ from fedsim.devices import Faults
 from fedsim.devices.availability import Bernoulli
 from fedsim.devices.network import LognormalNetwork
 from fedsim.problems.convex.questions import Questions
+from fedsim.runs.preparation.memory import _kept, _of_clients
 from fedsim.simulation import large_models
 from fedsim.simulation.evaluation import consensus
 from fedsim.strategies.dfedavg import DFedAvg
@@ -162,20 +163,22 @@ def test_vectors_per_peer(
 
 
 @pytest.mark.parametrize("overwrites", [False, True])
+@pytest.mark.parametrize("compression", [None, TopK(share=0.1)])
 @pytest.mark.parametrize("method", [DFedAvg, DPSGD, OwnMetrics])
+@pytest.mark.sample(2)
 def test_the_estimate_counts_the_vectors_that_peers_have(
-    method: Any, overwrites: bool, enlarge: Callable[[], None], monkeypatch: pytest.MonkeyPatch
+    method: Any, compression: Any, overwrites: bool, enlarge: Callable[[], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     enlarge()
-    for module in ("topology", "strategy.peers"):
+    for module in ("topology", "simulation.links"):
         monkeypatch.setattr(f"fedsim.{module}.rounds_all_columns_alike", lambda *_: overwrites)
-    expected = []
+    estimates = []
     with PeakBytes() as memory:
         fedsim.simulate(
-            method(LOCAL), Flat(), stop=fedsim.Stop(rounds=2), clients=30,
-            observer=lambda sim: expected or expected.append(sim.strategy.vectors_per_client(sim)),
+            method(LOCAL), Flat(), stop=fedsim.Stop(rounds=2), clients=30, compression=compression,
+            observer=lambda sim: estimates or estimates.append(_of_clients(sim, _kept(sim, None)).bytes),
         )  # fmt: skip
-    assert expected == [memory.peak // (30 * 16_000 * 4)]
+    assert estimates[0] == pytest.approx(memory.peak, abs=0.5 * 30 * 16_000 * 4)
 
 
 def test_the_updates_of_the_first_round_are_freed() -> None:

@@ -72,12 +72,15 @@ def estimated_bytes(sim: Simulation, budget: float | None = None) -> float:
     return sum(each.bytes for each in _needs(sim, _kept(sim, budget)))
 
 
-def check_memory(sim: Simulation, budget: float | None = None) -> None:
+def check_memory(sim: Simulation, budget: float | None = None) -> str | None:
     """Warn if a run will probably not fit into memory, or if the vectors that it keeps for its clients take much of it.
 
     Args:
         sim: the run, before its start.
         budget: bytes of the clients' state in memory; None for no limit.
+
+    Returns:
+        The warning, if there is one.
 
     Raises:
         ConfigError: if the vectors of the first round's clients alone need more memory than this machine has.
@@ -96,12 +99,16 @@ def check_memory(sim: Simulation, budget: float | None = None) -> None:
         raise ConfigError(f"{text}, and this machine has {total_memory() / 1e9:.1f} GB; {remedy}")
     total, largest = sum(each.bytes for each in needs), max(needs)
     if total > USABLE_SHARE * usable_memory():
-        warn_once(
+        warning = (
             f"this run will probably not fit into memory: it needs about {total / 1e9:,.1f} GB of "
             f"{usable_memory() / 1e9:,.1f} GB, {largest.bytes / 1e9:,.1f} GB for {largest.what}; {largest.remedy}"
         )
     elif lasting > LARGE_MEMORY and (budget is None or at_server > LARGE_MEMORY):
-        warn_once(f"{text}; if memory is short, {remedy}")
+        warning = f"{text}; if memory is short, {remedy}"
+    else:
+        return None
+    warn_once(warning)
+    return warning
 
 
 def _needs(sim: Simulation, kept: Kept) -> list[Need]:
@@ -110,7 +117,8 @@ def _needs(sim: Simulation, kept: Kept) -> list[Need]:
 
 
 def _kept(sim: Simulation, budget: float | None) -> Kept:
-    at_server, initial, later = sim.strategy.vectors_per_client(sim) * _vector_bytes(sim), 0, 0
+    has_copy = isinstance(sim.strategy, Peers) and sim.channel.compression.active  # what the neighbours know of a peer
+    at_server, initial, later = (sim.strategy.vectors_per_client(sim) + has_copy) * _vector_bytes(sim), 0, 0
     # A user's rule may draw from the global generators. If it fails, the first task reports the error.
     with seeded(0), suppress(Exception):
         initial = sum(each.nbytes for each in ClientStates(sim.strategy.jobs, sim.layout).initial.values())
@@ -159,7 +167,7 @@ def _later_state(sim: Simulation) -> int:
     layout, rules, sharing = sim.layout, sim.strategy.jobs.values(), sim.problem.sharing
     vectors = int(any(rule.keep_model for rule in rules))
     vectors += any(rule.keeps_previous_model for rule in rules) + _optimizer_vectors(sim, kept=True)
-    if sim.channel.compresses_updates:
+    if sim.channel.compresses_updates and not isinstance(sim.strategy, Peers):
         vectors += {"none": 0, "difference": 2}.get(sim.channel.compression.feedback, 1)
     private = 0 if sharing is None else len(sharing.private_positions)
     return (vectors * layout.size + private) * layout.dtype.itemsize

@@ -93,8 +93,11 @@ class Recorder:
         identity: Mapping[str, Any],
         schedule: CheckpointSchedule,
         with_state: Callable[[Mapping[str, Any]], dict[str, Any]] = dict,
+        warning: str | None = None,
     ) -> None:
         self.directory, self._with_state = directory, with_state
+        self._warning = warning
+        """A warning for ``run.log`` that was shown before this file was open."""
         self.config, self.identity = dict(config), dict(identity)
         self.schedule = schedule
         self._started = self._last_write = time.monotonic()  # resume() sets an earlier start
@@ -225,6 +228,8 @@ class Recorder:
         self._log_file = _LogFile(path)
         self._log_file.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
         logger.addHandler(self._log_file)
+        if self._warning:
+            self._log_file.handle(logging.makeLogRecord({"levelname": "WARNING", "msg": self._warning}))
         if logger.level == logging.NOTSET:
             logger.setLevel(logging.INFO)
 
