@@ -11,23 +11,6 @@ of its client, and report the metrics as columns ``own_...``. :class:`FedRep` is
 (``problem.private``), which are never sent either.
 """
 
-from fedsim.local_rules.adversarial import Adversarial, Ascent
-from fedsim.local_rules.curriculum import Curriculum, Pacing
-from fedsim.local_rules.growing import GrowingBatches, batches_needed
-from fedsim.local_rules.personal import APFL, Ditto, FedRep, PersonalModel, PFedMe
-from fedsim.local_rules.sam import SAM
+from fedsim.core.lazy import attach
 
-__all__ = [
-    "APFL",
-    "SAM",
-    "Adversarial",
-    "Ascent",
-    "Curriculum",
-    "Ditto",
-    "FedRep",
-    "GrowingBatches",
-    "PFedMe",
-    "Pacing",
-    "PersonalModel",
-    "batches_needed",
-]
+__getattr__, __dir__, __all__ = attach(__name__, __file__)

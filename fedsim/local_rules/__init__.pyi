@@ -1,0 +1,12 @@
+from .adversarial import Adversarial as Adversarial
+from .adversarial import Ascent as Ascent
+from .curriculum import Curriculum as Curriculum
+from .curriculum import Pacing as Pacing
+from .growing import GrowingBatches as GrowingBatches
+from .growing import batches_needed as batches_needed
+from .personal import APFL as APFL
+from .personal import Ditto as Ditto
+from .personal import FedRep as FedRep
+from .personal import PersonalModel as PersonalModel
+from .personal import PFedMe as PFedMe
+from .sam import SAM as SAM
