@@ -182,7 +182,7 @@ def locate(dotted: str, key: str) -> Any:
             "or fedsim.compare with the same out"
         )
     if not hasattr(module, name):
-        names = [each for each in vars(module) if not each.startswith("_")]
+        names = [each for each in dir(module) if not each.startswith("_")]
         raise ConfigError(f"{key}={dotted}: {module_name} has no '{name}', {suggest(name, names)}")
     return getattr(module, name)
 
