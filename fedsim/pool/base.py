@@ -31,6 +31,8 @@ class WorkerTimes(NamedTuple):
     """The seconds for which they have trained, added up."""
     evaluation_delay: float = 0.0
     """The seconds for which evaluations have waited for their training."""
+    start_delay: float = 0.0
+    """The seconds for which the run has waited while none of them had started."""
 
 
 class Pool(ABC):

@@ -137,7 +137,8 @@ class RayPool(Pool):
 
     @override
     def _fedsim_worker_times(self) -> WorkerTimes:
-        return WorkerTimes(len(self._handles), self._calls.seconds, self._evaluation.delay)
+        assert self._actors is not None
+        return WorkerTimes(len(self._handles), self._calls.seconds, self._evaluation.delay, self._actors.start_delay)
 
     # ---- start and end ---------------------------------------------------------------------------
 

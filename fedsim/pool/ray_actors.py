@@ -89,6 +89,8 @@ class Actors:
         """The numbers of all workers used so far, by their arithmetic."""
         self.last_report = time.monotonic()
         """When a worker last reported something, or the pool began to wait, on the clock of ``time.monotonic``."""
+        self.start_delay = 0.0
+        """The seconds for which the pool has waited while no worker had started."""
         self._endpoints: list[tuple[str, int]] = []
         """Hosts and ports at which Ray accepts connections as long as it runs."""
         self._packed: tuple[Any, Sequence[Tensor]] = None, ()
@@ -184,7 +186,10 @@ class Actors:
         starting = {worker.start_report: worker for worker in self.handles if worker.start_report is not None}
         awaited = [*calls, *starting]
         count, seconds = (1, CHECK_SECONDS) if blocks else (len(awaited), 0.0)
+        began = time.perf_counter()
         arrived, _ = self.ray.wait(awaited, num_returns=count, timeout=seconds)
+        if len(starting) == len(self.handles):
+            self.start_delay += time.perf_counter() - began
         if arrived:
             self.last_report = time.monotonic()
         elif blocks:

@@ -108,6 +108,7 @@ def test_a_killed_worker_costs_repeated_tasks_only(caplog: pytest.LogCaptureFixt
 
     def kill_one(fed: fedsim.Federation) -> None:
         if fed.round == 2 and not killed:
+            assert pool._fedsim_worker_times().start_delay > 0
             workers = [each for each in psutil.Process().children(recursive=True) if "ray::Worker" in each.name()]
             killed.append(max(workers, key=lambda each: each.pid).pid)
             os.kill(killed[0], signal.SIGKILL)

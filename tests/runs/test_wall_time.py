@@ -17,7 +17,7 @@ class WithWorkers(InlinePool):
     trains_in_background = True  # evaluations are then made while the run waits for a result
 
     def _fedsim_worker_times(self):
-        return WorkerTimes(4, training=1800.0, evaluation_delay=7.0)
+        return WorkerTimes(4, training=1800.0, evaluation_delay=7.0, start_delay=200.0)
 
 
 @pytest.mark.parametrize("kind", [InlinePool, WithWorkers])
@@ -46,7 +46,8 @@ def test_each_second_counts_once_for_the_part_that_took_it(kind, tmp_path, monke
     total = sum(spent.values())
     assert all(spent.values())
     if kind is WithWorkers:
-        spent |= {"training": spent["training"] + 7, "evaluation": spent["evaluation"] - 7}
+        spent = {"start of workers": 200} | spent
+        spent |= {"training": spent["training"] + 7 - 200, "evaluation": spent["evaluation"] - 7}
     assert f"wall time {total:.1f} s: " + ", ".join(f"{part} {each:.1f} s" for part, each in spent.items()) in line
-    usage = "no workers" if kind is InlinePool else f"{1800 / total:.1f} of 4 workers were training on average"
+    usage = "no workers" if kind is InlinePool else f"{1800 / (total - 200):.1f} of 4 workers were training on average"
     assert line.endswith(f"; {usage}")

@@ -9,13 +9,15 @@ def wall_time_line(sim: Simulation) -> str:
     """Return the line for the time since the run began or was resumed."""
     seconds = sim.stopwatch.seconds()
     total = sum(seconds.values())
-    workers, trained, delay = sim.pool._fedsim_worker_times()
+    workers, trained, delay, start = sim.pool._fedsim_worker_times()
     delay = min(delay, seconds["evaluation"])  # an observer may have evaluated, too
     seconds["training"] += delay
     seconds["evaluation"] -= delay
+    if workers:
+        seconds = {"start of workers": start, **seconds, "training": seconds["training"] - start}
     if sim.clock == "wall":  # the server of a deployment also waits for its nodes
         del seconds["training"]
         seconds = {"server and nodes": seconds.pop("server"), **seconds}
     parts = ", ".join(f"{name} {each:.1f} s" for name, each in seconds.items())
-    usage = f"{trained / total:.1f} of {workers} workers were training on average" if workers else "no workers"
-    return f"wall time {total:.1f} s: {parts}; {usage}"
+    usage = f"{trained / (total - start):.1f} of {workers} workers were training on average"
+    return f"wall time {total:.1f} s: {parts}; {usage if workers else 'no workers'}"
