@@ -143,7 +143,7 @@ class Peers(Strategy):
                 for reply in self.replies:
                     trained[reply.client] = reply["model"]
             self.mix(fed, trained)
-        if not self.in_round:
+        else:
             self.train(fed)
 
     @override
@@ -174,7 +174,7 @@ class Peers(Strategy):
     def mix(self, fed: Federation, models: Tensor) -> None:
         """Start a gossip step with ``models [clients, d]``. :meth:`on_exchange` gets the result.
 
-        For a round without gossip, an override calls :meth:`complete` instead.
+        For a round without gossip, an override calls :meth:`complete` instead, and then :meth:`train` for the next one.
         """
         self.gossip_steps += 1
         self.mix_again(fed, models)

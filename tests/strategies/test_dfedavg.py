@@ -192,6 +192,7 @@ class EveryThirdRound(fedsim.Peers):
             self.exchange(fed, models, torch.full((4, 4), 0.25).numpy())
         else:
             self.complete(fed, models)
+            self.train(fed)
 
 
 def test_a_subclass_may_skip_gossip_and_mix_by_an_array() -> None:
