@@ -203,7 +203,7 @@ def test_workers_train_what_is_due_first_and_nothing_forgotten(opened: Callable[
     pool.forget(0)  # the worker has yet to start
     checked(pool.result(2))
     assert list(dict.fromkeys((tmp_path / "trained").read_text().split())) == ["1", "3", "2"]
-    workers, seconds, _ = pool._fedsim_worker_times()
+    workers, seconds, *_ = pool._fedsim_worker_times()
     assert workers == 1
     assert seconds > 0
 
