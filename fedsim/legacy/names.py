@@ -471,6 +471,8 @@ _SIXTH = (
     ("training.trainer", "core.process.memory", "TASKS_BETWEEN_RETURNS"),
 )
 
+_SEVENTH: tuple[tuple[str, ...], ...] = ()
+
 
 class Row(NamedTuple):
     """A name or a module that has moved."""
@@ -502,6 +504,7 @@ ROWS = (
     *_rows("f10fe811", False, _FOURTH),
     *_rows("85a9794d", False, _FIFTH),
     *_rows("28fa2ce1", False, _SIXTH),
+    *_rows("2d024e21", False, _SEVENTH),
 )
 """The table, the oldest release first."""
 

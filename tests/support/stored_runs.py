@@ -9,15 +9,17 @@ Never make the files of a release again with a later one. Earlier releases lack 
 names of all choices, ``pages.txt``, the pages of the manual, and the archive ``runs.tar.xz``, which has:
 
 - ``complete/NAME`` and ``stopped/NAME``: the ``COMMANDS`` and ``PROGRAMS``. Stopped runs have received SIGTERM.
+- ``frozen``: a stopped run whose strategy has frozen a parameter of its module.
 - ``sweep``: the ``SWEEP`` with seed 0 complete, seed 1 stopped, and seed 2 not started.
 - ``study/complete`` and ``study/stopped``: the ``STUDY``. The stopped one has its tuning and one final run complete,
   the second one stopped, and two not started.
 - ``folds/complete`` and ``folds/stopped``: the same for the study ``FOLDS``.
-- the inputs of the runs: tables, and tiny pretrained models.
+- the inputs of the runs: tables, a partition, a graph, and tiny pretrained models.
 """
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import json
 import os
@@ -44,7 +46,7 @@ from fedsim.devices.availability import Markov
 from fedsim.devices.costs import Energy
 from fedsim.devices.device_classes import DeviceCompute
 from fedsim.devices.edge_servers import Edges
-from fedsim.optimizers import AdamW
+from fedsim.optimizers import AdamW, StepDecay
 from fedsim.problems.models import Mlp
 from fedsim.runs.monitoring.tracking import LiveProgress
 from fedsim.runs.provenance.identity import _as_yaml
@@ -58,7 +60,7 @@ from fedsim.strategies.heterofl import HeteroFL
 from fedsim.strategies.hierfavg import HierFAVG
 from fedsim.strategies.scaffold import Scaffold
 from fedsim.studies.launch import Launch
-from support import own_method, text_tasks
+from support import given_method, own_method, text_tasks
 from support.releases import ARCHIVE, pack
 
 SIZE = "clients=6 rounds=6"
@@ -108,6 +110,13 @@ COMMANDS = {
     "local.batch_size=4",
     "full_batches": f"{TABLE} cohort=3 local.batch_size=4 local.drop_last=true compute=devices compute.mix={{pi4:1}}",
     "compass": f"{QUADRATIC} {UNEQUAL} cohort=3 strategy=fedcompass_released",
+    "milestones": f"{QUADRATIC} cohort=3 schedule=step schedule.milestones=[2,4] schedule.factor=0.5 group=steps",
+    "decayed": f"{TABLE} cohort=3 strategy=scaffold_m local.weight_decay=0.1",
+    "admm": f"{TABLE} cohort=3 strategy=fedadmm",
+    "by_round": f"{QUADRATIC} strategy=fedau availability=bernoulli availability.slot=round",
+    "equal_sizes": f"{TABLE.replace('=iid', '=equal_dirichlet')} cohort=3 partition.seed=7",
+    "published": f"{TABLE.replace('=iid', '=file')} cohort=3 partition.path=parts.json",
+    "graph": f"{QUADRATIC} strategy=dfedavg topology=file topology.path=graph.adjlist topology.rows=neighbours",
 }
 """Runs from the command line: the words after ``fedsim run``."""
 
@@ -193,6 +202,10 @@ PROGRAMS: dict[str, Callable[[], dict[str, Any]]] = {
         ),
     },
     "python_own": lambda: {"strategy": own_method.Damped(0.25, milestones=[4]), "problem": own_method.problem()},
+    "python_milestones": lambda: {
+        "strategy": FedAvg(fedsim.LocalSGD(schedule=StepDecay(factor=0.5, milestones=[1, 4])))
+    },
+    "python_given": lambda: {"strategy": given_method.Scripted(argparse.Namespace(rate=1.0), [])},
 }
 """Runs from Python: the arguments of ``simulate``."""
 
@@ -264,6 +277,8 @@ def make_inputs() -> None:
         for at, (a, b, _, _) in enumerate(rows)
     ]
     Path("survival.csv").write_text("site,a,b,days,died\n" + "".join(lines))
+    Path("parts.json").write_text(json.dumps({client: list(range(client, 78, 6)) for client in range(6)}))
+    Path("graph.adjlist").write_text("0 1 2 3\n1 2\n3 4 5\n4 5\n")
     text_tasks.rows(30)[["messages", "words", "tags"]].to_json("texts.jsonl", orient="records", lines=True)
     for kind in PRETRAINED.values():
         text_tasks.tiny_model(kind).save_pretrained(kind)
@@ -279,6 +294,8 @@ def make_runs() -> None:
         simulate(name, out=f"complete/{name}")
         with contextlib.suppress(KeyboardInterrupt):
             simulate(name, out=f"stopped/{name}", observer=stop)
+    with contextlib.suppress(KeyboardInterrupt):
+        simulate("python_given", strategy=given_method.Freezing(), out="frozen", observer=stop)
     assert main(["run", "-m", *SWEEP.split(), "seed=0", "out=sweep"]) == 0
     stopped_command(f"{SWEEP} seed=1 out=sweep/seed1")
     for name in STUDIES:
