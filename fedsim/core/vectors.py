@@ -9,13 +9,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import prod
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import Tensor
 
 from fedsim.core.checks import check_path
-from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.errors import ConfigError, SimulationError, error_text
 
 
 @dataclass(frozen=True)
@@ -130,6 +130,36 @@ def widened(tensor: Tensor) -> Tensor:
     return tensor.float() if tensor.dtype in (torch.bfloat16, torch.float16) else tensor
 
 
+LONG_VECTOR, NORM_BLOCK = 10**6, 1024
+"""The norms of longer vectors are computed in blocks. The C kernel has the same two numbers."""
+
+
+def row_norms(x: Tensor) -> Tensor:
+    """Return the Euclidean norms ``[..., 1]`` of vectors ``x [..., d]``, accurate to 1e-5 also if they are long.
+
+    On a CPU, torch adds the squares one after the other in float32. At 66 million numbers, its norm is 0.5 % too small.
+    """
+    size = x.shape[-1]
+    if size > LONG_VECTOR and x.is_cpu and x.dtype is not torch.float64:
+        whole, rest = x.tensor_split([size - size % NORM_BLOCK], dim=-1)
+        blocks = torch.unflatten(whole, -1, (-1, NORM_BLOCK)), rest.unsqueeze(-2)
+        parts = torch.cat([torch.linalg.vector_norm(each, dim=-1, dtype=torch.float32) for each in blocks], dim=-1)
+        return parts.double().square().sum(dim=-1, keepdim=True).sqrt().to(x.dtype)
+    norms: Tensor = x.norm(dim=-1, keepdim=True)
+    return norms
+
+
+class SummandError(SimulationError, AttributeError, ValueError):
+    """A strategy needs more of its updates than the weighted sum that it has declared."""
+
+
+_REMEDY = "delete the strategy's method weights_on_arrival, so that it gets each update as a tensor"
+
+
+def _no_tensor(*arguments: Any, **named: Any) -> NoReturn:
+    raise SummandError(f"this update of a large model was added to a running sum on its arrival; {_REMEDY}")
+
+
 class RunningSum:
     """A weighted sum to which vectors are added one by one, so that they need not be kept.
 
@@ -137,6 +167,8 @@ class RunningSum:
         total: zeros ``[d]`` in the dtype of the sum.
         dtype: type of the vectors.
     """
+
+    __call__ = _no_tensor  # as in `reply["delta"].sum()`
 
     def __init__(self, total: Tensor, dtype: torch.dtype) -> None:
         self.total, self.dtype = total, dtype
@@ -165,18 +197,39 @@ class RunningSum:
             factor = math.fsum(wanted) / math.fsum(added) if any(added) else 1.0
             if all(math.isclose(factor * old, new, rel_tol=1e-9) for old, new in zip(added, wanted, strict=True)):
                 return self.total * factor
-        raise ValueError(
-            "a sum of updates must have all waiting updates, and the weights of weights_on_arrival() times one factor"
+        raise SummandError(
+            "a sum of updates must have all waiting updates, and the weights of weights_on_arrival() times one factor; "
+            f"for another sum, {_REMEDY}"
         )
 
 
-class Summand(NamedTuple):
-    """Stands for a vector that was added to a :class:`RunningSum`. :func:`weighted_sum` accepts it as a vector."""
+class _Length(float):
+    __call__ = _no_tensor  # as in `reply["delta"].norm()`
 
+
+class _SummandFields(NamedTuple):
     sum: RunningSum
     weight: float
     norm: float
-    """The length of the vector before it was clipped; NaN if it was not measured."""
+
+
+class Summand(_SummandFields):
+    """Stands for a vector that was added to a :class:`RunningSum`. :func:`weighted_sum` accepts it as a vector.
+
+    Other uses raise an error with the remedy, also those that have a meaning for a tuple, such as ``2 * summand``.
+    """
+
+    __slots__ = ()
+
+    @property
+    def norm(self) -> float:
+        """The length of the vector before it was clipped; NaN if it was not measured."""
+        return _Length(super().norm)
+
+    __torch_function__: Any = classmethod(_no_tensor)
+    __getattr__ = __getitem__ = __setitem__ = __array__ = __neg__ = __abs__ = __pow__ = _no_tensor
+    __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __rtruediv__ = _no_tensor
+    __matmul__ = __lt__ = __le__ = __gt__ = __ge__ = _no_tensor
 
 
 def weighted_sum(vectors: Sequence[Tensor], weights: Iterable[float]) -> Tensor:

@@ -11,7 +11,7 @@ from typing_extensions import override
 
 from fedsim.client import Context, Correction, LocalSGD
 from fedsim.core.checks import check_number
-from fedsim.core.vectors import aligned_stack
+from fedsim.core.vectors import aligned_stack, row_norms
 
 
 @dataclass
@@ -50,7 +50,7 @@ class SAM(LocalSGD):
         if not self.rho:
             return gradient
         # The norm of a tiny gradient is 0, because its squares are. Dividing by less than 1e-12 could make a huge step.
-        norm = gradient.norm(dim=-1, keepdim=True).clamp_min(1e-12)
+        norm = row_norms(gradient).clamp_min(1e-12)
         uphill = torch.div(gradient, norm, out=aligned_stack(len(x), x)).mul_(self.rho).add_(x)
         return super().direction(ctx, uphill, batch)
 

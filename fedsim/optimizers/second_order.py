@@ -10,7 +10,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.core.checks import check_choice, check_int, check_number
-from fedsim.core.vectors import Layout
+from fedsim.core.vectors import Layout, row_norms
 from fedsim.optimizers.base import LayerInputs, Memory, Optimizer
 
 
@@ -124,7 +124,7 @@ class MKOR(Optimizer):
             left = memory[f"left{i}"] = self.updated(memory.get(f"left{i}"), b)
             right = memory[f"right{i}"] = self.updated(memory.get(f"right{i}"), a)
             product = left @ g @ right
-            g_norm, product_norm = (each.flatten(1).norm(dim=-1).view(n, 1, 1) for each in (g, product))
+            g_norm, product_norm = (row_norms(each.flatten(1)).view(n, 1, 1) for each in (g, product))
             scaled = product * (g_norm / product_norm.clamp_min(torch.finfo(product.dtype).tiny))
             direction[:, weight] = scaled[:, :, :-1].reshape(n, -1)
             direction[:, bias] = scaled[:, :, -1]

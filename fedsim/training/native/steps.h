@@ -219,9 +219,21 @@ INLINE float VARIANT(norm_as_torch)(const float *a, int64_t length) {
     return sqrtf(total);
 }
 
+/* The norm of a as row_norms() in core/vectors.py computes it: in blocks if the vector is long. */
+INLINE float VARIANT(row_norm)(const float *a, int64_t length) {
+    if (length <= 1000000)
+        return VARIANT(norm_as_torch)(a, length);
+    double total = 0.0;
+    for (int64_t first = 0; first < length; first += 1024) {
+        const double part = VARIANT(norm_as_torch)(a + first, VARIANT(lesser)(length - first, 1024));
+        total += part * part;
+    }
+    return (float)sqrt(total);
+}
+
 /* Replace a gradient g by the point x + distance * g / max(||g||, 1e-12), with the bits of SAM.direction(). */
 FOR_VARIANT static void VARIANT(move_uphill)(float *g, const float *x, float distance, int64_t length) {
-    const LANES norm = maximum(broadcast(1e-12f), broadcast(VARIANT(norm_as_torch)(g, length)));
+    const LANES norm = maximum(broadcast(1e-12f), broadcast(VARIANT(row_norm)(g, length)));
     for (int64_t i = 0; i < length; i += 16) {
         const int some = (int)VARIANT(lesser)(length - i, 16);
         const LANES way = multiply(divide(load_first(g + i, some), norm), broadcast(distance));
