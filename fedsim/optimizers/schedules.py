@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.core.arguments import Recorded
+from fedsim.core.arguments import Calls, Recorded
 from fedsim.core.checks import check_int, check_number, without_omegaconf
 from fedsim.core.errors import ConfigError
+from fedsim.core.vectors import row_norms
 
 
 @dataclass
@@ -54,28 +55,49 @@ class StepDecay(Schedule):
 
     every: int = 30
     factor: float = 0.1
-    # A user's subclass may have an attribute `milestones` of its own.
-    _fedsim_milestones: list[int] | None = field(default=None, init=False)
+    milestones: list[int] | None = field(default=None, kw_only=True)  # the fields of subclasses keep their positions
+    __given = cast("list[int] | None", None)  # without a type, which would make it a field
 
     def __init__(self, every: int = every, factor: float = factor, milestones: list[int] | None = None) -> None:
-        self.every, self.factor = every, factor
-        if milestones is not None:
-            if not isinstance(without_omegaconf(milestones), list | tuple | range):
-                raise ConfigError(f"milestones={milestones}: must be a list of rounds, such as [150,225]")
-            if every != StepDecay.every:
-                raise ConfigError(f"every={every}: has no effect with milestones; leave out one of the two")
-            self._fedsim_milestones = [check_int("milestones", each) for each in milestones]
+        self.every, self.factor, self.__given = every, factor, _checked_milestones(milestones, every)
+        if milestones is not None and self.milestones is None:
+            self.milestones = self.__given
         self.__post_init__()
 
     def __post_init__(self) -> None:
         self.every = check_int("every", self.every, minimum=1)
         self.factor = check_number("factor", self.factor, above=0, maximum=1)
+        if vars(self).get("milestones", ...) is None and self.__has_our_field():
+            del self.milestones  # it would hide a constant of the subclass
+        _checked_milestones(self.__milestones(), self.every)
 
     @override
     def __call__(self, round: int) -> float:
-        if self._fedsim_milestones is not None:
-            return self.factor ** sum(round >= each for each in self._fedsim_milestones)
+        if (milestones := self.__milestones()) is not None:
+            return self.factor ** sum(round >= each for each in milestones)
         return self.factor ** (round // self.every)
+
+    def __milestones(self) -> list[int] | None:
+        """Return the setting. A subclass may have an attribute ``milestones`` of its own, which has no effect here."""
+        if type(self) is StepDecay or (self.__has_our_field() and "milestones" in Calls.of(self).own):
+            return self.milestones
+        return self.__given
+
+    def __has_our_field(self) -> bool:
+        """Return whether the constructor is that of a dataclass which does not declare ``milestones`` again."""
+        owner = next(each for each in type(self).__mro__ if "__init__" in vars(each))
+        found = vars(owner).get("__dataclass_fields__", {}).get("milestones")
+        return found is StepDecay.__dataclass_fields__["milestones"]
+
+
+def _checked_milestones(milestones: Any, every: int) -> list[int] | None:
+    if milestones is None:
+        return None
+    if not isinstance(without_omegaconf(milestones), list | tuple | range):
+        raise ConfigError(f"milestones={milestones}: must be a list of rounds, such as [150,225]")
+    if every != StepDecay.every:
+        raise ConfigError(f"every={every}: has no effect with milestones; leave out one of the two")
+    return [check_int("milestones", each) for each in milestones]
 
 
 @dataclass
@@ -151,7 +173,7 @@ class UpdateNorms:
         if sim.round > len(self.norms):
             model = sim.model
             rounds = sim.round - len(self.norms)  # several may end in one instant
-            self.norms += [float((model - self._last).norm()) / rounds] * rounds
+            self.norms += [float(row_norms(model - self._last)) / rounds] * rounds
             self._last = model
 
 
