@@ -44,6 +44,7 @@ from .core.event_queue import whole_periods as whole_periods
 from .core.randomness import Draw as Draw
 from .core.vectors import Layout as Layout
 from .core.vectors import mean as mean
+from .core.vectors import row_norms as row_norms
 from .core.vectors import weighted_sum as weighted_sum
 from .core.vectors import widened as widened
 from .data.dataset import Dataset as Dataset
@@ -57,6 +58,8 @@ from .federation import ServerExamples as ServerExamples
 from .federation import Task as Task
 from .federation import Timer as Timer
 from .local_rules import SAM as SAM
+from .local_rules import CorrectedSGD as CorrectedSGD
+from .local_rules import TrackingSGD as TrackingSGD
 from .problems import Problem as Problem
 from .problems import ScheduleOnly as ScheduleOnly
 from .problems import objective_weights as objective_weights

@@ -11,12 +11,11 @@ from typing import Any
 from typing_extensions import override
 
 from fedsim import SAM, Adagrad, Adam, ConfigError, LocalSGD, Momentum, PlainStep, Round, Strategy, Topology, Yogi
-
-from .afa import AfaCd
-from .dfedavg import DFedAvg
-from .fedadmm import FedADMM
-from .fedau import FedAU
-from .fedavg import FedAvg
+from fedsim.strategies.afa import AfaCd
+from fedsim.strategies.dfedavg import DFedAvg
+from fedsim.strategies.fedadmm import FedADMM
+from fedsim.strategies.fedau import FedAU
+from fedsim.strategies.fedavg import FedAvg
 
 
 def _round(

@@ -63,6 +63,7 @@ class AfaCd(Strategy):
         weighting: weights of updates: samples or uniform.
     """
 
+    _fedsim_state = "tasks arrived"
     _trains_at_once = "all"
     clients_choose_steps = True  # in a deployment; in a simulation max_steps sets their number
     _rate_times_staleness = 1.0  # of a good server_lr, measured with 50 and 100 clients on the default problem
@@ -168,6 +169,7 @@ class AfaCd(Strategy):
 class AfaCs(AfaCd):
     """AFA-CS: as AFA-CD, but the server descends along the mean of all clients' latest mean gradients."""
 
+    _fedsim_state = "G"
     _rate_times_staleness = 0.5
 
     @override

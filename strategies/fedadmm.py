@@ -34,7 +34,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 import torch
@@ -46,6 +45,7 @@ from fedsim import (
     ClientTerms,
     ConfigError,
     Context,
+    CorrectedSGD,
     Correction,
     Draw,
     Federation,
@@ -73,7 +73,7 @@ from fedsim import (
 
 
 @dataclass
-class AugmentedSGD(LocalSGD):
+class AugmentedSGD(CorrectedSGD):
     """Local steps on the augmented Lagrangian. The client state has the dual y and the client's last model w.
 
     Clients are trained in groups: a vector such as ``x`` is a stack ``[n, d]`` with a row for each of ``n`` clients.
@@ -114,12 +114,8 @@ class AugmentedSGD(LocalSGD):
             x.copy_(torch.where(makes_steps & (ctx.state["joined"] > 0), ctx.state["model"], x))
         return x
 
-    def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
-        """Return g + y, to which :class:`LocalSGD` adds the proximal term."""
-        return super().direction(ctx, x, batch) + ctx.state["dual"]
-
-    def as_correction(self, ctx: Context) -> Correction | None:
-        """Declare the same direction for compiled steps."""
+    def corrected_by(self, ctx: Context) -> Correction:
+        """Follow g + y, to which :class:`LocalSGD` adds the proximal term."""
         return Correction(plus=ctx.state["dual"])
 
     def finish(self, ctx: Context, x: Tensor) -> dict[str, Tensor]:
@@ -163,9 +159,11 @@ class FedADMM(Synchronous):
         switch_round: last round in which eta is server_lr.
     """
 
+    _fedsim_acts_through = (("rho", "jobs.train.penalty"), ("warm_start", "jobs.train.warm_start"))
+    _fedsim_state = "theta initial joined"
     no_server_reason = "keeps its model equal to the mean of the clients' augmented models"
     methods_with_replies = (*Synchronous.methods_with_replies, "delta")
-    _terms = ClientTerms()
+    __terms = ClientTerms()
 
     def __init__(
         self,
@@ -224,7 +222,7 @@ class FedADMM(Synchronous):
         self.initial = self.theta = widened(fed.model)
         self.joined = np.zeros(fed.clients, dtype=np.bool_)
         self.quantise_theta(fed)  # for the first message
-        self._terms = ClientTerms(fed, self.weighting)
+        self.__terms = ClientTerms(fed, self.weighting)
 
     def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
         """Set theta = sum_i p_i (w_i + y_i / rho) for the new p_i; it is published at the end of the round."""
@@ -236,7 +234,7 @@ class FedADMM(Synchronous):
                 "model stays biased; leave it out, or start a new deployment with initial=FILE"
             )
             return
-        change = self._terms.reweighted(self.theta - self.initial, before, fed.samples, self.weighting)
+        change = self.__terms.reweighted(self.theta - self.initial, before, fed.samples, self.weighting)
         self.theta = self.initial + change
 
     @override
@@ -262,27 +260,15 @@ class FedADMM(Synchronous):
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Set theta <- theta + sum_i p_i Delta_i, or theta + eta sum_i a_i Delta_i, and return theta or Q(theta)."""
-        clients = [each.client for each in replies]
-        eta = self.server_lr
+        clients, eta = [reply.client for reply in replies], self.server_lr
         if self.later_server_lr is not None and fed.round > self.switch_round:
             eta = self.later_server_lr
-        if eta is None:
-            weights = objective_weights(fed.samples, self.weighting)[clients].tolist()
-        else:
-            weights = [eta * each for each in reply_weights(replies, self.weighting)]
-        # An update that is in a running sum is no tensor any more, and was converted on its arrival.
-        deltas = [widened(self.delta(each)) if isinstance(each["delta"], Tensor) else each["delta"] for each in replies]
-        self.theta = self.theta + weighted_sum(deltas, weights)
-        self._terms.add(replies, deltas)
+        p, a = objective_weights(fed.samples, self.weighting), np.array(reply_weights(replies, self.weighting))
+        deltas = [self.__delta_once(reply) for reply in replies]
+        self.theta = self.theta + weighted_sum(deltas, p[clients] if eta is None else eta * a)
+        self.__terms.add(replies, deltas)
         self.joined[clients] = True
         return self.quantise_theta(fed)
-
-    def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
-        """Convert the update to Delta_i and return p_i, so that those of a large model are added up as they arrive."""
-        if self.server_lr is not None or self.later_server_lr is not None:
-            return {}  # a_i is only known at the end of the round
-        reply.payload["delta"] = widened(self.delta(reply))
-        return {"delta": objective_weights(fed.samples, self.weighting)[reply.client]}
 
     def delta(self, reply: Reply) -> Tensor:
         """Return Delta_i. A client's first update lacks the term -w_i = -theta^0, which is added here."""
@@ -302,3 +288,17 @@ class FedADMM(Synchronous):
             name = type(self).__name__
             raise SimulationError(f"{name} cannot send its model: {error}; take a larger grid or more bits") from None
         return self.quantiser.values(self.codes, fed.layout.dtype)
+
+    def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
+        """Convert the update to Delta_i and return p_i, so that those of a large model are added up as they arrive.
+
+        Delete this method if you edit how :meth:`aggregate` uses the updates.
+        """
+        if self.server_lr is not None or self.later_server_lr is not None:
+            return {}  # a_i is only known at the end of the round
+        reply.payload["delta"] = self.__delta_once(reply)
+        return {"delta": objective_weights(fed.samples, self.weighting)[reply.client]}
+
+    def __delta_once(self, reply: Reply) -> Tensor:
+        """Return :meth:`delta`, unless the update was converted on its arrival and is in a running sum."""
+        return widened(self.delta(reply)) if isinstance(reply["delta"], Tensor) else reply["delta"]

@@ -50,8 +50,7 @@ from fedsim import (
     check_optional_int,
     mean_update,
 )
-
-from .fedavg import FedAvg
+from fedsim.strategies.fedavg import FedAvg
 
 
 @dataclass
@@ -114,6 +113,8 @@ class FedAMD(FedAvg):
             such as 0.01.
         period: all clients of every ``period``-th round are anchors, and no others; None for random anchors.
     """
+
+    calls_aggregator = False
 
     def __init__(
         self,

@@ -96,16 +96,16 @@ class FedAT(Strategy):
 
     def start(self, fed: Federation) -> None:
         """Divide the clients into tiers."""
-        self.tiers = [Tier(each, fed.model, fed.model) for each in self._divided(fed)]
+        self.tiers = [Tier(each, fed.model, fed.model) for each in self.__divided(fed)]
 
     def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
         """Divide the clients again. An additional tier starts from w, with the T_m of the slowest one."""
-        for m, clients in enumerate(self._divided(fed)):
+        for m, clients in enumerate(self.__divided(fed)):
             if m == len(self.tiers):
                 self.tiers.append(Tier(clients, fed.model, fed.model, self.tiers[-1].rounds))
             self.tiers[m].clients = clients
 
-    def _divided(self, fed: Federation) -> list[NDArray[np.int64]]:
+    def __divided(self, fed: Federation) -> list[NDArray[np.int64]]:
         seconds = expected_task_seconds(fed, self.jobs["train"])
         clients = np.flatnonzero(fed.samples)
         tiers = min(self.M or TIERS, len(clients))
@@ -143,5 +143,5 @@ class FedAT(Strategy):
         fed.publish(weighted_sum([each.model for each in self.tiers], weights), used=replies)
 
     @override
-    def _allowed_clients(self, fed: Federation) -> tuple[int, str, float]:
+    def _fedsim_allowed_clients(self, fed: Federation) -> tuple[int, str, float]:
         return (self.M or TIERS) * fed.cohort, "cohort", self.M or TIERS

@@ -41,8 +41,7 @@ from fedsim import (
     objective_weights,
     weighted_sum,
 )
-
-from .fedavg import FedAvg
+from fedsim.strategies.fedavg import FedAvg
 
 
 class IntervalWeights:
@@ -99,6 +98,8 @@ class FedAU(FedAvg):
             limit.
     """
 
+    calls_aggregator = False
+    _fedsim_state = "estimates"
     default_sampling = "online"
 
     def __init__(
@@ -124,7 +125,10 @@ class FedAU(FedAvg):
         return fed.model + self.server(self.server_lr * step)  # self.server is the server's optimizer
 
     def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
-        """Return w_n omega_n^t, so that the updates of a large model are added up as they arrive."""
+        """Return w_n omega_n^t, so that the updates of a large model are added up as they arrive.
+
+        Delete this method if you edit how :meth:`aggregate` uses the updates.
+        """
         w = objective_weights(fed.samples, self.weighting)
         return {"delta": w[reply.client] * self.estimates.estimate(reply.client, self.draws - 1)}
 
@@ -143,6 +147,7 @@ class KnownProbability(FedAvg):
         probability: p_n, one number for all clients or one for each; None takes them from the availability model.
     """
 
+    calls_aggregator = False
     default_sampling = "online"
 
     def __init__(
@@ -193,7 +198,10 @@ class KnownProbability(FedAvg):
         return fed.model + self.server(self.server_lr * step)  # self.server is the server's optimizer
 
     def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
-        """Return w_n / p_n, so that the updates of a large model are added up as they arrive."""
+        """Return w_n / p_n, so that the updates of a large model are added up as they arrive.
+
+        Delete this method if you edit how :meth:`aggregate` uses the updates.
+        """
         return {"delta": self._weights(fed, [reply])[0]}
 
     def _weights(self, fed: Federation, replies: Sequence[Reply]) -> list[float]:

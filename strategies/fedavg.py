@@ -69,5 +69,8 @@ class FedAvg(Synchronous):
         return fed.model.add_(self.server(step))  # fed.model is a copy; self.server is the server's optimizer
 
     def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
-        """Return w_i, so that the updates of a large model are added up as they arrive."""
+        """Return w_i, so that the updates of a large model are added up as they arrive.
+
+        Delete this method if you edit how :meth:`aggregate` uses the updates.
+        """
         return {"delta": self.expected_weight(fed, reply, self.weighting)}

@@ -39,13 +39,13 @@ from fedsim import (
     Reply,
     Round,
     Task,
+    TrackingSGD,
     Work,
     check_number,
     mean_direction,
     mean_steps,
 )
-
-from .fedavg import FedAvg
+from fedsim.strategies.fedavg import FedAvg
 
 
 def where_shared(ctx: Context, direction: Tensor, gradient: Tensor) -> Tensor:
@@ -56,17 +56,8 @@ def where_shared(ctx: Context, direction: Tensor, gradient: Tensor) -> Tensor:
     return direction if ctx.private is None else torch.where(ctx.private, gradient, direction)
 
 
-def with_decay(ctx: Context, gradient: Tensor, x: Tensor, weight_decay: float) -> Tensor:
-    """Return ``gradient + weight_decay x``, ``[n, d]``. It stays 0 for clients that have made all their steps."""
-    if not weight_decay:
-        return gradient
-    decay = weight_decay * x
-    decay[ctx.running :] = 0
-    return gradient + decay
-
-
 @dataclass
-class MomentumSteps(LocalSGD):
+class MomentumSteps(TrackingSGD):
     """Local steps along a mixture of the client's gradient and the clients' mean direction of the last round.
 
     ``MomentumSteps.wrapping(local)`` returns a rule in which ``super()`` calls the methods of ``local``, so that the
@@ -77,7 +68,8 @@ class MomentumSteps(LocalSGD):
     """
 
     beta: float = 0.1
-    direction_has_weight_decay = True
+    gradient_has_weight_decay = direction_has_weight_decay = True
+    corrects_private_parameters = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -85,20 +77,9 @@ class MomentumSteps(LocalSGD):
         self.require_zero("momentum", "prox", because="it would be applied again in every later round")
         self.require_sgd("g is computed from the length of the clients' steps")
 
-    def own_gradient(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
-        """Return g_i(x): the direction of the wrapped local rule, with weight decay."""
-        return with_decay(ctx, super().direction(ctx, x, batch), x, self.weight_decay)
-
-    def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
-        """Return beta g_i(x) + (1 - beta) g^t."""
-        gradient = self.own_gradient(ctx, x, batch)
-        return where_shared(ctx, self.beta * gradient + (1 - self.beta) * ctx.message["momentum"], gradient)
-
-    def as_correction(self, ctx: Context) -> Correction | None:
-        """Declare the same direction for compiled steps."""
-        if ctx.private is not None or self.weight_decay:
-            return None
-        return Correction(self.beta, plus=(1 - self.beta) * ctx.message["momentum"])
+    def corrected_by(self, ctx: Context) -> Correction:
+        """Follow beta g_i(x) + (1 - beta) g^t."""
+        return Correction(scale=self.beta, plus=(1 - self.beta) * ctx.message["momentum"])
 
 
 class FedAvgMomentum(FedAvg):
@@ -108,9 +89,12 @@ class FedAvgMomentum(FedAvg):
         beta: weight of the client's own gradient, in (0, 1]; the mean direction of the last round has the rest.
     """
 
+    calls_aggregator = False  # a robust rule would not protect g
+    _fedsim_acts_through = (("beta", "jobs.train.beta"),)
+    _fedsim_state = "momentum"
     local_rule: ClassVar[type[MomentumSteps]] = MomentumSteps
     """The rule that wraps the user's ``local``."""
-    weights_on_arrival = FedAvg.weights_on_arrival  # `aggregate` needs only the mean update
+    weights_on_arrival = FedAvg.weights_on_arrival  # delete this if `aggregate` needs more than the mean update
 
     def __init__(
         self, local: LocalSGD | None = None, beta: float = 0.1, weighting: str = "uniform", **settings: Any
@@ -181,6 +165,7 @@ class FedAvgMomentumVR(FedAvgMomentum):
         beta: share of the gradient noise that remains, in (0, 1]; 1 uses the plain gradients.
     """
 
+    _fedsim_state = "gamma"
     no_server_reason = "computes the previous model from its own step"  # why a run with ``server`` is rejected
     local_rule = ReducedVarianceSteps
 
@@ -208,4 +193,4 @@ class FedAvgMomentumVR(FedAvgMomentum):
         self.gamma = self.gamma.new_full((1,), self.server_lr * self.rate * mean_steps(replies, self.weighting))
         return super().aggregate(fed, replies)
 
-    weights_on_arrival = FedAvg.weights_on_arrival  # `aggregate` needs only the mean update
+    weights_on_arrival = FedAvg.weights_on_arrival  # delete this if `aggregate` needs more than the mean update

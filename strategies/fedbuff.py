@@ -116,13 +116,13 @@ class FedBuff(Asynchronous):
     def start(self, fed: Federation) -> None:
         """Set K, and for unbiased weights w_i = p_i (sum_j 1 / tau_j) tau_i / K, over the clients with examples."""
         self.K = self.updates_at_once(fed)
-        self._set_weights(fed)
+        self.__set_weights(fed)
 
     def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
         """Compute the unbiased weights again."""
-        self._set_weights(fed)
+        self.__set_weights(fed)
 
-    def _set_weights(self, fed: Federation) -> None:
+    def __set_weights(self, fed: Federation) -> None:
         if self.unbiased:
             tau = expected_task_seconds(fed, self.jobs["train"])
             updates_per_second = (1 / tau[fed.samples > 0]).sum()
@@ -143,7 +143,10 @@ class FedBuff(Asynchronous):
             fed.publish(fed.model + step, used=buffer)
 
     def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
-        """Return w_i s(u_i) up to a common factor, so that the buffer of a large model is one running sum."""
+        """Return w_i s(u_i) up to a common factor, so that the buffer of a large model is one running sum.
+
+        Delete this method if you edit how :meth:`on_reply` uses the updates.
+        """
         w = (reply.samples if self.weighting == "samples" else reply.samples > 0) / self.K
         return {"delta": (self.w[reply.client] if self.unbiased else w) * self.staleness_weight(fed.staleness(reply))}
 
@@ -155,5 +158,5 @@ class FedBuff(Asynchronous):
             super().schedule(fed)
 
     @override
-    def _allowed_clients(self, fed: Federation) -> tuple[int, str, float]:
-        return (fed.clients, "", 1) if self.unbiased else super()._allowed_clients(fed)
+    def _fedsim_allowed_clients(self, fed: Federation) -> tuple[int, str, float]:
+        return (fed.clients, "", 1) if self.unbiased else super()._fedsim_allowed_clients(fed)

@@ -27,7 +27,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -36,6 +35,7 @@ from torch import Tensor
 from fedsim import (
     ClientTerms,
     Context,
+    CorrectedSGD,
     Correction,
     Federation,
     Layout,
@@ -53,7 +53,7 @@ from fedsim import (
 
 
 @dataclass
-class DynamicSteps(LocalSGD):
+class DynamicSteps(CorrectedSGD):
     """Local steps corrected by the sum of the client's updates, which is the client state ``total``, ``[d]``.
 
     Args:
@@ -68,12 +68,8 @@ class DynamicSteps(LocalSGD):
         """Start with h_i = 0."""
         return {**super().initial_state(layout), "total": layout.zeros()}
 
-    def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
-        """Return g_i(x) + alpha h_i, to which :class:`LocalSGD` adds the proximal term."""
-        return super().direction(ctx, x, batch) + self.alpha * ctx.state["total"]
-
-    def as_correction(self, ctx: Context) -> Correction | None:
-        """Declare the same direction for compiled steps."""
+    def corrected_by(self, ctx: Context) -> Correction:
+        """Follow g_i(x) + alpha h_i, to which :class:`LocalSGD` adds the proximal term."""
         return Correction(plus=self.alpha * ctx.state["total"])
 
     def finish(self, ctx: Context, x: Tensor) -> dict[str, Tensor]:
@@ -94,7 +90,7 @@ class FedDyn(Synchronous):
     """
 
     no_server_reason = "adds the mean of its clients' past updates to each step"
-    _terms = ClientTerms()
+    __terms = ClientTerms()
 
     def __init__(
         self,
@@ -116,11 +112,11 @@ class FedDyn(Synchronous):
     def start(self, fed: Federation) -> None:
         """Set h = 0."""
         self.total = widened(fed.layout.zeros())
-        self._terms = ClientTerms(fed, self.weighting)
+        self.__terms = ClientTerms(fed, self.weighting)
 
     def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
         """Set h = sum_i p_i h_i for the new p_i."""
-        self.total = self._terms.reweighted(self.total, before, fed.samples, self.weighting)
+        self.total = self.__terms.reweighted(self.total, before, fed.samples, self.weighting)
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Set h <- h + sum_i p_i Delta_i, and return x^{t+1} = x^t + sum_i w_i Delta_i + h."""
@@ -128,9 +124,12 @@ class FedDyn(Synchronous):
             p = objective_weights(fed.samples, self.weighting)
             deltas = [reply["delta"] for reply in replies]
             self.total = self.total + weighted_sum(deltas, [p[reply.client] for reply in replies])
-            self._terms.add(replies, deltas)
+            self.__terms.add(replies, deltas)
         return (fed.model + mean_update(replies, self.weighting) + self.total).to(fed.layout.dtype)
 
     def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
-        """Return w_i. The p_i differ from them by one factor, so the updates of a large model need only one sum."""
+        """Return w_i. The p_i differ from them by one factor, so the updates of a large model need only one sum.
+
+        Delete this method if you edit how :meth:`aggregate` uses the updates.
+        """
         return {"delta": self.expected_weight(fed, reply, self.weighting)}

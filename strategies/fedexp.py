@@ -26,8 +26,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim import Federation, LocalSGD, Reply, check_number, reply_weights, weighted_sum, widened
-
-from .fedavg import FedAvg
+from fedsim.strategies.fedavg import FedAvg
 
 
 class FedExP(FedAvg):
@@ -36,6 +35,8 @@ class FedExP(FedAvg):
     Args:
         epsilon: limits the server learning rate when the mean update is small; larger values lower it.
     """
+
+    calls_aggregator = False
 
     def __init__(self, local: LocalSGD | None = None, epsilon: float = 1e-3, **settings: Any) -> None:
         super().__init__(local, **settings)

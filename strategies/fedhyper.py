@@ -39,8 +39,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim import Context, Federation, LocalSGD, Reply, Task, check_number, reply_weights, widened
-
-from .fedavg import FedAvg
+from fedsim.strategies.fedavg import FedAvg
 
 
 @dataclass
@@ -150,7 +149,7 @@ class FedHyper(FedAvg):
         rate = self.server_rate.follow(agreement)
         return fed.model + self.server(rate * step)  # self.server is the server's optimizer
 
-    weights_on_arrival = FedAvg.weights_on_arrival  # `aggregate` needs only the mean update
+    weights_on_arrival = FedAvg.weights_on_arrival  # delete this if `aggregate` needs more than the mean update
 
     @override
     def metrics(self, fed: Federation) -> Mapping[str, float]:

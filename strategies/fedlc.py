@@ -28,8 +28,7 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from fedsim import Classification, ConfigError, LocalSGD, LossContext, check_number
-
-from .fedavg import FedAvg
+from fedsim.strategies.fedavg import FedAvg
 
 
 @dataclass

@@ -28,8 +28,7 @@ from typing import Any
 from torch import Tensor
 
 from fedsim import Federation, LocalSGD, Reply, reply_weights, weighted_sum
-
-from .fedavg import FedAvg
+from fedsim.strategies.fedavg import FedAvg
 
 
 def gradient_weights(steps: int, momentum: float, prox: float) -> list[float]:
@@ -54,6 +53,7 @@ def gradient_weights(steps: int, momentum: float, prox: float) -> list[float]:
 class FedNova(FedAvg):
     """FedAvg with normalised updates, so that clients with more local steps have no larger weight."""
 
+    calls_aggregator = False
     needs_local_steps = True
 
     def __init__(self, local: LocalSGD | None = None, **settings: Any) -> None:
@@ -72,7 +72,10 @@ class FedNova(FedAvg):
         return fed.model + self.server(self.server_lr * step)  # self.server is the server's optimizer
 
     def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
-        """Return w_i / tau_i, so that the updates of a large model are added up as they arrive."""
+        """Return w_i / tau_i, so that the updates of a large model are added up as they arrive.
+
+        Delete this method if you edit how :meth:`aggregate` uses the updates.
+        """
         rule = self.jobs["train"]
         tau_i = gradient_weights(reply.task.steps, rule.momentum, rule.prox * self.rate)[-1]
         return {"delta": self.expected_weight(fed, reply, self.weighting) / (tau_i or 1.0)}

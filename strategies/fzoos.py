@@ -56,8 +56,7 @@ from fedsim import (
     reply_weights,
     weighted_sum,
 )
-
-from .fedavg import FedAvg
+from fedsim.strategies.fedavg import FedAvg
 
 NOISE = 1e-6
 """s^2, the variance of the noise that the surrogate assumes in the scaled values."""

@@ -58,8 +58,7 @@ from fedsim import (
     share_by_speed,
     weighted_sum,
 )
-
-from .fedavg import FedAvg
+from fedsim.strategies.fedavg import FedAvg
 
 Integers = NDArray[np.int64]
 
@@ -76,6 +75,7 @@ class HeteroFL(FedAvg):
         mask_classes: whether clients leave out the outputs of classes of which they have no example.
     """
 
+    calls_aggregator = False
     no_aggregator_reason = "averages each number over the clients that hold it, and has no whole updates"
 
     def __init__(

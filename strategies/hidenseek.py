@@ -51,8 +51,7 @@ from fedsim import (
     reply_weights,
     weighted_sum,
 )
-
-from .onebit_adam import pack_signs, unpack_signs
+from fedsim.strategies.onebit_adam import pack_signs, unpack_signs
 
 
 def is_weight(layout: Layout) -> Tensor:

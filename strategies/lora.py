@@ -62,8 +62,7 @@ from fedsim import (
     share_by_speed,
     weighted_sum,
 )
-
-from .lora_steps import LowRankSteps
+from fedsim.strategies.lora_steps import LowRankSteps
 
 
 def _truncated_svd(b: Tensor, a: Tensor, rank: int) -> tuple[Tensor, Tensor]:

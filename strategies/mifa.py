@@ -33,12 +33,13 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim import Federation, LocalSGD, Reply, check_bool, objective_weights, reply_weights, weighted_sum
-
-from .fedavg import FedAvg
+from fedsim.strategies.fedavg import FedAvg
 
 
 class FedVARP(FedAvg):
     """FedAvg whose server corrects each mean update by the latest updates of all clients."""
+
+    calls_aggregator = False
 
     def __init__(self, local: LocalSGD | None = None, weighting: str = "uniform", **settings: Any) -> None:
         super().__init__(local, weighting, **settings)

@@ -31,8 +31,7 @@ from torch.nn.functional import cosine_similarity, softplus
 from typing_extensions import override
 
 from fedsim import LocalSGD, LossContext, PlannedTask, Work, check_features, check_number
-
-from .fedavg import FedAvg
+from fedsim.strategies.fedavg import FedAvg
 
 
 @dataclass

@@ -41,6 +41,7 @@ from fedsim import (
     TensorSpec,
     check_int,
     check_number,
+    row_norms,
     widened,
 )
 
@@ -58,7 +59,7 @@ def unpack_signs(signs: Tensor, scale: Tensor, size: int) -> Tensor:
 
 def compress(u: Tensor) -> dict[str, Tensor]:
     """Return C(u) of vectors ``[..., d]``: the signs as bits, and a scale for each vector."""
-    return {"signs": pack_signs(u), "scale": u.norm(dim=-1, keepdim=True) / max(u.shape[-1], 1) ** 0.5}
+    return {"signs": pack_signs(u), "scale": row_norms(u) / max(u.shape[-1], 1) ** 0.5}
 
 
 def decompress(message: Mapping[str, Tensor], size: int) -> Tensor:

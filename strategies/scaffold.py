@@ -44,18 +44,18 @@ from fedsim import (
     Reply,
     Task,
     TensorSpec,
+    TrackingSGD,
     Work,
     check_choice,
     objective_weights,
     weighted_sum,
     widened,
 )
-
-from .fedavg import FedAvg
+from fedsim.strategies.fedavg import FedAvg
 
 
 @dataclass
-class ScaffoldSteps(LocalSGD):
+class ScaffoldSteps(TrackingSGD):
     """Local steps along the corrected gradient. The client state ``control`` is c_i.
 
     ``ScaffoldSteps.wrapping(local)`` returns a rule in which ``super()`` calls the methods of ``local``. So the
@@ -67,6 +67,7 @@ class ScaffoldSteps(LocalSGD):
     """
 
     option: str = "II"
+    sums_gradients = True  # each step adds g_i(y) to gradient_sum
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -90,23 +91,9 @@ class ScaffoldSteps(LocalSGD):
         self.gradient_sum = torch.zeros_like(ctx.start)
         self.start_gradient = ctx.grad(ctx.start) if self.option == "I" else None
 
-    def own_gradient(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
-        """Return g_i(x), computed by the wrapped local rule. Subclasses use it for gradients that are no steps."""
-        return super().direction(ctx, x, batch)
-
-    def counted_gradient(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
-        """Return g_i(x), and add it to the sum from which option II computes its mean gradient."""
-        gradient = self.own_gradient(ctx, x, batch)
-        self.gradient_sum += gradient  # 0 for clients that have made all their steps
-        return gradient
-
-    def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
-        """Return g_i(y) - c_i + c."""
-        return self.counted_gradient(ctx, x, batch) - ctx.state["control"] + ctx.message["control"]
-
-    def as_correction(self, ctx: Context) -> Correction | None:
-        """Declare the same direction for compiled steps."""
-        return Correction(minus=ctx.state["control"], plus=ctx.message["control"], total=self.gradient_sum)
+    def corrected_by(self, ctx: Context) -> Correction:
+        """Follow g_i(y) - c_i + c."""
+        return Correction(minus=ctx.state["control"], plus=ctx.message["control"])
 
     def finish(self, ctx: Context, x: Tensor) -> dict[str, Tensor]:
         """Store c_i^+, and return Delta_i and c_i^+ - c_i."""
@@ -127,7 +114,9 @@ class Scaffold(FedAvg):
         option: a client's control variate: I, its full gradient at the global model, or II, its steps' mean gradient.
     """
 
-    _terms = ClientTerms()
+    calls_aggregator = False  # a robust rule would not protect c
+    _fedsim_state = "control"
+    __terms = ClientTerms()
 
     def __init__(
         self, local: LocalSGD | None = None, option: str = "II", weighting: str = "uniform", **settings: Any
@@ -137,11 +126,11 @@ class Scaffold(FedAvg):
     def start(self, fed: Federation) -> None:
         """Set c = 0."""
         self.control = widened(fed.layout.zeros())
-        self._terms = ClientTerms(fed, self.weighting)
+        self.__terms = ClientTerms(fed, self.weighting)
 
     def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
         """Set c = sum_i p_i c_i for the new p_i."""
-        self.control = self._terms.reweighted(self.control, before, fed.samples, self.weighting)
+        self.control = self.__terms.reweighted(self.control, before, fed.samples, self.weighting)
 
     def message(self, fed: Federation, task: Task) -> dict[str, Tensor]:
         """Send c."""
@@ -152,10 +141,13 @@ class Scaffold(FedAvg):
         p = objective_weights(fed.samples, self.weighting)
         changes = [reply["control_change"] for reply in replies]
         self.control = self.control + weighted_sum(changes, [p[reply.client] for reply in replies])
-        self._terms.add(replies, changes)
+        self.__terms.add(replies, changes)
         return super().aggregate(fed, replies)
 
     def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
-        """Return w_i and p_i, so that the updates of a large model are added up as they arrive."""
+        """Return w_i and p_i, so that the updates of a large model are added up as they arrive.
+
+        Delete this method if you edit how :meth:`aggregate` uses the updates.
+        """
         p = objective_weights(fed.samples, self.weighting)
         return {**super().weights_on_arrival(fed, reply), "control_change": p[reply.client]}

@@ -46,10 +46,9 @@ from fedsim import (
     mean_direction,
     mean_steps,
 )
-
-from .fedavg import FedAvg
-from .fedavg_m import where_shared, with_decay
-from .scaffold import Scaffold, ScaffoldSteps
+from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.fedavg_m import where_shared
+from fedsim.strategies.scaffold import Scaffold, ScaffoldSteps
 
 
 @dataclass
@@ -61,7 +60,8 @@ class ScaffoldMomentumSteps(ScaffoldSteps):
     """
 
     beta: float = 0.1
-    direction_has_weight_decay = True
+    gradient_has_weight_decay = direction_has_weight_decay = True
+    corrects_private_parameters = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -69,19 +69,9 @@ class ScaffoldMomentumSteps(ScaffoldSteps):
         self.require_zero("momentum", "prox", because="it would be applied again in every later round")
         self.require_sgd("g is computed from the length of the clients' steps")
 
-    def own_gradient(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
-        """Return g_i(x): the direction of the wrapped local rule, with weight decay."""
-        return with_decay(ctx, super().own_gradient(ctx, x, batch), x, self.weight_decay)
-
-    def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
-        """Return beta (g_i(x) - c_i) + (beta c + (1 - beta) g^t)."""
-        gradient = self.counted_gradient(ctx, x, batch)
-        return where_shared(ctx, self.beta * (gradient - ctx.state["control"]) + ctx.message["correction"], gradient)
-
-    def as_correction(self, ctx: Context) -> Correction | None:
-        """Declare the same direction for compiled steps."""
-        shared = Correction(self.beta, ctx.state["control"], ctx.message["correction"], self.gradient_sum)
-        return shared if ctx.private is None and not self.weight_decay else None
+    def corrected_by(self, ctx: Context) -> Correction:
+        """Follow beta (g_i(x) - c_i) + (beta c + (1 - beta) g^t)."""
+        return Correction(scale=self.beta, minus=ctx.state["control"], plus=ctx.message["correction"])
 
 
 class ScaffoldMomentum(Scaffold):
@@ -91,9 +81,11 @@ class ScaffoldMomentum(Scaffold):
         beta: weight of the client's own gradient, in (0, 1]; the mean direction of the last round has the rest.
     """
 
+    _fedsim_acts_through = (("beta", "jobs.train.beta"), ("jobs.train.beta", "beta"))
+    _fedsim_state = "momentum"
     local_rule: ClassVar[type[ScaffoldMomentumSteps]] = ScaffoldMomentumSteps
     """The rule that wraps the user's ``local``."""
-    weights_on_arrival = Scaffold.weights_on_arrival  # `aggregate` needs only sums of updates
+    weights_on_arrival = Scaffold.weights_on_arrival  # delete this if `aggregate` needs more than sums of updates
 
     def __init__(
         self,
@@ -175,6 +167,7 @@ class ScaffoldMomentumVR(ScaffoldMomentum):
         beta: share of the gradient noise that remains, in (0, 1]; 1 uses the plain gradients.
     """
 
+    _fedsim_state = "gamma"
     no_server_reason = "computes the previous model from its own step"
     local_rule = ScaffoldReducedVarianceSteps
 
@@ -202,4 +195,4 @@ class ScaffoldMomentumVR(ScaffoldMomentum):
         self.gamma = self.gamma.new_full((1,), self.server_lr * self.rate * mean_steps(replies, self.weighting))
         return super().aggregate(fed, replies)
 
-    weights_on_arrival = Scaffold.weights_on_arrival  # `aggregate` needs only sums of updates
+    weights_on_arrival = Scaffold.weights_on_arrival  # delete this if `aggregate` needs more than sums of updates

@@ -33,8 +33,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim import Context, Federation, Layout, Problem, Reply, Round, TensorSpec, check_int
-
-from .fedadmm import AugmentedSGD, FedADMM
+from fedsim.strategies.fedadmm import AugmentedSGD, FedADMM
 
 Bound = Callable[[Tensor], tuple[Tensor, Tensor, Tensor]]
 """A convex function of the weights, which returns its value, its gradient and its Hessian."""

@@ -47,6 +47,7 @@ from fedsim import (
     Work,
     check_int,
     check_number,
+    row_norms,
     widened,
 )
 
@@ -136,11 +137,11 @@ class SpiderBoost(Synchronous):
         b = self.updates_at_once(fed)  # the planned number, because the actual one would reveal who has replied
         largest_norm = self.bound
         if self.previous is not None:  # two gradients of norm L0 differ by at most 2 L0
-            largest_norm = min(self.smoothness * float((widened(x) - self.previous).norm()), 2 * self.bound)
+            largest_norm = min(self.smoothness * float(row_norms(widened(x) - self.previous)), 2 * self.bound)
         if self.noise and self.aggregator.redrawn:  # the first draw was empty, and no client may take its place
             replies = []
         sent = widened(torch.stack([reply["gradient"] for reply in replies] or [torch.zeros_like(x)]))
-        norms = sent.norm(dim=1, keepdim=True).clamp_min(torch.finfo(sent.dtype).tiny)
+        norms = row_norms(sent).clamp_min(torch.finfo(sent.dtype).tiny)
         clipped = sent * (largest_norm / norms).clamp_max(1)
         normal = torch.from_numpy(fed.rng("noise", self.draws).normal(len(x))).to(sent.dtype)  # new in each round
         estimate = clipped.sum(dim=0) / b + self.noise * largest_norm / b * normal

@@ -55,8 +55,7 @@ from fedsim import (
     check_number,
     mean,
 )
-
-from .masha import AnchorGradient
+from fedsim.strategies.masha import AnchorGradient
 
 
 @dataclass

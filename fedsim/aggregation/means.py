@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import inspect
+from collections.abc import Callable, Sequence
+from functools import wraps
 from operator import mul
 from typing import Any
 
@@ -123,6 +125,13 @@ class Mean(Overridable, Recorded):
     redrawn: bool = False
     """Whether the clients of this round were drawn again, because the first random draw had selected none. Strategies
     set it for :class:`~fedsim.communication.privacy.PrivateMean`, which must not use the updates of a second draw."""
+    _fedsim_unpublished = 0
+    """The number of calls, less that of the published models. It shows whether a strategy calls the rule."""
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        if inspect.isfunction(method := vars(cls).get("__call__")):
+            cls.__call__ = _counting(method)  # type: ignore[method-assign]
+        super().__init_subclass__(**options)
 
     def check(self, updates: int) -> None:
         """Reject settings that do not fit the number of updates that the strategy usually combines into one model.
@@ -142,3 +151,15 @@ class Mean(Overridable, Recorded):
             discounts: a factor in (0, 1] for each update, which is smaller for stale updates; None if all are 1.
         """
         return weighted_sum(updates, weights if discounts is None else map(mul, weights, discounts))
+
+
+def _counting(method: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    @wraps(method)
+    def call(self: Mean, /, *args: Any, **kwargs: Any) -> Tensor:
+        before = self._fedsim_unpublished  # a call of `super()` must not count again
+        result = method(self, *args, **kwargs)
+        vars(self)["_fedsim_unpublished"] = before + 1
+        return result
+
+    vars(call)["counts_results"] = True
+    return call

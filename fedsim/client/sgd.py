@@ -28,9 +28,10 @@ from fedsim.core.checks import (
     check_optional_number,
 )
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.core.introspection import Overridable
+from fedsim.core.introspection import Overridable, is_fedsim
 from fedsim.core.randomness import Draw
-from fedsim.core.vectors import Layout
+from fedsim.core.shortcuts import Override, ending_override
+from fedsim.core.vectors import Layout, row_norms
 from fedsim.optimizers import Optimizer, Schedule
 from fedsim.optimizers.base import Memory
 
@@ -141,6 +142,8 @@ class LocalSGD(Overridable, Recorded):
     """The number of the architecture that the rule trains; None if the problem has one model."""
     _fedsim_drops_last_itself = False
     """True for a user's class that both declares ``drop_last`` and acts on it."""
+    _fedsim_follows_direction = False
+    """True if :meth:`as_correction` must not be used, because no trial has found it to agree with :meth:`direction`."""
 
     def __post_init__(self) -> None:
         # In a subclass, `lr = 0.5` without a type creates a class attribute, but the dataclass still sets `self.lr` to
@@ -352,7 +355,7 @@ class LocalSGD(Overridable, Recorded):
         end = None
         if self.uses_sgd and not self.redefines(LocalSGD, "one_step", "direction", "apply_gradient"):
             end = ctx.descend_all(x, self._terms())
-        elif self.uses_sgd and self._is_declared():
+        elif self.uses_sgd and not self._fedsim_follows_direction and override_of_steps(self) is None:
             end = ctx.descend_corrected(x, self._terms(), partial(self.as_correction, ctx))
         if end is not None:
             return end
@@ -392,7 +395,7 @@ class LocalSGD(Overridable, Recorded):
         Applies clipping, weight decay, the proximal term and the optimizer, whose ``memory`` is updated.
         """
         if self.clip is not None:
-            norm = g.norm(dim=-1, keepdim=True)
+            norm = row_norms(g)
             g = g * (self.clip / norm.clamp_min(torch.finfo(norm.dtype).tiny)).clamp_max(1.0)
         if self.weight_decay and not self.direction_has_weight_decay:
             g = g + self.weight_decay * x
@@ -427,32 +430,13 @@ class LocalSGD(Overridable, Recorded):
     def as_correction(self, ctx: Context) -> Correction | None:
         """Return :meth:`direction` as a :class:`Correction` of the plain gradient; None if it has no such form.
 
-        This is optional, and only makes a rule faster: compiled code can then make all steps of a task in one call,
-        without :meth:`direction`. It is called after :meth:`begin`. A class that overrides ``direction``, or another
-        method that is part of it, switches this off, unless it defines ``as_correction`` again.
+        Compiled code can then make all steps of a task in one call, without :meth:`direction`. To state the formula
+        only once, derive from :class:`fedsim.CorrectedSGD` instead.
+
+        This is called after :meth:`begin`. A class that overrides ``direction``, or another method that is part of it,
+        switches this off, unless it defines ``as_correction`` again. So does a trial in which the two differ.
         """
         return None
-
-    def _is_declared(self) -> bool:
-        """Return whether :meth:`as_correction` describes all code that the steps would call."""
-        classes = type(self).__mro__
-        owner = next(each for each in classes if "as_correction" in vars(each))
-        if "direction" not in vars(owner) or self.redefines(LocalSGD, "one_step", "apply_gradient", "client_loss"):
-            return False
-        # Any method that a declaring class adds or inherits may be part of its direction.
-        declaring = [each for each in owner.__mro__ if "as_correction" in vars(each) and each is not LocalSGD]
-        declared = {"direction", "as_correction"} | _added_methods(declaring)
-        names = declared | _added_methods(owner.__mro__)
-        for each in classes:
-            defined, originals = names & vars(each).keys(), vars(each).get("_originals")
-            overrides = defined & declared if each in owner.__mro__ else defined
-            if overrides and each not in (*declaring, LocalSGD):
-                return False
-            # Not the static methods: those of earlier releases are attached after the class is defined.
-            assignable = (name for name in defined if not isinstance(vars(each)[name], staticmethod | classmethod))
-            if originals is not None and any(vars(each)[name] is not originals.get(name) for name in assignable):
-                return False  # a function was assigned to a class of fedsim
-        return not names & vars(self).keys()
 
     def client_loss(self, module: nn.Module, batch: Any, client: LossContext) -> Tensor:
         """Return the loss of one client over a mini-batch, in torch operations: the problem's loss.
@@ -520,7 +504,8 @@ class LocalSGD(Overridable, Recorded):
         # No rule calls a deprecated alias on itself, so an alias may hide an attribute of `local`.
         modules = {name: str(getattr(getattr(cls, name), "__module__", "")) for name in added_names}
         aliases = {name for name in added_names if modules[name].startswith("fedsim.legacy.")}
-        clashes = [name for name in sorted(added_names - aliases) if hasattr(local, name)]
+        # The corrections of both rules are applied, one after the other.
+        clashes = [name for name in sorted(added_names - aliases - {"corrected_by"}) if hasattr(local, name)]
         # A function that was assigned to the object `local` would hide the method of this class.
         clashes += [name for name in (*TRAINING_METHODS, *PLANNING_METHODS) if name in vars(local)]
         if clashes:
@@ -624,8 +609,30 @@ class LocalSGD(Overridable, Recorded):
         If a user has written any of it, the trainer seeds the global random generators for each task.
         """
         namespaces = [vars(self), *(vars(kind) for kind in type(self).__mro__)]
-        methods = [names[method] for names in namespaces for method in TRAINING_METHODS if method in names]
-        return [self.optimizer, *methods]
+        methods = (*TRAINING_METHODS, "corrected_by")
+        return [self.optimizer, *(names[method] for names in namespaces for method in methods if method in names)]
+
+
+def override_of_steps(rule: LocalSGD) -> Override | None:
+    """Return a method that the steps of a rule call and its ``as_correction`` does not describe; None without any."""
+    owner = next(each for each in type(rule).__mro__ if "as_correction" in vars(each))
+    if "direction" not in vars(owner) and not is_fedsim(owner.__module__):
+        return Override(owner, "as_correction")
+    declaring = [each for each in owner.__mro__ if "as_correction" in vars(each)]
+    # The direction of an included rule follows from its `corrected_by`.
+    related = type(rule).__mro__ if hasattr(owner, "corrected_by") and is_fedsim(owner.__module__) else owner.__mro__
+    declaring += [each for each in related if "corrected_by" in vars(each) and is_fedsim(each.__module__)]
+    # Any method that a declaring class adds or inherits may be part of its direction.
+    return (
+        ending_override(rule, ("one_step", "apply_gradient", "client_loss"), described=[LocalSGD])
+        or ending_override(rule, {"direction", "as_correction"} | _added_methods(declaring), described=declaring)
+        or ending_override(rule, _added_methods(owner.__mro__), described=owner.__mro__)
+    )
+
+
+def has_users_correction(rule: LocalSGD) -> bool:
+    """Return whether compiled steps would follow a user's formula, which may differ from her ``direction``."""
+    return ending_override(rule, ("as_correction", "corrected_by")) is not None and override_of_steps(rule) is None
 
 
 @cache
@@ -665,4 +672,5 @@ def _per_client(setting: float | list[float] | list[int], clients: NDArray[np.in
 
 def _added_methods(classes: Sequence[type]) -> set[str]:
     """Return the names of the methods, also static ones, that classes define and :class:`LocalSGD` lacks."""
-    return {name for each in classes for name, value in vars(each).items() if isroutine(value)} - set(dir(LocalSGD))
+    known = {*dir(LocalSGD), "corrected_by"}  # both forms of a step follow an override of this one
+    return {name for each in classes for name in vars(each).keys() - known if isroutine(vars(each)[name])}

@@ -20,6 +20,7 @@ next tasks start from it.
 
 from __future__ import annotations
 
+import json
 import secrets
 import sys
 import time
@@ -31,7 +32,8 @@ from flwr.app import ConfigRecord, Context, Error, Message, RecordDict
 from flwr.clientapp import ClientApp
 from torch import Tensor
 
-from fedsim.client import TensorSpec
+from fedsim.client import LocalSGD, TensorSpec
+from fedsim.client.numbers import Numbers, check_numbers, is_changeable, with_numbers
 from fedsim.client.sgd import MAX_STEPS
 from fedsim.core import __version__
 from fedsim.core.checks import check_int, check_seconds
@@ -49,6 +51,7 @@ from fedsim.flower.messages import (
     LOSS,
     MIRRORED,
     NOISE,
+    NUMBERS,
     SAMPLES,
     ClientOffer,
     DeploymentConfig,
@@ -149,7 +152,8 @@ def _describe_node(content: RecordDict, context: Context) -> RecordDict:
         local_data=has_local_data(context),
     )
     code = ConfigRecord({**code_hashes(DeploymentConfig.parse(context.run_config).config)})
-    return RecordDict({"description": description.pack(), STEP_TIMES: step_times, NOISE: noise, CODE: code, **held_out})
+    records = {STEP_TIMES: step_times, NOISE: noise, CODE: code, NUMBERS: ConfigRecord(), **held_out}
+    return RecordDict({"description": description.pack(), **records})
 
 
 def _train_task(content: RecordDict, context: Context) -> RecordDict:
@@ -160,28 +164,29 @@ def _train_task(content: RecordDict, context: Context) -> RecordDict:
         raise MessageError(f"the task is for client {request.client}, this node is client {client}")
     learner = learner_for(context, request.client, content)
     start, extra_tensors = _task_tensors(content, request, learner)
+    numbers = _task_numbers(content, learner.jobs[request.job])
     samples = int(learner.problem.samples[request.client])
     if SAMPLES in content and content[SAMPLES].get("value") != samples:
         return RecordDict({SAMPLES: ConfigRecord({"value": samples})})
     with store_for(request, context.state) as store:
         store.resolve(request.accepted, request.undecided, lambda name: is_mirrored(name, learner.jobs.values()))
         store.reconcile(request.state_changes)
-        return _train_with_state(request, start, extra_tensors, learner, store, context.node_config)
+        return _train_with_state(request, start, extra_tensors, learner, store, context.node_config, numbers)
 
 
 def _train_with_state(
     request: TaskRequest, start: Tensor, extra_tensors: dict[str, Tensor], learner: Learner, store: ClientStore,
-    node_config: Mapping[str, Any],
+    node_config: Mapping[str, Any], numbers: Numbers,
 ) -> RecordDict:  # fmt: skip
     """Train a checked task from the newest state in ``store``, and return the records of the reply."""
-    rule = learner.jobs[request.job]
+    rule = with_numbers(learner.jobs[request.job], numbers)
     pending = store.begin(request.task)
     state = {**learner.initial_state(), **store.current(), **pending}
     state_changes = store.state_changes() + bool(pending)
     task = TaskInput(
         request.task, request.client, request.earlier_tasks, request.job, start, extra_tensors,
         {name: tensor for name, tensor in state.items() if name not in rule.write_only_state},
-        request.lr, request.steps,
+        request.lr, request.steps, numbers=numbers,
     )  # fmt: skip
     untrained = untrained_payload(rule, task, learner.randomness)
     if state_changes:  # the server does not have this state, and could not add these vectors again
@@ -244,6 +249,21 @@ def _task_tensors(content: RecordDict, request: TaskRequest, learner: Learner) -
         if not all_finite(tensor):
             raise MessageError(f"'{name}' has non-finite values")
     return start, extra_tensors
+
+
+def _task_numbers(content: RecordDict, rule: LocalSGD) -> Numbers:
+    """Return the checked numbers of the local rule in a ``train`` message."""
+    if NUMBERS not in content:
+        return ()
+    try:
+        numbers = tuple(sorted(json.loads(str(content[NUMBERS].get("value"))).items()))
+    except (ValueError, AttributeError, RecursionError):
+        raise MessageError(f"'{NUMBERS}' must be a JSON object") from None
+    for name, value in numbers:
+        if not is_changeable(name, value) or callable(getattr(rule, name, None)):
+            raise MessageError(f"local.{name[:40]}={str(value)[:40]}: is no number that may change during a run")
+    check_numbers(rule, numbers)
+    return numbers
 
 
 def _pause_and_steps(config: Mapping[str, Any]) -> tuple[float, int]:

@@ -367,6 +367,10 @@ SAMPLES = "samples"
 """The name of a record in a task with ``privacy=examples``, whose ``value`` is the number of examples for which the
 server has counted the task. A node with another number does not train, and replies with its own number alone."""
 
+NUMBERS = "numbers"
+"""The name of a record in a task, whose ``value`` has the changed numbers of the local rule as a JSON object. An empty
+record of this name in a description says that the node reads it."""
+
 SERVER = "server"
 """The name of a record in each message of a server, whose ``value`` is its version of fedsim."""
 

@@ -48,6 +48,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.client import LocalSGD
+from fedsim.client.numbers import unplanned
 from fedsim.client.sgd import MAX_STEPS
 from fedsim.communication import Channel
 from fedsim.core import __version__
@@ -67,6 +68,7 @@ from fedsim.flower.messages import (
     MIRRORED,
     MODEL_RULES,
     MODEL_TASK,
+    NUMBERS,
     PING,
     SAMPLES,
     SERVER,
@@ -128,6 +130,8 @@ class ClientNode:
     """The ids in :attr:`undecided` of tasks that have produced a new state."""
     reset_at: int = -1
     """The value of this name in the node's last report."""
+    older_release: str = ""
+    """The node's version of fedsim if it ignores changed numbers of a local rule."""
 
 
 @dataclass(frozen=True)
@@ -298,6 +302,11 @@ class NodePool(Pool):
     def send(self, task: TaskInput) -> None:
         """Send a held task. :meth:`is_sent` then says whether Flower has accepted the message."""
         node, was_delayed = self.nodes[task.client], task.id in self._delayed
+        for name, value in unplanned(task.numbers) if node.older_release else ():
+            raise SimulationError(
+                f"local.{name}={value}: the strategy has changed it, but client {task.client} runs fedsim "
+                f"{node.older_release}, which would train with the first value; upgrade this node"
+            )
         self.forget(task.id)
         request = TaskRequest(
             task=task.id,
@@ -315,6 +324,8 @@ class NodePool(Pool):
         records = {"task": request.pack(), "start": start, "extra_tensors": extra_tensors}
         if self.channel.example_accountant is not None:
             records[SAMPLES] = ConfigRecord({"value": self._samples[task.client]})
+        if task.numbers:
+            records[NUMBERS] = ConfigRecord({"value": json.dumps(dict(task.numbers))})
         message_id = self._send(node.id, TRAIN, records)
         if message_id:
             self._sent[task.id] = SentTask(message_id, node, task, len(node.accepted), was_delayed)
@@ -544,6 +555,7 @@ class NodePool(Pool):
         if node.id != node_id:
             logger.warning("client %d now runs on a different node", client)
         node.id, node.next_steps = node_id, description.next_steps
+        node.older_release = "" if NUMBERS in reply.content else one_line(description.fedsim[:20])
         self.nodes[client], self._samples[client] = node, description.samples
         self._step_times[client] = received_times(reply.content)
         logger.info("client %d is node %d, with %d examples", client, node_id, description.samples)

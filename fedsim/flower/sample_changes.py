@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.core.introspection import is_fedsim
+from fedsim.core.shortcuts import ending_override
 from fedsim.simulation.engine import Simulation
 from fedsim.strategy import Strategy
 
@@ -34,5 +34,6 @@ def report_samples(sim: Simulation, before: NDArray[np.int64], has_changed: bool
 
 def _handles_changes(strategy: Strategy) -> bool:
     """Return whether the user's classes define ``on_samples``, or leave the start and the updates to fedsim's."""
-    defined = {name for each in type(strategy).__mro__ if not is_fedsim(each.__module__) for name in vars(each)}
-    return "on_samples" in defined or not defined & {"start", "on_reply", "aggregate"}
+    if ending_override(strategy, ["on_samples"]) is not None:
+        return True
+    return ending_override(type(strategy), ("start", "on_reply", "aggregate")) is None

@@ -119,6 +119,7 @@ def deploy(
         if config.resume:
             identity = check_resumable(assembly.out, assembly.config, identity, config.allow_changes)
         deployment.pool.open(assembly.problem, assembly.strategy.jobs, deployment.randomness)
+        deployment.tasks.preparation.note_rules()
         try:
             directory = open_directory(assembly.out or new_folder, assembly.overwrite, config.resume)
             recorder = DeploymentRecorder(directory, assembly.config, identity, assembly.checkpoint, config)

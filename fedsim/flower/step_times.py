@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 import torch
 from flwr.app import ConfigRecord, RecordDict
-from torch import Tensor
 from typing_extensions import override
 
 from fedsim.client import Context, Correction, LocalSGD
 from fedsim.core.checks import LONGEST_SECONDS
 from fedsim.devices.step_terms import STEP_TIMES, TERMS
 from fedsim.flower.learner import Learner
-from fedsim.local_rules import SAM
+from fedsim.local_rules import SAM, CorrectedSGD
 from fedsim.optimizers import AdamW
 from fedsim.training import TaskInput
 from fedsim.training.backend import trainer_for
@@ -32,7 +30,7 @@ REPEATS, ENOUGH_SECONDS = 3, 3.0
 
 
 @dataclass
-class _Corrected(LocalSGD):
+class _Corrected(CorrectedSGD):
     """The steps of SCAFFOLD, without a server."""
 
     @override
@@ -40,13 +38,7 @@ class _Corrected(LocalSGD):
         self.minus, self.plus, self.total = (torch.zeros_like(ctx.start) for _ in range(3))
 
     @override
-    def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
-        gradient = super().direction(ctx, x, batch)
-        self.total += gradient
-        return gradient - self.minus + self.plus
-
-    @override
-    def as_correction(self, ctx: Context) -> Correction | None:
+    def corrected_by(self, ctx: Context) -> Correction:
         return Correction(minus=self.minus, plus=self.plus, total=self.total)
 
 

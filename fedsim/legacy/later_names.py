@@ -21,7 +21,7 @@ NAMES = {
     "Faults": "dropouts _randomness",
     "FedADMM": "_bits",
     "FedBuff": "K unbiased w",
-    "FedCompass": "first_steps late_updates staleness_at _weight",
+    "FedCompass": "first_steps late_updates staleness_at",
     "FedRep": "_phases _trained",
     "FlopCompute": "counted draw_gflops flops overhead use_flops _cost_weights _counted _mean_batch "
     "_mean_step_seconds _speeds",
@@ -38,7 +38,7 @@ NAMES = {
     "keep_model keep_optimizer keeps_all_layers keeps_previous_model make_steps narrowed one_step optimizer "
     "planned_work prepare replaced_methods require_known_duration require_sgd require_zero schedule sent_as_statistics "
     "sent_by_class training_functions unmirrored_state untrained_payload uploads uses_copies uses_sgd wrapping "
-    "write_only_state _architecture _check_optimizer_and_schedule _is_declared _narrowing _optimizer_direction "
+    "write_only_state _architecture _check_optimizer_and_schedule _narrowing _optimizer_direction "
     "_private _terms",
     "LowRankSteps": "adapted_layers first_adapters head head_layers head_places head_sizes is_one_of_ranks "
     "is_transposed low_rank_adapters merged replaces_adapters resized with_factors _check_own_adapters _choose_layers "

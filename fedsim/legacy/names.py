@@ -471,7 +471,7 @@ _SIXTH = (
     ("training.trainer", "core.process.memory", "TASKS_BETWEEN_RETURNS"),
 )
 
-_SEVENTH: tuple[tuple[str, ...], ...] = ()
+_SEVENTH = (("strategies.fedavg_m", "local_rules.corrected", "with_decay"),)
 
 
 class Row(NamedTuple):

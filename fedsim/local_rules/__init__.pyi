@@ -1,5 +1,7 @@
 from .adversarial import Adversarial as Adversarial
 from .adversarial import Ascent as Ascent
+from .corrected import CorrectedSGD as CorrectedSGD
+from .corrected import TrackingSGD as TrackingSGD
 from .curriculum import Curriculum as Curriculum
 from .curriculum import Pacing as Pacing
 from .growing import GrowingBatches as GrowingBatches

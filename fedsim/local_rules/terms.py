@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from fedsim.client import LocalSGD
+from fedsim.client.sgd import override_of_steps
+from fedsim.local_rules.corrected import CorrectedSGD
 from fedsim.local_rules.sam import SAM
 from fedsim.optimizers import AdamW
 
@@ -33,7 +35,8 @@ def terms_of(rules: Iterable[LocalSGD]) -> set[str]:
 def _own_code(rule: LocalSGD) -> set[str]:
     if not rule.redefines(LocalSGD, *_STEP_METHODS):
         return set()
-    if rule._is_declared() and not rule.redefines(LocalSGD, "run", "make_steps"):
+    if override_of_steps(rule) is None and not rule.redefines(LocalSGD, "run", "make_steps"):
         return {"sam" if isinstance(rule, SAM) and rule.rho else "correction"}
-    classes = [each for each in type(rule).__mro__ if each is not LocalSGD and vars(each).keys() & _STEP_METHODS]
+    methods = {*_STEP_METHODS, "corrected_by"}
+    classes = [each for each in type(rule).__mro__ if each not in CorrectedSGD.__mro__ and vars(each).keys() & methods]
     return {each.__name__ for each in classes or [type(rule)]}

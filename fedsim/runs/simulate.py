@@ -206,6 +206,7 @@ def simulate(
 
         pool.open(prepare_training(sim), strategy.jobs, sim.randomness)  # may fail, so before any file is written
         with contextlib.closing(pool):
+            sim.tasks.preparation.note_rules()
             directory = open_directory(out, overwrite, resume)
             recorder = Recorder(directory, settings, identity, checkpoint, record.with_state, warning)
             display = with_progress(sim, observer, progress, announces=config is None)

@@ -22,6 +22,7 @@ from fedsim.problems.sharing import Sharing
 from fedsim.simulation.combination import Combination
 from fedsim.simulation.program import ServerProgram
 from fedsim.strategy import Peers, Strategy
+from fedsim.strategy.base import undeclared_override
 
 
 class Conflict(NamedTuple):
@@ -292,6 +293,15 @@ RULES: dict[str, tuple[Conflict, ...]] = {
                 isinstance(run.privacy, GaussianNoise) and getattr(run.strategy, "weighting", "uniform") != "uniform"
             ),
             "strategy.weighting=samples: must be uniform with privacy, which does not hide numbers of examples",
+        ),
+        Conflict(
+            lambda run: (
+                run.noise_by("server")
+                and not run.strategy.uses_aggregator()
+                and bool(undeclared_override(run.strategy))
+            ),
+            "privacy.noise_by=server: self.aggregator adds the noise; if {strategy} uses the updates only through it, "
+            "declare calls_aggregator = True in its class, or else use noise_by=client",
         ),
         Conflict(
             lambda run: run.noise_by("server") and not run.strategy.uses_aggregator(),

@@ -65,6 +65,7 @@ from fedsim.simulation.selection import Selection
 from fedsim.simulation.state import logger
 from fedsim.simulation.statistics import RunningStatistics, of_widest_holders
 from fedsim.simulation.stop import Stop
+from fedsim.simulation.strategy_checks import StrategyChecks
 from fedsim.simulation.submodels import HELD
 from fedsim.simulation.tasks import LiveTask, whole_numbers
 from fedsim.strategy import Peers, Strategy, Synchronous
@@ -147,6 +148,7 @@ class Simulation(AccountedRun):
         for account in open_accounts(self):
             self.add_account(account)
         self._statistics = RunningStatistics(self.layout, strategy.aggregator)
+        self._checks = StrategyChecks(strategy)
         self._started = False
         self._scheduled = True
         """Whether ``schedule`` was called since the last event."""
@@ -322,6 +324,7 @@ class Simulation(AccountedRun):
         if not replies and not self.strategy.publishes_noise_alone:
             return
         self._check_model(vector)
+        self._checks.before_publishing(self, vector)
         model = vector.clone() if self.layout.size else self.current  # empty models are all the same
         if self.layout.statistics and not isinstance(self.strategy, Peers):
             model[-self.layout.statistics :] = self._next_statistics(replies)
@@ -568,8 +571,9 @@ class Simulation(AccountedRun):
             logger.info("%s", remark)
         if self.pool.how_trained:
             logger.info("clients are trained %s", self.pool.how_trained)
+        self._checks.before_start(self)
         self.strategy.start(self)
-        aggregator = self.strategy.aggregator
+        aggregator = self._checks.aggregator = self.strategy.aggregator
         self._statistics = RunningStatistics(self.layout, aggregator)  # `start` may have set another rule
         if sums_on_arrival(self.strategy, self.selection, self.layout):
             self.tasks.sums = {}
@@ -834,7 +838,8 @@ class Simulation(AccountedRun):
             vars(part).clear()
             for name, value in snapshot[saved].items():
                 object.__setattr__(part, name, value)
-        self._started = True
+        self._started, self._checks.aggregator = True, self.strategy.aggregator
+        self.tasks.preparation.rule_changes.restore(self, snapshot["tasks"].get("has_changed_rule"))
         self.accounts.restore(self, snapshot)
         if self.stopped in vars(self.limits):  # the run may have got other limits since
             self.stopped = None

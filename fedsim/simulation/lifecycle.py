@@ -90,6 +90,9 @@ if TYPE_CHECKING:
 ARRIVAL = int(Phase.ARRIVAL)
 """``Phase.ARRIVAL`` as a plain number, which is faster to look up; every task uses it."""
 
+TWO_FORMS = "two forms of a local step"
+"""The kind of a ``TaskResult.warning``."""
+
 OUTCOMES = {
     "offline": "dropped",
     "dropped": "dropped",
@@ -359,12 +362,15 @@ class Lifecycle:
             result.state = self.client_states.budget.keep(result.state)
         if result.error is not None:
             self._errors[task.id] = result.error
+        if result.warning:
+            self.sim.announce(result.warning, TWO_FORMS)
         task.result = result
         task.group_size = result.group_size
         task.input = None
 
     def _untrained_payload(self, task: TaskInput) -> dict[str, Tensor]:
-        return untrained_payload(self.sim.strategy.jobs[task.job], task, self.sim.randomness)
+        rule = self.preparation.rule_changes.rule_of(task, self.sim.strategy.jobs[task.job])
+        return untrained_payload(rule, task, self.sim.randomness)
 
     # ---- arrival ---------------------------------------------------------------------------------------
 
@@ -775,6 +781,7 @@ class Lifecycle:
             "busy": list(self.of_client.values()),
             "open": list(self._open.values()),
             "started": self.preparation.started,
+            "has_changed_rule": self.preparation.rule_changes.has_changed,
             "untrained": self._untrained,
             "next_id": self._next_id,
             "sums": self.sums,

@@ -25,6 +25,7 @@ from fedsim.devices import System
 from fedsim.problems.architectures import architectures_of, part_of_job, trains_part
 from fedsim.problems.base import details_of
 from fedsim.simulation.accounts import AccountedRun
+from fedsim.simulation.rule_changes import RuleChanges
 from fedsim.simulation.state import ClientStates, weakly
 from fedsim.simulation.submodels import Submodel
 from fedsim.simulation.task_flops import TaskFlops
@@ -54,6 +55,7 @@ class Preparation:
     def __init__(self, sim: AccountedRun, client_states: ClientStates) -> None:
         self.sim, self.client_states = weakly(sim), client_states
         layout, jobs = sim.layout, sim.strategy.jobs
+        self.rule_changes = RuleChanges(sim.strategy)
         self.narrowings = {job: part_of_job(sim.problem, rule) for job, rule in jobs.items() if trains_part(rule)}
         """The models of the jobs that do not train the whole one."""
         self.architecture_of = sim.architecture_of if architectures_of(sim.problem) else None
@@ -85,6 +87,10 @@ class Preparation:
         """Results of :meth:`_steps_and_samples` for jobs in ``_standard_jobs``, by settings of the rule, number of the
         client's examples, and requested steps."""
 
+    def note_rules(self) -> None:
+        """Count changes of the local rules from now on, because the pool has just got them."""
+        self.rule_changes = RuleChanges(self.sim.strategy)
+
     def prepare(self, tasks: Sequence[LiveTask], train_now: Callable[[LiveTask], None]) -> None:
         """Prepare all tasks that start in one instant.
 
@@ -94,6 +100,7 @@ class Preparation:
                 train (``trains_at_dispatch``).
         """
         copies: dict[int | str, Tensor] = {}
+        self.rule_changes.update(self.sim)
         rules = self.sim.strategy.jobs
         for job, rule in rules.items():
             of_job = tasks if len(rules) == 1 else [task for task in tasks if task.arguments.job == job]
@@ -167,7 +174,10 @@ class Preparation:
             state = self.client_states.held(client)
             state = {name: x for name, x in state.items() if name not in rule.write_only_state}
             state = state if part is None else part.cut(state)
-            task.input = TaskInput(task.id, client, earlier_tasks, job, start, message, state, rate, task.steps)
+            numbers = self.rule_changes.numbers[job]
+            task.input = TaskInput(
+                task.id, client, earlier_tasks, job, start, message, state, rate, task.steps, numbers=numbers
+            )
 
     def _message(self, task: LiveTask, copies: dict[int | str, Tensor]) -> dict[str, Tensor]:
         """Return copies of the tensors that the strategy sends with a task, so that it can change the originals later.

@@ -42,7 +42,7 @@ class Asynchronous(Strategy):
                 fed.dispatch(clients, steps=self.local_steps(fed, clients))
 
     @override
-    def _allowed_clients(self, fed: Federation) -> tuple[int, str, float]:
+    def _fedsim_allowed_clients(self, fed: Federation) -> tuple[int, str, float]:
         return self.concurrency or fed.cohort, "strategy.concurrency", 1
 
     def local_steps(self, fed: Federation, clients: Integers) -> Integers | None:

@@ -16,6 +16,7 @@ from fedsim.client import LocalSGD
 from fedsim.core.arguments import Recorded
 from fedsim.core.errors import ConfigError
 from fedsim.core.introspection import Overridable
+from fedsim.core.shortcuts import Override, ending_override
 from fedsim.federation import Federation, Reply, Task, Timer
 
 Integers = NDArray[np.int64]
@@ -61,13 +62,18 @@ class Strategy(Overridable, Recorded):
     """The rule that combines updates. It is a copy of the argument, because it may have state, too."""
     calls_aggregator: ClassVar[bool] = False
     """True if ``aggregate`` or ``on_reply`` of this class calls ``self.aggregator``; False rejects all rules but the
-    mean. A subclass that overrides one of these methods must state it again."""
+    mean. If a subclass overrides one of these methods, the run checks that it still calls the aggregator. For noise
+    by the server, the subclass must also state this again."""
     all_clients_participate: ClassVar[bool] = False
     """True if every client takes part in every round, so that the run's ``cohort`` has no effect."""
     _trains_at_once: ClassVar[str] = ""
     """``all`` or ``cohort``: the clients that may have a task at the same time; empty if this is not stated."""
     _fedsim_publishes_each_update: ClassVar[bool] = False
     """True if every task in flight may have another version of the model; for the estimate of a run's memory."""
+    _fedsim_state: ClassVar[str] = ""
+    """Attributes in which this class keeps its state; for a warning if a subclass puts a hyperparameter there."""
+    _fedsim_acts_through: ClassVar[tuple[tuple[str, str], ...]] = ()
+    """Settings, each with the dotted path of the number that the method computes with; for a warning if they differ."""
     clients_compute_model: ClassVar[bool] = False
     """True if clients do not download the model, but compute it from all earlier messages of the server. They cannot
     miss a round, so devices that go offline or drop out are rejected."""
@@ -117,17 +123,13 @@ class Strategy(Overridable, Recorded):
         if aggregator is not None and not isinstance(aggregator, Mean):
             raise ConfigError(f"aggregator={aggregator!r}: must be a Mean object")
         self.aggregator = copy.deepcopy(aggregator) if aggregator is not None else Mean()
-        if type(self.aggregator) is not Mean and not self.uses_aggregator():
+        if type(self.aggregator) is not Mean and not self.uses_aggregator() and not undeclared_override(self):
             name, rule = type(self).__name__, type(self.aggregator).__name__
             raise ConfigError(f"aggregator={rule}: {name} {self.no_aggregator_reason}; use the mean")
 
     def uses_aggregator(self) -> bool:
-        """Return whether the strategy combines updates by ``self.aggregator``."""
-        # `calls_aggregator` describes the methods of the class that sets it. If a subclass overrides one of these and
-        # does not set it again, the new method counts as one that does not call the aggregator.
-        names = {"calls_aggregator", "aggregate", "on_reply"}
-        decisive = next(each for each in type(self).__mro__ if names & vars(each).keys())
-        return bool(vars(decisive).get("calls_aggregator", False))
+        """Return whether the strategy declares that it combines updates by ``self.aggregator``."""
+        return bool(type(self).calls_aggregator) and _override_of_aggregation(self) is None
 
     @property
     def publishes_noise_alone(self) -> bool:
@@ -183,7 +185,7 @@ class Strategy(Overridable, Recorded):
         """Return how many updates the strategy usually combines into one model."""
         return fed.cohort
 
-    def _allowed_clients(self, fed: Federation) -> tuple[int, str, float] | None:
+    def _fedsim_allowed_clients(self, fed: Federation) -> tuple[int, str, float] | None:
         """Return the fields of :class:`~fedsim.core.concurrency.Allowance`; None if they are not stated."""
         if self.all_clients_participate or self._trains_at_once == "all":
             return fed.clients, "", 1
@@ -304,7 +306,7 @@ class Strategy(Overridable, Recorded):
         ``fed.publish`` must use all these replies.
 
         A subclass that overrides one of the :attr:`methods_with_replies` gets all tensors, unless it defines this
-        method again.
+        method again. In a copy of a class, delete this method if you edit how the updates are used.
         """
         return {}
 
@@ -355,3 +357,15 @@ class Strategy(Overridable, Recorded):
         ``local.keep_model=true`` and with local rules such as ``local=ditto``.
         """
         return fed.client_states("own")
+
+
+def undeclared_override(strategy: Strategy) -> Override | None:
+    """Return a user's method that may call the aggregator without declaring it; None if a base class rules that out."""
+    found = _override_of_aggregation(strategy)
+    stating = next(each for each in type(strategy).__mro__ if "calls_aggregator" in vars(each))
+    return found if found and found.is_users and (strategy.calls_aggregator or stating is Strategy) else None
+
+
+def _override_of_aggregation(strategy: Strategy) -> Override | None:
+    methods = "aggregate", "on_reply"
+    return ending_override(type(strategy), methods, "calls_aggregator", described=(), covers_bases=True)

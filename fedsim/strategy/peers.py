@@ -13,6 +13,7 @@ from fedsim.aggregation import only_uniform
 from fedsim.client import LocalSGD
 from fedsim.core.checks import check_bool
 from fedsim.core.errors import ConfigError
+from fedsim.core.shortcuts import Override, ending_override
 from fedsim.federation import Federation, Reply
 from fedsim.strategy.base import Strategy
 from fedsim.topology import Ring, Topology
@@ -54,6 +55,7 @@ class Peers(Strategy):
     all_clients_participate = True
     has_server = False
     no_server_reason = "has no server"
+    _fedsim_state = "models replies in_round mixing gossip_steps finished"
     _fedsim_trained: Tensor | None = None
     """``models`` with the updates that have arrived; None if the replies have these, and during the gossip steps."""
 
@@ -213,10 +215,10 @@ class Peers(Strategy):
         return {"global": fed.model, "nodes": self.models}
 
 
+def override_in_round(strategy: Peers) -> Override | None:
+    """Return a user's method that is called during a round; None without any."""
+    return ending_override(strategy, METHODS_IN_ROUND)
+
+
 def _avoids_copies(strategy: Peers, fed: Federation) -> bool:
-    """Return whether the model is large, and ``METHODS_IN_ROUND`` are fedsim's, also those that ``super()`` reaches."""
-    return fed._has_large_model and all(
-        members[name] is members.get("_originals", {}).get(name)  # only fedsim's classes have originals
-        for members in map(vars, (strategy, *type(strategy).__mro__))
-        for name in METHODS_IN_ROUND.intersection(members)
-    )
+    return fed._has_large_model and override_in_round(strategy) is None

@@ -85,6 +85,7 @@ class Synchronous(Strategy, ABC):
     """False if clients do not need the model, because :meth:`message` contains all that they need."""
     start_model: Tensor | None = None
     """The model ``[d]`` from which clients start; None for the current one."""
+    _fedsim_state = "draws"
     _asked: Integers | None = None
     """The clients of this round, ``[k]``."""
 
@@ -129,7 +130,7 @@ class Synchronous(Strategy, ABC):
             found["selection"] = f"with round.sampling={self.sampling}"
         if self.sampling == "online":
             found["cohort"] = "with round.sampling=online"
-        if self.round.deadline is None and self.round.over_selection == 1:
+        if _round_of(self).deadline is None and _round_of(self).over_selection == 1:
             found["round.stragglers"] = "with round.deadline=null round.over_selection=1.0"
         return found
 
@@ -172,7 +173,7 @@ class Synchronous(Strategy, ABC):
         The privacy guarantee is stronger then, because the sampling is random.
         """
         # After a deadline, clients may be busy with an earlier round, and a round may end without any update.
-        return self.sampling == "binomial" and self.round.deadline is None
+        return self.sampling == "binomial" and _round_of(self).deadline is None
 
     @override
     def updates_at_once(self, fed: Federation) -> int:
@@ -182,24 +183,24 @@ class Synchronous(Strategy, ABC):
     def planned_workload(self, rounds: int, cohort: int, clients: Integers, edge_of: Integers | None) -> Workload:
         asked = len(clients) if self.sampling == "online" else min(len(clients), self._over_selected(cohort))
         workload = super().planned_workload(rounds, asked, clients, edge_of)
-        return workload._replace(steps_vary=self.round.partial_work > 0)
+        return workload._replace(steps_vary=_round_of(self).partial_work > 0)
 
     @override
-    def _allowed_clients(self, fed: Federation) -> tuple[int, str, float]:
+    def _fedsim_allowed_clients(self, fed: Federation) -> tuple[int, str, float]:
         if self.sampling == "online" or self.all_clients_participate:
             return fed.clients, "", 1
-        return self._over_selected(fed.cohort), "cohort", self.round.over_selection
+        return self._over_selected(fed.cohort), "cohort", _round_of(self).over_selection
 
     @override
     def _fedsim_cutoff(self) -> Cutoff | None:
         # Late updates must be trained, because they count in the training loss.
-        if self.redefines(Synchronous, "schedule") or self.round.stragglers != "cancel":
+        if self.redefines(Synchronous, "schedule") or _round_of(self).stragglers != "cancel":
             return None
-        return Cutoff(self._needed_updates - len(self._replies), self.round.deadline)
+        return Cutoff(self._needed_updates - len(self._replies), _round_of(self).deadline)
 
     def _over_selected(self, cohort: int) -> int:
         # 10 * 1.1 is 11.000000000000002: round the product before taking the ceiling.
-        return math.ceil(round(self.round.over_selection * cohort, 9))
+        return math.ceil(round(_round_of(self).over_selection * cohort, 9))
 
     def dispatch(self, fed: Federation, clients: Integers) -> list[int]:
         """Give the clients of this round ``[k]`` their tasks, and return the ids of the tasks.
@@ -251,7 +252,7 @@ class Synchronous(Strategy, ABC):
         """End the current round, if there is one, and publish the result of :meth:`aggregate` or noise alone."""
         if self._running:
             self._completed += 1
-        if self.round.stragglers == "cancel":
+        if _round_of(self).stragglers == "cancel":
             for task in sorted(self._awaited):
                 fed.cancel(task)
         replies, self._replies = self._replies, []
@@ -273,18 +274,18 @@ class Synchronous(Strategy, ABC):
         if len(clients):
             self._awaited = set(self.dispatch(fed, clients))
         self._running = bool(self._awaited)
-        if self._running and self.round.deadline is not None:
-            fed.timer(fed.ready_at + self.round.deadline, ("round deadline", self.draws))
+        if self._running and (deadline := _round_of(self).deadline) is not None:
+            fed.timer(fed.ready_at + deadline, ("round deadline", self.draws))
 
     def steps_of_round(self, fed: Federation, clients: Integers) -> Integers | None:
         """Return :meth:`local_steps`, reduced for clients that make only some of them (``round.partial_work``)."""
         steps = self.local_steps(fed, clients)
-        if not self.round.partial_work:
+        if not _round_of(self).partial_work:
             return steps
         if steps is None:
             steps = self.jobs["train"].local_steps(clients, fed.samples[clients])
         uniform = fed.rng("partial work", self.draws, clients).uniform(2)  # [k, 2]
-        is_partial = uniform[:, 0] < self.round.partial_work
+        is_partial = uniform[:, 0] < _round_of(self).partial_work
         return np.where(is_partial, np.ceil(uniform[:, 1] * steps), steps).astype(np.int64)
 
     def _draw_clients(self, fed: Federation) -> Integers:
@@ -304,3 +305,13 @@ class Synchronous(Strategy, ABC):
         # A private aggregator ignores the updates of a repeated draw, because its guarantee assumes a single draw.
         self.aggregator.redrawn = attempt > 0
         return selected
+
+
+def _round_of(strategy: Synchronous) -> Round:
+    """Return ``strategy.round``, which a subclass may have taken for a counter."""
+    if not hasattr(strategy.round, "deadline"):
+        raise ConfigError(
+            f"{type(strategy).__name__}.round={strategy.round!r}: must stay the Round object with the settings of a "
+            "round; use another name, or read the number of rounds from fed.round"
+        )
+    return strategy.round

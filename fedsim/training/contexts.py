@@ -35,6 +35,10 @@ LARGE = 2**18
 """From this number of parameters, a step with extra terms is made in place, see :mod:`fedsim.training.large_steps`."""
 
 
+class CorrectionTypeError(TypeError):
+    """``as_correction`` has returned another type."""
+
+
 class StackContext(Context):
     """The context of a stack: the inputs of its tasks, and the operations that a local rule needs to train them.
 
@@ -449,5 +453,7 @@ def _declared(x: Tensor, terms: StepTerms, declare: Callable[[], Correction | No
     """Return the correction that a rule declares; None if it has none that C can apply to the steps of ``x``."""
     correction = declare()
     if not isinstance(correction, Correction | None):
-        raise TypeError(f"as_correction must return a fedsim.Correction or None, not a {type(correction).__name__}")
+        raise CorrectionTypeError(
+            f"as_correction must return a fedsim.Correction or None, not a {type(correction).__name__}; or delete it"
+        )
     return correction if correction is not None and NativeEngine.can_correct(x, terms, correction) else None

@@ -34,7 +34,7 @@ from typing_extensions import override
 from fedsim.client import Context, LocalSGD, StepTerms
 from fedsim.communication.example_privacy import PrivateSteps, ReadsExamplesError, sampling_rate
 from fedsim.core.randomness import Randomness, seeded
-from fedsim.core.vectors import aligned_stack, is_aligned
+from fedsim.core.vectors import aligned_stack, is_aligned, row_norms
 from fedsim.problems import Problem
 from fedsim.problems.gradients.layers import Chain
 from fedsim.problems.gradients.stackable import StackableModule
@@ -280,7 +280,7 @@ class _SingleTask(_PrivateContext, ProblemContext):
         at_once = max(1, NUMBERS_AT_ONCE // x.shape[1])
         for first in range(0, len(drawn[0]), at_once):
             gradients = project(self._of_examples(x[0].detach(), drawn[0][first : first + at_once])).to(dtype)
-            factors = _factors(torch.linalg.vector_norm(gradients, dim=1), self._clip)
+            factors = _factors(row_norms(gradients)[:, 0], self._clip)
             total += factors @ (gradients if factors.all() else gradients.nan_to_num(0.0, 0.0, 0.0))
         # As without privacy, the change comes before the step, and an update still refers to `start`.
         is_start = self._writable_start is not None and x.data_ptr() == self._writable_start.data_ptr()
@@ -327,7 +327,7 @@ class PrivateTrainer(GroupTrainer):
 
     @override
     def prepare_alone(self, task: TaskInput) -> None:
-        info = self._rules[task.job]
+        info = self._info(task)
         info.is_tried = info.mixes_rows = True  # secret noise would fail the trial
         if self.engines:
             self._engine_for(self._make_batches([task]).padded_size)
@@ -335,7 +335,7 @@ class PrivateTrainer(GroupTrainer):
     @override
     def _make_batches(self, tasks: Sequence[TaskInput]) -> StackBatches:
         batches = super()._make_batches(tasks)
-        if self._rules[tasks[0].job].rule.batch_size is not None:  # three standard deviations above the mean
+        if self._info(tasks[0]).rule.batch_size is not None:  # three standard deviations above the mean
             batches.padded_size = 4 * math.ceil((batches.padded_size + 3 * math.sqrt(batches.padded_size)) / 4)
         batches.examples_of = None  # so that no epochs are shuffled
         return batches
@@ -352,7 +352,7 @@ class PrivateTrainer(GroupTrainer):
             context.vectorised = self._vectorised
             if self._may_constrain and isinstance(self.problem, Supervised):
                 context.constraining = self.problem
-        context.protect(self._private, self._rules[tasks[0].job].rule.batch_size)
+        context.protect(self._private, self._info(tasks[0]).rule.batch_size)
         return context
 
 
@@ -365,7 +365,7 @@ class _Trial(GroupTrainer):
     @override
     def _context_for_engine(self, tasks: Sequence[TaskInput], batches: StackBatches) -> _PrivateContext:
         context = _SingleTask(tasks, batches, self.randomness, self.device, self.problem)
-        context.protect(self._rules[tasks[0].job].rule._private, 1)
+        context.protect(self._info(tasks[0]).rule._private, 1)
         vars(context)["_draw"] = lambda row: np.zeros(1, dtype=np.int64)
         context.message = defaultdict(partial(torch.zeros_like, context.start[:, : self.message_size]))
         return context

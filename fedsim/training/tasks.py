@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
+from fedsim.client.numbers import Numbers
 from fedsim.core.errors import TaskError
 
 
@@ -34,6 +35,8 @@ class TaskInput:
     """Learning rate."""
     steps: int
     """Number of local steps."""
+    numbers: Numbers = field(default=(), kw_only=True)
+    """The numbers of the local rule that the strategy has changed since the pool got the rule."""
 
 
 class Measurements(NamedTuple):
@@ -70,6 +73,8 @@ class TaskResult:
     """The mean loss of the mini-batches, each before its step; None if it is not known."""
     is_update: bool = field(default=True, kw_only=True)
     """False if the reply is no result of local training, such as that to a Flower app's evaluation or query."""
+    warning: str = field(default="", kw_only=True)
+    """What the trial of the local rule has found. The run shows it once."""
 
 
 def out_of_memory_message(tasks: int) -> str:

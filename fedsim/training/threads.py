@@ -177,7 +177,7 @@ class ThreadedTrainer(Trainer):
             self._trainers.append(trainer)
             if not self.engines:  # the first trainer tries whether the rule keeps values between tasks
                 for job in jobs:
-                    trainer.prepare_alone(replace(task, job=job))
+                    trainer.prepare_alone(replace(task, job=job, numbers=()))
         if not is_first or self._copy is None:
             return
         # A TrainerByJob trains copies on any thread, so these have been checked.
@@ -211,7 +211,7 @@ class ThreadedTrainer(Trainer):
 
     def _batch_size(self, task: TaskInput) -> int:
         samples = int(self._problem.samples[task.client])
-        return min(self._jobs[task.job].batch_size or samples, samples)
+        return min(int(dict(task.numbers).get("batch_size", self._jobs[task.job].batch_size) or samples), samples)
 
     def _thread_count(self, group: Sequence[TaskInput]) -> int:
         """Return how many threads train a group faster than fewer, and fit into memory."""

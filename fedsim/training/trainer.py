@@ -21,7 +21,6 @@ Where stacks would change results, each task is trained alone.
 from __future__ import annotations
 
 import copy
-import itertools
 import math
 from bdb import BdbQuit
 from collections.abc import Mapping, Sequence
@@ -35,7 +34,8 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.client import LocalSGD
-from fedsim.client.sgd import TRAINING_METHODS
+from fedsim.client.numbers import Numbers, unplanned, with_numbers
+from fedsim.client.sgd import TRAINING_METHODS, has_users_correction
 from fedsim.core.errors import ConfigError, TaskError, error_text, warn_once
 from fedsim.core.gpu import reproducible
 from fedsim.core.process import HeapGaps, keep_freed_vectors
@@ -53,6 +53,7 @@ from fedsim.training.interfaces import Engine, EqualBits, Trainer
 from fedsim.training.native import NativeEngine
 from fedsim.training.stacks import finite_rows, on_device, split_rows
 from fedsim.training.tasks import TaskInput, TaskResult, out_of_memory_message
+from fedsim.training.trials import TRIAL_RATE, are_equal, copy_for_trial, forms_agree, other_task, warning_of_two_forms
 
 STACK_SEED = 0
 """Seed of the global random generators while a stack of several tasks is trained."""
@@ -76,6 +77,10 @@ class RuleInfo:
     """Whether a task gets a different result if other tasks are in the same stack."""
     draws_globally: bool = False
     """Whether the rule has drawn from a global random generator in a stack of several tasks."""
+    is_compared: bool = False
+    """Whether :meth:`GroupTrainer._compare_forms` has tried the rule."""
+    warning: str = ""
+    """As in :class:`TaskResult`."""
 
 
 class GroupTrainer(Trainer):
@@ -126,6 +131,9 @@ class GroupTrainer(Trainer):
                 code += problem.computing_objects()
             overrides_training = rule.redefines(LocalSGD, *TRAINING_METHODS)
             self._rules[name] = RuleInfo(rule, overrides_training, needs_seeding(*code), is_tried=keeps_nothing)
+        self._untried = {name: replace(info) for name, info in self._rules.items()}
+        self._changed: dict[tuple[str, Numbers], RuleInfo] = {}
+        """The rules of recent tasks with other numbers. Each is tried, as a factor of 0 may hide a term."""
         self._engines_by_size: dict[int, tuple[Engine, int]] = {}
         """For each batch size the engine, and the number of tasks in the largest stack."""
         self._minimum_group_size = 1
@@ -147,20 +155,32 @@ class GroupTrainer(Trainer):
                 tasks.sort(key=lambda task: -task.steps if self.problem.samples[task.client] else 0)
                 for task, result in zip(tasks, self._train_compatible(tasks), strict=True):
                     results[task.id] = result
+        if self._changed:
+            self._changed = {(task.job, unplanned(task.numbers)): self._info(task) for task in group}
         return [results[task.id] for task in group]
+
+    def _info(self, task: TaskInput) -> RuleInfo:
+        """Return the rule of a task, with all its numbers but the learning rate and the steps."""
+        if not task.numbers or not (numbers := unplanned(task.numbers)):
+            return self._rules[task.job]
+        if (task.job, numbers) not in self._changed:
+            first = self._untried[task.job]
+            is_tried = first.is_tried or not self.engines  # there are no stacks whose rows it could mix
+            self._changed[task.job, numbers] = replace(first, rule=with_numbers(first.rule, numbers), is_tried=is_tried)
+        return self._changed[task.job, numbers]
 
     @override
     def prepare_alone(self, task: TaskInput) -> None:
-        info = self._rules[task.job]
+        info = self._info(task)
         if not info.is_tried:  # the trial only decides whether tasks may share a stack
             info.is_tried, info.mixes_rows = True, info.runs_user_code
         if self.engines:
             self._engine_for(self._stack_key(task)[1])
 
     def _stack_key(self, task: TaskInput) -> tuple[Any, ...]:
-        """Return a key that is equal for tasks that may share a stack: job, size of batches, and shapes of tensors."""
-        batch_size = self._rules[task.job].rule.batch_size
-        key = task.job, padded_size(batch_size, int(self.problem.samples[task.client]))
+        """Return a key that is equal for tasks that may share a stack: rule, size of batches, and shapes of tensors."""
+        batch_size = self._info(task).rule.batch_size
+        key = task.job, padded_size(batch_size, int(self.problem.samples[task.client])), task.numbers
         if not task.message and not task.state:
             return key
         tensors = [*task.message.items(), *task.state.items()]
@@ -168,9 +188,11 @@ class GroupTrainer(Trainer):
 
     def _train_compatible(self, tasks: list[TaskInput]) -> list[TaskResult]:
         """Return the results of tasks with the same :meth:`_stack_key`, trained in as few stacks as possible."""
-        info = self._rules[tasks[0].job]
+        info = self._info(tasks[0])
         batches = self._make_batches(tasks)
         try:
+            if not info.is_compared:
+                self._compare_forms(info, tasks[0])
             if not info.is_tried:
                 info.is_tried = True
                 info.mixes_rows = info.runs_user_code and self.problem.trains and self._mixes_rows(info.rule, tasks[0])
@@ -191,7 +213,7 @@ class GroupTrainer(Trainer):
 
     def _make_batches(self, tasks: Sequence[TaskInput]) -> StackBatches:
         """Return the batches of tasks with the same :meth:`_stack_key`."""
-        rule = self._rules[tasks[0].job].rule
+        rule = self._info(tasks[0]).rule
         numbers = np.array([(task.client, task.earlier_tasks, task.steps) for task in tasks])
         clients, earlier_tasks, steps = np.ascontiguousarray(numbers.T)
         samples = self.problem.samples[clients]
@@ -236,14 +258,14 @@ class GroupTrainer(Trainer):
         If client code raises an exception or draws from a global random generator, each task is trained again alone.
         This shows to which task the exception belongs, and makes the random numbers independent of the other tasks.
         """
-        info, rows = self._rules[tasks[0].job], tasks
+        info, rows = self._info(tasks[0]), tasks
         if len(tasks) == 1 and self._needs_second_row(info):
             rows = tasks * 2
             batches = self._make_batches(rows)
         context = self._make_context(rows, batches)
         try:
             with self._seeded(info, tasks), collecting(context.step_losses if self._has_losses else None):
-                rule = copy.copy(info.rule)  # if the rule changes its attributes, other tasks must not get them
+                rule = with_numbers(info.rule, tasks[0].numbers)  # a copy, so that other tasks miss what it assigns
                 payload = on_device(context.run(rule), "cpu")
                 drawn = len(tasks) > 1 and info.runs_user_code and has_drawn(STACK_SEED, self.device)
             if not drawn:
@@ -369,13 +391,16 @@ class GroupTrainer(Trainer):
             finite = [None] * rows  # the statistics have not been checked
             for row in range(rows):
                 payloads[row], states[row] = self._split_private(payloads[row], states[row], context, row)
-        elif finite is None or self._rules[tasks[0].job].overrides_training:  # the rule may change checked tensors
+        elif finite is None or self._info(tasks[0]).overrides_training:  # the rule may change checked tensors
             finite = finite_rows(payload, rows)
         steps: list[int] = context.steps.tolist()
         group_size = max(len(tasks), self._minimum_group_size)
         losses = context.step_losses.means() if self._has_losses else [None] * rows
+        warning = self._info(tasks[0]).warning
         return [
-            TaskResult(payloads[row], states[row], steps[row], group_size, finite[row], loss=losses[row])
+            TaskResult(
+                payloads[row], states[row], steps[row], group_size, finite[row], loss=losses[row], warning=warning
+            )
             for row in range(len(tasks))
         ]
 
@@ -405,7 +430,7 @@ class GroupTrainer(Trainer):
         fatal, text = is_memory_error(error), error_text(error)
         if fatal:
             text = f"{out_of_memory_message(self._minimum_group_size)} ({text})"
-        kind = type(self._rules[task.job].rule)
+        kind = type(self._info(task).rule)
         task_error = TaskError(
             f"{kind.__name__} raised {type(error).__name__}: {text} "
             f"(client {task.client}, task {task.id}, job '{task.job}', local step {step})",
@@ -417,6 +442,31 @@ class GroupTrainer(Trainer):
         return TaskResult({}, {}, 0, self._minimum_group_size, error=task_error)
 
     # ---- the trial of users' rules ---------------------------------------------------------------
+
+    def _compare_forms(self, info: RuleInfo, task: TaskInput) -> None:
+        """Let a user's rule follow its ``direction``, unless its compiled steps give the same result in a trial."""
+        info.is_compared, rule = True, info.rule
+        if rule._fedsim_follows_direction or not has_users_correction(rule):
+            return
+        if (client := self._largest_compiled_client(rule)) is None:
+            return
+        # Each worker has another first task, and all must come to the same result. So only its shapes are used.
+        start, trial = self.problem.initial(), other_task(task, factor=0)
+        trial.state.pop(PRIVATE, None)
+        trial = replace(trial, client=client, earlier_tasks=0, start=start, lr=TRIAL_RATE, steps=MAX_TRIAL_STEPS)
+        if not (agree := forms_agree(rule, start, lambda each: self._last_result(each, [trial], with_change=True))):
+            info.rule, info.warning = copy.copy(rule), "" if agree is None else warning_of_two_forms(rule)
+            info.rule._fedsim_follows_direction = True
+
+    def _largest_compiled_client(self, rule: LocalSGD) -> int | None:
+        """Return the largest client whose steps C may make; None if there is none."""
+        samples = self.problem.samples
+        if not self.engines:
+            return int(samples.argmax()) if self.steps_in_c else None
+        for count in np.unique(samples[samples > 0])[::-1].tolist():
+            if isinstance(self.engines[0], NativeEngine) and self.engines[0].suits(padded_size(rule.batch_size, count)):
+                return int((samples == count).argmax())
+        return None
 
     def _mixes_rows(self, rule: LocalSGD, task: TaskInput) -> bool:
         """Return whether a task gets a different result from a user's rule if other tasks are in the same stack.
@@ -440,15 +490,11 @@ class GroupTrainer(Trainer):
         if self._depends_on_stack(rule, task):
             return True
         # Messages and states usually begin as zeros, and `v / (v.norm() + eps)` is then zero in any stack.
-        return bool(self.engines and (task.message or task.state)) and self._depends_on_stack(rule, _other_task(task))
+        return bool(self.engines and (task.message or task.state)) and self._depends_on_stack(rule, other_task(task))
 
     def _depends_on_stack(self, rule: LocalSGD, task: TaskInput) -> bool:
         """Return the result of the test in :meth:`_mixes_rows` for one task."""
-        other = _other_task(task)
-        try:
-            rule = copy.deepcopy(rule)
-        except Exception:  # user code may raise anything
-            rule = copy.copy(rule)
+        other, rule = other_task(task), copy_for_trial(rule)
         with_copy = [task, task] if self.engines else [task]
         try:
             first, again = self._last_result(rule, with_copy), self._last_result(rule, with_copy)
@@ -459,22 +505,23 @@ class GroupTrainer(Trainer):
             return False
         if not self._exact:
             return not all(torch.allclose(a, b, rtol=1e-2, atol=1e-4) for a, b in zip(first, with_others, strict=True))
-        if not _are_equal(first, again):
+        if not are_equal(first, again):
             raise TaskError(
                 f"{type(rule).__name__} gives two results for one task, so it (or the problem) keeps something between "
                 "tasks, which would leak from client to client; keep it in ctx.state, defined by initial_state()",
                 task.id,
                 fatal=True,
             )
-        return not _are_equal(first, with_others)
+        return not are_equal(first, with_others)
 
-    def _last_result(self, rule: LocalSGD, tasks: list[TaskInput]) -> list[Tensor]:
-        """Train a stack, and return the tensors in the payload and in the state of its last task."""
+    def _last_result(self, rule: LocalSGD, tasks: list[TaskInput], with_change: bool = False) -> list[Tensor]:
+        """Train a stack, and return the payload and state of its last task, optionally after its change of ``x``."""
         context = self._make_context(tasks, self._make_batches(tasks))
         with seeded(STACK_SEED, self.device):
             payload = on_device(context.run(copy.copy(rule)), "cpu")
         result = self._make_results(tasks, payload, context)[-1]
-        return [*result.payload.values(), *result.state.values()]
+        change = [context.change(context.end)[-1]] if with_change else []
+        return [*change, *result.payload.values(), *result.state.values()]
 
 
 def _gains_from_reuse(rule: LocalSGD) -> bool:
@@ -489,25 +536,3 @@ def is_memory_error(error: BaseException) -> bool:
         return True
     text = error_text(error)
     return isinstance(error, RuntimeError) and ("can't allocate memory" in text or "not enough memory" in text)
-
-
-def _other_task(task: TaskInput) -> TaskInput:
-    """Return a task whose tensors have other values of similar magnitude; integers stay as they are."""
-    divisors = itertools.count(1)  # with equal offsets, a difference such as `c - c_i` would stay zero
-
-    def changed(tensor: Tensor) -> Tensor:
-        return 1.5 * tensor + 0.01 / next(divisors) if tensor.is_floating_point() else tensor
-
-    return replace(
-        task,
-        start=changed(task.start),
-        message={name: changed(tensor) for name, tensor in task.message.items()},
-        state={name: changed(tensor) for name, tensor in task.state.items()},
-    )
-
-
-def _are_equal(one: Sequence[Tensor], other: Sequence[Tensor]) -> bool:
-    """Return whether tensors have equal values; NaN counts as 0, infinity as the largest number."""
-    return len(one) == len(other) and all(
-        torch.equal(a.nan_to_num(), b.nan_to_num()) for a, b in zip(one, other, strict=True)
-    )

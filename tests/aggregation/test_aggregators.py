@@ -226,15 +226,6 @@ def test_rules_are_rejected_where_a_mean_is_needed() -> None:
         distance(FedAvg(aggregator=Krum(selected=11)))
 
 
-def test_a_subclass_with_its_own_aggregation_must_say_that_it_uses_the_rule() -> None:
-    class Own(FedAvg):
-        def aggregate(self, fed: fedsim.Federation, replies: Any) -> Tensor:
-            return fed.model + fedsim.mean_update(replies, "samples")
-
-    with pytest.raises(ConfigError, match=r"^aggregator=Median: Own needs the weighted mean"):
-        Own(aggregator=Median())
-
-
 def test_the_mean_changes_no_bit() -> None:
     """FedAvg with a trimmed mean that trims nothing is FedAvg, apart from the order of additions."""
     problem = {"problem": Quadratic(dimension=5), "clients": 10, "cohort": 10, "stop": Stop(rounds=5), "eval_every": 0}

@@ -47,7 +47,8 @@ def test_fedsim_never_imports_strategies() -> None:
 def test_strategies_import_only_public_names() -> None:
     for path in ROOT.glob("strategies/*.py"):
         ours = [name for name in imports(path) if name.split(".")[0] == "fedsim"]
-        assert set(ours) <= {"fedsim"}, path
+        assert all(name == "fedsim" or name.startswith("fedsim.strategies.") for name in ours), path
+        assert "\nfrom ." not in path.read_text(), "a copy of the file could not import this"
 
 
 def test_public_names_are_what_they_say() -> None:

@@ -77,7 +77,8 @@ KNOWN_WEIGHTS: dict[str, Callable[..., fedsim.Run]] = {
     "unbiased": lambda **more: simulate(FedBuff(LOCAL, unbiased=True, staleness="constant"), **more),
     "scaffold": lambda **more: simulate(Scaffold(LOCAL, weighting="samples"), **more),
     "fedavg_m": lambda **more: simulate(FedAvgMomentumVR(LOCAL), **more),
-    "scaffold_m": lambda **more: simulate(ScaffoldMomentumVR(LOCAL), **more),
+    "scaffold_m": lambda **more: simulate(ScaffoldMomentum(LOCAL), **more),
+    "scaffold_m_vr": lambda **more: simulate(ScaffoldMomentumVR(LOCAL), **more),
     "fedau": lambda **more: simulate(FedAU(LOCAL, cutoff=2), system=SOMETIMES, **more),
     "known": lambda **more: simulate(KnownProbability(LOCAL), system=SOMETIMES, **more),
     "fedadmm": lambda **more: simulate(
@@ -102,7 +103,7 @@ OTHER_WEIGHTS: dict[str, Callable[..., fedsim.Run]] = {
 RUNS = KNOWN_WEIGHTS | OTHER_WEIGHTS
 
 
-@pytest.mark.sample(2)
+@pytest.mark.oracle
 @pytest.mark.parametrize("name", RUNS)
 def test_a_running_sum_gives_the_model_of_a_sum_at_the_end(name: str, enlarge: Callable[[], None]) -> None:
     summed = Summed()

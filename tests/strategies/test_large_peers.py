@@ -70,7 +70,7 @@ RUNS: dict[str, Callable[..., fedsim.Run]] = {
 }
 
 
-@pytest.mark.sample(3)
+@pytest.mark.oracle
 @pytest.mark.parametrize("name", RUNS)
 def test_saving_memory_changes_no_bit(name: str, enlarge: Callable[[], None]) -> None:
     expected = outcome(RUNS[name]())

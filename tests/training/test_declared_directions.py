@@ -18,7 +18,7 @@ from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.strategies.fedadmm import FedADMM
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedavg_m import FedAvgMomentum, FedAvgMomentumVR
-from fedsim.strategies.feddyn import FedDyn
+from fedsim.strategies.feddyn import DynamicSteps, FedDyn
 from fedsim.strategies.scaffold import Scaffold, ScaffoldSteps
 from fedsim.strategies.scaffold_m import ScaffoldMomentum, ScaffoldMomentumVR
 from fedsim.training.native import NativeEngine, instruction_sets
@@ -91,7 +91,7 @@ DECLARED: dict[str, Callable[[], fedsim.Strategy]] = {
 }
 
 
-@pytest.mark.sample(2)
+@pytest.mark.oracle
 @pytest.mark.parametrize("name", DECLARED)
 def test_a_declared_direction_gives_the_bits_of_single_steps(
     name: str, calls: list[int], monkeypatch: pytest.MonkeyPatch
@@ -232,3 +232,44 @@ def test_an_override_of_any_kind_of_helper_switches_it_off(name: str, calls: lis
 def test_private_parameters_keep_their_own_rate(calls: list[int]) -> None:
     simulate(ScaffoldMomentum(LOCAL), private="head", client_test=0.2)
     assert not calls
+
+
+class StatedOnce(fedsim.CorrectedSGD):
+    def corrected_by(self, ctx):
+        return Correction(0.5, plus=0.01 * ctx.start)
+
+
+@pytest.mark.parametrize("method", [FedAvg, FedADMM, ScaffoldMomentum, FedAvgMomentumVR])
+def test_a_formula_that_is_stated_once_acts_also_inside_another_correction(method, calls):
+    once = simulate(method(StatedOnce()))
+    assert bool(calls) == (method is FedAvg)
+    torch.testing.assert_close(once, simulate(method(Pushed())), rtol=0, atol=0)
+
+
+def test_a_correction_may_depend_on_the_step():
+    class Stopping(fedsim.CorrectedSGD):
+        def corrected_by(self, ctx):
+            return Correction(scale=1.0 if ctx.step < 5 else 0.0)
+
+    torch.testing.assert_close(simulate(FedAvg(Stopping(steps=9))), simulate(FedAvg(LocalSGD(steps=5))))
+
+
+@pytest.mark.parametrize(("scale", "differs"), [(1 / 3, False), (0.333, True)])
+def test_the_trial_tells_another_formula_from_another_rounding(scale, differs, caplog):
+    class Third(LocalSGD):
+        def direction(self, ctx, x, batch):
+            return (ctx.grad(x, batch) + ctx.start) / 3
+
+        def as_correction(self, ctx):
+            return Correction(scale, plus=ctx.start * scale)
+
+    simulate(FedAvg(Third(lr=1e-6)))
+    assert ("Third.as_correction gives other steps" in caplog.text) == differs
+
+
+def test_a_subclass_can_skip_the_correction_of_an_included_rule():
+    class Skipping(DynamicSteps):
+        def direction(self, ctx, x, batch):
+            return super(DynamicSteps, self).direction(ctx, x, batch)
+
+    torch.testing.assert_close(simulate(FedAvg(Skipping.wrapping(SAM()))), simulate(FedAvg(SAM())), rtol=0, atol=0)

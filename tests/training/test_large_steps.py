@@ -73,7 +73,7 @@ def trained(strategy, norm, private="none", make=fedsim.Classification, **more):
 
 
 @pytest.mark.skipif(not instruction_sets(), reason="the C kernel is not available")
-@pytest.mark.sample(1)
+@pytest.mark.oracle
 @pytest.mark.parametrize("norm", [nn.BatchNorm1d, nn.LayerNorm])
 @pytest.mark.parametrize("name", METHODS)
 def test_so_do_steps_in_c(name, norm, monkeypatch):

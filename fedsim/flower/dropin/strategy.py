@@ -180,6 +180,7 @@ class DropIn(FlowerStrategy):
             sim = AppRun(strategy, problem, settings, mailboxes, places, allowed, configs, evaluate_fn)
             recorder = self._prepare(sim, configs)
             strategy.jobs |= planned
+            sim.tasks.preparation.note_rules()
             self.run = run_recorded(sim, recorder, Tracker())
         logger.info("%s", self.run.describe())
         sim.history.result.arrays = sim.arrays(sim.current)

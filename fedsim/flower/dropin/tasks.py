@@ -11,6 +11,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.client import LocalSGD, TensorSpec
+from fedsim.client.numbers import unplanned
 from fedsim.core.checks import check_int, check_number
 from fedsim.core.event_queue import NS, Phase
 from fedsim.federation import Clients, Task
@@ -132,6 +133,10 @@ class AppTasks(Lifecycle):
         if self.sim.settings.lr_key is None and self._first_rates.setdefault(task.job, task.lr) != task.lr:
             name = type(self.sim.strategy).__name__
             self.sim.announce(f"{name} changes local.lr, which is not sent; name the client's key in lr_key", "rates")
+        for setting, value in unplanned(task.numbers):
+            if setting != "prox":
+                text = f"local.{setting}={value}: has changed, but is not sent to the ClientApp; use on_fit_config_fn"
+                self.sim.announce(text, f"local.{setting}")
 
     def receive(self, request: Request) -> None:
         """Add an event to this instant for a ``train`` message that has ended: an update arrives, or a task is lost."""

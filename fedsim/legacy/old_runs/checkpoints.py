@@ -1,4 +1,4 @@
-"""Gives the checkpoints of releases 0.1 to 0.3 the entries that they lack."""
+"""Gives the checkpoints of earlier releases the entries that they lack."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from fedsim.simulation.links import Links
 from fedsim.simulation.privacy_accounts import exceeds_budget
 from fedsim.simulation.state import logger
 from fedsim.simulation.tasks import Status
+from fedsim.strategy import ClientTerms
 
 
 class _UnsharedLinks(Links):
@@ -37,6 +38,9 @@ def restoring(sim: Simulation, state: dict[str, Any]) -> Iterator[None]:
     _add(tasks, untrained={}, sums=None, server_link={}, server_queue={}, waiting_states=new["tasks"]["waiting_states"])
     _add(state["links"], logged_backhaul=0, peer_links=None)
     _add(state["evaluation"], due_time=None, losses=(0.0, 0), best={})
+    if isinstance(state["strategy"].get("_terms"), ClientTerms):  # its name in 0.6.0
+        for name in (each for each in dir(type(sim.strategy)) if each.endswith("__terms")):
+            state["strategy"].setdefault(name, state["strategy"]["_terms"])
     if state["links"]["peer_links"] is None:  # as in all later checkpoints of such a run
         sim.links.__class__ = _UnsharedLinks
     yield

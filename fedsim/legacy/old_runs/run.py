@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from typing import Any
 
 from fedsim.communication.privacy import Accountant
 from fedsim.legacy.old_runs import checkpoints, clock
 from fedsim.runs import Run
-from fedsim.runs.grouping.corrections import began_in, corrections_since
+from fedsim.runs.grouping.corrections import PARAMETERS, began_in, corrections_since
 from fedsim.runs.preparation.flops import prepare_flops
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.state import logger
@@ -41,5 +42,7 @@ class OldRun:
         """Correct the epsilon of the restored ``sim``, and warn of each result that was corrected since it began."""
         if self._accountant is not None:
             checkpoints.correct(sim, self._accountant)
-        for each in corrections_since(self._run):
+        sharing = sim.problem.sharing
+        size = sim.layout.size if sharing is None else sharing.parameter_count
+        for each in corrections_since(replace(self._run, in_memory={PARAMETERS: size})):
             logger.warning("this run %s", each.mark)

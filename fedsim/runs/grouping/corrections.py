@@ -7,8 +7,10 @@ data, a changed default is another setting, and reversed metrics and too small e
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from fedsim.core.errors import FedsimError
@@ -19,6 +21,9 @@ from fedsim.runs.loading import DEPLOYMENT_FILE
 from fedsim.runs.parts import EXECUTION_KEYS, sections
 from fedsim.runs.results import Run
 from fedsim.runs.settings import find_setting, is_from_python
+
+PARAMETERS = "parameters"
+"""Key in ``Run.in_memory`` with the size of the model, for a resume: a stopped run has no file of its model."""
 
 
 class CorrectedResult(NamedTuple):
@@ -81,6 +86,21 @@ def _trained_copy(run: Run) -> bool:
 
 def _is_private(run: Run) -> bool:
     return guarantee_of(run.config, run.summary) is not None
+
+
+def _had_long_norms(run: Run) -> bool:
+    """Return whether a CPU has computed norms in float32, for a model of more than a million numbers."""
+    from safetensors import SafetensorError, safe_open
+
+    clips = any(each.get("clip") and "batch_size" in each for _, each in sections(run.config))
+    methods = "SAM", "ExampleNoise", "OneBitAdam", "SpiderBoost", "MKOR", "HeteroFL", "FedRolex", "FederatedDropout"
+    has_norms = clips or _uses(run, *methods) or "sam" in run.manifest.get("step_terms", ())
+    if not has_norms or run.path is None or find_setting(run.manifest, "execution.device") not in (None, "cpu"):
+        return False
+    size: int = run.in_memory.get(PARAMETERS, 0)
+    with suppress(OSError, SafetensorError), safe_open(run.path / "model.safetensors", "np") as file:
+        size = size or sum(math.prod(each.get_shape()) for each in map(file.get_slice, file.keys()))
+    return size > 10**6
 
 
 def _lost_client_state(run: Run) -> bool:
@@ -335,6 +355,18 @@ CORRECTIONS = (
         "the metrics of a deployment's clients were measured on the server's examples",
     ),
     CorrectedResult("0.6.0", _has_own_topology, "self-loops, if a topology has any, shrank the models of the peers"),
+    CorrectedResult(
+        "0.7.0",
+        _had_long_norms,
+        "norms of more than a million parameters, as in clipping, SAM and DP-SGD, were slightly too small: by about "
+        "0.04 % at 11 million, and 0.5 % at 66 million",
+    ),
+    CorrectedResult(
+        "0.7.0", lambda run: "changed_rule" in run.summary, "clients missed the strategy's changes of their local rule"
+    ),
+    CorrectedResult(
+        "0.7.0", lambda run: "followed_direction" in run.summary, "clients followed as_correction, and not direction"
+    ),
 )  # fmt: skip
 
 

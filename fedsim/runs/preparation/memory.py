@@ -139,7 +139,7 @@ def _most_updates(sim: Simulation) -> int | None:
 
 def _in_flight(sim: Simulation) -> int:
     """Return how many clients train at the same time."""
-    allowed = sim.strategy._allowed_clients(sim)
+    allowed = sim.strategy._fedsim_allowed_clients(sim)
     return min(sim.clients, allowed[0] if allowed else getattr(sim.strategy, "concurrency", None) or sim.cohort)
 
 
@@ -204,7 +204,7 @@ def _update_bytes(sim: Simulation) -> int:
 
 
 def _concurrency_setting(sim: Simulation) -> str:
-    allowed = sim.strategy._allowed_clients(sim)
+    allowed = sim.strategy._fedsim_allowed_clients(sim)
     return "cohort" if allowed is None else allowed[1] or "clients"
 
 

@@ -10,6 +10,8 @@ from numpy.typing import NDArray
 from fedsim.client import LocalSGD
 from fedsim.communication.example_privacy import ExampleNoise, PrivateSteps
 from fedsim.core.errors import ConfigError
+from fedsim.core.introspection import is_fedsim
+from fedsim.core.shortcuts import ending_override
 from fedsim.legacy.noise_plans import steps_of_0_3
 from fedsim.simulation import Stop
 from fedsim.simulation.combination import Combination
@@ -100,12 +102,11 @@ def warn_of_uncertain_plan(sim: Simulation, private: PrivateSteps) -> None:
 
 def _gives_own_tasks(strategy: Strategy) -> bool:
     """Return whether a user's code gives the tasks, and has not described them."""
-    for kind in type(strategy).__mro__:
-        if kind.__module__.startswith("fedsim."):
-            return kind is Strategy
-        if "planned_workload" in vars(kind) or _GIVING_TASKS & vars(kind).keys():
-            return "planned_workload" not in vars(kind)
-    return False
+    if ending_override(type(strategy), _GIVING_TASKS, "planned_workload", covers_bases=True) is not None:
+        return True
+    # `Strategy` itself gives no tasks, so any handler of its subclass may.
+    base = next(each for each in type(strategy).__mro__ if is_fedsim(each.__module__))
+    return base is Strategy and not strategy.redefines(Strategy, "planned_workload")
 
 
 def _why_tasks_vary(sim: Simulation) -> str:

@@ -34,6 +34,7 @@ from fedsim.core.process import peak_memory
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH
 from fedsim.runs.limits import FINAL_STATE, LIMITS, cut_short
 from fedsim.runs.loading import IDENTITY_FILE, load
+from fedsim.runs.monitoring.lost_shortcuts import lost_shortcuts
 from fedsim.runs.old_run import old_run
 from fedsim.runs.parts import objects_of, with_nested
 from fedsim.runs.provenance.identity import NEXT_CONFIG, config_sha256, stored_sha256, vector_sha256
@@ -142,6 +143,8 @@ class Recorder:
             )
             self._open_log(self.directory.path / "run.log")
             logger.info("run begins: fedsim %s, seed %s", __version__, self.config.get("seed"))
+            for line in lost_shortcuts(sim):
+                logger.info("%s", line)
             self._show_warnings()
 
     def resume(self, sim: Simulation) -> None:

@@ -9,11 +9,12 @@ import numpy as np
 
 from fedsim.core.arrow import from_numpy, from_values, to_numpy
 from fedsim.core.concurrency import Allowance
-from fedsim.core.introspection import is_fedsim
 from fedsim.core.log import METRIC_COLUMNS
+from fedsim.core.shortcuts import ending_override
 from fedsim.federation import SERVER
 from fedsim.runs.preparation.privacy import privacy_summary
 from fedsim.simulation.engine import Simulation
+from fedsim.simulation.lifecycle import TWO_FORMS
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -41,6 +42,8 @@ def summarise(sim: Simulation) -> dict[str, Any]:
         # Clients do not send these parameters, so the saved model has their initial values.
         **({"initial_in_model": private_names} if private_names else {}),
         **({"diverged": True} if sim.warnings["divergence"] else {}),
+        **({"changed_rule": True} if sim.tasks.preparation.rule_changes.has_changed else {}),
+        **({"followed_direction": True} if sim.warnings[TWO_FORMS] else {}),
         **({"evaluated_at_sites": True} if sim.evaluation.is_at_sites else {}),
         **privacy_summary(sim),
         **({"better": directions} if (directions := sim.problem.metric_directions) else {}),
@@ -58,8 +61,8 @@ def hint_entry(sim: Simulation) -> dict[str, str]:
 
 def allowance_of(sim: Simulation) -> Allowance | None:
     """Return how many clients the strategy may train at once; None if unknown, as with a user's own ``schedule``."""
-    is_stated = is_fedsim(str(getattr(sim.strategy.schedule, "__module__", "")))
-    if not is_stated or (fields := sim.strategy._allowed_clients(sim)) is None:
+    is_stated = ending_override(sim.strategy, ["schedule"]) is None
+    if not is_stated or (fields := sim.strategy._fedsim_allowed_clients(sim)) is None:
         return None
     # The number of clients with examples may depend on the seed.
     return Allowance(sim.clients) if fields[0] >= np.count_nonzero(sim.samples) else Allowance(*fields)

@@ -1,0 +1,148 @@
+"""Finds what a strategy has changed in its local rules during a run.
+
+Workers and nodes have the rules as they were before the run. Each task carries the numbers that differ from these at
+its start. Other changes cannot travel, and get a warning.
+"""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import fields
+from operator import is_
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+
+from fedsim.client import LocalSGD
+from fedsim.client.numbers import PLANNED, Number, Numbers, check_numbers, is_changeable, unplanned, with_numbers
+from fedsim.client.sgd import PLANNING_METHODS
+from fedsim.core.arguments import own_attributes
+from fedsim.core.descriptions import dotted_name
+from fedsim.core.errors import ConfigError
+from fedsim.core.evidence import evidence_in
+from fedsim.core.randomness import needs_seeding
+from fedsim.simulation.state import RunState
+from fedsim.simulation.submodels import job_of
+from fedsim.strategy import Strategy
+from fedsim.training import TaskInput
+
+
+class RuleChanges:
+    """The changes of a strategy's rules since this object was made."""
+
+    def __init__(self, strategy: Strategy) -> None:
+        self.has_changed = False
+        """Whether a task has had other numbers, besides its learning rate and steps."""
+        self._first = {job: copy.copy(rule) for job, rule in strategy.jobs.items()}
+        self._first_numbers = {job: _numbers(rule) for job, rule in strategy.jobs.items()}
+        self._evidence = {job: _evidence(rule) for job, rule in strategy.jobs.items()}
+        self._kept = {name: _numbers(each) for name, each in vars(strategy).items() if isinstance(each, LocalSGD)}
+        """The rules in attributes of the strategy. Its jobs may be copies of these."""
+        self._seen: dict[str, list[Any]] = {}
+        """The attributes of each rule at the last call of :meth:`update`."""
+        self._changes: dict[str, dict[str, Number]] = {job: {} for job in strategy.jobs}
+        self._round = -1
+        self.numbers: dict[str, Numbers] = dict.fromkeys(strategy.jobs, ())
+        """What the next tasks carry, by job."""
+
+    def update(self, sim: RunState) -> None:
+        """Read the rules before tasks start.
+
+        Raises:
+            ConfigError: for a number with which the rule cannot train.
+        """
+        for job, rule in sim.strategy.jobs.items():
+            values, seen = [*rule.__dict__.values()], self._seen.get(job, ())
+            if (len(values) != len(seen) or not all(map(is_, values, seen))) and job in self._first:
+                # A number in a tensor may change in place.
+                self._seen[job] = [] if any(isinstance(each, Tensor) and not each.ndim for each in values) else values
+                self._read_numbers(sim, job, rule)
+        if (round := sim.round) != self._round:  # a rule may hold a thousand values
+            self._round = round
+            self._warn_of_other_changes(sim)
+
+    def restore(self, sim: RunState, has_changed: bool | None) -> None:
+        """Go on after a resume, which has restored the rules. Checkpoints before 0.7.0 lack ``has_changed``."""
+        self.has_changed = bool(has_changed)
+        if has_changed is None:
+            self.update(sim)
+            for name, value in (each for numbers in self.numbers.values() for each in unplanned(numbers)):
+                sim.announce(
+                    f"local.{name}={value}: before fedsim 0.7.0, the clients did not get this change of the local "
+                    "rule; they do from now on, so make the run again for a result without this fault",
+                    "changes of a local rule before a resume",
+                )
+
+    def rule_of(self, task: TaskInput, rule: LocalSGD) -> LocalSGD:
+        """Return the present rule of a task's job with the numbers that it had at the task's start."""
+        if not task.numbers and all(map(is_, vars(rule).values(), vars(self._first[task.job]).values())):
+            return rule
+        return with_numbers(self._first[task.job], task.numbers)
+
+    def _read_numbers(self, sim: RunState, job: str, rule: LocalSGD) -> None:
+        first, now = self._first_numbers[job], _numbers(rule)
+        if rule._architecture == 0:  # the strategy has made one rule, of which each architecture has a copy
+            before = first | self._changes[job]
+            for number in range(1, len(sim.architectures)):
+                other = sim.strategy.jobs[job_of(job, number)]
+                for name, value in _differences(before, now).items():
+                    if getattr(other, name, None) == before.get(name):
+                        setattr(other, name, value)
+        self._changes[job] = _differences(first, now)
+        numbers = tuple(sorted(self._changes[job].items()))
+        if unplanned(numbers):
+            self.has_changed = True
+            try:
+                check_numbers(self._first[job], numbers)
+            except ConfigError as error:
+                raise ConfigError(f"{error} (changed after {sim.round} rounds)") from None
+        # Tasks share a stack only if they have the same numbers.
+        may_read_all = rule.trains_at_dispatch or needs_seeding(*rule.training_functions())
+        self.numbers[job] = numbers if may_read_all else unplanned(numbers)
+
+    def _warn_of_other_changes(self, sim: RunState) -> None:
+        strategy = sim.strategy
+        for job in self._evidence.keys() & strategy.jobs.keys():
+            for key in sorted(_differences(self._evidence[job], _evidence(strategy.jobs[job])))[:1]:
+                sim.announce(
+                    f"local.{key}: has changed during the run, but the clients get only changed numbers of the rule "
+                    f"itself; make it a numeric field of the rule, or send it by {type(strategy).__name__}.message()",
+                    "changes of a local rule that clients do not get",
+                )
+        for attribute, first in self._kept.items():
+            if isinstance(rule := getattr(strategy, attribute, None), LocalSGD):
+                sent = {name for each in self._changes.values() for name in each}
+                for name in sorted(_differences(first, _numbers(rule)).keys() - sent)[:1]:
+                    sim.announce(
+                        f"{type(strategy).__name__}.{attribute}.{name}: has changed, but the clients train by a copy "
+                        f'of this rule; change self.jobs["train"].{name}',
+                        "changes of a local rule that is no job",
+                    )
+
+
+def _differences(before: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:
+    # The texts are equal for NaN.
+    return {name: x for name, x in now.items() if x != (old := before.get(name, ...)) and repr(x) != repr(old)}
+
+
+def _numbers(rule: LocalSGD) -> dict[str, Number]:
+    # A field may be a property.
+    values: dict[str, Any] = {each.name: getattr(rule, each.name, ...) for each in fields(rule)} | vars(rule)
+    values |= {name: x.item() for name, x in values.items() if isinstance(x, (Tensor, np.generic)) and not x.ndim}
+    return {name: value for name, value in values.items() if is_changeable(name, value)}
+
+
+def _evidence(rule: LocalSGD) -> dict[str, Any]:
+    """Return what can be read of all that the clients use of a rule, besides its numbers."""
+    skipped = {*_numbers(rule), *PLANNED, "schedule", "_private"}
+    may_cache = rule.redefines(LocalSGD, *PLANNING_METHODS)  # the server calls these
+    held = {
+        name: each
+        for name, each in own_attributes(rule).items()
+        if name not in skipped and not (name.startswith("_") and (may_cache or name[1:] in skipped))
+    }
+    held |= {f"optimizer.{name}": each for name, each in own_attributes(rule.optimizer).items()}
+    classes = {name: dotted_name(each) for name, each in (held | {"_target_": rule}).items()}
+    sums = {name: each.sum().item() for name, each in held.items() if isinstance(each, Tensor)}
+    return classes | sums | evidence_in(held)

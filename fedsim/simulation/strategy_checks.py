@@ -1,0 +1,88 @@
+"""Checks during a run that a user's subclass or copy of a method leaves no setting without effect."""
+
+from __future__ import annotations
+
+from numbers import Real
+from typing import Any
+
+from torch import Tensor
+
+from fedsim.aggregation import Mean
+from fedsim.communication.privacy import PrivateMean
+from fedsim.core.errors import ConfigError
+from fedsim.core.vectors import same_values
+from fedsim.simulation.state import RunState
+from fedsim.strategy import Strategy
+
+
+class StrategyChecks:
+    """The checks of one strategy, which has not started yet."""
+
+    def __init__(self, strategy: Strategy) -> None:
+        self._first = {path: _number_at(strategy, path) for path, _ in strategy._fedsim_acts_through}
+        self.aggregator: Mean | None = None
+        """The strategy's aggregator after its start, or at its last model."""
+
+    def before_start(self, sim: RunState) -> None:
+        """Warn of a subclass's attributes whose names the method uses for something else."""
+        strategy = sim.strategy
+        for path in self._first:
+            _compare(sim, path)
+        for owner in type(strategy).__mro__:
+            for name in vars(owner).get("_fedsim_state", "").split():
+                if value := _number_at(strategy, name):
+                    sim.announce(
+                        f"{type(strategy).__name__}.{name}={value}: {owner.__name__} keeps its own state under this "
+                        "name, and will change it; use another name",
+                        f"the attribute {name}",
+                    )
+
+    def before_publishing(self, sim: RunState, model: Tensor) -> None:
+        """Check that the aggregator has been called for a model, and that changed settings have an effect.
+
+        Raises:
+            ConfigError: if the run would pass for a private or a robust one.
+        """
+        strategy = sim.strategy
+        for path, first in self._first.items():
+            if _number_at(strategy, path) != first:
+                _compare(sim, path)
+        before, self.aggregator = self.aggregator, strategy.aggregator
+        # A strategy may also replace its aggregator after the call.
+        if type(before) is Mean or before is not self.aggregator or not hasattr(before.__call__, "counts_results"):
+            return
+        if before._fedsim_unpublished:
+            vars(before)["_fedsim_unpublished"] -= 1
+        elif not same_values(model, sim.current):
+            _report_skipped_aggregator(sim)
+
+
+def _report_skipped_aggregator(sim: RunState) -> None:
+    strategy = sim.strategy
+    fault = f"{type(strategy).__name__} has computed a model without calling self.aggregator(updates, weights)"
+    if isinstance(strategy.aggregator, PrivateMean):
+        raise ConfigError(f"privacy.noise_by=server: {fault}, which adds the noise; call it, or use noise_by=client")
+    text = f"aggregator={type(strategy.aggregator).__name__}: {fault}; call it or super(), or use the mean"
+    if not sim.version and not strategy.uses_aggregator():
+        raise ConfigError(f"{text}. If it calls it in later rounds, set calls_aggregator = True in its class")
+    sim.announce(text, "models without the aggregator")
+
+
+def _compare(sim: RunState, path: str) -> None:
+    other = dict(sim.strategy._fedsim_acts_through)[path]
+    value, in_effect = _number_at(sim.strategy, path), _number_at(sim.strategy, other)
+    if None not in (value, in_effect) and value != in_effect:
+        one, two = (each.replace("jobs.train", 'jobs["train"]') for each in (path, other))
+        sim.announce(
+            f"{type(sim.strategy).__name__}.{one}={value}: the method computes with self.{two}={in_effect}; give both "
+            "the same value, or use another name for an attribute of your own",
+            f"the attribute {min(path, other)}",
+        )
+
+
+def _number_at(strategy: Strategy, path: str) -> Any:
+    """Return the number at a dotted path of attributes and keys; None if there is none."""
+    value: Any = strategy
+    for name in path.split("."):
+        value = value.get(name) if isinstance(value, dict) else getattr(value, name, None)
+    return value if value is not None and isinstance(value, (float, int, Real)) else None

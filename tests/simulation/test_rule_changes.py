@@ -1,0 +1,166 @@
+"""A task trains with the numbers that its local rule had at its start."""
+
+from argparse import Namespace
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+import torch
+from support import interrupted
+from support.changing_rules import Changing, Rising, Shrinking, TwoForms, WithJobs
+from support.grids import IMAGES, deployed, grid_of
+from torch import nn
+
+import fedsim
+from fedsim.communication.compression import TopK
+from fedsim.communication.example_privacy import ExampleNoise
+from fedsim.optimizers import AdamW, ExponentialDecay
+from fedsim.pool import InlinePool
+from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.scaffold import Scaffold
+
+VALUES = {
+    "prox": (0.0, np.float32(0.5), 1.0),
+    "momentum": (0.0, 0.9),
+    "batch_size": (10, 3, None),
+    "clip": (None, 0.01),
+    "strength": (0.0, 0.3),
+}
+
+
+@pytest.fixture
+def caplog(caplog):
+    caplog.set_level("WARNING")
+    return caplog
+
+
+def simulate(strategy, layer=nn.ReLU, private="none", **more):
+    torch.manual_seed(0)
+    data = torch.randn(160, 4), torch.arange(160) % 3
+    model = nn.Sequential(nn.Linear(4, 6), layer(), nn.Linear(6, 3))
+    problem = fedsim.Classification(data, model, private=private, client_test=0.2)
+    return fedsim.simulate(strategy, problem, stop=fedsim.Stop(rounds=4), clients=6, cohort=4, eval_every=0, **more)
+
+
+def run_of(kind, name, *others, **more):
+    rule = Shrinking() if name == "strength" else fedsim.LocalSGD()
+    return simulate(kind(rule, name, VALUES[name], *others), **more)
+
+
+def assert_same(run, other):
+    torch.testing.assert_close(run.model, other.model, rtol=0, atol=0)
+    assert run.summary["time"] == other.summary["time"]
+
+
+@pytest.mark.parametrize("name", VALUES)
+def test_a_changed_number_acts_like_a_rule_that_was_made_with_it(name, caplog):
+    assert_same(run_of(Changing, name), run_of(WithJobs, name))
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(
+    "more",
+    [
+        {"layer": lambda: nn.BatchNorm1d(6)},
+        {"private": "head"},
+        {"compression": TopK(share=0.5)},
+        {"privacy": ExampleNoise(noise_multiplier=1)},
+        {"pool": InlinePool(kernel="torch", threads=2)},
+    ],
+    ids=lambda more: next(iter(more)),
+)
+def test_with_other_features(more):
+    assert_same(run_of(Changing, "prox", **more), run_of(WithJobs, "prox", **more))
+
+
+@pytest.mark.parametrize("replaces", [False, True])
+@pytest.mark.parametrize("name", ["batch_size", "strength"])
+def test_after_a_resume(name, replaces, tmp_path, caplog):
+    resumed = interrupted(
+        lambda **more: run_of(Changing, name, replaces, **more), tmp_path / "run", lambda sim: sim.updates == 7
+    )
+    assert_same(resumed, run_of(WithJobs, name))
+    assert "local." not in caplog.text
+
+
+@pytest.mark.usefixtures("cluster", "no_task_is_short")
+def test_on_ray(caplog):
+    from fedsim.pool.ray import RayPool
+
+    assert_same(run_of(Changing, "strength", pool=RayPool(1)), run_of(WithJobs, "strength"))
+    assert_same(simulate(FedAvg(TwoForms()), pool=RayPool(1)), simulate(FedAvg(fedsim.LocalSGD(lr=0))))
+
+
+RISING = "strategy._target_=support.changing_rules.Rising", "local.steps=3"
+
+
+def test_at_nodes(tmp_path):
+    from support.grids import SMALL
+
+    from fedsim.cli.main import main
+
+    assert main(["run", *SMALL, *RISING, f"out={tmp_path / 'simulated'}"]) == 0
+    expected = fedsim.load(tmp_path / "simulated").model
+    torch.testing.assert_close(deployed(grid_of(tmp_path, *RISING)).model, expected, rtol=1e-12, atol=1e-12)
+
+
+def test_an_older_node_is_named(tmp_path):
+    def without_record(asked, reply):
+        reply.content.pop("numbers", None)
+        return reply
+
+    grid = grid_of(tmp_path, *RISING)
+    grid.tamper = without_record
+    with pytest.raises(fedsim.SimulationError, match=r"local\.batch_size=49: .* client 0 runs fedsim .* upgrade"):
+        deployed(grid)
+
+
+def test_a_node_follows_the_direction(tmp_path):
+    run = deployed(grid_of(tmp_path, *IMAGES, "local._target_=support.changing_rules.TwoForms", "local.steps=2"))
+    assert run.summary["updates"] == 6
+    assert run.metrics["loss"].nunique() == 1
+
+
+def test_numbers_that_cannot_be_right_are_rejected():
+    with pytest.raises(fedsim.ConfigError, match="batch_size=9: must stay 10 with privacy=examples"):
+        simulate(Rising(), privacy=ExampleNoise(noise_multiplier=1))
+    with pytest.raises(fedsim.ConfigError, match=r"momentum=1\.5: must be .*changed after 0 rounds"):
+        simulate(Changing(name="momentum", values=[1.5]))
+
+
+def test_a_term_that_mixes_clients_is_found_when_it_begins_to_act():
+    class Normed(Shrinking):
+        def direction(self, ctx, x, batch):
+            return ctx.grad(x, batch) + self.strength * x / x.norm()
+
+    assert_same(*(simulate(Changing(Normed(), "strength", [1.0]), pool=InlinePool(each)) for each in (1, "auto")))
+
+
+@dataclass
+class Holding(fedsim.LocalSGD):
+    args: Namespace | None = None
+    mode: str = "a"
+
+
+@pytest.mark.parametrize(
+    ("change", "key"),
+    [
+        (lambda rule: setattr(rule.args, "mu", 2), "args.mu"),
+        (lambda rule: setattr(rule, "mode", "b"), "mode"),
+        (lambda rule: setattr(rule, "anchor", torch.ones(3)), "anchor"),
+        (lambda rule: setattr(rule.optimizer, "beta1", 0.5), "optimizer.beta1"),
+        (lambda rule: setattr(rule.schedule, "factor", 0.5), None),
+    ],
+)
+def test_other_changes_get_a_warning_unless_they_act_at_the_server(change, key, caplog):
+    rule = Holding(lr=0.001, args=Namespace(mu=1), optimizer=AdamW(), schedule=ExponentialDecay())
+    simulate(FedAvg(rule), observer=lambda sim: change(rule))
+    assert [each.partition(":")[0] for each in caplog.messages] == ([f"local.{key}"] if key else [])
+    assert ("message()" in caplog.text) == bool(key)
+
+
+def test_a_change_of_the_rule_that_a_method_has_wrapped_gets_a_warning(caplog):
+    strategy = Scaffold(rule := fedsim.LocalSGD())
+    strategy.local = rule
+    simulate(strategy, observer=lambda sim: setattr(rule, "prox", 1.0))
+    assert 'change self.jobs["train"].prox' in caplog.text

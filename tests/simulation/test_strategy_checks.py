@@ -1,0 +1,143 @@
+"""A subclass of a method keeps its settings, or the run says what it has lost."""
+
+import pytest
+
+import fedsim
+from fedsim.aggregation.robust import Median
+from fedsim.communication.privacy import GaussianNoise
+from fedsim.strategies.dfedavg import DFedAvg
+from fedsim.strategies.fedadmm import FedADMM
+from fedsim.strategies.fedat import FedAT
+from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.fedbuff import FedBuff
+from fedsim.strategies.fedcompass import FedCompass
+from fedsim.strategies.fedfix import FedFix
+from fedsim.strategies.scaffold import Scaffold
+from fedsim.strategies.scaffold_m import ScaffoldMomentum
+
+
+@pytest.fixture
+def caplog(caplog):
+    caplog.set_level("WARNING")
+    return caplog
+
+
+def bits(strategy, **more):
+    run = fedsim.simulate(strategy, fedsim.Quadratic(), stop=fedsim.Stop(rounds=3), clients=6, cohort=6, **more)
+    return run.manifest["model_sha256"]
+
+
+def passing_on(base, method):
+    return type("Logged", (base,), {method: lambda *given: getattr(base, method)(*given)})
+
+
+class Smallest(fedsim.Mean):
+    def __call__(self, updates, weights, discounts=None):
+        return min(updates, key=lambda each: each.norm())
+
+
+@pytest.mark.parametrize("rule", [Median, Smallest])
+@pytest.mark.parametrize(("base", "method"), [(FedAvg, "aggregate"), (FedBuff, "on_reply")])
+def test_a_subclass_that_calls_super_uses_the_aggregator(base, method, rule, caplog):
+    settings = {"aggregator": rule(), "weighting": "uniform"}
+    assert bits(passing_on(base, method)(**settings)) == bits(base(**settings)) != bits(base())
+    assert not caplog.text
+
+
+class Skipping(FedAvg):
+    skipped = 1
+
+    def aggregate(self, fed, replies):
+        if fed.round == self.skipped:
+            return fed.model + fedsim.mean_update(replies, "uniform")
+        return super().aggregate(fed, replies)
+
+
+@pytest.mark.parametrize("rule", [Median, Smallest])
+def test_a_model_without_the_aggregator_is_noticed(rule, caplog):
+    with pytest.raises(fedsim.ConfigError, match=r"Skipping has computed a model without calling self\.aggregator"):
+        bits(Skipping(aggregator=rule()))
+    for members in ({"skipped": 2}, {"calls_aggregator": True}):
+        bits(type("Other", (Skipping,), members)(aggregator=rule()))
+    assert caplog.text.count("Other has computed a model without") == 2
+
+
+def test_a_method_that_needs_the_mean_still_does_in_a_subclass():
+    with pytest.raises(fedsim.ConfigError, match="needs the weighted mean"):
+        passing_on(Scaffold, "aggregate")(aggregator=Median())
+
+
+def test_noise_by_the_server_needs_a_declaration_that_holds():
+    with pytest.raises(fedsim.ConfigError, match="declare calls_aggregator = True"):
+        bits(passing_on(FedAvg, "aggregate")(weighting="uniform"), privacy=GaussianNoise())
+    declared = type("Declared", (Skipping,), {"calls_aggregator": True, "skipped": 2})
+    with pytest.raises(fedsim.ConfigError, match="which adds the noise"):
+        bits(declared(weighting="uniform"), privacy=GaussianNoise())
+
+
+@pytest.mark.parametrize(
+    ("make", "words"),
+    [
+        (passing_on(FedAvg, "aggregate"), ["Logged.aggregate", "6 of them", "weights_on_arrival"]),
+        (passing_on(DFedAvg, "mix"), ["Logged.mix", "2 more copies", "delete"]),
+        (lambda: Scaffold(passing_on(fedsim.LocalSGD, "direction")()), ["Logged.direction", "corrected_by"]),
+    ],
+)
+def test_the_log_names_an_override_with_its_cost_and_remedy(make, words, tmp_path, monkeypatch):
+    monkeypatch.setattr("fedsim.simulation.large_models.LARGE_MODEL", 1)
+    bits(make(), out=tmp_path)
+    (line,) = (each for each in (tmp_path / "run.log").read_text().splitlines() if "Logged." in each)
+    assert all(word in line for word in words)
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"),
+    [(FedCompass, "alpha"), (FedCompass, "server_lr"), (FedCompass, "max_steps"), (FedCompass, "p"), (FedADMM, "rho"),
+     (FedADMM, "theta"), (ScaffoldMomentum, "momentum"), (ScaffoldMomentum, "beta"), (DFedAvg, "gossip_steps")],
+)  # fmt: skip
+def test_an_attribute_with_a_name_of_the_method_gets_a_warning(kind, name, caplog):
+    bits(kind())
+    assert not caplog.text
+    setattr(strategy := kind(), name, 1)
+    bits(strategy)
+    assert [f".{name}=1" in each for each in caplog.messages] == [True]
+
+
+def test_a_change_during_the_run_gets_a_warning_only_if_it_has_no_effect(caplog):
+    assert bits(FedCompass(), observer=lambda sim: setattr(sim.strategy, "alpha", 0.5)) == bits(
+        FedCompass(server_lr=0.5)
+    )
+    assert not caplog.text
+    bits(FedCompass(), observer=lambda sim: setattr(sim.strategy, "server_lr", 0.5))
+    assert "computes with self.alpha=0.9" in caplog.text
+
+
+def test_a_counter_in_place_of_the_round_is_named():
+    with pytest.raises(fedsim.ConfigError, match=r"FedAvg\.round=0: must stay the Round"):
+        bits(FedAvg(), observer=lambda sim: setattr(sim.strategy, "round", 0))
+
+
+@pytest.mark.parametrize("base", [FedBuff, FedFix, FedAT, FedCompass, Scaffold, FedADMM])
+def test_private_names_of_a_subclass_are_its_own(base):
+    class Own(base):
+        def start(self, fed):
+            self._allowed_clients = self._divided = self._set_weights = self._weight = self._aggregate(1, 2)
+            super().start(fed)
+            self._terms = []
+
+        def _aggregate(self, one, other):
+            return one + other
+
+    assert bits(Own()) == bits(base())
+
+
+def test_an_override_of_a_former_helper_of_fedcompass_keeps_its_effect():
+    def halved():
+        class Halved(FedCompass):
+            def _weight(self, fed, reply):
+                return super()._weight(fed, reply) / 2
+
+        return bits(Halved())
+
+    with pytest.warns(DeprecationWarning, match="weight_of_reply"):
+        assert halved() == bits(FedCompass(server_lr=0.45))
