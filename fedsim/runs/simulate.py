@@ -45,8 +45,8 @@ from fedsim.runs.reference import prepare_training
 from fedsim.runs.results import Run
 from fedsim.runs.storage.checkpoint import CheckpointSchedule
 from fedsim.runs.storage.directory import RunDirectory, check_free
-from fedsim.runs.storage.recompute import must_recompute, redirect
-from fedsim.runs.storage.recorder import Recorder
+from fedsim.runs.storage.recompute import LACKS_CHANGES, announce, must_recompute, redirect
+from fedsim.runs.storage.recorder import Recorder, checkpoint_folder
 from fedsim.runs.storage.resuming import check_resumable, stored_kernel
 from fedsim.simulation import Stop
 from fedsim.simulation.combination import Combination
@@ -200,8 +200,14 @@ def simulate(
         if resume and isinstance(out, Path) and must_recompute(out):
             (out, resume), overwrite = redirect(out, settings, identity), False
         if resume:
-            identity = check_resumable(out, settings, identity, allow_changes, checkpoint.keep_final)
-        elif isinstance(out, Path):
+            continued = check_resumable(out, settings, identity, allow_changes, checkpoint.keep_final)
+            assert isinstance(out, Path)
+            may_lack = load_continuable(out).manifest.get("fedsim") == LACKS_CHANGES
+            if may_lack and (lacking := checkpoint_folder(out, sim).doubt(is_script=not choices)):
+                out, resume, overwrite = announce(out, lacking=lacking), False, False
+            else:
+                identity = continued
+        if not resume and isinstance(out, Path):
             check_free(out, overwrite)
 
         pool.open(prepare_training(sim), strategy.jobs, sim.randomness)  # may fail, so before any file is written

@@ -58,6 +58,7 @@ from fedsim.runs import is_complete, load, print_warning
 from fedsim.runs.loading import MARKER
 from fedsim.runs.monitoring.progress import LiveProgress, SweepProgress, completed_share, status_line
 from fedsim.runs.storage.directory import InUseError
+from fedsim.runs.storage.recompute import home
 from fedsim.sweeps.checks import MemberChecks
 from fedsim.sweeps.cluster import ClusterRun, Inputs, join, run_on_cluster
 from fedsim.sweeps.gpus import GpuShares, use_gpu
@@ -376,7 +377,8 @@ class ProcessLauncher(Launcher):
             self.waiting.append(member)  # at the end of the queue, because the other sweep needs time to complete it
             self.progress.end(member.name, succeeded=None)
             return
-        has_complete_run = is_complete(self.folder / member.name)
+        path = home(self.folder / member.name)
+        has_complete_run = is_complete(path)
         # A process may be killed after it has completed its run. But with overwrite=true, the complete run may be an
         # older one, which the killed process has not replaced yet.
         succeeded = has_complete_run and (exit_status == 0 or not member.values["overwrite"])
@@ -386,7 +388,8 @@ class ProcessLauncher(Launcher):
             print_warning(f"{member.name}: its process was killed ({signal.strsignal(-exit_status)})")
         if not succeeded and not self._stop_signal:
             print_repetition(member.name, _words_of(member), member.choices["pool"])
-        self._set_status(member.name, "complete" if succeeded else "stopped" if self._stop_signal else "failed")
+        status = "complete" if succeeded else "stopped" if self._stop_signal else "failed"
+        self._set_status(member.name, status if path == self.folder / member.name else "stopped")
         self.progress.end(member.name, succeeded)
         self.runner.outcomes[member.name] = Outcome(member.overrides, "complete" if succeeded else "failed")
 
@@ -400,7 +403,7 @@ class ProcessLauncher(Launcher):
         result = JobReturn(overrides=member.overrides, status=JobStatus.COMPLETED)
         if member.objective is not None:
             failed = outcome.status == "failed"
-            score = math.inf if failed else member.objective.score(load(self.folder / member.name))
+            score = math.inf if failed else member.objective.score(load(home(self.folder / member.name)))
             # With its sign, the table has the metric itself, such as an accuracy of 0.8 for a score of -0.8.
             self.index.set(member.name, objective=member.objective.sign * score)
             self.runner.outcomes[member.name] = outcome._replace(score=score)

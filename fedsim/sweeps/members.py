@@ -305,6 +305,7 @@ class MemberRunner:
                 print_warning(warning)
             if self.verbose:
                 print(run.describe())
+            path = run.path or path  # a run of an earlier release may have been computed again in another folder
             break
         is_search = hydra.runtime.choices["hydra/sweeper"] not in GRID_SWEEPERS
         return Objective.of(assembly).score(load(path)) if is_search else None

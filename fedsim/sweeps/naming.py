@@ -21,7 +21,7 @@ from fedsim.runs.provenance.identity import (
     data_path,
     implied_by,
 )
-from fedsim.runs.storage.recompute import must_recompute, successor
+from fedsim.runs.storage.recompute import home
 
 LONGEST_NAME = 150
 """The longest name of a member's folder (characters)."""
@@ -134,7 +134,7 @@ def existing_names(folder: Path, configs: Iterable[Mapping[str, Any]] = ()) -> d
         with contextlib.suppress(FedsimError, LookupError, TypeError, AttributeError):  # a run that cannot be read
             run = load(marker.parent)
             manifest = run.manifest
-            home = successor(marker.parent) if must_recompute(marker.parent) else marker.parent
+            name = home(marker.parent).name
             for sha256 in (manifest["config_sha256"], config_sha256(complete(run.config, manifest))):
-                names.setdefault((sha256, manifest["data_path"], manifest["choices"].get("strategy")), home.name)
+                names.setdefault((sha256, manifest["data_path"], manifest["choices"].get("strategy")), name)
     return names

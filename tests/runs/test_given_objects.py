@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pickle
+import shutil
 from argparse import Namespace
 from collections import Counter, OrderedDict, defaultdict, deque
 from dataclasses import make_dataclass
@@ -12,11 +14,16 @@ import pytest
 import torch
 from omegaconf import OmegaConf
 from pydantic import create_model
+from support import given_method, stored_runs
+from support.releases import unpacked
 from support.stored_runs import stop
 from torch import nn
 from torch.optim.lr_scheduler import ExponentialLR
 
 import fedsim
+from fedsim.legacy.old_runs.given import converted, doubt
+from fedsim.runs.grouping.corrections import corrections_since
+from fedsim.runs.storage import given_objects
 from fedsim.strategies.fedavg import FedAvg
 
 
@@ -65,7 +72,44 @@ def train(given):
     return layer.weight.detach()
 
 
+def at_first(change, zero_grad=True):
+    """Return a row of the tables below, in which a layer is changed once, and then trained in each round."""
+
+    def make():
+        layer = nn.Linear(1, 1)
+        layer.load_state_dict({"weight": torch.ones(1, 1), "bias": torch.ones(1)})
+        return Namespace(layer=layer, optimizer=torch.optim.SGD(layer.parameters(), lr=0.01), a=0)
+
+    def advance(given):
+        if count(given) == 1:
+            change(given)
+        if zero_grad:
+            given.optimizer.zero_grad()
+        (loss := sum(each.square().sum() for each in given.layer.parameters())).backward()
+        given.optimizer.step()
+        return loss.detach() + getattr(given, "view", torch.zeros(1)).sum()
+
+    return make, advance
+
+
+def flatten(given):
+    given.view = torch.ones(2)
+    nn.utils.vector_to_parameters(given.view, given.layer.parameters())
+
+
+def with_attribute(value):
+    value.a = 0
+    return value
+
+
 SAVED = {
+    "frozen": at_first(lambda given: given.layer.bias.requires_grad_(False)),
+    "summed gradients": at_first(lambda given: None, zero_grad=False),
+    "resized": at_first(lambda given: setattr(given.layer.bias, "data", torch.ones(3))),
+    "double": at_first(lambda given: given.layer.double()),
+    "flat": at_first(flatten),
+    "item": (lambda: [0, 0, 5], lambda given: given.__setitem__(1, given[1] + 1) or sum(given)),
+    "discarded": (lambda: set(range(9)), lambda given: given.discard(min(given)) or sum(given)),
     "closure": (counter, lambda given: given()),
     "list": (lambda: list(range(9)), lambda given: given.pop(0)),
     "deque": (lambda: deque([0], 2), lambda given: given.append(given[-1] + 1) or sum(given)),
@@ -83,6 +127,11 @@ SAVED = {
     "optimizer": (trained, train),
 }
 REPEATED = {
+    "hook": at_first(lambda given: given.layer.bias.register_hook(torch.neg)),
+    "view": at_first(lambda given: setattr(given, "view", given.layer.bias.detach())),
+    "inserted": (lambda: [0], lambda given: given.insert(0, len(given)) or given[0]),
+    "function": (lambda: with_attribute(lambda: None), count),
+    "attribute of a list": (lambda: with_attribute(type("Rows", (list,), {})()), count),
     "generator": (lambda: np.random.default_rng(0), lambda given: given.random()),
     "torch generator": (torch.Generator, lambda given: torch.rand((), generator=given)),
     "iterator": (lambda: iter(range(9)), next),
@@ -102,5 +151,123 @@ def test_a_resumed_run_equals_the_whole_one(name, tmp_path):
         with pytest.raises(KeyboardInterrupt):
             simulate(out=tmp_path, observer=stop, resume=resume)
     assert simulate(out=tmp_path, resume=True).manifest["model_sha256"] == simulate().manifest["model_sha256"]
-    expected = "run resumed at" if name in SAVED else "in strategy.given, whose changes cannot be saved"
-    assert expected in (tmp_path / "run.log").read_text()
+    log = (tmp_path / "run.log").read_text()
+    assert ("run resumed at" in log) == (name in SAVED)
+    for text in ("in strategy.given", "whose changes cannot be saved", "WARNING run resumed without a checkpoint"):
+        assert (text in log) == (name in REPEATED)
+
+
+def extend(strategy, rounds, out, **more):
+    """Run or continue a run, which keeps its state."""
+    more = {"checkpoint": fedsim.CheckpointSchedule(keep_final=True), "resume": out.exists(), "out": out} | more
+    return fedsim.simulate(strategy, fedsim.Quadratic(), stop=fedsim.Stop(rounds=rounds), clients=2, cohort=2, **more)
+
+
+class Inserting(FedAvg):
+    def __init__(self, given):
+        super().__init__()
+        self.given = given
+
+    def aggregate(self, fed, replies):
+        self.given["rounds"].insert(0, fed.round + 1)
+        self.jobs["train"].lr /= len(self.given["rounds"])
+        return super().aggregate(fed, replies)
+
+
+@pytest.mark.parametrize("most", [5, 1000])
+def test_a_run_that_goes_on_with_copies_keeps_the_numbers_of_its_local_rule(most, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(given_objects, "MOST", most)
+    *_, resumed = (extend(Inserting({"rounds": [0]}), rounds, tmp_path / "run") for rounds in (1, 2, 4))
+    whole = extend(Inserting({"rounds": [0]}), 4, tmp_path / "whole")
+    assert resumed.manifest["model_sha256"] == whole.manifest["model_sha256"]
+    assert ("goes on with copies" in caplog.text) == (most == 1000)
+
+
+class Collecting(FedAvg):
+    def __init__(self, results, add):
+        super().__init__()
+        self.results, self.add = results, add
+
+    def aggregate(self, fed, replies):
+        self.add(self.results["all"], fed.version)
+        return super().aggregate(fed, replies)
+
+
+COLLECTED = {
+    "list": (list, lambda rows, seed, round: rows.append((seed, round))),
+    "equal rows": (list, lambda rows, seed, round: rows.append(1)),
+    "deque": (deque, lambda rows, seed, round: rows.append((seed, round))),
+    "set": (set, lambda rows, seed, round: rows.add((seed, round))),
+    "lists by name": (dict, lambda rows, seed, round: rows.setdefault("a", []).append((seed, round))),
+}
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+@pytest.mark.parametrize("program", ["script", "notebook", "script with a file"])
+@pytest.mark.parametrize("name", COLLECTED)
+@pytest.mark.sample(6)
+def test_runs_that_share_their_results_have_each_row_once(name, program, order, tmp_path):
+    make, add = COLLECTED[name]
+    results, done = make(), {}
+    for rounds in (1, 3, 4):
+        if program == "script":
+            results, done = make(), {}
+        elif program != "notebook":
+            results = pickle.loads(pickle.dumps(results))
+        for seed in order if rounds > 1 else (0, 1):
+            method = Collecting({"all": results}, lambda rows, round, seed=seed: add(rows, seed, round))
+            extend(method, rounds, tmp_path / str(seed), seed=seed)
+            done[seed], expected = rounds, make()
+            for row in ((each, round) for each in done for round in range(done[each])):
+                add(expected, *row)
+            one, other = (sorted(each["a"] if make is dict else each) for each in (results, expected))
+            assert one == other
+
+
+def test_a_notebook_loses_only_the_rows_that_a_failed_run_added_after_its_checkpoint(tmp_path):
+    rows = []
+
+    def run(rounds, **more):
+        extend(Collecting({"all": rows}, list.append), rounds, tmp_path / "run", **more)
+
+    run(1)
+    run(2, resume=False, overwrite=True)
+    with pytest.raises(ZeroDivisionError):
+        run(5, observer=lambda sim: 1 / (4 - sim.round))
+    rows.append("note")
+    run(5)
+    assert rows == [0, 0, 1, "note", 2, 3, 4]
+
+
+@pytest.mark.usefixtures("signals")
+def test_a_run_of_0_6_with_a_module_is_computed_again_beside_its_folder(tmp_path, capsys):
+    def simulate(**more):
+        return stored_runs.simulate("python_given", strategy=given_method.Freezing(), **more)
+
+    old = shutil.copytree(unpacked("0.6.0") / "frozen", tmp_path / "run")
+    files = {path: path.read_bytes() for path in old.rglob("*") if path.is_file()}
+    with pytest.raises(KeyboardInterrupt):
+        simulate(out=old, resume=True, allow_changes=True, observer=stop)
+    assert "was frozen or had a gradient; it is computed again" in capsys.readouterr().err
+    run = simulate(out=old, resume=True)
+    assert run.path.name == "run_recomputed"
+    assert "run resumed at" in (run.path / "run.log").read_text()
+    assert run.manifest["model_sha256"] == simulate().manifest["model_sha256"]
+    assert files == {path: path.read_bytes() for path in old.rglob("*") if path.is_file()}
+
+
+def test_a_list_of_0_6_is_only_restored_where_no_other_row_can_be_lost():
+    given = {"rows": (1, ["b"])}
+    for rows in ([], ["a"], ["a", "b"]):
+        assert doubt(given, {"rows": rows}, True) is None
+        assert converted(given, {"rows": rows}) == [("rows", "rows", {1: "b"})]
+    assert "other runs" in doubt(given, {"rows": ["a", "c", "d"]}, True)
+    assert converted(given, {"rows": ["a", "c", "d"]}) == [("rows", "items", ({1: "b"}, [2]))]
+
+
+@pytest.mark.parametrize("log", ["run begins", "run resumed at 1 s"])
+def test_reports_mark_a_run_with_a_module_that_0_6_has_resumed(log, tmp_path):
+    (tmp_path / "run.log").write_text(log)
+    config = {"stop": {}, "strategy": {"_target_": "mine.Server", "module": {"_target_": "mine.Net", "weights": {}}}}
+    found = corrections_since(fedsim.Run(tmp_path, config, {"fedsim": "0.6.0"}))
+    assert any("thawed" in each.text for each in found) == ("resumed" in log)

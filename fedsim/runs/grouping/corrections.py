@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from fedsim.core.errors import FedsimError
-from fedsim.core.files import read_json
+from fedsim.core.files import open_plain, read_json
 from fedsim.runs.grouping.origins import named_groups
 from fedsim.runs.guarantee import guarantee_of
 from fedsim.runs.loading import DEPLOYMENT_FILE
@@ -71,6 +71,15 @@ def _has_foreign_module(run: Run) -> bool:
 def _may_have_dropped_twice(run: Run) -> bool:
     rules = [str(each.get("_target_", "fedsim.")) for _, each in sections(run.config) if each.get("drop_last") is True]
     return began_in(run) >= (0, 5) and any(not each.startswith("fedsim.") for each in rules)
+
+
+def _resumed_with_module(run: Run) -> bool:
+    if began_in(run) != (0, 6, 0) or run.path is None or not _has_own_code(run):
+        return False
+    with open_plain(run.path / "run.log") as file:
+        log = file.read()
+    has_module = any(key.startswith("strategy.") and "weights" in each for key, each in sections(run.config))
+    return (has_module and b"run resumed at" in log) or b"was frozen or had a gradient" in log
 
 
 def _trained_copy(run: Run) -> bool:
@@ -366,6 +375,11 @@ CORRECTIONS = (
     ),
     CorrectedResult(
         "0.7.0", lambda run: "followed_direction" in run.summary, "clients followed as_correction, and not direction"
+    ),
+    CorrectedResult(
+        "0.7.0",
+        _resumed_with_module,
+        "a resume thawed the layers of a strategy's module, if the run had frozen any, and lost their gradients",
     ),
 )  # fmt: skip
 

@@ -143,7 +143,11 @@ class CheckpointFolder:
                     is_given = True
                 if is_given and not any(value is each for each in self.shared.values()):
                     roots[f"{key}.{name}"] = value
-        self._given = GivenObjects(roots, self.shared.values())
+        self._given = GivenObjects(roots, self.shared.values(), os.path.realpath(self.path))
+
+    def note_rows(self) -> None:
+        """Note the rows that the run has appended to the program's lists, when it ends or stops."""
+        self._given.note_rows()
 
     def serialize(self, state: Any) -> memoryview:
         """Return the content of a checkpoint file for ``state``, without the SHA-256.
@@ -155,19 +159,25 @@ class CheckpointFolder:
 
     def _serialize(self, state: Any) -> tuple[list[Any], list[KeptTensor]]:
         """Return the result of :meth:`serialize` in pieces, and the tensors whose files it names."""
+        if not self._given.is_whole:
+            return self._packed(self._given.of_rules, state=state)
         try:
-            return self._packed(self.shared | self._given.named, state=state, given=self._given.changes())
-        except CheckpointError:
+            return self._packed(self._given.named, state=state)
+        except CheckpointError as error:
             with contextlib.suppress(CheckpointError):  # copies may do, or the state no longer has that object
-                return self._packed(self.shared, state=state)
+                return self._packed(self._given.of_rules, state=state, copies=str(error))
             raise
 
-    def _packed(self, shared: Mapping[str, Any], **content: Any) -> tuple[list[Any], list[KeptTensor]]:
-        packer = Packer(shared, self.find_class)
+    def _packed(self, named: Mapping[str, Any], **content: Any) -> tuple[list[Any], list[KeptTensor]]:
+        """As :meth:`_serialize`, with the changes of the ``named`` objects of the program, and copies of its others."""
+        packer, content["given"] = Packer({**self.shared, **named}, self.find_class), self._given.changes(named)
         file: Any = _Pieces(packer)
         try:
             torch.save({"format": FORMAT, **{name: packer.pack(each) for name, each in content.items()}}, file)
             packer.check_memory()
+            for name, kind, _ in content["given"]:
+                if kind == "values" and packer.has_view_of(named[name]):  # the restored view would be a copy
+                    raise self._given.unsaved(name)
         except CheckpointError:
             raise
         except Exception as error:  # from attributes of user objects, or from torch
@@ -268,22 +278,34 @@ class CheckpointFolder:
         files = [path for path in self.path.glob("checkpoint-*") if re.fullmatch(r"checkpoint-\d{6,}", path.name)]
         return sorted(files, key=_number)
 
+    def doubt(self, is_script: bool) -> str | None:
+        """Return what the newest checkpoint lacks, if 0.6.0 has written it; None if the run can go on from it."""
+        from fedsim.legacy.old_runs.given import doubt
+
+        for path in reversed(self._files()) if self._given.named else ():
+            with contextlib.suppress(Exception):  # :meth:`newest` names a file that cannot be read
+                given = self._restorer().restore(_content(path).get("given"))
+                return doubt(given, self._given.named, is_script) if isinstance(given, dict) else None
+        return None
+
+    def _restorer(self) -> Restorer:
+        return Restorer(self.shared | self._given.named, self.find_class, str(self.path))
+
     def _read(self, path: Path) -> Any:
         try:
-            with open_plain(path) as file:
-                digest, content = file.read(32), file.read()
-            if hashlib.sha256(content).digest() != digest:  # torch.load would accept a file with changed numbers
-                raise CheckpointError("is damaged")
-            packed = torch.load(io.BytesIO(content), weights_only=True)
-            given = None
-            if isinstance(packed, dict) and KIND not in packed:
-                format_of(packed, path)
-                packed, given = packed["state"], packed.get("given")
-            restorer = Restorer(self.shared | self._given.named, self.find_class, str(self.path))
-            state = restorer.restore(packed)
+            content, restorer = _content(path), self._restorer()
+            state = restorer.restore(content["state"])
             for each in restorer.kept:  # one at a time; if one is damaged, the older checkpoint may not need it
                 each.load()
-            self._given.apply(restorer.restore(given) or {})
+            if isinstance(given := restorer.restore(content.get("given", [])), dict):
+                from fedsim.legacy.old_runs.given import converted, doubt
+
+                if lacking := doubt(given, self._given.named, False):  # a deployment, which cannot be computed again
+                    logger.warning("its checkpoint of fedsim 0.6.0 does not say %s; the result may differ", lacking)
+                given = converted(given, self._given.named)
+            self._given.apply(given)
+            if why := content.get("copies"):
+                logger.warning("the run goes on with copies in place of your objects, because its state %s", why)
             self._named = [{each.name for each in restorer.kept}]
             return state
         except (CheckpointError, FormatError):
@@ -307,6 +329,19 @@ class _Pieces:
 
     def flush(self) -> None:
         pass
+
+
+def _content(path: Path) -> dict[str, Any]:
+    """Return the packed entries of a checkpoint file."""
+    with open_plain(path) as file:
+        digest, content = file.read(32), file.read()
+    if hashlib.sha256(content).digest() != digest:  # torch.load would accept a file with changed numbers
+        raise CheckpointError("is damaged")
+    packed = torch.load(io.BytesIO(content), weights_only=True)
+    if not isinstance(packed, dict) or KIND in packed:
+        return {"state": packed}
+    format_of(packed, path)
+    return packed
 
 
 def _random_bytes(size: int) -> Iterable[bytes]:

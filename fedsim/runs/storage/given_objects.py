@@ -2,12 +2,25 @@
 
 The program makes these objects again when it resumes the run, and its model or its own code may share them. So a
 checkpoint has only their names and what the run has changed in them, and a resume makes the same changes.
+
+The list of these changes is closed. Any other one that is seen raises a ``CheckpointError``.
+
+========= ===========================================================================
+kind      change
+========= ===========================================================================
+entries   an attribute, a key or a variable of a closure is set or deleted
+rows      a list or a deque is appended to, and is otherwise unchanged
+items     items of a list that has not grown, or of a deque with ``maxlen``, change
+members   a set gains or loses members
+values    an array or a tensor is written in place
+data      a tensor's ``data`` is assigned, on the same device
+gradient  a tensor's ``grad`` or ``requires_grad`` changes
+========= ===========================================================================
 """
 
 from __future__ import annotations
 
 import contextlib
-import copy
 import functools
 import hashlib
 import inspect
@@ -15,7 +28,7 @@ import operator
 import pickle
 import weakref
 from collections import defaultdict, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import PurePath
 from types import BuiltinFunctionType, CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
@@ -30,6 +43,7 @@ from fedsim.core.descriptions import SCALARS, array_items, dotted_name
 from fedsim.core.errors import warn_once
 from fedsim.core.evidence import variables_of
 from fedsim.core.introspection import attributes_of, is_output
+from fedsim.runs.storage.given_lists import has_rows, note_rows, restore_rows, runs_of_rows
 from fedsim.runs.storage.serialization import CheckpointError
 
 MOST = 100_000
@@ -37,82 +51,190 @@ MOST = 100_000
 
 _CONSTANT = (PurePath, torch.device, torch.dtype, inspect.Signature)
 
+_NEW = object()
+"""In place of the first value of an entry that the run has added before a resume."""
+
+Change = tuple[str, str, Any]
+"""The name of an object, the kind of its change, and the new content."""
+
 
 class GivenObjects:
     """The objects in and below ``roots``, as they are before the run starts.
 
     Args:
         roots: objects by name.
-        shared: objects that checkpoints name in any case.
+        shared: objects that checkpoints name in any case. Those among ``roots`` are the local rules.
+        run: a text that tells the run from others of the program.
     """
 
-    def __init__(self, roots: Mapping[str, Any], shared: Iterable[Any]) -> None:
+    def __init__(self, roots: Mapping[str, Any], shared: Iterable[Any], run: str = "") -> None:
         self.named: dict[str, Any] = {}
+        self._run = run
         self._before: dict[str, Any] = {}
-        """A copy of each object's entries; for an object without entries, a hash of its state."""
-        seen, waiting, count = set(map(id, shared)) - set(map(id, roots.values())), deque(roots.items()), 0
-        while waiting:
+        """A copy of each object's entries or members; for any other object, a hash of its state."""
+        self._rows: dict[str, list[int]] = {}
+        """For a list, the positions of the run's rows before those of another run."""
+        skipped = set(map(id, shared))
+        seen, waiting, count = skipped - set(map(id, roots.values())), deque(roots.items()), 0
+        while waiting and (count := count + 1) <= MOST:
             name, value = waiting.popleft()
-            if (count := count + 1) > MOST:
-                self.named.clear()
-                break
             if not isinstance(value, SCALARS) and id(value) not in seen:
                 seen.add(id(value))
                 self.named[name], entries = value, _entries(value)
                 self._before[name] = _state(value) if entries is None else entries
                 waiting.append((f"{name}.__class__", type(value)))
                 for index, (key, each) in enumerate((entries or {}).items()):
-                    place = key if isinstance(key, SCALARS) else index
-                    waiting.append((f"{name}.{key}" if isinstance(key, str) else f"{name}[{place}]", each))
+                    waiting.append((_name(name, key if isinstance(key, SCALARS) else index), each))
+        self.is_whole = not waiting
+        """Whether the objects have at most ``MOST`` values."""
+        self.of_rules = self._below([each for each in roots.values() if id(each) in skipped])
+        """The local rules and the objects in them. Copies cannot replace these."""
+        self._fixed = {name: _fixed(each) for name, each in self.named.items()}
+        tensors = {name: each for name, each in self.named.items() if _has_memory(each)}
+        self._data: dict[str, Tensor] = {name: each.detach() for name, each in tensors.items()}
+        self._gradients: dict[str, Any] = {name: _gradient(each) for name, each in tensors.items()}
+        self.note_rows()
 
-    def changes(self) -> dict[str, Any]:
-        """Return what has changed in each object, or raise a :class:`CheckpointError` if that cannot be repeated."""
-        found: dict[str, Any] = {}
-        for name, value in self.named.items():
-            before, now = self._before[name], _entries(value)
-            if now is not None:
-                changed = {key: each for key, each in now.items() if key not in before or before[key] is not each}
-                removed = [key for key in before if key not in now]
-                if isinstance(value, list) and (changed or removed):
-                    found[name] = (start := min([*changed, *removed])), value[start:]
-                elif list(now) != [key for key in before | now if key in now]:  # the order has changed
-                    found[name] = now, list(before)
-                elif changed or removed:
-                    found[name] = changed, removed
-            elif before is None or _state(value) != before:
-                if not isinstance(value, (Tensor, np.ndarray, set, deque)):
-                    raise CheckpointError(f"contains a {dotted_name(value)} in {name}, whose changes cannot be saved")
-                found[name] = value.detach().cpu().clone() if isinstance(value, Tensor) else copy.copy(value)
+    def _below(self, waiting: list[Any]) -> dict[str, Any]:
+        """Return the objects in and below some of the roots."""
+        names, found = {id(each): name for name, each in self.named.items()}, {}
+        while waiting:
+            name = names.pop(id(value := waiting.pop()), None)
+            if name is not None:
+                found[name], before = value, self._before[name]
+                waiting += [type(value), *(before.values() if isinstance(before, dict) else ())]
         return found
 
-    def apply(self, changes: Mapping[str, Any]) -> None:
+    def changes(self, names: Collection[str]) -> list[Change]:
+        """Return the changes of some objects, or raise a :class:`CheckpointError` if one cannot be repeated."""
+        return [(name, *change) for name in self.named if name in names for change in self._changes_of(name)]
+
+    def _changes_of(self, name: str) -> Iterator[tuple[str, Any]]:
+        value, before = self.named[name], self._before[name]
+        if name in self._fixed and _fixed(value) != self._fixed[name]:
+            raise self.unsaved(name)
+        if (now := _entries(value)) is not None:
+            changed = {key: each for key, each in now.items() if key not in before or before[key] is not each}
+            removed = [key for key in before if key not in now]
+            if isinstance(value, (list, deque)):
+                is_window, earlier = getattr(value, "maxlen", None) is not None, self._rows.get(name, [])
+                if not (is_window or removed or changed.keys() & before.keys()):
+                    if rows := {at: now[at] for at in earlier} | changed:
+                        yield "rows", rows
+                elif earlier or (len(now) > len(before) and not is_window):
+                    raise self.unsaved(name)
+                elif changed or removed:
+                    yield "items", (changed, removed)
+            elif list(now) != [key for key in before | now if key in now]:  # the order has changed
+                yield "entries", (now, list(before), [])
+            elif changed or removed:
+                yield "entries", (changed, removed, [key for key in changed if before.get(key, _NEW) is _NEW])
+        elif isinstance(value, set):
+            if value != before:
+                yield "members", (value - before, before - value)
+        elif name in self._gradients:
+            if name not in self._data or _memory(value) != _memory(self._data[name]):
+                yield "data", value.detach().cpu()  # no copy, because the state may have views of it
+            elif before is None or _state(value) != before:
+                yield "values", value.detach().cpu().clone()
+            if _gradient(value) != self._gradients[name]:
+                yield "gradient", (value.requires_grad, None if value.grad is None else value.grad.detach().cpu())
+        elif before is None or _state(value) != before:
+            if not isinstance(value, np.ndarray):
+                raise self.unsaved(name)
+            yield "values", value.copy()
+
+    def unsaved(self, name: str) -> CheckpointError:
+        """Return the error for an object with a change that cannot be repeated."""
+        return CheckpointError(f"contains a {dotted_name(self.named[name])} in {name}, whose changes cannot be saved")
+
+    def note_rows(self) -> None:
+        """Note the rows that the run has appended, for a resume in this process."""
+        given = set(map(id, self.named.values()))
+        for name, value in self.named.items():
+            if isinstance(value, (list, deque)):
+                runs_of_rows(value)  # drops the notes of a freed list, before new rows can match them
+                note_rows(value, [(at, self._run) for at in range(len(self._before[name]), len(value))])
+            elif isinstance(value, dict):
+                for made in (each for key, each in value.items() if self._before[name].get(key, _NEW) is _NEW):
+                    if isinstance(made, list) and id(made) not in given:
+                        note_rows(made, [(at, self._run) for at in range(len(made))])
+
+    def apply(self, changes: Iterable[Change]) -> None:
         """Make the changes of a checkpoint. They stay changes, also if a notebook's objects have them already."""
-        for name, change in changes.items():
+        changes = list(changes)
+        for name in self.named.keys() - {name for name, _, _ in changes}:
+            if isinstance(items := self.named[name], (list, deque)) and self._run in runs_of_rows(items).values():
+                self._restore_rows(name, {})  # the run had appended its first row after the checkpoint
+        for name, kind, change in changes:
             owner, _, key = name.rpartition(".")
-            if isinstance(results := self.named.get(owner), defaultdict) and key not in results:
-                self.named[name], self._before[name] = results[key], {}  # an earlier run of the program had made it
-            if name not in self.named:
-                warn_once(f"{name}: does not exist as at the run's start, so the run's changes to it are not restored")
-                continue
-            value, before = self.named[name], self._before[name]
-            if isinstance(value, (Tensor, np.ndarray)):
-                (value.data if isinstance(value, Tensor) else value)[...], self._before[name] = change, None
-            elif isinstance(value, (set, deque)):
-                value.clear()
-                (value.update if isinstance(value, set) else value.extend)(change)
-                self._before[name] = None
-            elif isinstance(value, list):
-                start = min(change[0], len(value))
-                value[start:], before[start] = change[1], ...
-            elif isinstance(value, CellType):
-                value.cell_contents, before["value"] = change[0]["value"], ...
+            results: Any = self.named.get(owner)
+            if isinstance(results, dict if kind == "rows" else defaultdict) and key not in results:
+                # An earlier run of the program had made it.
+                value = results[key] if isinstance(results, defaultdict) else results.setdefault(key, [])
+                self.named[name], self._before[name] = value, set() if kind == "members" else {}
+                self._before[owner][key] = value
+            if name in self.named:
+                self._apply(name, kind, change)
             else:
-                put, remove = _writers(value)
-                for key in (_entries(value) or {}).keys() & set(change[1]):
-                    remove(value, key)
-                for key, each in change[0].items():
-                    put(value, key, each)
-                before.update(dict.fromkeys([*change[0], *change[1]], ...))
+                warn_once(f"{name}: does not exist as at the run's start, so the run's changes to it are not restored")
+
+    def _apply(self, name: str, kind: str, change: Any) -> None:
+        value, before = self.named[name], self._before[name]
+        if kind == "values":
+            (value.data if isinstance(value, Tensor) else value)[...], self._before[name] = change, None
+        elif kind == "data":
+            value.data = change.to(value.device)
+            self._data.pop(name, None)
+        elif kind == "gradient":
+            value.requires_grad_(change[0]).grad = None if change[1] is None else change[1].to(value.device)
+            self._gradients[name] = None
+        elif kind == "members":
+            value.difference_update(change[1])
+            value.update(change[0])
+            self._before[name] = before - change[0] | change[1]
+        elif kind == "rows":
+            self._restore_rows(name, change)
+        elif kind == "items":
+            items, removed = dict(enumerate(value)) | change[0], set(change[1])
+            value.clear()
+            value.extend(each for at, each in items.items() if at not in removed)
+            before.update(dict.fromkeys([*change[0], *removed], ...))
+        elif isinstance(value, CellType):
+            value.cell_contents, before["value"] = change[0]["value"], ...
+        else:
+            put, remove = _writers(value)
+            for key in (_entries(value) or {}).keys() & set(change[1]):
+                remove(value, key)
+            before.update(dict.fromkeys([*change[0], *change[1]], ...) | dict.fromkeys(change[2], _NEW))
+            for key, each in change[0].items():
+                put(value, key, each)
+                if key in change[2] and self._keeps_others(_name(name, key), each):
+                    before[key] = each
+
+    def _keeps_others(self, name: str, made: Any) -> bool:
+        """Give a list that the run has made the rows that other runs have appended; return whether there are any."""
+        present = self.named.get(name)
+        if not (isinstance(present, list) and isinstance(made, list)) or any(made is e for e in self.named.values()):
+            return False
+        runs, rows = runs_of_rows(present), dict(enumerate(made))
+        is_longer = len(present) > len(made) > 0 and has_rows(present, rows)
+        if not (is_longer or set(runs.values()) - {self._run}):
+            return False
+        made[:], self.named[name] = present, made
+        note_rows(made, runs.items())
+        self._restore_rows(name, rows)
+        return True
+
+    def _restore_rows(self, name: str, rows: dict[int, Any]) -> None:
+        positions, before = restore_rows(self.named[name], rows, self._run), dict(enumerate(self.named[name]))
+        while positions and positions[-1] == len(before) - 1:
+            del before[positions.pop()]
+        self._rows[name], self._before[name] = positions, before
+
+
+def _name(owner: str, key: Any) -> str:
+    return f"{owner}.{key}" if isinstance(key, str) else f"{owner}[{key}]"
 
 
 def _writers(value: Any) -> tuple[Any, Any]:
@@ -132,7 +254,7 @@ def _entries(value: Any) -> dict[Any, Any] | None:
         return {name: each for name, each in vars(value).items() if not name.startswith("_")}
     if isinstance(value, weakref.ref):
         return {"target": value()}
-    if isinstance(value, (dict, list, tuple)):
+    if isinstance(value, (dict, list, tuple, deque)):
         return dict(value.items() if isinstance(value, dict) else enumerate(value))
     if isinstance(value, FunctionType):
         cells = dict(zip(value.__code__.co_freevars, value.__closure__ or (), strict=True))
@@ -152,8 +274,37 @@ def _entries(value: Any) -> dict[Any, Any] | None:
     return attributes_of(value) if is_plain else None
 
 
-def _state(value: Any) -> bytes | None:
-    """Return a hash of an object's state; None if it cannot be read."""
+def _fixed(value: Any) -> list[Any]:
+    """Return the properties of an object that no change on the list affects."""
+    found: list[Any] = [type(value)]
+    if isinstance(value, np.ndarray):
+        found += [value.shape, value.dtype]
+    if isinstance(value, Tensor):
+        found += [value.device, value.is_leaf, *(value._backward_hooks or ())]
+        found += value._post_accumulate_grad_hooks or ()
+    if isinstance(value, (Tensor, FunctionType, dict, list, set, deque)):  # their attributes are no entries
+        attributes = getattr(value, "__dict__", {})
+        names = sorted(attributes.keys() - (value.keys() if isinstance(value, dict) else ()))  # as in an EasyDict
+        found += [(name, repr(each) if isinstance(each := attributes[name], SCALARS) else id(each)) for name in names]
+    return found
+
+
+def _has_memory(value: Any) -> bool:
+    return isinstance(value, Tensor) and value.layout is torch.strided and not torch.nn.parameter.is_lazy(value)
+
+
+def _memory(tensor: Tensor) -> tuple[Any, ...]:
+    return tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype
+
+
+def _gradient(tensor: Tensor) -> tuple[bool, Any]:
+    return tensor.requires_grad, _state(tensor.grad if tensor.is_leaf else None)
+
+
+def _state(value: Any) -> Any:
+    """Return the members of a set, or a hash of an object's state; None if it cannot be read."""
+    if isinstance(value, set):
+        return set(value)
     with contextlib.suppress(Exception):  # a user's object may raise anything
         value = repr(value) if is_omegaconf(value) else value  # it caches what it resolves
         content = array_items(value) if isinstance(value, (Tensor, np.ndarray)) else value

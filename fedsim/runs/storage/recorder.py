@@ -43,6 +43,7 @@ from fedsim.runs.storage.added_state import complete_state
 from fedsim.runs.storage.assessment import class_summary, data_entries, site_table
 from fedsim.runs.storage.checkpoint import RESERVE, CheckpointFolder, CheckpointSchedule
 from fedsim.runs.storage.directory import RunDirectory
+from fedsim.runs.storage.given_lists import begin
 from fedsim.runs.storage.saved_models import SavedModels
 from fedsim.runs.storage.serialization import CheckpointError
 from fedsim.runs.storage.summary import allowance_of, client_table, hint_entry, summarise
@@ -129,7 +130,8 @@ class Recorder:
         """
         self._prepare_models(sim)
         if self.directory is not None:
-            self._checkpoints = _checkpoint_folder(self.directory, sim)
+            self._checkpoints = checkpoint_folder(self.directory.path, sim)
+            begin(os.path.realpath(self._checkpoints.path))
             config = yaml_text(self.config)
             with contextlib.suppress(OSError):  # the current folder may have been deleted
                 self.identity[STARTED_IN] = os.path.relpath(os.getcwd(), self.directory.path.resolve())
@@ -163,14 +165,15 @@ class Recorder:
                 _free_reserve(self.directory)
                 write(log, open_plain(log))
         self._open_log(log)
-        self._checkpoints = _checkpoint_folder(self.directory, sim)
+        self._show_warnings()
+        self._checkpoints = checkpoint_folder(self.directory.path, sim)
         self._prepare_models(sim)
         stored, saved = load(self.directory.path), self._checkpoints.newest()
         old = old_run(self.directory.path)
         has_new_limits = stored_sha256(stored) != self.identity["config_sha256"]
         if saved is None:
             self.directory.truncate({}, {})
-            logger.info("run resumed without a checkpoint: it starts from the beginning")
+            logger.warning("run resumed without a checkpoint: it starts from the beginning")
         else:
             try:
                 part_counts, state = saved["parts"], saved["state"]
@@ -202,7 +205,6 @@ class Recorder:
             with self._disk_errors(sim):
                 self._replace_config(self.directory, stored)
         self.directory.write_json(IDENTITY_FILE, self.identity)  # code and versions may have changed since the start
-        self._show_warnings()
         if old:
             old.announce(sim)
 
@@ -480,6 +482,8 @@ class Recorder:
 
     def close(self) -> None:
         """Close ``run.log`` and release the directory."""
+        if hasattr(self, "_checkpoints"):
+            self._checkpoints.note_rows()
         if self._log_file is not None:
             logger.removeHandler(TERMINAL)
             logger.removeHandler(self._log_file)
@@ -527,7 +531,8 @@ class _LogFile(logging.FileHandler):
             super().close()
 
 
-def _checkpoint_folder(directory: RunDirectory, sim: Simulation) -> CheckpointFolder:
+def checkpoint_folder(path: Path, sim: Simulation) -> CheckpointFolder:
+    """Return the checkpoints in a run directory, for a simulation that has not started."""
     strategy, system = sim.strategy, sim.system
     # Checkpoints contain only the names of these objects. A resumed run builds them from its configuration.
     shared = {"federation": sim, "strategy": strategy, "problem": sim.problem, "system": system, "pool": sim.pool}
@@ -538,7 +543,7 @@ def _checkpoint_folder(directory: RunDirectory, sim: Simulation) -> CheckpointFo
     # Of fedsim's objects within them, only those of `STATE_MODULES` may be saved.
     parts = objects_of(sim, saved=True)
     components = [*parts, *(each for each in with_nested(parts) if not is_fedsim(type(each).__module__))]
-    folder = CheckpointFolder(directory.path / "checkpoint", shared, components)
+    folder = CheckpointFolder(path / "checkpoint", shared, components)
     if strategy.no_checkpoint_reason is None:
         folder.note_given({"strategy": strategy, "selection": sim.selection, "availability": system.availability})
     return folder

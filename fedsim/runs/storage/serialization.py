@@ -183,6 +183,11 @@ class Packer:
             return None
         return torch.empty(0, dtype=torch.uint8).set_(tensor.untyped_storage()).numpy().data
 
+    def has_view_of(self, array: Any) -> bool:
+        """Return whether a packed tensor has the memory of a tensor or an array."""
+        address = array.data_ptr() if isinstance(array, Tensor) else array.ctypes.data
+        return any(0 <= address - start < each.untyped_storage().nbytes() for start, each in self._storages.items())
+
     def check_memory(self) -> None:
         """Reject tensors and arrays that overlap in memory but would be restored as separate copies.
 
