@@ -55,6 +55,11 @@ def assign_training(name: str, clients: Any, count: int, has_test: bool, merge: 
     return Assignment(rows if notes else None, ids[owners], names, tuple(notes))
 
 
+def has_indices(clients: Any, count: int) -> bool:
+    """Return whether the argument ``clients`` lists the examples of each client."""
+    return _as_mapping(clients, count) is not None
+
+
 def assign_test(name: str, clients: Any, count: int) -> tuple[Assignment, NDArray[Any] | None]:
     """Read the argument ``test_clients`` for ``count`` test examples; also return ``Dataset.test_clients``."""
     where = f"{name}: test_clients"

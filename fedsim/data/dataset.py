@@ -22,7 +22,7 @@ from torch import Tensor
 from fedsim.core.checks import check_choice, check_int, suggest, without_omegaconf
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.data.arrays import as_inputs
-from fedsim.data.assignment import assign_test, assign_training, check_test_clients, known_test_clients
+from fedsim.data.assignment import assign_test, assign_training, check_test_clients, has_indices, known_test_clients
 from fedsim.data.augmentation import check_augment
 from fedsim.data.batches import LABEL_COLUMNS, inputs_and_target
 from fedsim.data.client_sets import FOR_CLIENTS, ClientSets, has_data_sets, joined, joined_test, suggesting_clients
@@ -30,7 +30,7 @@ from fedsim.data.encoding import EARLIER, SCALINGS, Encoding, fit_and_scale, sha
 from fedsim.data.examples import Collate, Examples, as_features, first_sha256, is_indexable
 from fedsim.data.findings import Findings
 from fedsim.data.folds import Tested
-from fedsim.data.hashing import content_sha256
+from fedsim.data.hashing import content_sha256, unordered_sha256
 from fedsim.data.holding_out import Ties
 from fedsim.data.labels import (
     ClientNames,
@@ -63,6 +63,9 @@ suits both features."""
 
 SCALED = ("scaling",)
 """``Dataset.pooled_statistics`` of inputs that are standardised by the mean and deviation of all training examples."""
+
+_GIVEN_EXAMPLES = "_examples_sha256"
+"""Attribute of a data set, see :func:`examples_sha256`. It is no field, so that a changed copy lacks it."""
 
 
 class _NoTensorError(ConfigError):
@@ -281,6 +284,11 @@ class Dataset:
         of_test, tested = assign_test(name, test_clients, len(inputs[-1]))
         if of_test.rows is not None and len(labels[1]) != len(inputs[1]):
             raise ConfigError(f"{name}: x_test holds {len(inputs[1])} examples, y_test {len(labels[1])} labels")
+        examples = None
+        if has_indices(clients, len(inputs[0])):  # the partition may select and order them, and so change their scaling
+            scaled = scaling, mean, std, None if given is None else given.to_json()
+            examples = unordered_sha256(inputs, labels, pooled=test_clients is not None)  # clients split their parts
+            examples = content_sha256(examples, repr(scaled), list(inputs[0].shape[1:]))
         inputs, labels = (
             [part.of(x) for part, x in zip((assigned, of_test), xs, strict=False)] for xs in (inputs, labels)
         )
@@ -300,10 +308,12 @@ class Dataset:
         fields = classes, name, ids, targets, names, client_names, pooled, check_augment(augment), moments
         # Other arrays are not kept, because they may be large; with_encoding() undoes their scaling instead.
         remake = partial(cls.from_arrays, **arguments) if were_merged(names) or were_merged(client_names) else None
-        return cls(
+        data = cls(
             x[0], labels[0], x[1], labels[1], *fields, notes + of_test.notes, fitted, remake, tested,
             test_is_split_off=x_test is None, scaling_is_chosen=scaling != "images",
         )  # fmt: skip
+        vars(data)[_GIVEN_EXAMPLES] = examples
+        return data
 
     @classmethod
     def from_examples(
@@ -835,6 +845,16 @@ def load_and_hash(
         )
     data = data if encoding is None else data.with_encoding(encoding)
     return data, content_sha256(data)
+
+
+def examples_sha256(data: Dataset) -> str | None:
+    """Return a hash that is the same for all partitions of a data set's examples; None if it has no clients."""
+    if data.train_ids is None:
+        return None
+    x: Any = data.train_x, data.test_x
+    if data.is_lazy:
+        return content_sha256([(each.unordered, each.label, repr((each.features, each.moments))) for each in x])
+    return vars(data).get(_GIVEN_EXAMPLES) or unordered_sha256(x, (data.train_y, data.test_y))
 
 
 def _train_and_test(data: Any) -> list[Any]:

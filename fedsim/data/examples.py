@@ -67,6 +67,8 @@ class Examples:
     device: torch.device = field(default=torch.device("cpu"), compare=False)
     name: str = "data"
     moments: Moments | None = None
+    unordered: str = field(default="", compare=False, repr=False)
+    """A hash of all examples in ``source`` that does not depend on their order."""
 
     def __len__(self) -> int:
         return len(self.rows)

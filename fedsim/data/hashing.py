@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import sys
+import zlib
 from collections.abc import Iterable, Mapping
 from dataclasses import fields, is_dataclass
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
@@ -31,6 +32,21 @@ def content_sha256(*values: Any) -> str:
     total = hashlib.sha256()
     _update(total, values, {}, [])
     return total.hexdigest()
+
+
+def unordered_sha256(inputs: Iterable[Tensor], labels: Iterable[Tensor], pooled: bool = False) -> str:
+    """Return a hash of the examples of several parts in any order; with ``pooled``, also in any of the parts."""
+    sums = [
+        np.fromiter(map(zlib.crc32, _rows(x), map(zlib.crc32, _rows(y))), np.uint32)
+        for x, y in zip(inputs, labels, strict=True)
+    ]
+    return content_sha256(*map(np.sort, [np.concatenate(sums)] if pooled else sums))
+
+
+def _rows(tensor: Tensor) -> Iterable[Any]:
+    """Yield the bytes of each example, without a copy of all."""
+    for part in tensor.detach().split(1024):
+        yield from np.ascontiguousarray(part.unsqueeze(1).flatten(1).cpu().numpy())
 
 
 def _sha256_without(value: Any, parts: Iterable[Any]) -> str:

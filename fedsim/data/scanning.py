@@ -31,6 +31,8 @@ class Scan(NamedTuple):
     clients: list[Any]
     largest: int
     """The largest class in the targets of sequences."""
+    unordered: str = ""
+    """A hash that does not depend on the order of the examples."""
 
 
 def lazy_fields(
@@ -65,6 +67,7 @@ def lazy_fields(
         replace(
             part,
             fingerprint=(scan.sha256,),
+            unordered=scan.unordered,
             labels=y if first.targets == "classes" else None,
             label_names=names,
             classes=classes,
@@ -107,13 +110,14 @@ def _scan(part: Examples, labels: Any, fingerprint: str | None, is_training: boo
     with part.naming_errors():
         kept = target_kind(part.targets).kept(lambda: part.as_targets(batch_labels), part.classes)
     needs_labels, needs_classes = labels is None and kept is Kept.LABELS, kept is Kept.LARGEST
-    total, found, clients, largest = hashlib.sha256(), [], [], 0
+    total, found, clients, largest, summed = hashlib.sha256(), [], [], 0, 0
     if fingerprint is None or needs_labels or needs_classes or client:
         with seeded(0), part.naming_errors():
             for position in range(len(part)):
                 item = part.source[position]
                 if fingerprint is None:
-                    total.update(content_sha256(hashable(item)).encode())
+                    total.update((digest := content_sha256(hashable(item))).encode())
+                    summed += int(digest, 16)
                 if client and (is_training or client in item):
                     clients.append(item[client])
                 if needs_classes:
@@ -125,4 +129,4 @@ def _scan(part: Examples, labels: Any, fingerprint: str | None, is_training: boo
                         part.as_targets(None)  # raises ConfigError
                     found.append(as_array("a label", label).tolist())
     sha256 = total.hexdigest() if fingerprint is None else str(fingerprint)
-    return Scan(sha256, found if needs_labels else labels, clients, largest)
+    return Scan(sha256, found if needs_labels else labels, clients, largest, f"{summed:x}" if summed else sha256)

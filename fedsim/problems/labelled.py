@@ -14,7 +14,7 @@ from typing_extensions import override
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.introspection import is_fedsim
 from fedsim.core.randomness import Randomness
-from fedsim.data.dataset import Dataset, as_source, load_and_hash
+from fedsim.data.dataset import Dataset, as_source, examples_sha256, load_and_hash
 from fedsim.data.encoding import EARLIER, IN_ORDER, Encoding
 from fedsim.data.files import Femnist, ImageFolder, Leaf, NpzFile, TableFile
 from fedsim.data.findings import Findings
@@ -74,6 +74,7 @@ class LabelledProblem(Problem):
     _prints_findings = True
     _findings: Findings | None = None
     _data_use = DataUse()
+    _fedsim_examples: str | None = None
     labels: NDArray[np.int64]
     outputs: int
     spread: Spread
@@ -120,6 +121,7 @@ class LabelledProblem(Problem):
         is_users = isinstance(self.data, USERS_DATA)
         self._data_use, self._data_remarks = self._describe_use(data), ()
         if is_users or not is_fedsim(type(self.data).__module__):
+            self._fedsim_examples = examples_sha256(data)
             self._data_remarks = (*overview(data), *self._data_use.lines)
             self._new_remarks += self._data_use.lines if is_users else self._data_remarks
         self._findings = None

@@ -21,7 +21,16 @@ from fedsim.report.scenarios import ScenarioReport
 from fedsim.report.tables import TextTable
 from fedsim.runs.grouping.cases import Case, cases_of_runs, listed_cases, relabelled_cases
 from fedsim.runs.grouping.group_list import ListedRun
-from fedsim.runs.grouping.groups import Labels, Runs, as_groups, prefer_evaluated, prefer_finished, relabelled
+from fedsim.runs.grouping.groups import (
+    Labels,
+    Runs,
+    as_groups,
+    prefer_evaluated,
+    prefer_finished,
+    relabelled,
+    without_references,
+)
+from fedsim.runs.grouping.labels import group_name
 from fedsim.runs.grouping.origins import origin_warnings
 from fedsim.runs.grouping.study_record import StudyRecord
 from fedsim.runs.loading import Warn, print_warning
@@ -119,6 +128,10 @@ def make_report(
     caveats = concurrency_warnings(complete, are_methods=isinstance(runs, Mapping))
     for line in (*caveats, *origin_warnings(found), *unequal_conditions(complete), *run_warnings(groups)):
         note(line)
+    single = [each[0] for each in without_references(complete).values() if len(each) == 1]
+    is_automatic = not isinstance(runs, Mapping) and not any(map(group_name, single))
+    if is_automatic and len({str(run.seed) for run in single}) > 1:
+        note(f"{len(single)} groups have one run each; to average runs as seeds, start them with the same group=NAME")
     comparison = compare(groups, targets, {} if baseline is None else find_baselines(complete, baseline, note))
     for line in (*divergence_warnings(comparison), *spacing_warnings(comparison)):
         note(line)

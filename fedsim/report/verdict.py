@@ -119,7 +119,10 @@ class _Sentences:
         tested = [label for label in self.undecided if not math.isnan(ranking.pair(self.best, label).effect)]
         if not tested:
             if min(len(ranking.samples[label]) for label in ranking.first) < 2:
-                return "One seed cannot show a difference; run at least 3, and 10 for close methods"
+                return (
+                    "One seed cannot show a difference; run at least 3, and 10 for close methods (runs with the same "
+                    "group=NAME count as seeds)"
+                )
             return "Too many runs miss the target; lower it, or raise the budget"
         seeds = {label: ranking.seeds_to_decide(self.best, label) or math.inf for label in tested}
         easiest, second = min(tested, key=seeds.__getitem__), tested[0]

@@ -28,6 +28,7 @@ from fedsim.runs.grouping.labels import is_within, strategy_name
 from fedsim.runs.grouping.run_values import DATA_HASH
 from fedsim.runs.loading import run_statuses
 from fedsim.runs.parts import PARTS
+from fedsim.runs.provenance.loaded_data import loaded_sha256
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import SUMMARY_KEYS
 from fedsim.runs.settings import plain_value
@@ -90,7 +91,7 @@ def _settings(runs: Sequence[Run], kept: Collection[str]) -> Columns:
             if part in PARTS and name == "_target_":
                 found[part][at] = setting(run, part)
             elif key == DATA_HASH:
-                found[key][at], found["data.path"][at] = value, setting(run, "data.path")
+                found[key][at], found["data.path"][at] = loaded_sha256(run.manifest) or value, setting(run, "data.path")
             elif key != "strategy.name" and not (part in unused or key in unused):
                 found[key][at] = setting(run, key) if key.endswith(".path") else own.texts.get(key, value)
     names = {key: PREFIX + key if key in _RESULTS else key for key in found}

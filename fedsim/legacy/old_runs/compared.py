@@ -21,6 +21,7 @@ from fedsim.runs.provenance.added_settings import Completer
 from fedsim.runs.results import Run
 from fedsim.runs.settings import (
     command_line_key,
+    find_setting,
     flat_settings,
     is_command,
     is_from_python,
@@ -35,6 +36,74 @@ ARGUMENTS, AT_DEFAULT = "arguments", "arguments_at_default"
 
 RANDOMNESS = "fedsim.core.randomness.Randomness"
 """Stored name of the source of a run's random numbers."""
+
+ONLY_IN_RECORDS = {
+    "partition.seed": None, "schedule.milestones": None, "topology.rows": None, "model.stem": "cifar",
+    "problem.channels_last": False,
+}  # fmt: skip
+"""The settings of 0.6.0 that a configuration from Python may lack, with the behaviour of earlier releases."""
+
+Compared = dict[Run, tuple[ComparedSettings, Evidence]]
+
+
+def keep_groups(compared: Compared, recorded: Compared) -> Compared:
+    """Return the settings of all runs, changed so that those with a record form the same groups as without the others.
+
+    Args:
+        compared: all runs, as compared by their configurations.
+        recorded: the runs that have a record, as compared by their records.
+    """
+    groups: dict[str, list[Run]] = defaultdict(list)
+    for run, (own, _) in recorded.items():
+        groups[_text(own)].append(run)
+    of_old = {_text(own) for run, (own, _) in compared.items() if run not in recorded}
+    alike = defaultdict(list)
+    for runs in groups.values():
+        views = [compared[run][0] for run in runs]
+        view = next((each for each in views if _text(each) in of_old), None)
+        if view is None:
+            view, own = views[0], recorded[runs[0]][0]
+            view = _with_recorded(view, own, _differing(views))
+        alike[_text(view)].append((view, runs))
+    # The keys that only records have are given to all groups, because reports match methods by their other settings.
+    hidden = [key for same in alike.values() for key in _differing([recorded[runs[0]][0] for _, runs in same])]
+    found = dict(compared)
+    for text, same in alike.items():
+        for view, runs in same:
+            if len(same) > 1 or text not in of_old:
+                view = _with_recorded(view, recorded[runs[0]][0], hidden)
+            found |= {run: (view, (compared if text in of_old else recorded)[run][1]) for run in runs}
+    return found
+
+
+def _text(settings: ComparedSettings) -> str:
+    return json.dumps(settings.values, sort_keys=True, default=str)
+
+
+def _differing(settings: Sequence[ComparedSettings]) -> list[str]:
+    keys = dict.fromkeys(key for each in settings for key in each.values)
+    return [key for key in keys if len({each.as_json(key) for each in settings}) > 1]
+
+
+def _with_recorded(view: ComparedSettings, recorded: ComparedSettings, keys: Sequence[str]) -> ComparedSettings:
+    """Return settings that have some keys as a record has them, or lack them as it does."""
+
+    def mixed(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
+        return {key: old[key] for key in old if key not in keys} | {key: new[key] for key in keys if key in new}
+
+    return view._replace(values=mixed(view.values, recorded.values), texts=mixed(view.texts, recorded.texts))
+
+
+def _add_later_settings(runs: Sequence[Run], values: Sequence[dict[str, Any]]) -> None:
+    """Add those of ``ONLY_IN_RECORDS`` that a run has set, to all runs with the same class."""
+    records = [record.called if (record := record_of(run.manifest)) else {} for run in runs]
+    for key, default in ONLY_IN_RECORDS.items():
+        given = [find_setting(each, key) for each in records]
+        classes = [str(own.get(f"{key.partition('.')[0]}._target_")) for own in values]
+        with_it = {kind for kind, value in zip(classes, given, strict=True) if value not in (None, default)}
+        for own, kind, value in zip(values, classes, given, strict=True):
+            if kind in with_it and kind.startswith("fedsim."):
+                own[key] = default if value is None else value
 
 
 def old_settings(runs: Sequence[Run]) -> tuple[list[ComparedSettings], list[Evidence]]:
@@ -70,10 +139,11 @@ def old_settings(runs: Sequence[Run]) -> tuple[list[ComparedSettings], list[Evid
                 own.pop(key, None)
             if key in own:
                 del each.values[key]
+    _add_later_settings(runs, values)
     remove_copies_of_seed(runs, values)
     remove_copies_of_seed(runs, [each.values for each in evidence])
     for index, twin in adopt_twins(runs, values, _remove_computed(runs, values)).items():
-        settings[index] = settings[twin]._replace(values=values[index])
+        settings[index] = settings[twin]._replace(values=values[index], texts=dict(settings[twin].texts))
     return settings, evidence
 
 

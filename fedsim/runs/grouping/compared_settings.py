@@ -7,6 +7,7 @@ from typing import Any
 
 from fedsim.legacy.migrations import OLD_BEHAVIOUR
 from fedsim.runs.grouping.evidence import Evidence, add_evidence
+from fedsim.runs.grouping.own_partitions import join_partitions
 from fedsim.runs.grouping.run_values import (
     DATA_HASH,
     ComparedSettings,
@@ -16,6 +17,7 @@ from fedsim.runs.grouping.run_values import (
 )
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, owned_by, with_owners
 from fedsim.runs.provenance.added_settings import Completer
+from fedsim.runs.provenance.loaded_data import EXAMPLES
 from fedsim.runs.results import Run
 from fedsim.runs.settings import (
     Record,
@@ -38,8 +40,13 @@ def comparable_settings(runs: Sequence[Run], all_runs: Iterable[Run] | None = No
         runs: the runs to compare.
         all_runs: all runs of the report, if ``runs`` has only one of each group.
     """
-    # Only runs from Python depend on the others of their group, by their evidence and their initial weights.
-    compared = settings_and_evidence([*runs, *(run for run in all_runs or () if not is_command(run.config))])
+    # Runs depend on the others of their group by their evidence, their initial weights and their own partitions.
+    others = [
+        run
+        for run in all_runs or ()
+        if not is_command(run.config) or EXAMPLES in run.manifest or find_setting(run.config, "partition.path")
+    ]
+    compared = settings_and_evidence([*runs, *others])
     return [compared[run][0] for run in runs]
 
 
@@ -47,12 +54,18 @@ def settings_and_evidence(runs: Iterable[Run]) -> dict[Run, tuple[ComparedSettin
     """Return each run's settings, which include the evidence that sets it apart from others, and all its evidence."""
     every = list(dict.fromkeys(runs))
     records = {run: record for run in every if (record := record_of(run.manifest))}
-    if len(records) < len(every):
-        from fedsim.legacy.old_runs.compared import old_settings
+    recorded = _compared(*_recorded_settings(records))
+    if len(records) == len(every):
+        return recorded
+    from fedsim.legacy.old_runs.compared import keep_groups, old_settings
 
-        settings, evidence = old_settings(every)
-    else:
-        settings, evidence = _recorded_settings(records)
+    return keep_groups(_compared(*old_settings(every)), recorded)
+
+
+def _compared(
+    settings: Sequence[ComparedSettings], evidence: Sequence[Evidence]
+) -> dict[Run, tuple[ComparedSettings, Evidence]]:
+    join_partitions(settings, evidence)
     add_evidence([each.values for each in settings], evidence)
     for each in settings:
         each.values.pop("group", None)  # it is the label
@@ -108,7 +121,7 @@ def _join_commands(settings: list[ComparedSettings], evidence: Sequence[Evidence
             skipped |= {key for key in stated if key.startswith("data.")} - {"data.augment", "data.mean", "data.std"}
         keys = (stated | own.values.keys()) - skipped
         if twin := next((one for one in commands if all(one.values.get(k) == own.values.get(k) for k in keys)), None):
-            settings[index] = twin._replace(values=dict(twin.values))
+            settings[index] = twin._replace(values=dict(twin.values), texts=dict(twin.texts))
 
 
 def settings_of(run: Run, config: Mapping[str, Any] | None = None) -> ComparedSettings:

@@ -33,6 +33,7 @@ from fedsim.runs.grouping.labels import (
     sort_key,
 )
 from fedsim.runs.grouping.origins import named_groups, origin_warnings
+from fedsim.runs.grouping.own_partitions import has_partition_by_seed
 from fedsim.runs.grouping.run_values import DATA_HASH, ComparedSettings
 from fedsim.runs.loading import Warn, load_all, print_warning, readable
 from fedsim.runs.reference import is_reference
@@ -170,6 +171,12 @@ def group(runs: Iterable[Run], warn: Warn = print_warning) -> dict[str, list[Run
             "some runs have equal settings and seeds but other results, so they form the groups with #, in the order "
             "of the runs; to set the groups, give each method its own group=NAME, or pass a mapping such as "
             '{"narrow": runs, "wide": others}'
+        )
+    by_partition = [label for label, each in groups.items() if each[1:] and has_partition_by_seed(compared[each[0]][0])]
+    if by_partition:
+        warn(
+            f"{named_groups(sorted(by_partition))}: each seed has its own partition of the same examples, and the runs "
+            "are averaged as seeds; to keep partitions apart, give each its own group=NAME"
         )
     for line in (*_averaged_differences(groups, compared), *origin_warnings(groups)):
         warn(line)

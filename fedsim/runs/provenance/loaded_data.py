@@ -11,6 +11,9 @@ BASE_DATA = "base_data"
 """Key of an identity whose problem extends the ``prepare`` of its base class: ``data_sha256`` and
 ``data_depends_on_seed`` of that class. Releases 0.2.0 and 0.3.0 have stored these in place of the problem's own."""
 
+EXAMPLES = "examples_sha256"
+"""Key of a manifest whose user's data name their clients: a hash that is the same for all partitions of them."""
+
 
 def loaded_sha256(identity: Mapping[str, Any]) -> str | None:
     """Return the hash of the data that are the same for all seeds; None if the identity has no such hash."""

@@ -19,6 +19,7 @@ from fedsim.problems import LabelledProblem, Problem, convex
 from fedsim.runs.parts import PARTS, find
 from fedsim.runs.provenance.identity import config_of
 from fedsim.runs.provenance.initial_privacy import as_identity
+from fedsim.runs.provenance.loaded_data import EXAMPLES
 from fedsim.runs.provenance.python_models import LAYERS, has_own_module
 from fedsim.runs.settings import ATTRIBUTES, flat_settings, is_from_python, settings_view
 from fedsim.simulation.engine import Simulation
@@ -31,7 +32,7 @@ def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
     They are ``unused``, the settings and groups without effect; ``method``, the name of the strategy's class;
     ``reference``, which is ``pooled``, ``separate`` or None; ``known_solution``; ``attributes``; ``hub_commit``;
     ``initial_privacy``; ``gradients_per_step``, which is None unless it holds for all tasks; ``step_terms``;
-    ``data_use``; and for a module from Python a hash of its layers.
+    ``data_use``; ``examples_sha256``; and for a module from Python a hash of its layers.
     """
     owners = [
         sim.system,
@@ -52,6 +53,8 @@ def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
     traits["step_terms"] = sorted(terms_of(sim.strategy.jobs.values()))
     if isinstance(sim.problem, LabelledProblem) and (entry := sim.problem._data_use.entry):
         traits["data_use"] = entry
+    if isinstance(sim.problem, LabelledProblem) and (examples := sim.problem._fedsim_examples):
+        traits[EXAMPLES] = examples
     if sim.clock == "virtual":  # the objects of a deployment have the secret seed of its noise
         with contextlib.suppress(Exception):  # a user's objects may contain anything, such as each other
             traits[ATTRIBUTES] = _attributes(sim, config)
