@@ -45,7 +45,7 @@ def unordered_sha256(inputs: Iterable[Tensor], labels: Iterable[Tensor], pooled:
 
 def _rows(tensor: Tensor) -> Iterable[Any]:
     """Yield the bytes of each example, without a copy of all."""
-    for part in tensor.detach().split(1024):
+    for part in torch.split(tensor.detach(), 1024):
         yield from np.ascontiguousarray(part.unsqueeze(1).flatten(1).cpu().numpy())
 
 

@@ -265,6 +265,12 @@ def test_a_list_of_0_6_is_only_restored_where_no_other_row_can_be_lost():
     assert converted(given, {"rows": ["a", "c", "d"]}) == [("rows", "items", ({1: "b"}, [2]))]
 
 
+def test_sets_and_functions_of_0_6_are_in_doubt_only_with_other_members_or_attributes():
+    assert doubt({"seen": {1, 2}}, {"seen": {1}, "rate": lambda: 1}, True) is None
+    assert "members of seen" in doubt({"seen": {1, 2}}, {"seen": {3}}, True)
+    assert "attributes of rate" in doubt({}, {"rate": with_attribute(lambda: 1)}, True)
+
+
 @pytest.mark.parametrize("log", ["run begins", "run resumed at 1 s"])
 def test_reports_mark_a_run_with_a_module_that_0_6_has_resumed(log, tmp_path):
     (tmp_path / "run.log").write_text(log)

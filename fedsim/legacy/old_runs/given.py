@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Mapping
+from types import FunctionType
 from typing import Any
 
 import numpy as np
@@ -44,6 +45,10 @@ def doubt(given: Mapping[str, Any], named: Mapping[str, Any], is_script: bool) -
             return f"how {name} got another shape"
         if is_script and isinstance(value, list) and change and not _was_appended(value, *change):
             return f"whether the items in {name} are those of other runs"
+        if is_script and isinstance(value, set) and isinstance(change, set) and value - change:
+            return f"whether the members of {name} are those of other runs"
+        if isinstance(value, (FunctionType, list)) and any(key[:1] != "_" for key in getattr(value, "__dict__", ())):
+            return f"whether the attributes of {name} have changed"
     return None
 
 
