@@ -201,10 +201,8 @@ def simulate(
             (out, resume), overwrite = redirect(out, settings, identity), False
         if resume:
             continued = check_resumable(out, settings, identity, allow_changes, checkpoint.keep_final)
-            assert isinstance(out, Path)
-            may_lack = load_continuable(out).manifest.get("fedsim") == LACKS_CHANGES
-            if may_lack and (lacking := checkpoint_folder(out, sim).doubt(is_script=not choices)):
-                out, resume, overwrite = announce(out, lacking=lacking), False, False
+            if other := _folder_to_recompute(out, sim, is_script=not choices):
+                out, resume, overwrite = other, False, False
             else:
                 identity = continued
         if not resume and isinstance(out, Path):
@@ -218,6 +216,14 @@ def simulate(
             display = with_progress(sim, observer, progress, announces=config is None)
             with _limited_memory(sim, _budget_bytes(checkpoint), directory), display as watch:
                 return run_recorded(sim, recorder, tracker, watch, resume)
+
+
+def _folder_to_recompute(out: Any, sim: Simulation, is_script: bool) -> Path | None:
+    """Announce and return a new folder if the checkpoint in ``out`` may lack changes in the program's objects."""
+    if load_continuable(out).manifest.get("fedsim") != LACKS_CHANGES:
+        return None
+    lacking = checkpoint_folder(out, sim).doubt(is_script)
+    return announce(out, lacking=lacking) if lacking else None
 
 
 def check_group(name: Any) -> str | None:

@@ -6,7 +6,7 @@ import pickle
 import shutil
 from argparse import Namespace
 from collections import Counter, OrderedDict, defaultdict, deque
-from dataclasses import make_dataclass
+from dataclasses import dataclass, make_dataclass
 
 import numpy as np
 import pandas as pd
@@ -34,6 +34,7 @@ class Scaled(FedAvg):
 
     def aggregate(self, fed, replies):
         self.jobs["train"].lr *= 0.9
+        self.jobs["train"].prox += 0.1
         return fed.model + fedsim.mean_update(replies, "samples") / (2 + float(self.advance(self.given)))
 
 
@@ -163,14 +164,23 @@ def extend(strategy, rounds, out, **more):
     return fedsim.simulate(strategy, fedsim.Quadratic(), stop=fedsim.Stop(rounds=rounds), clients=2, cohort=2, **more)
 
 
+@dataclass
+class Rule(fedsim.LocalSGD):
+    gain: float = 1.0
+
+    def direction(self, *args):
+        return self.gain * super().direction(*args)
+
+
 class Inserting(FedAvg):
     def __init__(self, given):
-        super().__init__()
+        super().__init__(Rule(steps=3))
         self.given = given
 
     def aggregate(self, fed, replies):
         self.given["rounds"].insert(0, fed.round + 1)
-        self.jobs["train"].lr /= len(self.given["rounds"])
+        for name in ("lr", "prox", "momentum", "gain"):
+            vars(self.jobs["train"])[name] += 0.1 / len(self.given["rounds"])
         return super().aggregate(fed, replies)
 
 
