@@ -167,6 +167,19 @@ def replace_arguments(part: Any, arguments: Mapping[str, Any]) -> None:
         calls.store(part)
 
 
+def store_setting(part: Any, name: str, value: Any) -> None:
+    """Store a setting that a released class has gained. A user's subclass may have this name for something else."""
+    setattr(part, f"_fedsim_{name}", value)
+    if is_fedsim(type(part).__module__) or (value is not None and not hasattr(part, name)):
+        setattr(part, name, value)
+
+
+def stored_setting(part: Any, name: str) -> Any:
+    """Return the value of :func:`store_setting`, or one that was assigned since to an object of fedsim's class."""
+    given = getattr(part, f"_fedsim_{name}")
+    return getattr(part, name, given) if is_fedsim(type(part).__module__) else given
+
+
 def _left(name: str, value: Any) -> Any:
     return scalar(value) if isinstance(value, SCALARS) and not name.startswith("_") else None
 

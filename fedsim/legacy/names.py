@@ -471,7 +471,10 @@ _SIXTH = (
     ("training.trainer", "core.process.memory", "TASKS_BETWEEN_RETURNS"),
 )
 
-_SEVENTH = (("strategies.fedavg_m", "local_rules.corrected", "with_decay"),)
+_SEVENTH = (
+    ("strategies.fedavg_m", "local_rules.corrected", "with_decay"),
+    ("local_rules.curriculum", "local_rules.pacing", "PACING_CURVES Pacing"),
+)
 
 
 class Row(NamedTuple):

@@ -3,9 +3,9 @@ from .adversarial import Ascent as Ascent
 from .corrected import CorrectedSGD as CorrectedSGD
 from .corrected import TrackingSGD as TrackingSGD
 from .curriculum import Curriculum as Curriculum
-from .curriculum import Pacing as Pacing
 from .growing import GrowingBatches as GrowingBatches
 from .growing import batches_needed as batches_needed
+from .pacing import Pacing as Pacing
 from .personal import APFL as APFL
 from .personal import Ditto as Ditto
 from .personal import FedRep as FedRep

@@ -10,35 +10,6 @@ same factor, also those that train for the first time.
 The optimizers of the server's steps are in :mod:`fedsim.aggregation`.
 """
 
-from fedsim.optimizers.adaptive import AdaBelief, AdamW, LocalAdagrad
-from fedsim.optimizers.base import LayerInputs, Nesterov, Optimizer
-from fedsim.optimizers.schedules import (
-    CosineDecay,
-    ExponentialDecay,
-    LinearDecay,
-    RefinedDecay,
-    RexDecay,
-    Schedule,
-    StepDecay,
-    UpdateNorms,
-)
-from fedsim.optimizers.second_order import MFAC, MKOR
+from fedsim.core.lazy import attach
 
-__all__ = [
-    "MFAC",
-    "MKOR",
-    "AdaBelief",
-    "AdamW",
-    "CosineDecay",
-    "ExponentialDecay",
-    "LayerInputs",
-    "LinearDecay",
-    "LocalAdagrad",
-    "Nesterov",
-    "Optimizer",
-    "RefinedDecay",
-    "RexDecay",
-    "Schedule",
-    "StepDecay",
-    "UpdateNorms",
-]
+__getattr__, __dir__, __all__ = attach(__name__, __file__)

@@ -839,7 +839,7 @@ class Simulation(AccountedRun):
             for name, value in snapshot[saved].items():
                 object.__setattr__(part, name, value)
         self._started, self._checks.aggregator = True, self.strategy.aggregator
-        self.tasks.preparation.rule_changes.restore(self, snapshot["tasks"].get("has_changed_rule"))
+        self.tasks.preparation.rule_changes.restore(self, snapshot["tasks"].get("rule_changes"))
         self.accounts.restore(self, snapshot)
         if self.stopped in vars(self.limits):  # the run may have got other limits since
             self.stopped = None

@@ -781,7 +781,7 @@ class Lifecycle:
             "busy": list(self.of_client.values()),
             "open": list(self._open.values()),
             "started": self.preparation.started,
-            "has_changed_rule": self.preparation.rule_changes.has_changed,
+            "rule_changes": self.preparation.rule_changes.snapshot(self.sim.strategy),
             "untrained": self._untrained,
             "next_id": self._next_id,
             "sums": self.sums,

@@ -62,17 +62,29 @@ class RuleChanges:
             self._round = round
             self._warn_of_other_changes(sim)
 
-    def restore(self, sim: RunState, has_changed: bool | None) -> None:
-        """Go on after a resume, which has restored the rules. Checkpoints before 0.7.0 lack ``has_changed``."""
-        self.has_changed = bool(has_changed)
-        if has_changed is None:
-            self.update(sim)
-            for name, value in (each for numbers in self.numbers.values() for each in unplanned(numbers)):
-                sim.announce(
-                    f"local.{name}={value}: before fedsim 0.7.0, the clients did not get this change of the local "
-                    "rule; they do from now on, so make the run again for a result without this fault",
-                    "changes of a local rule before a resume",
-                )
+    def snapshot(self, strategy: Strategy) -> dict[str, Any]:
+        """Return the state for :meth:`restore`."""
+        jobs = [job for job in strategy.jobs if job in self._first]
+        changes = {job: _differences(self._first_numbers[job], _numbers(strategy.jobs[job])) for job in jobs}
+        return {"has_changed": self.has_changed, "changes": changes}
+
+    def restore(self, sim: RunState, snapshot: dict[str, Any] | None) -> None:
+        """Go on after the strategy was restored. Checkpoints before 0.7.0 have no such snapshot."""
+        if snapshot is not None:
+            self.has_changed = snapshot["has_changed"]
+            for job, changes in snapshot["changes"].items():  # those of an observer are in no other part
+                rule = sim.strategy.jobs[job]
+                for name, value in _differences(_numbers(rule), changes).items():
+                    if is_changeable(name, value):
+                        setattr(rule, name, value)
+            return
+        self.update(sim)
+        for name, value in (each for numbers in self.numbers.values() for each in unplanned(numbers)):
+            sim.announce(
+                f"local.{name}={value}: before fedsim 0.7.0, the clients did not get this change of the local rule; "
+                "they do from now on, so make the run again for a result without this fault",
+                "changes of a local rule before a resume",
+            )
 
     def rule_of(self, task: TaskInput, rule: LocalSGD) -> LocalSGD:
         """Return the present rule of a task's job with the numbers that it had at the task's start."""

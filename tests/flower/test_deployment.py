@@ -140,7 +140,9 @@ def test_what_nodes_cannot_do_is_rejected(tmp_path, overrides, line):
         deployed(grid_of(tmp_path, *overrides))
 
 
-def test_the_fastest_nodes_are_selected(tmp_path):
+def test_the_fastest_nodes_are_selected(tmp_path, monkeypatch):
+    # Real measurements of three equal nodes would have any order.
+    monkeypatch.setattr("fedsim.flower.client_app.seconds_per_gradient", lambda learner, client: 10.0 * client)
     run = deployed(grid_of(tmp_path, *IMAGES, "selection=fastest", "cohort=1", "rounds=6"))
     assert run.summary["updates"] == 6
     assert run.events.client.nunique() < 3

@@ -83,6 +83,18 @@ def test_after_a_resume(name, replaces, tmp_path, caplog):
     assert "local." not in caplog.text
 
 
+def test_a_resume_keeps_the_change_of_an_observer(tmp_path):
+    def run(observer=lambda sim: None, **more):
+        def change(sim):
+            if sim.round == 1:
+                sim.strategy.jobs["train"].prox = 1.0
+            observer(sim)
+
+        return simulate(FedAvg(), observer=change, **more)
+
+    assert_same(interrupted(run, tmp_path / "run", lambda sim: sim.round == 2), run())
+
+
 @pytest.mark.usefixtures("cluster", "no_task_is_short")
 def test_on_ray(caplog):
     from fedsim.pool.ray import RayPool

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.arguments import Recorded
+from fedsim.core.arguments import Recorded, stored_setting
 from fedsim.core.checks import check_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
@@ -187,7 +187,7 @@ class Partition(Recorded, ABC):
 
 def randomness_of(partition: Partition, of_run: Randomness) -> Randomness:
     """Return the random numbers that decide which examples each client has."""
-    return of_run if partition._fedsim_seed is None else Randomness(partition._fedsim_seed)
+    return of_run if (seed := stored_setting(partition, "seed")) is None else Randomness(seed)
 
 
 def check_enough(examples: int, clients: int, minimum: int) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 from typing_extensions import override
 
+from fedsim.core.arguments import store_setting
 from fedsim.core.checks import check_optional_int, check_path
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Randomness
@@ -33,7 +34,7 @@ class PartitionFile(Partition):
         self.path = str(check_path("path", path))
         self._parts = read_indices(f"path={self.path}", Path(self.path))
         self.sha256 = content_sha256(self._parts)
-        self._fedsim_seed = check_optional_int("seed", seed)
+        store_setting(self, "seed", check_optional_int("seed", seed))
 
     @override
     def spread(self, table: LabelTable, clients: int, randomness: Randomness) -> Spread:

@@ -1,0 +1,16 @@
+from .adaptive import AdaBelief as AdaBelief
+from .adaptive import AdamW as AdamW
+from .adaptive import LocalAdagrad as LocalAdagrad
+from .base import LayerInputs as LayerInputs
+from .base import Nesterov as Nesterov
+from .base import Optimizer as Optimizer
+from .schedules import CosineDecay as CosineDecay
+from .schedules import ExponentialDecay as ExponentialDecay
+from .schedules import LinearDecay as LinearDecay
+from .schedules import RefinedDecay as RefinedDecay
+from .schedules import RexDecay as RexDecay
+from .schedules import Schedule as Schedule
+from .schedules import StepDecay as StepDecay
+from .schedules import UpdateNorms as UpdateNorms
+from .second_order import MFAC as MFAC
+from .second_order import MKOR as MKOR

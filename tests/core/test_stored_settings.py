@@ -1,0 +1,31 @@
+"""A setting is stored under the name of its argument."""
+
+import dataclasses
+import inspect
+from pathlib import Path
+
+import numpy as np
+import yaml
+from hydra.utils import get_object
+
+from fedsim.core.randomness import Randomness
+from fedsim.data.partitions import Dirichlet, LabelTable
+
+
+def test_the_arguments_of_each_dataclass_are_its_fields():
+    files = (Path(__file__).parents[2] / "conf").glob("*/*.yaml")
+    names = {(yaml.safe_load(each.read_text()) or {}).get("_target_") for each in files} - {None}
+    kinds = list(filter(dataclasses.is_dataclass, map(get_object, names)))
+    assert kinds
+    for kind in kinds:
+        assert set(inspect.signature(kind).parameters) == {each.name for each in dataclasses.fields(kind) if each.init}
+
+
+def test_the_seed_of_a_partition_is_an_attribute_unless_a_subclass_has_its_own():
+    def sizes(partition):
+        return partition.split(LabelTable(np.arange(400) % 4, 4), 3, Randomness(0)).sizes.tolist()
+
+    ours, own = Dirichlet(seed=1), type("Own", (Dirichlet,), {})(seed=1)
+    assert ours.seed == own.seed == 1
+    ours.seed = own.seed = 2
+    assert sizes(ours) == sizes(Dirichlet(seed=2)) != sizes(own) == sizes(Dirichlet(seed=1))
