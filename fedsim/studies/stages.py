@@ -196,7 +196,7 @@ class Stages:
         """Set aside the runs of a stage whose files have changed, or with ``allow_changes`` warn and return them."""
         outdated = outdated_runs([each for each in runs if not each.config["overwrite"]], self.folder / stage)
         if outdated and self.allow_changes:
-            self._warn(f"{stage}: {describe(outdated)}; without --allow-changes, the study runs the present code")
+            self._warn(f"{stage}: {describe(outdated)}; without --allow-changes, the study uses the present files")
             return outdated
         set_aside(outdated, self.folder / stage, self.folder)
         return ()

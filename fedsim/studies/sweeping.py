@@ -36,7 +36,7 @@ def sweep(
             must be inside one. A value may be a class or function, also one of a notebook: ``{"strategy": Mine}``.
         jobs: number of runs at a time; default: one per core.
         allow_changes: continue stopped runs although code or versions have changed.
-        redo: set aside the runs for which your own code has changed, and make them again.
+        redo: set aside the runs for which your code or a file such as a partition has changed, and make them again.
         more: further settings, such as ``strategy=["fedavg", "fedbuff"]`` or ``out="runs/mine"``.
 
     Raises:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -16,12 +17,13 @@ from fedsim.runs.parts import objects_of
 from fedsim.runs.preparation.memory import check_memory
 from fedsim.runs.preparation.prepare import prepare
 from fedsim.runs.provenance.identity import data_identity, identify
+from fedsim.runs.provenance.named_files import rewritten_files
 from fedsim.runs.reference import prepare_training
 from fedsim.runs.simulate import check_final_state, check_own_models
 from fedsim.runs.storage.directory import in_use
 from fedsim.runs.storage.summary import allowance_of
 from fedsim.simulation.program import ServerProgram
-from fedsim.sweeps.members import Action, MemberRunner, data_key, next_action
+from fedsim.sweeps.members import Action, MemberRunner, data_key, initial_entry, next_action
 
 
 class MemberChecks:
@@ -127,13 +129,16 @@ class MemberChecks:
 
 def changed_files(config: Mapping[str, Any], choices: Mapping[str, str], manifest: Mapping[str, Any]) -> list[str]:
     """Return the names of the user's files that have another content now than in the manifest of a run."""
-    stored = manifest.get("own_code")
-    if not stored or not isinstance(stored, Mapping):
+    code = stored if isinstance(stored := manifest.get("own_code"), Mapping) else {}
+    if not (code or manifest.get("traces") or "initial_sha256" in manifest):
         return []
     assembly = Assembly({**config, "out": None}, choices)
-    present = identify(assembly.config, assembly.choices, objects_of(assembly))["own_code"]
+    present = identify(assembly.config, assembly.choices, objects_of(assembly))
+    with contextlib.suppress(ConfigError):  # the check of the member reports an unusable model
+        present |= initial_entry(assembly)
     # If a file is no longer imported, the file that imported it has changed.
-    return sorted(name for name, sha256 in stored.items() if present.get(name, sha256) != sha256)
+    edited = [name for name, sha256 in code.items() if present["own_code"].get(name, sha256) != sha256]
+    return sorted(edited + rewritten_files(manifest, present))
 
 
 def edited_since(config: Mapping[str, Any], choices: Mapping[str, str], path: Path) -> list[str]:

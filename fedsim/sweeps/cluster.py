@@ -33,6 +33,7 @@ from fedsim.runs.parts import named_code, objects_of
 from fedsim.runs.preparation.prepare import starting_model
 from fedsim.runs.provenance.given_code import GivenCode, given_code, receive
 from fedsim.runs.provenance.identity import PROCESSOR, data_identity, identify, initial_identity, loads_other_data
+from fedsim.runs.provenance.named_files import rewritten_files
 from fedsim.runs.results import format_seconds
 from fedsim.sweeps.checks import changed_files
 from fedsim.sweeps.index import Index
@@ -172,11 +173,9 @@ class Inputs:
             # Data that are computed may have other last bits on another processor.
             is_alike = all(here[key] == manifest.get(key) for key in PROCESSOR)
             here["data_sha256"] = (self.of(assembly, for_its_seed=True) if is_alike else manifest)["data_sha256"]
-        names = {"data_sha256": "the data", "traces": "the traces", "initial_sha256": "the initial model"}
-        others = [name for key, name in names.items() if here.get(key) != manifest.get(key)]
-        if "the data" not in others and loads_other_data(manifest, here):
-            others.append("the data")
-        return [*changed_files(run.config, run.choices, manifest), *others]
+        has_other_data = here["data_sha256"] != manifest.get("data_sha256") or loads_other_data(manifest, here)
+        files = {*changed_files(run.config, run.choices, manifest), *rewritten_files(manifest, here)}
+        return sorted(files) + ["the data"] * has_other_data
 
 
 def _run_on_node(

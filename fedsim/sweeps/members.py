@@ -45,6 +45,7 @@ from fedsim.runs.provenance.identity import (
     loads_other_data,
     with_files_of,
 )
+from fedsim.runs.provenance.named_files import rewritten_files
 from fedsim.runs.provenance.record import RecordMaker
 from fedsim.runs.storage.directory import InUseError, check_free, in_use
 from fedsim.runs.storage.recompute import announce, predecessor
@@ -175,10 +176,13 @@ def _action_for(
         )
     # Members with different seeds share an entry. If the data depend on the seed, there is nothing to compare.
     if data is not None and loads_other_data(old_manifest, data):
-        raise ConfigError(f"out={path}: has a run on other data; give another directory or overwrite=true")
-    changed = "; ".join(differences(old_manifest, with_files_of(old_manifest, identity) | _initial(assembly)))
+        file = f", or restore {identity['data_path']}" if identity["data_path"] else ""
+        raise ConfigError(f"out={path}: has a run on other data; give another directory or overwrite=true{file}")
+    identity |= initial_entry(assembly)
+    changed = "; ".join(differences(old_manifest, with_files_of(old_manifest, identity)))
     own = old_manifest.get("own_code")
     is_edited = isinstance(own, Mapping) and any(identity["own_code"].get(key, own[key]) != own[key] for key in own)
+    is_edited |= bool(rewritten_files(old_manifest, identity))
     redo = "; in a sweep, --redo repeats all runs whose files you have edited" * is_edited
     if complete and not settings:
         if changed:
@@ -195,7 +199,7 @@ def _action_for(
     return Action.RESUME
 
 
-def _initial(assembly: Assembly) -> dict[str, str]:
+def initial_entry(assembly: Assembly) -> dict[str, str]:
     """Return the entry of a member's identity for the setting ``initial``; nothing without this setting."""
     if assembly.initial is None:
         return {}

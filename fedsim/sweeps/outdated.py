@@ -1,4 +1,4 @@
-"""Moves runs that were made with other code of the user out of the way of a sweep or a study."""
+"""Moves runs that were made with other files of the user out of the way of a sweep or a study."""
 
 from __future__ import annotations
 
@@ -35,4 +35,4 @@ def set_aside(outdated: Mapping[Path, Sequence[str]], folder: Path, home: Path |
             path.rename(moved)
     except OSError as error:
         raise FedsimError(f"{place}: outdated runs cannot be moved here: {error.strerror or error}") from None
-    print_warning(f"{folder.name}: {describe(outdated)}; moved to {place}, and made again with the present code")
+    print_warning(f"{folder.name}: {describe(outdated)}; moved to {place}, and made again with the present files")

@@ -110,7 +110,7 @@ def test_a_sweep_reports_only_real_changes(own: Any) -> None:
     Path("own_parts.py").write_text(f"{SOURCE}# edited\n")
     assert "the code of" in warnings()
     fedsim.simulate(FedAvg(), fedsim.Quadratic(), stop=fedsim.Stop(rounds=2), out="base", overwrite=True)
-    assert "initial_sha256" in warnings()
+    assert "the content of" in warnings()
 
 
 FOREIGN = {"_target_": "theirs.code"}

@@ -9,6 +9,7 @@ from fedsim.core.gpu_keys import GPU_KEYS
 from fedsim.runs.grouping.compared_settings import settings_of
 from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.run_values import DATA_HASH
+from fedsim.runs.provenance.named_files import stored_files
 from fedsim.runs.results import Run
 
 MAXIMUM_NAMED = 3
@@ -29,13 +30,12 @@ def origin_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
     for label, runs in groups.items():
         if hashes := _different_data(runs):
             warnings.append(f"group {label}: runs differ in data, not only in the seed ({', '.join(sorted(hashes))})")
-        for path, models in _versions_of(runs, "initial_sha256", "initial").items():
-            warnings.append(f"group {label}: runs differ in the model that the file {path} held ({models})")
         for name in _differences([_origin(run) for run in runs]):
             within.setdefault(name, []).append(label)
     all_runs = [run for runs in groups.values() for run in runs]
     for name, commits in _versions_of(all_runs, "hub_commit", "model.name", "model.revision").items():
         warnings.append(f"runs differ in the hub's commit of {name} ({commits}); set model.revision to one commit")
+    warnings += _rewritten(all_runs)
     origins = [_origin(run) for run in all_runs]
     texts = _differences(origins)
     if "code" in texts and "code" not in within:
@@ -78,6 +78,21 @@ def _versions_of(runs: Sequence[Run], key: str, *settings: str) -> dict[str, str
             name = "@".join(str(values[each]) for each in settings if values.get(each) is not None)
             found.setdefault(name, set()).add(str(run.manifest[key])[:8])
     return {name: ", ".join(sorted(hashes)) for name, hashes in sorted(found.items()) if name and len(hashes) > 1}
+
+
+def _rewritten(runs: Sequence[Run]) -> list[str]:
+    """Return a warning for each file that had several contents, except a partition that was written for each seed."""
+    versions: dict[tuple[str, str], set[tuple[Any, str]]] = {}
+    for run in runs:
+        for key, sha256, path in stored_files(run):
+            versions.setdefault((path, key), set()).add((run.seed, sha256[:8]))
+    lines = {}
+    for (path, _), pairs in sorted(versions.items()):
+        seeds, hashes = map(set, zip(*pairs, strict=True))
+        is_by_seed = len(seeds) == len(hashes) == len(pairs)
+        if len(hashes) > 1 and not (is_by_seed and any(str(run.setting("partition.path")) == path for run in runs)):
+            lines[path] = f"runs differ in the content of {path} ({', '.join(sorted(hashes))})"
+    return list(lines.values())
 
 
 def _changed_own_files(runs: Sequence[Run]) -> list[str]:

@@ -35,13 +35,13 @@ from fedsim.legacy.hashes import without_later_groups, without_later_settings
 from fedsim.legacy.migrations import FORMAT
 from fedsim.legacy.names import stored_name
 from fedsim.problems import LabelledProblem, Problem
-from fedsim.problems.supervised import server_source
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH, frozen_sha256, huggingface_packages
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, find, named_code, objects_of, with_nested
 from fedsim.runs.provenance.added_settings import implied_settings
 from fedsim.runs.provenance.given_code import given_hashes
 from fedsim.runs.provenance.imported_files import imported_files
 from fedsim.runs.provenance.loaded_data import BASE_DATA, loaded_sha256
+from fedsim.runs.provenance.named_files import file_entries, file_sha256, rewritten_files
 from fedsim.runs.results import Run
 from fedsim.runs.settings import find_setting, settings_view
 from fedsim.simulation.engine import Simulation
@@ -89,12 +89,8 @@ def identify(
     parts = list(parts)
     objects = with_nested(parts)
     code = source_hashes([*objects, *_named_modules(config)]) | given_hashes([name for _, name in named_code(config)])
-    # Some parts use another library, which their attribute `package` names. Device models may read their numbers from
-    # files, called traces, and have the hash of these files as `sha256`.
+    # Some parts use another library, which their attribute `package` names.
     packages = {str(each.package) for each in parts if isinstance(getattr(each, "package", None), str)}
-    traces = {type(each).__name__: each.sha256 for each in parts if isinstance(getattr(each, "sha256", None), str)}
-    if isinstance(path := next(filter(None, map(server_source, parts)), None), str):
-        traces["problem.server_examples"] = _path_sha256(Path(path))
     module = None if problem is None else problem.loaded_module(problem.initial())
     if module is not None and (of_model := huggingface_packages(module)):
         packages |= {*of_model, "tokenizers"}
@@ -110,7 +106,7 @@ def identify(
         "own_code": {name: each for name, each in code.items() if name not in _fedsim_code()},
         "config_sha256": config_sha256(config),
         "data_path": data_path(config),
-        "traces": traces,
+        **file_entries(config, parts),
         **({} if problem is None else data_identity(problem)),
         **({} if frozen is None else {FROZEN_HASH: frozen}),
         "seed": config.get("seed"),
@@ -174,7 +170,7 @@ def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
     changed = [f"{name} {before.get(name)} -> {now.get(name)}" for name in names if before.get(name) != now.get(name)]
     if old.get("code_sha256") != new.get("code_sha256"):
         changed.append(f"the code of {_changed_files(old.get('code'), new.get('code'))}")
-    return changed
+    return changed + [f"the content of {path}" for path in rewritten_files(old, new)]
 
 
 def with_files_of(stored: Mapping[str, Any], identity: Mapping[str, Any]) -> dict[str, Any]:
@@ -191,14 +187,13 @@ def with_files_of(stored: Mapping[str, Any], identity: Mapping[str, Any]) -> dic
 
 
 def _compared_entries(identity: Mapping[str, Any]) -> dict[str, Any]:
-    """Return versions, properties of the processor, settings of the pool, and short hashes of traces, by name."""
-    entries = {key: identity.get(key) for key in ("fedsim", "python", *PROCESSOR, "initial_sha256")}
-    traces = {name: sha256[:8] for name, sha256 in identity.get("traces", {}).items()}
+    """Return versions, properties of the processor, and settings of the pool, by name."""
+    entries = {key: identity.get(key) for key in ("fedsim", "python", *PROCESSOR)}
     if FROZEN_HASH in identity:
         entries["the frozen weights"] = identity[FROZEN_HASH][:8]
     if "hub_commit" in identity:
         entries["the hub's commit"] = str(identity["hub_commit"])[:8]
-    return {**entries, **identity.get("execution", {}), **identity["versions"], **traces}
+    return {**entries, **identity.get("execution", {}), **identity["versions"]}
 
 
 def _changed_files(before: Any, now: Any) -> str:
@@ -360,12 +355,12 @@ def source_hashes(parts: Iterable[Any]) -> dict[str, str]:
             folders.pop()  # the last word is the name of the file
         file = "/".join([*folders, path.name])
         found = {file: path, **imported_files(file, path, tried)}
-        hashes |= {each: _file_sha256(place) for each, place in found.items() if each not in hashes}
+        hashes |= {each: file_sha256(place) for each, place in found.items() if each not in hashes}
     for part in parts:
         files = getattr(part, "source_files", ())
         if files:
             root = Path(os.path.commonpath([path.parent for path in files])).parent
-            hashes |= {path.relative_to(root).as_posix(): _file_sha256(path) for path in files}
+            hashes |= {path.relative_to(root).as_posix(): file_sha256(path) for path in files}
     return hashes
 
 
@@ -387,17 +382,7 @@ def _fedsim_code() -> dict[str, str]:
     files = {path.relative_to(package).as_posix(): path for path in package.rglob("*.py") if path.parent.name != "conf"}
     files |= {path.relative_to(package).as_posix(): path for path in package.glob("training/native/*.[ch]")}
     files |= {f"strategies/{path.name}": path for path in strategies.glob("*.py")}
-    return {f"fedsim/{name}": _file_sha256(path) for name, path in files.items()}
-
-
-def _file_sha256(path: Path) -> str:
-    return hashlib.sha256(path.read_bytes()).hexdigest()
-
-
-def _path_sha256(path: Path) -> str:
-    """Return the hash of a file, or of all files in a folder."""
-    files = [path] if path.is_file() else sorted(each for each in path.rglob("*") if each.is_file())
-    return _sha256_of({str(each.relative_to(path)): _file_sha256(each) for each in files})
+    return {f"fedsim/{name}": file_sha256(path) for name, path in files.items()}
 
 
 def vector_sha256(model: Tensor) -> str:
