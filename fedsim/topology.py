@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from itertools import accumulate, pairwise
-from typing import TYPE_CHECKING, ClassVar, TypeAlias
+from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 import numpy as np
 import torch
@@ -24,7 +24,7 @@ from typing_extensions import override
 
 from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_choice, check_int, check_number, check_optional_number
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Draw
 from fedsim.core.vectors import Layout, column_blocks, widened
 from fedsim.optimizers import CosineDecay, LinearDecay
@@ -38,6 +38,8 @@ matrices."""
 
 MAXIMUM_DENSE = 2048
 """Maximum number of peers with dense matrices. Up to this size, they are as fast as sparse ones and take 32 MB."""
+
+UNUSED_WEIGHTS = "the weights of the edges are not used, but follow from the numbers of neighbours"
 
 KERNEL_COLUMNS = 48
 """The largest number of columns that the kernels of matrix products compute together."""
@@ -73,9 +75,9 @@ class Topology(Recorded, ABC):
 
 def metropolis(adjacency: Adjacency) -> Tensor:
     """Return the mixing matrix ``[n, n]`` with Metropolis weights in float64; see the top of this module."""
-    if not isinstance(adjacency, np.ndarray):
-        return _sparse_metropolis(adjacency)
-    adjacency = adjacency.copy()
+    if hasattr(adjacency, "tocoo"):
+        return _sparse_metropolis(adjacency.tocoo())
+    adjacency = _are_edges(np.asarray(adjacency))
     np.fill_diagonal(adjacency, False)  # a peer is no neighbour of itself
     degree = adjacency.sum(axis=1)
     weights = np.where(adjacency, 1.0 / (1.0 + np.maximum(degree[:, None], degree[None, :])), 0.0)
@@ -83,9 +85,21 @@ def metropolis(adjacency: Adjacency) -> Tensor:
     return torch.from_numpy(weights)
 
 
+def _are_edges(entries: NDArray[Any]) -> NDArray[np.bool_]:
+    """Return which entries of an adjacency matrix are edges. A user's matrix may have weights."""
+    if entries.dtype != np.bool_:
+        if entries.dtype.kind not in "fiu" or not (np.isfinite(entries) & (entries >= 0)).all():
+            raise ConfigError("topology: adjacency() must return a matrix with 1 for neighbours, and otherwise 0")
+        if not np.isin(entries, (0, 1)).all():
+            warn_once(f"topology: {UNUSED_WEIGHTS}; for weights of your own, override mixing_matrix()")
+    return entries.astype(np.bool_)
+
+
 def _sparse_metropolis(adjacency: coo_array) -> Tensor:
     """Return the same matrix as :func:`metropolis`, without memory for the pairs that are not neighbours."""
     (rows, columns), peers = adjacency.coords, np.arange(adjacency.shape[0])
+    is_edge = _are_edges(adjacency.data) & (rows != columns)
+    rows, columns = rows[is_edge], columns[is_edge]
     degree = np.bincount(rows, minlength=len(peers))
     weights = 1.0 / (1.0 + np.maximum(degree[rows], degree[columns]))
     diagonal = 1.0 - np.bincount(rows, weights, minlength=len(peers))

@@ -148,7 +148,7 @@ class DADAO(Peers):
         super().start(fed)
         self.state = torch.stack([self.models, self.models, *[torch.zeros_like(self.models)] * 4], dim=1)
         neighbours = self.topology.adjacency(fed.clients, fed.rng("topology"))
-        adjacency = neighbours if isinstance(neighbours, np.ndarray) else neighbours.toarray()
+        adjacency = (neighbours if isinstance(neighbours, np.ndarray) else neighbours.toarray()) != 0
         laplacian = np.diag(adjacency.sum(axis=1)) - adjacency.astype(np.float64)
         edges, inverse = np.argwhere(np.triu(adjacency)), np.linalg.pinv(laplacian)
         i, j = edges.T

@@ -55,9 +55,10 @@ def load_plain(key: str, path: str) -> Any:
 
 class _PlainUnpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
-        if (module, name) not in REPLACEMENTS:
+        key = "builtins" if module == "__builtin__" else module, name  # its name in protocols before 3
+        if key not in REPLACEMENTS:
             raise pickle.UnpicklingError(f"it uses {module}.{name}, only plain values and arrays are allowed")
-        return REPLACEMENTS[module, name]
+        return REPLACEMENTS[key]
 
 
 def _resolved(value: Any) -> Any:
@@ -169,7 +170,15 @@ def _plain_dict(*_: Any) -> dict[Any, Any]:
     return {}
 
 
+def _set(items: Any = ()) -> set[Any]:
+    """Replaces ``set`` and ``frozenset``, which protocols before 4 call by name."""
+    return set(items)
+
+
 REPLACEMENTS = {
+    ("builtins", "set"): _set,
+    ("builtins", "frozenset"): _set,
+    ("builtins", "bytes"): lambda: b"",  # the memory of an empty array, in protocols before 3
     ("collections", "defaultdict"): _plain_dict,
     ("builtins", "list"): None,  # only the factory of a defaultdict, and never called
     ("pandas.core.frame", "DataFrame"): _Frame,

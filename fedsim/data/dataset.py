@@ -713,8 +713,8 @@ class Dataset:
         nonzero = largest_of_features[largest_of_features > 0]
         if len(nonzero) and nonzero.max() > MAXIMUM_RATIO * nonzero.min():
             warn_once(
-                f"{self.name}: some features are {MAXIMUM_RATIO} times larger than others; scaling=features makes them "
-                "alike"
+                f"{self.name}: some features are {MAXIMUM_RATIO} times larger than others; data.scaling=features "
+                "makes them alike"
             )
         return train, test
 

@@ -186,7 +186,7 @@ def fit_and_scale(
         fitted = Encoding(scaling="images", moments=moments, white=white_value(train) or 255)
         return list(standardised(*pixels, moments)), fitted
     if mean is not None or std is not None:
-        raise ConfigError(f"data.mean={mean}: needs scaling=images, and images with values in 0 to 1 or 0 to 255")
+        raise ConfigError(f"data.mean={mean}: needs data.scaling=images, and images with values in 0 to 1 or 0 to 255")
     if scaling == "images":
         return [train, test], Encoding()
     if scaling == "none":  # bytes become int64, because Dataset.as_floats would standardise them

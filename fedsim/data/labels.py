@@ -53,7 +53,7 @@ def one_per_example(where: str, y: Any) -> NDArray[Any]:
     if array.ndim != 1:
         raise ConfigError(
             f"{where} must be [examples], or one-hot [examples, classes]: its shape is {array.shape}; several labels "
-            "for each example need targets=multilabel, sequence or numbers"
+            "for each example need problem.targets=multilabel, sequence or numbers"
         )
     return array
 

@@ -37,6 +37,11 @@ ROW_NUMBERS = ("", "id", "index", "row", "rowid", "unnamed0", "edge", "edgeid")
 TUPLE = re.compile(r"\(-?\d+(, ?-?\d+)+\)")
 """A node of NetworkX's grids and hypercubes, or an edge as Python prints it."""
 
+QUOTED, SEPARATOR = '"[^"]*"', re.compile("[\t;,]")
+
+NUMBER = re.compile(r' ?\d+ *($|[\t;,"#])')
+"""The rest of a cell after the ``#`` of a name such as ``Clinic #2``."""
+
 
 class EdgeFile(Topology):
     """The graph in a file: a list of edges or of neighbours, an adjacency or mixing matrix, GML, GraphML or JSON.
@@ -45,7 +50,8 @@ class EdgeFile(Topology):
 
     A list of edges has a line with two numbers or names for each edge, separated by a comma, semicolon, tab or
     space. They are in the columns that a header calls ``source`` and ``target``, or ``from`` and ``to``, and otherwise
-    in the first two besides row numbers. Comments begin with ``#``.
+    in the first two besides row numbers. Comments begin with ``#``, except in quotes and
+    in a cell such as ``Clinic #2``.
 
     Args:
         path: the file.
@@ -109,15 +115,21 @@ class EdgeFile(Topology):
         first, nodes = cells[:2], set(cells[2:])
         are_numbers = any(map(str.isdecimal, nodes or first))
         may_be_header = nodes.isdisjoint(first) and not any(map(str.isdecimal, first))
-        if not (may_be_header and (are_numbers or len(nodes) == peers or _peer_columns(first))):
-            nodes.update(first)
-        if not nodes or (are_numbers and ("0" in nodes or len(nodes) != peers or not all(map(str.isdecimal, nodes)))):
-            return tuple(map(str, range(peers)))
+        is_edge = not may_be_header or (len({*nodes, *first}) == peers and not (are_numbers or _peer_columns(first)))
+        return in_order({*nodes, *first} if is_edge or not nodes else nodes)
+
+    def _fedsim_peers(self, peers: int) -> tuple[str, ...]:
+        """Return the nodes that become the clients from 0."""
+        where, nodes = f"topology.path={self.path}", self._fedsim_nodes(peers)
+        numbers, from_zero = tuple(filter(str.isdecimal, nodes)), tuple(map(str, range(peers)))
+        if 0 < len(numbers) < len(nodes):  # the others, such as #N/A, are rejected with their row
+            return numbers
+        if nodes == from_zero[: len(nodes)]:  # a further peer is rejected, because it lacks a neighbour
+            return from_zero
         if len(nodes) != peers:
-            raise ConfigError(
-                f"topology.path={self.path}: has {len(nodes)} peers, but clients={peers}; set clients={len(nodes)}"
-            )
-        return in_order(nodes)
+            header = "" if plain_id(self._rows[0][1]) in nodes else " below its header"
+            raise ConfigError(f"{where}: has {len(nodes)} peers{header}, but clients={peers}; set clients={len(nodes)}")
+        return nodes
 
     def _edges_of(self, peers: int) -> NDArray[np.int64]:
         """Return the two peers of each edge, ``[edges, 2]``."""
@@ -127,7 +139,7 @@ class EdgeFile(Topology):
             return self._edges[peers]
         where, rows, names = f"topology.path={self.path}", self._rows, self._client_names
         if is_numbered := self.is_numbered():
-            names = self._fedsim_nodes(peers)
+            names = self._fedsim_peers(peers)
         assert names is not None
         edges = np.array(positions_of(self._cells(), names)).reshape(-1, 2)
         if len(rows) > 1 and edges[0].max() < 0 and not any(each.isdigit() for each in rows[0][1:]):  # a header
@@ -135,11 +147,11 @@ class EdgeFile(Topology):
         if edges.min() < 0:
             row, column = np.argwhere(edges < 0)[0]
             cell = shown(rows[row][column + 1])
-            hint = f"with clients={peers}, peers are 0 to {peers - 1}" if is_numbered else suggest(cell, names)
+            hint = "give all peers whole numbers from 0, or all names" if is_numbered else suggest(cell, names)
             raise ConfigError(f"{where}: row {rows[row][0]} has '{cell}', which is no peer; {hint}")
         is_linked = np.isin(np.arange(peers), edges[edges[:, 0] != edges[:, 1]])
         if peers > 1 and not is_linked.all():
-            fewer = f", or set clients={edges.max() + 1}" if is_linked[: edges.max() + 1].all() else ""
+            fewer = f", or set clients={edges.max() + 1}" if is_numbered and is_linked[: edges.max() + 1].all() else ""
             raise ConfigError(f"{where}: peer {shown(names[is_linked.argmin()])} has no neighbour; add an edge{fewer}")
         warn_of_parts(where, peers, edges)
         self._edges[peers] = edges
@@ -238,14 +250,15 @@ def _cells_of(where: str, text: str) -> list[tuple[int, list[str]]]:
     from fedsim.data.limits import check_fits
 
     check_fits(where, "its cells", BYTES_PER_CELL * sum(map(text.count, "\n\t;, ")), "use a smaller graph")
-    lines = [re.sub(r"(^|\s)#.*|\s\{.*\}\s*$", "", each) for each in text.splitlines()]
+    lines = _without_comments(text.splitlines())
     unquoted, filled = lines, [each.strip() for each in lines if each.strip()]
     if all(map(TUPLE.fullmatch, filled)):  # each tuple is an edge
         lines = [each.strip().strip("()") for each in lines]
     elif all(map(TUPLE.match, filled)):  # each tuple is a peer, so its commas separate no cells
         unquoted = [TUPLE.sub("", each) for each in lines]
         lines = [TUPLE.sub(r'"\g<0>"', each) for each in lines]
-    separator = next((each for each in "\t;," if any(each in line for line in unquoted)), " ")
+    outside = "".join(re.sub(QUOTED, "", line) for line in unquoted)
+    separator = next((each for each in "\t;," if each in outside), " ")
     try:
         rows = [
             (number, next(csv.reader([line], delimiter=separator, skipinitialspace=True), []))
@@ -255,6 +268,28 @@ def _cells_of(where: str, text: str) -> list[tuple[int, list[str]]]:
     except csv.Error as error:
         raise ConfigError(f"{where}: cannot be read ({error_text(error)})") from None
     return [(number, [each.strip() for each in cells]) for number, cells in rows if "".join(cells).strip()]
+
+
+def _without_comments(lines: list[str]) -> list[str]:
+    """Remove comments, and the attributes of edges that NetworkX writes."""
+    cut = [re.sub(rf"({QUOTED})|(^|\s)#.*|\s\{{.*\}}\s*$", r"\1", each) for each in lines]
+    peers = {cell.strip(' "') for each in cut for cell in SEPARATOR.split(each)[:-1]}
+    peers |= {SEPARATOR.split(each)[-1].strip(' "') for each in set(cut).intersection(lines)}
+
+    def with_names(line: str, kept: str) -> str:
+        if not line[len(kept) :].startswith(" #"):
+            return kept
+        for sign in re.compile(r"\s#").finditer(line, len(kept)):
+            cell, rest = SEPARATOR.split(line[: sign.start() + 1])[-1].strip(), line[sign.end() :]
+            is_name = any(map(str.isalpha, _whole(cell))) and not cell.endswith('"')
+            # "Clinic #2" and "Ward #B" are names. "Oslo # far" has a comment, and so has "Oslo #far" if Oslo is a peer.
+            if not (is_name and (NUMBER.match(rest) or (rest[:1].isalnum() and cell not in peers))):
+                return line[: sign.start()]
+        return line
+
+    whole = [re.sub(r"\s\{.*\}\s*$", "", each) for each in map(with_names, lines, cut)]
+    # Where spaces separate the cells, a name has none.
+    return whole if any(map(SEPARATOR.search, cut)) or all(map(SEPARATOR.search, filter(str.strip, whole))) else cut
 
 
 def _whole(cell: str) -> str:

@@ -16,14 +16,12 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Draw
 from fedsim.data.hashing import content_sha256
 from fedsim.devices.names import ClientNames, positions_of
-from fedsim.topology import MAXIMUM_DENSE, Adjacency, Topology, _graph
+from fedsim.topology import MAXIMUM_DENSE, UNUSED_WEIGHTS, Adjacency, Topology, _graph
 
 __all__ = ["Graph"]
 
 ROUNDING = 0.02
 """How far from 1 the sum of a row of rounded mixing weights may be."""
-
-UNUSED_WEIGHTS = "the weights of the edges are not used, but follow from the numbers of neighbours"
 
 
 class Graph(Topology):

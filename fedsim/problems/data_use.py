@@ -9,7 +9,7 @@ import numpy as np
 
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
-from fedsim.data.files import Femnist
+from fedsim.data.image_source import ImageSource
 from fedsim.data.summary import listed
 from fedsim.problems.held_out import client_shares
 
@@ -62,9 +62,9 @@ def data_use(problem: Any, data: Dataset) -> DataUse:
     is_default = (is_fitted and encoding.scaling in ("images", "bytes")) if is_scaled else not data.scaling_is_chosen
     held_out = _held_out(problem)
     parts = [f"{each.size:,} {_PURPOSES[key]} (problem.{each.setting}={each.share})" for key, each in held_out.items()]
-    has_scaling = not (isinstance(problem.data, Femnist) or data.is_lazy)
+    remedy = _how_not_to_scale(problem.data, data.is_lazy)
     lines = [
-        f"inputs: {_scaling(encoding, is_fitted, has_scaling) if is_scaled else 'not scaled'}",
+        f"inputs: {_scaling(encoding, is_fitted, remedy) if is_scaled else 'not scaled'}",
         f"training examples held out: {', '.join(parts) or 'none'}",
         *["test examples: a fifth of the data, because no test set was given"] * data.test_is_split_off,
     ]
@@ -100,7 +100,15 @@ def _held_out(problem: Any) -> dict[str, _HeldOut]:
     return {key: each for key, each in parts.items() if each.size}
 
 
-def _scaling(encoding: Encoding, is_fitted: bool, has_setting: bool) -> str:
+def _how_not_to_scale(source: Any, is_lazy: bool) -> str:
+    if hasattr(source, "scaling") and not is_lazy:
+        return "data.scaling=none leaves them unchanged"
+    if isinstance(source, ImageSource) or is_lazy:
+        return "data.mean=0 data.std=1 leaves them in 0 to 1"
+    return "scaling=none leaves them unchanged"  # an argument of the methods of Dataset
+
+
+def _scaling(encoding: Encoding, is_fitted: bool, remedy: str) -> str:
     text = f"{_SCALED[encoding.scaling]} standardised by "
     text += "the training examples' mean and deviation" if is_fitted else "the given mean and deviation"
     if encoding.scaling != "features":
@@ -108,5 +116,4 @@ def _scaling(encoding: Encoding, is_fitted: bool, has_setting: bool) -> str:
             listed((f"{each:.3g}" for each in part), 4) for part in np.transpose(encoding.moments or ())
         )
         text += f" ({means}; {deviations})"
-    remedy = "scaling=none leaves them unchanged" if has_setting else "data.mean=0 data.std=1 leaves them in 0 to 1"
     return text + f"; {remedy}" * is_fitted

@@ -114,7 +114,7 @@ def test_the_fingerprint_of_a_lazy_folder_is_that_of_its_files(folder: Path) -> 
         (lambda: Embedded(mean=125, std=60), "mean=125"),
         (lambda: Embedded(mean=[0.5] * 3, std=1).load(), "one for each of 1 channels"),
         (lambda: Dataset.from_arrays(np.eye(30), LABELS, augment=["flip"]), "needs images"),
-        (lambda: Dataset.from_arrays(np.eye(30), LABELS, mean=0, std=1), "needs scaling=images"),
+        (lambda: Dataset.from_arrays(np.eye(30), LABELS, mean=0, std=1), "needs data.scaling=images"),
         (lambda: fedsim.LogisticRegression(Embedded("flip")).prepare(2, Randomness(0)), "has no effect"),
     ],
 )

@@ -197,7 +197,7 @@ def test_features_of_other_sizes_are_told_of(tmp_path: Path, caplog: pytest.LogC
         assert not caplog.records
         run(TableFile(str(tmp_path / "rows.csv"), "kind", "site", scaling=scaling))
     (warning,) = [each for each in caplog.records if "diverges" not in each.getMessage()]  # with such features, it may
-    assert "some features are 100 times larger than others; scaling=features makes them alike" in warning.getMessage()
+    assert "some features are 100 times larger than others; data.scaling=features makes" in warning.getMessage()
 
 
 DIRTY = "a,kind\n" + "".join(f"{each}{{}},{LABELS[each]}\n" for each in range(60))
@@ -210,7 +210,7 @@ WRONG_TABLES: dict[str, tuple[str, dict[str, Any], str]] = {
         {"label": "kind"},
         "column b has 1 missing values; fill them in, or leave it out",
     ),
-    "several labels": ("a,k,l\n1,1,1\n2,0,1\n", {"label": ["k", "l"]}, "for each example need targets=multilabel"),
+    "several labels": ("a,k,l\n1,1,1\n2,0,1\n", {"label": ["k", "l"]}, "need problem.targets=multilabel"),
     "missing label": ("a,kind\n1,x\n2,\n", {"label": "kind"}, "column kind has 1 missing labels, the first in row 3"),
     "names": ("a,kind\n" + "\n".join(f"name{n},x" for n in range(101)), {"label": "kind"}, "holds 101 different texts"),
     "units": (DIRTY.format(*["%"] * 60), {"label": "kind"}, "column a has texts for numbers, such as '0%'; write them"),

@@ -78,6 +78,12 @@ WRITERS = {
     "mapping.npy": lambda path: np.save(path, ARRAYS),
     "defaultdict.pkl": lambda path: path.write_bytes(pickle.dumps(defaultdict(list, enumerate(PARTS)))),
     "mapping.pkl": lambda path: path.write_bytes(pickle.dumps(ARRAYS)),
+    "sets.pkl": lambda path: path.write_bytes(pickle.dumps(defaultdict(set, enumerate(map(set, ARRAYS.values()))), 3)),
+    "frozen.pkl": lambda path: path.write_bytes(pickle.dumps(dict(enumerate(map(frozenset, PARTS))), 2)),
+    "settings.json": lambda path: path.write_text(json.dumps({"args": {"a": "..."}, "sizes": [3], "clients": PARTS})),
+    "beside.json": lambda path: path.write_text(json.dumps({"alpha": 0.1, **dict(enumerate(PARTS))})),
+    "splits.json": lambda path: path.write_text(json.dumps({"test": PARTS[::-1], "train": PARTS, "seed": None})),
+    "settings.npz": lambda path: np.savez(path, parts=ARRAYS, alpha=0.1, dataset="mnist"),
 }
 
 
@@ -107,6 +113,8 @@ def test_validation_takes_examples_away_and_shifts_no_index(tmp_path, parts):
         ("{0: array([1, ..., 9])}", "in place of some indices"),
         ("{0: list(range(3))}", "neither JSON nor plain data"),
         ("0,5\n1,6\n2,7", "may be clients or indices"),
+        ('{"a": [[0]], "b": [[1]]}', "may be the partition"),
+        ('{"0": [0], "1": 1}', "client 1 must be a list"),
         ("", "has no indices"),
         pytest.param(str([[0]] * 100_001), "the limit is 100,000", id="many"),
     ],

@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
+from scipy.sparse import coo_array, csr_array
 
 import fedsim
 from fedsim.cli.main import main
@@ -12,7 +13,7 @@ from fedsim.data.partitions import Natural
 from fedsim.devices.edges import EdgeFile
 from fedsim.problems import models
 from fedsim.strategies.dfedavg import DFedAvg
-from fedsim.topology import Line, Star
+from fedsim.topology import Line, Star, metropolis
 
 
 def edges(topology, peers):
@@ -69,7 +70,7 @@ def test_peers_send_along_edges_between_their_names_also_after_a_resume(tmp_path
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("0,1\n1,3\n", "row 2 has '3', which is no peer; with clients=3, peers are 0 to 2"),
+        ("1,2\n2,#N/A\n", "row 2 has '#N/A', which is no peer"),
         ("0,1\n2\n", "row 2 must have two peers"),
         ("0,1\n", "peer 2 has no neighbour; add an edge, or set clients=2"),
         ("# nothing\n", "has no edge"),
@@ -94,3 +95,45 @@ def test_the_command_line_takes_names_and_rejects_unknown_ones(tmp_path, monkeyp
     assert main(words.split()) == 0
     run = fedsim.load(tmp_path / "run")
     assert run.clients.natural_client[run.links.src.mode()].tolist() == ["Rome"]
+
+
+@pytest.mark.parametrize("header", ["", "one,other\n"])
+@pytest.mark.parametrize("nodes", [(0, 1, 2, 3), (1, 2, 3, 4), (0, 2, 10, 700), "abcd"])
+def test_the_recommended_number_of_clients_works(tmp_path, header, nodes):
+    topology = graph(tmp_path, header + "".join(f"{nodes[at]},{nodes[at + 1]}\n" for at in (2, 0, 1)))
+    for clients in 3, 100:
+        with pytest.raises(fedsim.ConfigError, match=r"set clients=4$"):
+            topology.check(clients)
+    assert edges(topology, 4) == edges(Line(), 4)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '"Hub","Site #1"\n"Hub","Site #2" # far\n',
+        '"Hub" "Site; #1"\n"Hub" "Site; #2"\n',
+        "Hub,Site #1\nHub,Site #2 # far, slow\n",
+        "Site #1,Site #2\n# a comment\nSite #1,Site #3\n",
+        "Site # 2;Site # 1\nSite # 3;Site # 1\n",
+        "Hub\tWard #A\nHub\tWard #B\n",
+        "Site,Site #1\nSite,Site #2\n",
+        "Oslo,Bern #far\nRome,Bern\n",
+        "Bern Oslo #far, slow\nBern Rome #2\n",
+        "1,0 #1\n2,0 #2\n",
+    ],
+)
+def test_a_number_sign_begins_a_comment_unless_it_is_part_of_a_name(tmp_path, text):
+    assert edges(graph(tmp_path, text), 3) == edges(Star(), 3)
+
+
+@pytest.mark.parametrize("form", [np.array, torch.tensor, coo_array, csr_array])
+@pytest.mark.parametrize("weight", [0.2, 1, 7])
+def test_an_adjacency_matrix_with_weights_and_loops_gets_metropolis_weights(form, weight):
+    found = metropolis(form(weight * np.array([[1, 1, 0], [1, 1, 1], [0, 1, 0]]))).to_dense()
+    assert found.numpy() == pytest.approx(np.array([[2, 1, 0], [1, 1, 1], [0, 1, 2]]) / 3)
+
+
+@pytest.mark.parametrize("weight", [-1, np.nan, np.inf])
+def test_other_entries_of_an_adjacency_matrix_are_rejected(weight):
+    with pytest.raises(fedsim.ConfigError, match="1 for neighbours"):
+        metropolis(np.array([[0, weight], [weight, 0]]))

@@ -74,7 +74,7 @@ class ImageFolder(ImageSource):
         self.lazy = check_bool("lazy", lazy)
         if self.lazy and scaling != "images":
             raise ConfigError(
-                f"scaling={scaling}: must be images with lazy=true; mean=0 and std=1 give values in 0 to 1"
+                f"scaling={scaling}: must be images with data.lazy=true; data.mean=0 data.std=1 give values in 0 to 1"
             )
 
     def load(self, encoding: Encoding | None = None) -> Dataset:
@@ -125,7 +125,7 @@ class ImageFolder(ImageSource):
         """Return a data set that keeps only the paths, and whose batches have the values of :meth:`_load_all`."""
         name, given = f"data.path={self.path}", None if encoding is EARLIER else encoding
         if given is not None and given.scaling not in ("images", "all"):
-            raise ConfigError(f"data.lazy=true: needs scaling=images, the model was trained with {given.scaling}")
+            raise ConfigError(f"data.lazy=true: needs data.scaling=images, the model was trained with {given.scaling}")
         sha256, names = files.survey(steps), None if given is None else given.known_labels
         parts = files.split(len(labels[0])) if len(labels) > 1 else [files]
         data = Dataset.from_examples(

@@ -84,6 +84,7 @@ class Leaf(ImageSource):
         test, test_y, test_users = _leaf_part(self.path, "test", notes, np.float64)
         label_names, inputs = None, {"kind": "leaf", "item": self.item, "size": self.size}
         x: Any = [*train, *test]  # converted together, so that a character has the same code in both
+        del train, test
         if self.item is not None:
             try:
                 x = [each[self.item] for each in x]
@@ -105,10 +106,12 @@ class Leaf(ImageSource):
                 label_names = characters
         elif self.length is not None:
             raise ConfigError(f"data.length={self.length}: is for texts, and the examples of {self.path} are not texts")
+        parts = x[: len(train_y)], x[len(train_y) :]
+        del x
         return self._from_arrays(
-            x[: len(train)],
+            _stacked(parts[0]),
             train_y,
-            x[len(train) :],
+            _stacked(parts[1]),
             test_y,
             clients=users,
             test_clients=test_users,
@@ -169,8 +172,8 @@ def _leaf_folder(path: str | None) -> str:
 def _leaf_part(folder: str, part: str, notes: list[str], dtype: Any) -> tuple[list[Any], list[Any], list[str]]:
     """Read the examples in the folder ``train`` or ``test``, their labels, and the user of each example.
 
-    Lines about files and users that were left out, or read twice, are added to ``notes``. Examples of floats
-    become arrays of ``dtype``.
+    Lines about files and users that were left out, or read twice, are added to ``notes``. Examples of numbers
+    become arrays, and floats get ``dtype``.
     """
     examples: list[Any] = []
     labels: list[Any] = []
@@ -260,11 +263,21 @@ def _users(path: Path, notes: list[str], dtype: Any) -> Iterator[tuple[str, list
 
 
 def _compact(examples: Any, dtype: Any) -> Any:
-    """Return rows of floats as an array, and anything else unchanged."""
+    """Return rows of numbers as an array, and anything else unchanged."""
     with suppress(LookupError, TypeError, ValueError):
-        if not isinstance(examples[0][0], str) and (array := np.asarray(examples)).dtype.kind == "f":
-            return array.astype(dtype, copy=False)
+        if not isinstance(examples[0][0], str) and (array := np.asarray(examples)).dtype.kind in "fi":
+            return array.astype(dtype, copy=False) if array.dtype.kind == "f" else array
     return examples
+
+
+def _stacked(rows: Any) -> Any:
+    """Move a list of equal arrays into one, so that they are not in memory twice. Return anything else unchanged."""
+    if not isinstance(rows, list) or not all(isinstance(x, np.ndarray) and x.shape == rows[0].shape for x in rows):
+        return rows
+    array = np.empty((len(rows), *rows[0].shape), np.result_type(*{each.dtype for each in rows}))
+    for at in reversed(range(len(rows))):
+        array[at] = rows.pop()
+    return array
 
 
 def _squared_deviations(values: NDArray[np.float32], mean: float) -> float:

@@ -50,7 +50,7 @@ class Size(Partition):
     ) -> None:
         if (sizes is None) == (fractions is None):
             raise ConfigError(
-                "sizes: give one of two lists, sizes=[..] or fractions=[..], with a number for every client"
+                "sizes: give one of two lists, partition.sizes or partition.fractions, with a number for every client"
             )
         self.sizes = None if sizes is None else _checked_list("sizes", sizes, "whole numbers", check_int)
         self.fractions = None if fractions is None else _checked_list("fractions", fractions, "numbers", _fraction)

@@ -8,17 +8,17 @@ import json
 import re
 import zipfile
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.safe_pickle import unpickled
 from fedsim.data.assignment import Indices, _indices
 from fedsim.data.limits import check_bytes, check_fits
-from fedsim.data.summary import shown
+from fedsim.data.summary import listed, shown
 from fedsim.data.tables.charsets import read_utf8
 
 __all__: list[str] = []
@@ -32,6 +32,7 @@ COMMENT = re.compile(r"\s*(#(?!N/A|[A-Z/0]+[!?])|//|sep=)")
 
 CLIENT_COLUMN = re.compile(r"(client|user|site|node|party|partition)(id)?")
 INDEX_COLUMN = re.compile(r"(sample|example|image|data)?(index|indices|idx)|(sample|example|image)(id)?")
+TRAINING_ENTRY = re.compile(r"(.*[\W_])?train(ing)?([\W_]?(data|set|indices|index|idxs?))?", re.IGNORECASE)
 
 
 def read_indices(where: str, path: Path) -> list[Indices]:
@@ -40,7 +41,7 @@ def read_indices(where: str, path: Path) -> list[Indices]:
         raise ConfigError(f"{where}: there is no such file")
     check_bytes(where, path.stat().st_size, MOST_BYTES)
     try:
-        by_client = _by_client(_content(where, path))
+        by_client = _by_client(where, _content(where, path))
     except ConfigError:
         raise
     except Exception as error:  # a damaged archive or pickle can cause any error
@@ -65,7 +66,7 @@ def _content(where: str, path: Path) -> Any:
         if start.startswith(b"\x93NUMPY"):
             return _array(file)
         if start.startswith(b"\x80") or path.suffix.lower() in (".pkl", ".pickle"):
-            return unpickled(file)
+            return unpickled(file, "latin-1")
         if start.startswith(b"PK\3\4"):
             with zipfile.ZipFile(file) as archive:
                 check_bytes(where, sum(each.file_size for each in archive.infolist()), MOST_BYTES)
@@ -85,19 +86,49 @@ def _array(file: Any) -> Any:
     shape, by_columns, dtype = read_header(file)
     if not dtype.hasobject:
         return np.frombuffer(file.read(), dtype).reshape(shape, order="F" if by_columns else "C")
-    return np.fromiter(unpickled(file), object).reshape(shape).tolist()
+    return np.fromiter(unpickled(file, "latin-1"), object).reshape(shape).tolist()
 
 
-def _by_client(content: Any) -> dict[str, Any]:
-    if isinstance(content, Mapping) and len(content) == 1:  # the name of the whole, as in np.savez(file, parts=parts)
-        (inner,) = content.values()
-        if isinstance(inner, Mapping) or not np.isscalar(next(iter(inner), 0)):
-            content = inner
+def _by_client(where: str, content: Any) -> dict[str, Any]:
+    if isinstance(content, Mapping):
+        content = _without_settings(where, _unique(list(content.items())))
     if isinstance(content, Mapping):
         return _unique(list(content.items()))
     if len(content) and np.isscalar(content[0]):
         raise ValueError("it has one list, and not one for each client")
     return _unique(list(enumerate(content)))
+
+
+def _without_settings(where: str, entries: dict[str, Any]) -> Any:
+    """Return the partition in a mapping: one of its entries, or else those that are not single values."""
+    partitions = [key for key, each in entries.items() if _is_partition(each)]
+    if partitions and (len(entries) == 1 or not any(map(str.isdecimal, entries))):
+        chosen = list(filter(TRAINING_ENTRY.fullmatch, partitions)) or partitions
+        if len(chosen) > 1:
+            raise ValueError(f"each of its entries {listed(chosen)} may be the partition")
+        if others := [key for key, each in entries.items() if key not in chosen and not _is_single(each)]:
+            warn_once(f"partition.{where}: only the entry {shown(chosen[0])} is used, and not {listed(others)}")
+        return entries[chosen[0]]
+    if len(entries) == 1 and isinstance(inner := next(iter(entries.values())), Mapping):
+        return inner
+    clients = {key: each for key, each in entries.items() if key.isdecimal() or not _is_single(each)}
+    if clients and (others := [key for key in entries if key not in clients]):
+        warn_once(f"partition.{where}: entries without a list of indices are left out: {listed(others)}")
+    return clients
+
+
+def _is_list(value: Any) -> bool:
+    return isinstance(value, list | tuple | Set) or (isinstance(value, np.ndarray) and value.ndim > 0)
+
+
+def _is_single(value: Any) -> bool:
+    return not (_is_list(value) or isinstance(value, Mapping))
+
+
+def _is_partition(value: Any) -> bool:
+    """Return whether a value has a list for each client."""
+    parts = list(value.values()) if isinstance(value, Mapping) else value
+    return _is_list(parts) and len(parts) > 0 and all(map(_is_list, parts))
 
 
 def _unique(pairs: list[tuple[Any, Any]]) -> dict[str, Any]:
@@ -109,12 +140,12 @@ def _unique(pairs: list[tuple[Any, Any]]) -> dict[str, Any]:
 
 def _literal(where: str, text: str) -> Any:
     """Read JSON, or what Python prints for a mapping of lists, sets or arrays."""
-    if "..." in text:
-        raise ValueError("it has ... in place of some indices")
     try:
         return json.loads(text, object_pairs_hook=_unique)
     except json.JSONDecodeError as error:
         place = f"line {error.lineno}"
+    if "..." in text:
+        raise ValueError("it has ... in place of some indices")
     check_fits(where, "indices in Python's notation", 1000 * text.count(","), REMEDY)  # the size of the syntax tree
     try:
         tree = ast.parse(re.sub(r"\b(np\.u?int\d+|array|tensor)(?=\()|,\s*dtype=[\w.]+", "", text), mode="eval").body

@@ -381,6 +381,7 @@ CORRECTIONS = (
         _resumed_with_module,
         "a resume thawed the layers of a strategy's module, if the run had frozen any, and lost their gradients",
     ),
+    CorrectedResult("0.7.0", _has_own_topology, "weights in an adjacency matrix, if it has any, counted as neighbours"),
 )  # fmt: skip
 
 
