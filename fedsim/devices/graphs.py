@@ -28,7 +28,8 @@ class Graph(Topology):
     """A fixed graph: a NetworkX graph, an adjacency matrix, or a mixing matrix, whose rows sum to 1.
 
     A mixing matrix keeps its weights. Otherwise edges hold in both directions, and get Metropolis weights. Nodes are
-    the clients with the same names in the data, or else the clients from 0 in the sorted order of the nodes.
+    the clients with the same names in the data or in the partition's file, or else the clients from 0 in the sorted
+    order of the nodes.
 
     Args:
         graph: the graph, or the matrix as an array, a tensor, a sparse matrix, a data frame or lists.

@@ -80,7 +80,7 @@ class _Matching:
         rows = np.array(positions_of(wanted, trace.names))
         if rows.min() < 0:
             name = shown(wanted[rows.argmin()])
-            why = "" if names else " (clients only have names with partition=natural)"
+            why = "" if names else " (clients only have names with partition=natural or partition=file)"
             raise ConfigError(f"{where}: no row has the client '{name}' in the column device{why}; add one, {remedy}")
         counts = Counter(trace.names)
         if repeated := [row for row in rows.tolist() if counts[trace.names[row]] > 1]:

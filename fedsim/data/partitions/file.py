@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import numpy as np
@@ -18,12 +19,15 @@ class PartitionFile(Partition):
     """Each client gets the examples that a file lists for it, by their positions in the training set, from 0.
 
     The examples for ``problem.validation`` are taken away from their clients. Numbered clients are in the order of
-    their numbers, and others in the order of the file.
+    their numbers, and others in the order of the file. A graph or a table of devices can use their names.
 
     Args:
         path: a mapping from client to indices, as JSON, text, npz, npy or a pickle of plain data.
         seed: fixes the held-out examples for all seeds of the run; None for the run's seed.
     """
+
+    _fedsim_names = "[]"
+    """The names of the clients as JSON. A list would change the hash of the data of a user's problem."""
 
     def __init__(self, path: str | None = None, seed: int | None = None) -> None:
         from fedsim.data.partitions.index_files import read_indices
@@ -31,9 +35,13 @@ class PartitionFile(Partition):
         if path is None:
             raise ConfigError('path=null: give a file with the indices of each client, such as {"0": [2, 5], "1": [0]}')
         self.path = str(check_path("path", path))
-        self._parts = read_indices(f"path={self.path}", Path(self.path))
+        parts = read_indices(f"path={self.path}", Path(self.path))
+        self._parts, self._fedsim_names = list(parts.values()), json.dumps(list(parts))
         self.sha256 = content_sha256(self._parts)
         self._fedsim_seed = check_optional_int("seed", seed)
+
+    def _fedsim_clients(self) -> tuple[str, ...]:
+        return tuple(json.loads(self._fedsim_names))
 
     @override
     def spread(self, table: LabelTable, clients: int, randomness: Randomness) -> Spread:

@@ -35,8 +35,8 @@ INDEX_COLUMN = re.compile(r"(sample|example|image|data)?(index|indices|idx)|(sam
 TRAINING_ENTRY = re.compile(r"(.*[\W_])?train(ing)?([\W_]?(data|set|indices|index|idxs?))?", re.IGNORECASE)
 
 
-def read_indices(where: str, path: Path) -> list[Indices]:
-    """Return the sorted indices of each client. Nothing in the file is executed."""
+def read_indices(where: str, path: Path) -> dict[str, Indices]:
+    """Return the sorted indices of each client by its name. Nothing in the file is executed."""
     if not path.is_file():
         raise ConfigError(f"{where}: there is no such file")
     check_bytes(where, path.stat().st_size, MOST_BYTES)
@@ -50,10 +50,10 @@ def read_indices(where: str, path: Path) -> list[Indices]:
         ) from None
     if len(by_client) > MOST_CLIENTS:
         raise ConfigError(f"{where}: has {len(by_client):,} clients, the limit is {MOST_CLIENTS:,}; use a part of them")
-    parts, count = [], 0
+    parts, count = {}, 0
     for name in sorted(by_client, key=int) if all(map(str.isdecimal, by_client)) else by_client:
-        parts.append(np.sort(_indices(f"{where}: client {shown(name)}", by_client[name], 2**31)))
-        if (count := count + len(parts[-1])) > MOST_INDICES:
+        parts[name] = np.sort(_indices(f"{where}: client {shown(name)}", by_client[name], 2**31))
+        if (count := count + len(parts[name])) > MOST_INDICES:
             raise ConfigError(f"{where}: has more indices than the limit of {MOST_INDICES:,}; use a part of them")
     if not count:
         raise ConfigError(f"{where}: has no indices; {REMEDY}")
@@ -72,7 +72,9 @@ def _content(where: str, path: Path) -> Any:
                 check_bytes(where, sum(each.file_size for each in archive.infolist()), MOST_BYTES)
                 if not all(name.endswith(".npy") for name in archive.namelist()):
                     raise ValueError("it is an archive, but no npz file")
-                return _unique([(name[:-4], _array(archive.open(name))) for name in archive.namelist()])
+                arrays = _unique([(name[:-4], _array(archive.open(name))) for name in archive.namelist()])
+            is_list = len(arrays) > 1 and list(arrays) == [f"arr_{at}" for at in range(len(arrays))]
+            return list(arrays.values()) if is_list else arrays
     content = read_utf8(where, path)[0]
     check_bytes(where, len(content), MOST_BYTES)
     text = "\n".join("" if COMMENT.match(line) else line for line in content.decode().splitlines())

@@ -240,6 +240,13 @@ def _had_other_numbers(run: Run) -> bool:
     return numbers != sorted(numbers) and max(numbers) - min(numbers) == len(numbers) - 1
 
 
+def _may_have_mixed_names(run: Run) -> bool:
+    """Return whether a run had several files with an entry for each client, and no names from its data."""
+    tables = {each.get("path") for _, each in sections(run.config) if each.get("match") in (True, "name")}
+    files = len(tables) + _uses(run, "PartitionFile") + _uses(run, "EdgeFile", "Graph")
+    return files > 1 and not _uses(run, "Natural")
+
+
 CORRECTIONS = (
     CorrectedResult("0.2.0", _is_private, "epsilon was computed differently, and a round without updates had no noise"),
     CorrectedResult(
@@ -382,6 +389,12 @@ CORRECTIONS = (
         "a resume thawed the layers of a strategy's module, if the run had frozen any, and lost their gradients",
     ),
     CorrectedResult("0.7.0", _has_own_topology, "weights in an adjacency matrix, if it has any, counted as neighbours"),
+    CorrectedResult(
+        "0.7.0",
+        _may_have_mixed_names,
+        "files of partitions, graphs and devices were matched by position, which is wrong if they have the same names "
+        "in another order",
+    ),
 )  # fmt: skip
 
 

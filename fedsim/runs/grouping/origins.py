@@ -86,12 +86,12 @@ def _rewritten(runs: Sequence[Run]) -> list[str]:
     for run in runs:
         for key, sha256, path in stored_files(run):
             versions.setdefault((path, key), set()).add((run.seed, sha256[:8]))
-    lines = {}
+    lines: dict[str, str] = {}
     for (path, _), pairs in sorted(versions.items()):
         seeds, hashes = map(set, zip(*pairs, strict=True))
         is_by_seed = len(seeds) == len(hashes) == len(pairs)
         if len(hashes) > 1 and not (is_by_seed and any(str(run.setting("partition.path")) == path for run in runs)):
-            lines[path] = f"runs differ in the content of {path} ({', '.join(sorted(hashes))})"
+            lines.setdefault(path, f"runs differ in the content of {path} ({', '.join(sorted(hashes))})")
     return list(lines.values())
 
 

@@ -112,7 +112,7 @@ def connect(setup: Setup) -> dict[str, Any]:
         if not setup.is_loaded:
             _choose_trained(problem, strategy)
             prepare_encoded(problem, clients, randomness, setup.initial, setup.resumed)
-        name_clients(problem, setup.system, strategy)
+        name_clients(problem, setup.system, strategy, clients)
         setup.system.prepare(clients, randomness, problem.class_counts)
         assign_architectures(problem, setup.system, strategy, randomness)
         strategy.check(clients)

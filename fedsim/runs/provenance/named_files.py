@@ -13,7 +13,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from fedsim.data.partitions import Partition
+from fedsim.data.hashing import content_sha256
+from fedsim.data.partitions import Partition, PartitionFile
 from fedsim.devices import Availability, Compute, Network
 from fedsim.problems.supervised import server_source
 from fedsim.runs.results import Run
@@ -44,6 +45,8 @@ def _files_of(config: Mapping[str, Any], part: Any) -> Iterator[tuple[str, str, 
         yield type(part).__name__, part.sha256, path or getattr(part, "teacher", None)
     elif isinstance(path, str | Path) and os.path.isfile(file := os.path.expanduser(path)):
         yield f"{group}.path", file_sha256(Path(file)), path
+    if isinstance(part, PartitionFile):  # its sha256 lacks the names, and must stay that of stored runs
+        yield "partition.names", content_sha256(part._fedsim_clients()), path
     if isinstance(source := server_source(part), str):
         yield "problem.server_examples", _path_sha256(Path(source)), source
 

@@ -31,6 +31,7 @@ from fedsim.core.files import (
 )
 from fedsim.core.introspection import is_fedsim
 from fedsim.core.process import peak_memory
+from fedsim.devices.edges import renew_graph
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH
 from fedsim.runs.limits import FINAL_STATE, LIMITS, cut_short
 from fedsim.runs.loading import IDENTITY_FILE, load
@@ -186,6 +187,7 @@ class Recorder:
                 with old.restoring(sim, state) if old else contextlib.nullcontext():
                     if has_new_settings or self.identity.get("changed_on_resume"):
                         complete_state(state, sim.snapshot(), self._checkpoints.shared.values())
+                        renew_graph(state["strategy"].get("topology"), getattr(sim.strategy, "topology", None))
                     sim.restore(state, events, links)
                 if has_new_limits:
                     _check_not_over(sim)

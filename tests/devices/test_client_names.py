@@ -1,0 +1,117 @@
+"""A name means the same client in a partition, a graph and tables of devices."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import networkx as nx
+import numpy as np
+import pytest
+
+import fedsim
+from fedsim.data.partitions import Iid, PartitionFile
+from fedsim.devices.edges import EdgeFile
+from fedsim.devices.traces import TraceCompute, TraceNetwork
+from fedsim.problems import models
+from fedsim.runs.grouping.corrections import CORRECTIONS
+from fedsim.strategies.dfedavg import DFedAvg
+
+NAMES = "west", "Site #2", "east"
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def written(name, text):
+    Path(name).write_text(text)
+    return str(Path(name).absolute())  # each warning is shown once
+
+
+def parts(names=NAMES):
+    """Clients with 1, 2 and 3 examples."""
+    return PartitionFile(written("parts.json", json.dumps(dict(zip(names, [[0], [1, 2], [3, 4, 5]], strict=True)))))
+
+
+def star(hub, *others):
+    return EdgeFile(written("star.csv", "".join(f"{hub},{each}\n" for each in others)))
+
+
+def table(names, file="devices.csv"):
+    """Devices whose values are the numbers of their rows, from 1."""
+    rows = [f"{name},{row},{row},{row}\n" for row, name in enumerate(names, 1)]
+    return written(file, "".join(["device,seconds_per_step,down,up\n", *rows]))
+
+
+def run(partition, topology=None, compute=None, network=None, rounds=1, **more):
+    x, y = np.arange(12.0).reshape(6, 2), np.arange(6) % 2
+    problem = fedsim.Classification(fedsim.Dataset.from_arrays(x, y, x, y), models.Logistic(), partition, validation=0)
+    system, stop = fedsim.System(compute, network), fedsim.Stop(rounds=rounds)
+    return fedsim.simulate(DFedAvg(topology=topology), problem, system, clients=3, stop=stop, **more)
+
+
+def hub(found):
+    return found.clients.loc[found.links.src.tail(4).mode().item()]
+
+
+@pytest.mark.parametrize("names", [NAMES, ("7", "30", "2"), ("hub", "1", "2")])
+@pytest.mark.parametrize("form", ["edges", "graph", "frame", "gml"])
+def test_the_hub_has_its_own_examples(names, form, caplog):
+    graph = nx.star_graph(names)
+    gml = EdgeFile(written("star.gml", "\n".join(nx.generate_gml(graph))))
+    topology = {"edges": star(*names), "graph": graph, "frame": nx.to_pandas_adjacency(graph), "gml": gml}[form]
+    assert hub(run(parts(names), topology)).samples == 1
+    assert "position" not in caplog.text
+
+
+@pytest.mark.parametrize("more", [[], ["south"]])
+@pytest.mark.parametrize(("match", "rows"), [(True, [2, 3, 1]), ("name", [2, 3, 1]), ("position", [1, 2, 3])])
+def test_clients_get_their_rows(match, rows, more):
+    found = run(parts(), compute=TraceCompute(table(["East", "West", "Site #2", *more]), match=match))
+    assert found.clients.seconds_per_step.tolist() == rows
+    (correction,) = (each for each in CORRECTIONS if "same names" in each.text)
+    assert correction.touches(found) == (match != "position")
+
+
+def test_random_rows_stay_random():
+    named, other = (run(each, compute=TraceCompute(table(NAMES))).clients for each in (parts(), Iid()))
+    assert named.seconds_per_step.tolist() == other.seconds_per_step.tolist() != [1, 2, 3]
+
+
+def test_graphs_and_tables_agree_without_a_named_partition():
+    compute, network = TraceCompute(table(NAMES), match=True), TraceNetwork(table(NAMES[::-1], "net.csv"), match=True)
+    assert hub(run(Iid(), star(*NAMES), compute)).device == "west"
+    assert run(Iid(), None, compute, network).clients.up_bytes_per_second.tolist() == [375e3, 250e3, 125e3]
+
+
+def test_other_names_are_matched_by_position_with_a_warning(caplog):
+    found = run(parts(), star("wset", *NAMES[1:]), TraceCompute(table([2, 1, 0]), match="name"))
+    assert (hub(found).samples, hub(found).device) == (3, "2")
+    assert "by position (the name 'west' is not in both), so the clients west, Site #2, east get east" in caplog.text
+    assert "east get 0, 1, 2" in caplog.text
+
+
+def test_numbers_in_their_order_and_one_table_for_all_get_no_warning(caplog):
+    run(parts("012"), star(1, 2, 3), TraceCompute(table(range(3)), match=True))
+    for names in NAMES, ("pi", "pi", "phone"):
+        run(Iid(), None, TraceCompute(table(names), match=True), TraceNetwork(table(names), match=True))
+    assert "position" not in caplog.text
+
+
+def test_a_missing_client_is_named():
+    with pytest.raises(fedsim.ConfigError, match=r"has 3 clients \(the name 'east'"):
+        run(parts(), star(*NAMES[:2]))
+    with pytest.raises(fedsim.ConfigError, match="no row has the client 'east'"):
+        run(parts(), compute=TraceCompute(table(NAMES[:2]), match="name"))
+
+
+@pytest.mark.parametrize(("clients", "peers"), [(NAMES[::-1], NAMES), (NAMES, NAMES[::-1])])
+def test_a_resume_notices_other_names_and_uses_them_on_request(clients, peers):
+    more = {"out": "run", "checkpoint": fedsim.CheckpointSchedule(keep_final=True)}
+    run(parts(), star(*NAMES), **more)
+    assert hub(run(parts(), star(*NAMES), rounds=2, resume=True, **more)).samples == 1
+    with pytest.raises(fedsim.ConfigError, match="the content of"):
+        run(parts(clients), star(*peers), rounds=3, resume=True, **more)
+    assert hub(run(parts(clients), star(*peers), rounds=3, resume=True, allow_changes=True, **more)).samples == 3
