@@ -23,6 +23,6 @@ def test_numbers_keep_their_values_and_take_little_memory(tmp_path, step):
     tracemalloc.start()
     try:
         Leaf(str(tmp_path)).load()
-        assert tracemalloc.get_traced_memory()[1] < 2 * x.nbytes
+        assert tracemalloc.get_traced_memory()[1] < 1.6 * x.nbytes
     finally:
         tracemalloc.stop()

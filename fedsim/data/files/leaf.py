@@ -84,7 +84,6 @@ class Leaf(ImageSource):
         test, test_y, test_users = _leaf_part(self.path, "test", notes, np.float64)
         label_names, inputs = None, {"kind": "leaf", "item": self.item, "size": self.size}
         x: Any = [*train, *test]  # converted together, so that a character has the same code in both
-        del train, test
         if self.item is not None:
             try:
                 x = [each[self.item] for each in x]
@@ -106,12 +105,12 @@ class Leaf(ImageSource):
                 label_names = characters
         elif self.length is not None:
             raise ConfigError(f"data.length={self.length}: is for texts, and the examples of {self.path} are not texts")
-        parts = x[: len(train_y)], x[len(train_y) :]
-        del x
+        if self.item is not None or not isinstance(x, list):  # otherwise the rows would be copied
+            train, test = x[: len(train)], x[len(train) :]
         return self._from_arrays(
-            _stacked(parts[0]),
+            train,
             train_y,
-            _stacked(parts[1]),
+            test,
             test_y,
             clients=users,
             test_clients=test_users,
@@ -169,22 +168,46 @@ def _leaf_folder(path: str | None) -> str:
     return folder
 
 
-def _leaf_part(folder: str, part: str, notes: list[str], dtype: Any) -> tuple[list[Any], list[Any], list[str]]:
+def _leaf_part(folder: str, part: str, notes: list[str], dtype: Any) -> tuple[Any, list[Any], list[str]]:
     """Read the examples in the folder ``train`` or ``test``, their labels, and the user of each example.
 
     Lines about files and users that were left out, or read twice, are added to ``notes``. Examples of numbers
     become arrays, and floats get ``dtype``.
     """
-    examples: list[Any] = []
+    examples = _Rows()
     labels: list[Any] = []
     users: list[str] = []
     for user, x, y in _read_folder(Path(folder, part), notes, dtype):
-        examples += x
+        examples.extend(x)
         labels += y
         users += [user] * len(x)
-    if not examples:
+    if not labels:
         raise ConfigError(f"data.path={folder}: no user in {part}/ has an example")
-    return examples, labels, users
+    return examples.all(), labels, users
+
+
+class _Rows:
+    """Collects examples. Arrays of one kind go into a growing buffer, because joining them would double the memory."""
+
+    def __init__(self) -> None:
+        self._buffer, self._others = bytearray(), list[Any]()
+        self._kind: tuple[Any, tuple[int, ...]] | None = None
+
+    def extend(self, rows: list[Any]) -> None:
+        for row in rows:
+            if isinstance(row, np.ndarray) and row.size and not self._others:
+                self._kind = self._kind or (row.dtype, row.shape)
+                if self._kind == (row.dtype, row.shape):
+                    self._buffer += row.tobytes()
+                    continue
+            self._others.append(row)
+
+    def all(self) -> Any:
+        """Return the examples as one array if they are all of one kind, and otherwise as a list."""
+        if self._kind is None:
+            return self._others
+        array = np.frombuffer(self._buffer, self._kind[0]).reshape(-1, *self._kind[1])
+        return [*array, *self._others] if self._others else array
 
 
 def read_leaf(folder: Path, notes: list[str] | None = None) -> Iterator[tuple[str, list[Any], list[Any]]]:
@@ -268,16 +291,6 @@ def _compact(examples: Any, dtype: Any) -> Any:
         if not isinstance(examples[0][0], str) and (array := np.asarray(examples)).dtype.kind in "fi":
             return array.astype(dtype, copy=False) if array.dtype.kind == "f" else array
     return examples
-
-
-def _stacked(rows: Any) -> Any:
-    """Move a list of equal arrays into one, so that they are not in memory twice. Return anything else unchanged."""
-    if not isinstance(rows, list) or not all(isinstance(x, np.ndarray) and x.shape == rows[0].shape for x in rows):
-        return rows
-    array = np.empty((len(rows), *rows[0].shape), np.result_type(*{each.dtype for each in rows}))
-    for at in reversed(range(len(rows))):
-        array[at] = rows.pop()
-    return array
 
 
 def _squared_deviations(values: NDArray[np.float32], mean: float) -> float:
