@@ -158,15 +158,6 @@ class EdgeFile(Topology):
         return edges
 
 
-def renew_graph(saved: Any, present: Any) -> None:
-    """Give the topology from a checkpoint the present content of its file, and the present names of the clients."""
-    if isinstance(saved, EdgeFile) and isinstance(present, EdgeFile) and saved.path == present.path:
-        saved._rows, saved._fedsim_graph, saved.sha256 = present._rows, present._fedsim_graph, present.sha256
-    elif not (isinstance(saved, Graph) and isinstance(present, Graph) and saved.sha256 == present.sha256):
-        return
-    saved.use_client_names(lambda: present._client_names)
-
-
 def _read(where: str, path: Path, kind: str | None) -> tuple[Any, list[tuple[int, str, str]]]:
     """Return the argument for a :class:`Graph`, or else None and the rows of a list of edges."""
     from fedsim.data.tables.layout import extent

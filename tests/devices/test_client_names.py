@@ -12,7 +12,7 @@ import pytest
 import fedsim
 from fedsim.data.partitions import Iid, PartitionFile
 from fedsim.devices.edges import EdgeFile
-from fedsim.devices.traces import TraceCompute, TraceNetwork
+from fedsim.devices.traces import TraceAvailability, TraceCompute, TraceNetwork
 from fedsim.problems import models
 from fedsim.runs.grouping.corrections import CORRECTIONS
 from fedsim.strategies.dfedavg import DFedAvg
@@ -45,10 +45,10 @@ def table(names, file="devices.csv"):
     return written(file, "".join(["device,seconds_per_step,down,up\n", *rows]))
 
 
-def run(partition, topology=None, compute=None, network=None, rounds=1, **more):
+def run(partition, topology=None, compute=None, network=None, availability=None, rounds=1, **more):
     x, y = np.arange(12.0).reshape(6, 2), np.arange(6) % 2
     problem = fedsim.Classification(fedsim.Dataset.from_arrays(x, y, x, y), models.Logistic(), partition, validation=0)
-    system, stop = fedsim.System(compute, network), fedsim.Stop(rounds=rounds)
+    system, stop = fedsim.System(compute, network, availability), fedsim.Stop(rounds=rounds)
     return fedsim.simulate(DFedAvg(topology=topology), problem, system, clients=3, stop=stop, **more)
 
 
@@ -115,3 +115,17 @@ def test_a_resume_notices_other_names_and_uses_them_on_request(clients, peers):
     with pytest.raises(fedsim.ConfigError, match="the content of"):
         run(parts(clients), star(*peers), rounds=3, resume=True, **more)
     assert hub(run(parts(clients), star(*peers), rounds=3, resume=True, allow_changes=True, **more)).samples == 3
+
+
+def test_a_resume_follows_the_present_rows_of_a_trace():
+    written("devices.csv", "device,period\n" + "".join(f"{name},30\n" for name in NAMES))
+    spans = [f"{name},{10 * at},{10 * at + 10}\n" for at, name in enumerate(NAMES)]
+    written("presence.csv", "".join(["device,online,offline\n", *spans]))
+    more = {"out": "run", "checkpoint": fedsim.CheckpointSchedule(keep_final=True), "allow_changes": True}
+    for names, rounds in (NAMES, 1), (NAMES[::-1], 14):
+        trace = TraceAvailability(".", match=True)
+        compute = TraceCompute(written("speed.csv", "seconds_per_step\n3\n"))
+        found = run(parts(names), None, compute, None, trace, rounds=rounds, resume=rounds > 1, **more)
+    late = found.events[found.events.dispatched >= 10]
+    assert set(late.client) == {0, 1, 2}
+    assert (late.client == 2 - late.dispatched % 30 // 10).all()

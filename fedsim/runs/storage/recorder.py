@@ -31,7 +31,6 @@ from fedsim.core.files import (
 )
 from fedsim.core.introspection import is_fedsim
 from fedsim.core.process import peak_memory
-from fedsim.devices.edges import renew_graph
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH
 from fedsim.runs.limits import FINAL_STATE, LIMITS, cut_short
 from fedsim.runs.loading import IDENTITY_FILE, load
@@ -45,6 +44,7 @@ from fedsim.runs.storage.assessment import class_summary, data_entries, site_tab
 from fedsim.runs.storage.checkpoint import RESERVE, CheckpointFolder, CheckpointSchedule
 from fedsim.runs.storage.directory import RunDirectory
 from fedsim.runs.storage.given_lists import begin
+from fedsim.runs.storage.renewed_files import renew_files
 from fedsim.runs.storage.saved_models import SavedModels
 from fedsim.runs.storage.serialization import CheckpointError
 from fedsim.runs.storage.summary import allowance_of, client_table, hint_entry, summarise
@@ -187,7 +187,7 @@ class Recorder:
                 with old.restoring(sim, state) if old else contextlib.nullcontext():
                     if has_new_settings or self.identity.get("changed_on_resume"):
                         complete_state(state, sim.snapshot(), self._checkpoints.shared.values())
-                        renew_graph(state["strategy"].get("topology"), getattr(sim.strategy, "topology", None))
+                        renew_files(state, sim)
                     sim.restore(state, events, links)
                 if has_new_limits:
                     _check_not_over(sim)
