@@ -39,6 +39,9 @@ TUPLE = re.compile(r"\(-?\d+(, ?-?\d+)+\)")
 
 QUOTED, SEPARATOR = '"[^"]*"', re.compile("[\t;,]")
 
+CELL_ERROR = r"(N/A|REF!|VALUE!|DIV/0!|NUM!|NAME\?)"
+"""What follows the ``#`` of an error in a spreadsheet. As a comment, it would hide an edge."""
+
 NUMBER = re.compile(r' ?\d+ *($|[\t;,"#])')
 """The rest of a cell after the ``#`` of a name such as ``Clinic #2``."""
 
@@ -272,12 +275,12 @@ def _cells_of(where: str, text: str) -> list[tuple[int, list[str]]]:
 
 def _without_comments(lines: list[str]) -> list[str]:
     """Remove comments, and the attributes of edges that NetworkX writes."""
-    cut = [re.sub(rf"({QUOTED})|(^|\s)#.*|\s\{{.*\}}\s*$", r"\1", each) for each in lines]
+    cut = [re.sub(rf"({QUOTED})|(^|\s)#(?!{CELL_ERROR}).*|\s\{{.*\}}\s*$", r"\1", each) for each in lines]
     peers = {cell.strip(' "') for each in cut for cell in SEPARATOR.split(each)[:-1]}
     peers |= {SEPARATOR.split(each)[-1].strip(' "') for each in set(cut).intersection(lines)}
 
     def with_names(line: str, kept: str) -> str:
-        if not line[len(kept) :].startswith(" #"):
+        if not line[len(kept) :].startswith((" #", "\xa0#")):
             return kept
         for sign in re.compile(r"\s#").finditer(line, len(kept)):
             cell, rest = SEPARATOR.split(line[: sign.start() + 1])[-1].strip(), line[sign.end() :]

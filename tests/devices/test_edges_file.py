@@ -70,7 +70,7 @@ def test_peers_send_along_edges_between_their_names_also_after_a_resume(tmp_path
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("1,2\n2,#N/A\n", "row 2 has '#N/A', which is no peer"),
+        ("1,2\n#N/A,2\n", "row 2 has '#N/A', which is no peer"),
         ("0,1\n2\n", "row 2 must have two peers"),
         ("0,1\n", "peer 2 has no neighbour; add an edge, or set clients=2"),
         ("# nothing\n", "has no edge"),
@@ -116,6 +116,7 @@ def test_the_recommended_number_of_clients_works(tmp_path, header, nodes):
         "Site #1,Site #2\n# a comment\nSite #1,Site #3\n",
         "Site # 2;Site # 1\nSite # 3;Site # 1\n",
         "Hub\tWard #A\nHub\tWard #B\n",
+        "Hub,Site\xa0#1\nHub,Site\xa0#2\n",
         "Site,Site #1\nSite,Site #2\n",
         "Oslo,Bern #far\nRome,Bern\n",
         "Bern Oslo #far, slow\nBern Rome #2\n",
