@@ -23,7 +23,7 @@ from fedsim.data.images import Mnist
 from fedsim.devices.traces import write_trace
 from fedsim.problems.models import Logistic
 from fedsim.runs import load_all
-from fedsim.runs.grouping.groups import group
+from fedsim.runs.grouping.groups import as_groups, group
 from fedsim.strategies.fedavg import FedAvg
 
 X = np.random.default_rng(0).normal(size=(60, 4)).astype(np.float32)
@@ -321,8 +321,10 @@ def test_traces_of_devices_count_by_their_content(tmp_path: Path, monkeypatch: p
     with pytest.raises(InterruptedError):
         assembly("stopped").run(stop)
     slow(2.0)
-    with pytest.raises(fedsim.ConfigError, match=r"have changed since it was started \(TraceCompute \w{8} -> \w{8}\)"):
+    with pytest.raises(fedsim.ConfigError, match=r"have changed since it was started \(the content of devices\)"):
         assembly("stopped").run(resume=True)
     assembly("second").run()
-    labels = list(groups(Path("first"), Path("second")))
+    said: list[str] = []
+    labels = list(as_groups(["first", "second"], said.append))
+    assert [line.partition(" (")[0] for line in said] == ["runs differ in the content of devices"]
     assert [re.sub(r"=\w{8}", "=HASH", label) for label in labels] == ["compute.path=HASH (devices)"] * 2
