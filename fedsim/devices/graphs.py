@@ -16,21 +16,20 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Draw
 from fedsim.data.hashing import content_sha256
 from fedsim.devices.names import ClientNames, positions_of
-from fedsim.topology import MAXIMUM_DENSE, Adjacency, Topology, _graph
+from fedsim.topology import MAXIMUM_DENSE, UNUSED_WEIGHTS, Adjacency, Topology, _graph
 
 __all__ = ["Graph"]
 
 ROUNDING = 0.02
 """How far from 1 the sum of a row of rounded mixing weights may be."""
 
-UNUSED_WEIGHTS = "the weights of the edges are not used, but follow from the numbers of neighbours"
-
 
 class Graph(Topology):
     """A fixed graph: a NetworkX graph, an adjacency matrix, or a mixing matrix, whose rows sum to 1.
 
     A mixing matrix keeps its weights. Otherwise edges hold in both directions, and get Metropolis weights. Nodes are
-    the clients with the same names in the data, or else the clients from 0 in the sorted order of the nodes.
+    the clients with the same names in the data or in the partition's file, or else the clients from 0 in the sorted
+    order of the nodes.
 
     Args:
         graph: the graph, or the matrix as an array, a tensor, a sparse matrix, a data frame or lists.

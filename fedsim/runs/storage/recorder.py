@@ -44,6 +44,7 @@ from fedsim.runs.storage.assessment import class_summary, data_entries, site_tab
 from fedsim.runs.storage.checkpoint import RESERVE, CheckpointFolder, CheckpointSchedule
 from fedsim.runs.storage.directory import RunDirectory
 from fedsim.runs.storage.given_lists import begin
+from fedsim.runs.storage.renewed_files import renew_files
 from fedsim.runs.storage.saved_models import SavedModels
 from fedsim.runs.storage.serialization import CheckpointError
 from fedsim.runs.storage.summary import allowance_of, client_table, hint_entry, summarise
@@ -186,6 +187,7 @@ class Recorder:
                 with old.restoring(sim, state) if old else contextlib.nullcontext():
                     if has_new_settings or self.identity.get("changed_on_resume"):
                         complete_state(state, sim.snapshot(), self._checkpoints.shared.values())
+                        renew_files(state, sim)
                     sim.restore(state, events, links)
                 if has_new_limits:
                     _check_not_over(sim)
