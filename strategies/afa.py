@@ -63,7 +63,7 @@ class AfaCd(Strategy):
         weighting: weights of updates: samples or uniform.
     """
 
-    _fedsim_state = "tasks arrived"
+    _fedsim_state = "tasks arrived gradient"
     _trains_at_once = "all"
     clients_choose_steps = True  # in a deployment; in a simulation max_steps sets their number
     _rate_times_staleness = 1.0  # of a good server_lr, measured with 50 and 100 clients on the default problem

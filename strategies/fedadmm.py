@@ -159,8 +159,12 @@ class FedADMM(Synchronous):
         switch_round: last round in which eta is server_lr.
     """
 
-    _fedsim_acts_through = (("rho", "jobs.train.penalty"), ("warm_start", "jobs.train.warm_start"))
-    _fedsim_state = "theta initial joined"
+    _fedsim_acts_through = (
+        ("rho", "jobs.train.penalty"),
+        ("jobs.train.penalty", "jobs.train.prox"),
+        ("warm_start", "jobs.train.warm_start"),
+    )
+    _fedsim_state = "theta initial joined delta"
     no_server_reason = "keeps its model equal to the mean of the clients' augmented models"
     methods_with_replies = (*Synchronous.methods_with_replies, "delta")
     __terms = ClientTerms()

@@ -99,6 +99,7 @@ class FedAU(FedAvg):
     """
 
     calls_aggregator = False
+    _fedsim_acts_through = (("cutoff", "estimates.cutoff"),)
     _fedsim_state = "estimates"
     default_sampling = "online"
 

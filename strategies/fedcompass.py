@@ -381,35 +381,35 @@ class FedCompass(Strategy):
     def on_online(self, fed: Federation, client: int) -> None:
         """Give a task to a client that has none and does not wait for its group."""
         if self.compass.is_free(client) and fed.samples[client]:
-            self.assign_next_tasks(fed, [client])
+            self._assign(fed, [client])
 
     def on_reply(self, fed: Federation, reply: Reply) -> None:
         """Use the first update of a client at once; put others into the buffer of their group or of late updates."""
         arrival = self.compass.arrive(reply.client, fed.now)
-        weight = self.weight_of_reply(fed, reply)
+        weight = self._weight(fed, reply)
         if arrival.group is None:  # the client's first update
             fed.publish(fed.model + self.server(weight * reply["delta"]), used=[reply])
-            self.assign_next_tasks(fed, [reply.client])
+            self._assign(fed, [reply.client])
         elif arrival.kind == "late":
             self.late.append(WeightedReply(reply, weight))
-            self.assign_next_tasks(fed, [reply.client])
+            self._assign(fed, [reply.client])
         else:
             self.on_time.setdefault(arrival.group, []).append(WeightedReply(reply, weight))
             if arrival.complete:
-                self.publish_group(fed, arrival.group)
+                self._aggregate(fed, arrival.group)
 
     def on_timer(self, fed: Federation, timer: Timer) -> None:
         """Aggregate a group at its deadline."""
         _, group = timer.tag
         if self.compass.must_aggregate(group):
-            self.publish_group(fed, group)
+            self._aggregate(fed, group)
 
     def on_lost(self, fed: Federation, task: Task, why: str) -> None:
         """Remove the client from its group, and give it another task, now or when it is online again."""
         complete_group = self.compass.lose(task.client)
         if complete_group is not None:
-            self.publish_group(fed, complete_group)
-        self.assign_next_tasks(fed, [task.client])
+            self._aggregate(fed, complete_group)
+        self._assign(fed, [task.client])
 
     @override
     def hint_after_run(self, fed: Federation) -> str | None:
@@ -423,12 +423,12 @@ class FedCompass(Strategy):
             f"FedCompass learns slowly at first, while updates are very stale; compare it by time: {budget}"
         )
 
-    def weight_of_reply(self, fed: Federation, reply: Reply) -> float:
+    def _weight(self, fed: Federation, reply: Reply) -> float:
         """Return c_i = alpha s(u_i) p_i for the present staleness of an update."""
         s = self.staleness_weight(fed.staleness(reply))
         return float(self.alpha * (s if self.stale_updates == "discount" else 1 / s) * self.p[reply.client])
 
-    def publish_group(self, fed: Federation, group: int) -> None:
+    def _aggregate(self, fed: Federation, group: int) -> None:
         """Publish x <- x + B_g + B, and give the clients of the group their next tasks."""
         on_time, late, self.late = self.on_time.pop(group), self.late, []
         updates = on_time + late
@@ -436,9 +436,9 @@ class FedCompass(Strategy):
         if self.late_updates == "latest":
             updates = list({each.reply.client: each for each in late + on_time}.values())
         if self.staleness_at == "aggregation":
-            updates = [WeightedReply(each.reply, self.weight_of_reply(fed, each.reply)) for each in updates]
+            updates = [WeightedReply(each.reply, self._weight(fed, each.reply)) for each in updates]
         fed.publish(fed.model + self.server(self.model_change(updates)), used=replies)
-        self.assign_next_tasks(fed, self.compass.disband(group))
+        self._assign(fed, self.compass.disband(group))
 
     def model_change(self, updates: list[WeightedReply]) -> Tensor:
         """Return B_g + B = sum_i c_i Delta_i, or for FedCompass+N  Q sum_i c_i Delta_i / Q_i."""
@@ -449,7 +449,7 @@ class FedCompass(Strategy):
         mean_steps = np.average(steps, weights=[self.p[each.reply.client] for each in updates])
         return weighted_sum(deltas, mean_steps * np.array(weights) / steps)
 
-    def assign_next_tasks(self, fed: Federation, clients: list[int]) -> None:
+    def _assign(self, fed: Federation, clients: list[int]) -> None:
         """Give each online client a task; the others get theirs when they are online."""
         for client in clients:
             if fed.online[client]:

@@ -25,6 +25,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+import numpy as np
+from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim import Federation, LocalSGD, Reply, reply_weights, weighted_sum
@@ -55,15 +57,25 @@ class FedNova(FedAvg):
 
     calls_aggregator = False
     needs_local_steps = True
+    __of_round: tuple[float, float] | None = None
 
     def __init__(self, local: LocalSGD | None = None, **settings: Any) -> None:
         super().__init__(local, **settings)
         self.jobs["train"].require_sgd("updates are divided by the weights of their gradients, which SGD alone defines")
 
+    def dispatch(self, fed: Federation, clients: NDArray[np.int64]) -> list[int]:
+        """Note the momentum and the proximal weight of this round, which a subclass may change before its end."""
+        self.__of_round = self.jobs["train"].momentum, self.jobs["train"].prox
+        return super().dispatch(fed, clients)
+
+    def __taus(self, steps: int) -> list[float]:
+        momentum, prox = self.__of_round or (self.jobs["train"].momentum, self.jobs["train"].prox)
+        return gradient_weights(steps, momentum, prox * self.rate)
+
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Return x^{t+1} = x^t + eta_g tau sum_i w_i Delta_i / tau_i."""
-        rule, steps = self.jobs["train"], [reply.task.steps for reply in replies]
-        taus = gradient_weights(max(steps), rule.momentum, rule.prox * self.rate)
+        steps = [reply.task.steps for reply in replies]
+        taus = self.__taus(max(steps))
         w = reply_weights(replies, self.weighting)
         tau = sum(weight * taus[count] for weight, count in zip(w, steps, strict=True))
         # Clients without examples make no step, and have the weight 0.
@@ -76,6 +88,5 @@ class FedNova(FedAvg):
 
         Delete this method if you edit how :meth:`aggregate` uses the updates.
         """
-        rule = self.jobs["train"]
-        tau_i = gradient_weights(reply.task.steps, rule.momentum, rule.prox * self.rate)[-1]
+        tau_i = self.__taus(reply.task.steps)[-1]
         return {"delta": self.expected_weight(fed, reply, self.weighting) / (tau_i or 1.0)}

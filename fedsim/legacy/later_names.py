@@ -21,7 +21,7 @@ NAMES = {
     "Faults": "dropouts _randomness",
     "FedADMM": "_bits",
     "FedBuff": "K unbiased w",
-    "FedCompass": "first_steps late_updates staleness_at",
+    "FedCompass": "first_steps late_updates staleness_at _weight",
     "FedRep": "_phases _trained",
     "FlopCompute": "counted draw_gflops flops overhead use_flops _cost_weights _counted _mean_batch "
     "_mean_step_seconds _speeds",

@@ -255,7 +255,6 @@ BASES = (
     "aggregation.Mean", "aggregation.PlainStep", "communication.attacks.Attack", "communication.privacy.Privacy",
     "communication.compression.Compression", "data.partitions.Partition", "devices.Costs", "devices.Edges",
     "devices.System", "optimizers.Optimizer", "optimizers.Schedule", "simulation.selection.Selection", "strategy.Round",
-    "strategies.fedcompass.FedCompass",
 )  # fmt: skip
 """The classes from which users derive their own."""
 

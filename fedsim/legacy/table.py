@@ -92,11 +92,6 @@ MEMBERS = {
     "problems.Problem": {"on": "to_device"},
     "strategies.fedcompass.Assignment": {"latest": "deadline"},
     "strategies.fedcompass.Compass": {**_STEPS, "expire": "must_aggregate"},
-    "strategies.fedcompass.FedCompass": {
-        "_weight": "weight_of_reply",
-        "_aggregate": "publish_group",
-        "_assign": "assign_next_tasks",
-    },
     "strategies.fedcompass.Group": {"latest": "deadline"},
     "strategy.Round": {"selection": "sampling"},
     "strategy.Strategy": {

@@ -93,6 +93,9 @@ class RuleChanges:
         return with_numbers(self._first[task.job], task.numbers)
 
     def _read_numbers(self, sim: RunState, job: str, rule: LocalSGD) -> None:
+        size: Any = rule.batch_size
+        if isinstance(size, float) and size.is_integer():  # as after `*= 1.5`; the constructor takes it, too
+            rule.batch_size = int(size)
         first, now = self._first_numbers[job], _numbers(rule)
         if rule._architecture == 0:  # the strategy has made one rule, of which each architecture has a copy
             before = first | self._changes[job]
@@ -103,6 +106,10 @@ class RuleChanges:
                         setattr(other, name, value)
         self._changes[job] = _differences(first, now)
         numbers = tuple(sorted(self._changes[job].items()))
+        has_users_code = needs_seeding(*rule.training_functions())
+        for name, value in () if has_users_code or needs_seeding(*type(rule).__mro__) else numbers:
+            if not hasattr(self._first[job], name):
+                sim.announce(f"local.{name}={value}: has no effect, the rule has no such setting", f"local.{name}")
         if unplanned(numbers):
             self.has_changed = True
             try:
@@ -110,7 +117,7 @@ class RuleChanges:
             except ConfigError as error:
                 raise ConfigError(f"{error} (changed after {sim.round} rounds)") from None
         # Tasks share a stack only if they have the same numbers.
-        may_read_all = rule.trains_at_dispatch or needs_seeding(*rule.training_functions())
+        may_read_all = rule.trains_at_dispatch or has_users_code
         self.numbers[job] = numbers if may_read_all else unplanned(numbers)
 
     def _warn_of_other_changes(self, sim: RunState) -> None:

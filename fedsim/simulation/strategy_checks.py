@@ -19,21 +19,22 @@ class StrategyChecks:
     """The checks of one strategy, which has not started yet."""
 
     def __init__(self, strategy: Strategy) -> None:
-        self._first = {path: _number_at(strategy, path) for path, _ in strategy._fedsim_acts_through}
+        self._first = {path: _number_at(strategy, path) for pair in strategy._fedsim_acts_through for path in pair}
         self.aggregator: Mean | None = None
         """The strategy's aggregator after its start, or at its last model."""
 
     def before_start(self, sim: RunState) -> None:
         """Warn of a subclass's attributes whose names the method uses for something else."""
         strategy = sim.strategy
-        for path in self._first:
-            _compare(sim, path)
+        for path, other in strategy._fedsim_acts_through:
+            if "." not in path:  # two numbers of a rule may differ from the start, but change together
+                _compare(sim, path, other)
         for owner in type(strategy).__mro__:
             for name in vars(owner).get("_fedsim_state", "").split():
                 if value := _number_at(strategy, name):
                     sim.announce(
-                        f"{type(strategy).__name__}.{name}={value}: {owner.__name__} keeps its own state under this "
-                        "name, and will change it; use another name",
+                        f"{type(strategy).__name__}.{name}={value}: {owner.__name__} uses this name for something "
+                        "else; rename your attribute",
                         f"the attribute {name}",
                     )
 
@@ -44,9 +45,10 @@ class StrategyChecks:
             ConfigError: if the run would pass for a private or a robust one.
         """
         strategy = sim.strategy
-        for path, first in self._first.items():
-            if _number_at(strategy, path) != first:
-                _compare(sim, path)
+        for path, other in strategy._fedsim_acts_through:
+            has_changed = _number_at(strategy, path) != self._first[path]
+            if has_changed and ("." not in path or _number_at(strategy, other) == self._first[other]):
+                _compare(sim, path, other)
         before, self.aggregator = self.aggregator, strategy.aggregator
         # A strategy may also replace its aggregator after the call.
         if type(before) is Mean or before is not self.aggregator or not hasattr(before.__call__, "counts_results"):
@@ -68,15 +70,14 @@ def _report_skipped_aggregator(sim: RunState) -> None:
     sim.announce(text, "models without the aggregator")
 
 
-def _compare(sim: RunState, path: str) -> None:
-    other = dict(sim.strategy._fedsim_acts_through)[path]
+def _compare(sim: RunState, path: str, other: str) -> None:
     value, in_effect = _number_at(sim.strategy, path), _number_at(sim.strategy, other)
     if None not in (value, in_effect) and value != in_effect:
         one, two = (each.replace("jobs.train", 'jobs["train"]') for each in (path, other))
         sim.announce(
-            f"{type(sim.strategy).__name__}.{one}={value}: the method computes with self.{two}={in_effect}; give both "
-            "the same value, or use another name for an attribute of your own",
-            f"the attribute {min(path, other)}",
+            f"{type(sim.strategy).__name__}.{one}={value}: the method computes with self.{two}={in_effect}; pass the "
+            "value to the constructor, change both during the run, or rename an attribute of your own",
+            f"the attribute {sorted([path, other])}",
         )
 
 

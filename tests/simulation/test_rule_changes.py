@@ -17,12 +17,13 @@ from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.optimizers import AdamW, ExponentialDecay
 from fedsim.pool import InlinePool
 from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.fednova import FedNova
 from fedsim.strategies.scaffold import Scaffold
 
 VALUES = {
     "prox": (0.0, np.float32(0.5), 1.0),
     "momentum": (0.0, 0.9),
-    "batch_size": (10, 3, None),
+    "batch_size": (10, 3.0, None),
     "clip": (None, 0.01),
     "strength": (0.0, 0.3),
 }
@@ -176,3 +177,19 @@ def test_a_change_of_the_rule_that_a_method_has_wrapped_gets_a_warning(caplog):
     strategy.local = rule
     simulate(strategy, observer=lambda sim: setattr(rule, "prox", 1.0))
     assert 'change self.jobs["train"].prox' in caplog.text
+
+
+def test_a_number_that_the_rule_lacks_gets_a_warning(caplog):
+    simulate(Changing(name="mu"))
+    assert "local.mu=0.5: has no effect" in caplog.text
+
+
+def test_fednova_normalises_by_the_numbers_that_its_tasks_had():
+    class Briefly(FedNova):
+        def aggregate(self, fed, replies):
+            self.jobs["train"].momentum = 0.9
+            model = super().aggregate(fed, replies)
+            self.jobs["train"].momentum = 0.0
+            return model
+
+    assert_same(*(simulate(kind(fedsim.LocalSGD(steps=[1, 2, 5] * 2))) for kind in (Briefly, FedNova)))

@@ -121,23 +121,23 @@ def test_a_counter_in_place_of_the_round_is_named():
 def test_private_names_of_a_subclass_are_its_own(base):
     class Own(base):
         def start(self, fed):
-            self._allowed_clients = self._divided = self._set_weights = self._weight = self._aggregate(1, 2)
+            self._allowed_clients = self._divided = self._set_weights = self._weight = 3
             super().start(fed)
             self._terms = []
-
-        def _aggregate(self, one, other):
-            return one + other
 
     assert bits(Own()) == bits(base())
 
 
-def test_an_override_of_a_former_helper_of_fedcompass_keeps_its_effect():
-    def halved():
-        class Halved(FedCompass):
-            def _weight(self, fed, reply):
-                return super()._weight(fed, reply) / 2
+def test_an_override_of_a_helper_of_fedcompass_keeps_its_effect():
+    class Halved(FedCompass):
+        def _weight(self, *given):
+            return super()._weight(*given) / 2
 
-        return bits(Halved())
+    assert bits(Halved()) == bits(FedCompass(server_lr=0.45))
 
-    with pytest.warns(DeprecationWarning, match="weight_of_reply"):
-        assert halved() == bits(FedCompass(server_lr=0.45))
+
+def test_the_penalty_of_fedadmm_does_not_change_alone(caplog):
+    bits(FedADMM(fedsim.LocalSGD(prox=0.1)))
+    assert not caplog.text
+    bits(FedADMM(), observer=lambda sim: setattr(sim.strategy.jobs["train"], "penalty", 0.5))
+    assert 'jobs["train"].prox=0.01' in caplog.text

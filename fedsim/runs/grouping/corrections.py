@@ -374,8 +374,8 @@ CORRECTIONS = (
     CorrectedResult(
         "0.7.0",
         _had_long_norms,
-        "norms of more than a million parameters, as in clipping, SAM and DP-SGD, were slightly too small: by about "
-        "0.04 % at 11 million, and 0.5 % at 66 million",
+        "PyTorch's norms of more than a million parameters, if clipping, SAM or DP-SGD used them, were slightly too "
+        "small: by about 0.04 % at 11 million, and 0.5 % at 66 million",
     ),
     CorrectedResult(
         "0.7.0", lambda run: "changed_rule" in run.summary, "clients missed the strategy's changes of their local rule"
