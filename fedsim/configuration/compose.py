@@ -43,6 +43,8 @@ from fedsim.configuration.choices import (
     check_unambiguous,
     choice_file,
     choices,
+    default_name,
+    default_settings,
     is_ours,
     our_name,
     plain_name,
@@ -52,12 +54,21 @@ from fedsim.configuration.choices import (
 from fedsim.configuration.constructors import convert, parameters
 from fedsim.configuration.experiments import as_command, for_hydra
 from fedsim.configuration.hydra_versions import VERSION_BASE, new_singletons, plugin_choice, without_parent_folders
+from fedsim.configuration.inheritance import (
+    ChosenParts,
+    Layer,
+    choice_settings,
+    experiment_layers,
+    left_out,
+    left_out_line,
+    merged,
+)
 from fedsim.configuration.model_lists import with_listed_models
 from fedsim.configuration.other_files import is_own_group, own_choices
 from fedsim.configuration.own_defaults import adapter_overrides, own_default_overrides, with_experiment
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.checks import MAXIMUM_LISTED, check_path, suggest
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.shell import quoted
 from fedsim.legacy.settings import OLD_KEYS, is_old_key, todays_overrides, translate
 from fedsim.legacy.table import warn
@@ -282,6 +293,54 @@ class Composer:
             ConfigError: naming the wrong override, and the key that was probably meant.
         """
         given = parse(todays_overrides(overrides))
+        config, parsed, lines = self._inherited(given)
+        # Hydra composes all choices before it sets values. So the values can be set here, in a copy.
+        last = {each.key_or_group: each for each in parsed}  # a later `++key=value` is set by Hydra, and must stay
+        value_overrides = [each for each in parsed if _sets_value(each) and not last[each.key_or_group].is_force_add()]
+        value_overrides += [each for each in last.values() if _sets_value(each) and each.is_force_add()]
+        for each in value_overrides:
+            _set_value(config, each)
+        _store_overrides(config, given)  # Hydra has only stored the others
+        _translate_old_names(config, {each.key_or_group for each in parsed})
+        for line in lines:
+            warn_once(line)
+        return config
+
+    def parts(self, overrides: Sequence[str]) -> ChosenParts:
+        """Return the parts that overrides choose, also if these lack some of their keys."""
+        given = parse(todays_overrides(overrides))
+        return ChosenParts.of(self._inherited(given)[0], {each.key_or_group: each.value() for each in given})
+
+    def _inherited(self, given: Sequence[Override]) -> tuple[DictConfig, list[Override], list[str]]:
+        """Return :meth:`_chosen` without the experiment's settings of replaced parts, and lines that name these."""
+        typed = {each.key_or_group: each.value() for each in given}
+        if not (layers := experiment_layers(typed.get("experiment"))):
+            return *self._chosen(given), []
+        config, parsed = self._chosen(_with_removals(given, layers))
+
+        def parts_of(layer: Layer) -> ChosenParts:
+            return ChosenParts.of(self._chosen(parse([f"experiment={quoted(layer['experiment'])}"]))[0], {})
+
+        values, by_choice = merged(*layers), dict[str, list[str]]()
+        by_hydra = {each.key_or_group for each in given if not _sets_value(each)}
+        new = ChosenParts.of(config, typed)
+        for key, choice in left_out(layers, new, parts_of).items():
+            group, *names = key.split(".")
+            is_whole = not choice.startswith(f"{group}=")  # as `data` is for problem=quadratic
+            if key in by_hydra or (is_whole and any(each.partition(".")[0] == group for each in by_hydra)):
+                continue
+            by_choice.setdefault(choice, []).append(f"{key}={values[key]}")
+            with open_dict(config):
+                if is_whole:
+                    config[group], config.hydra.runtime.choices[group] = default_settings(group), default_name(group)
+                elif names[0] in (own := choice_settings(group, new.names[group])):
+                    config[group][names[0]] = own[names[0]]
+                elif names[0] in config[group].keys():  # noqa: SIM118  `in` is false for "???"
+                    del config[group][names[0]]
+        return config, parsed, [left_out_line(words, choice) for choice, words in by_choice.items()]
+
+    def _chosen(self, given: Sequence[Override]) -> tuple[DictConfig, list[Override]]:
+        """Return the configuration before values are set, and the overrides with those that the choices add."""
         command = with_experiment({each.key_or_group: each.value() for each in given}, Path.cwd())
         if any(is_own_group(each.key_or_group, Path.cwd()) for each in given):
             command["experiment"] = None  # its file may set anything, so no defaults may replace its values
@@ -289,10 +348,6 @@ class Composer:
         command |= {each.key_or_group: each.value() for each in moved}
         own = parse(own_default_overrides(command, Path.cwd()))
         parsed = [*parse([_with_our_name(each) for each in own]), *given, *moved]
-        # Hydra composes all choices before it sets values. So the values can be set here, in a copy.
-        last = {each.key_or_group: each for each in parsed}  # a later `++key=value` is set by Hydra, and must stay
-        value_overrides = [each for each in parsed if _sets_value(each) and not last[each.key_or_group].is_force_add()]
-        value_overrides += [each for each in last.values() if _sets_value(each) and each.is_force_add()]
         other_overrides = tuple(str(each.input_line) for each in parsed if not _sets_value(each))
         if _needs_iid({each.key_or_group: each.value() for each in own}, command):
             other_overrides += ("partition=iid",)
@@ -302,12 +357,23 @@ class Composer:
                 composed.hydra.runtime.choices[f"hydra/{plugin}"] = plugin_choice(composed, plugin)
             self._composed[other_overrides] = pickle.dumps(composed)
             check_unambiguous({each.key_or_group for each in parsed}, choice_names(composed.hydra), Path.cwd())
-        config: DictConfig = pickle.loads(self._composed[other_overrides])
-        for each in value_overrides:
-            _set_value(config, each)
-        _store_overrides(config, given)  # Hydra has only stored `other_overrides`
-        _translate_old_names(config, {each.key_or_group for each in parsed})
-        return config
+        return pickle.loads(self._composed[other_overrides]), parsed
+
+
+def _with_removals(given: Sequence[Override], layers: Sequence[Layer]) -> list[Override]:
+    """Return overrides with each ``~key`` of an experiment's files.
+
+    A class has defaults for the keys that Hydra deletes. A group and a setting of the whole run get theirs here.
+    """
+    typed = {each.key_or_group for each in given}
+    removals = parse([key for key in merged(*layers) if key.startswith("~") and key[1:] not in typed])
+    defaults = {each.key: each.default for each in settings("", CONFIG_FOLDER / f"{CONFIG_NAME}.yaml")}
+    words = []
+    for each in (*removals, *given):
+        key = each.key_or_group
+        default = each.is_delete() and (default_name(key) or defaults.get(key))
+        words.append(f"{key}={default}" if default else str(each.input_line))
+    return parse(words)
 
 
 def _with_our_name(default: Override) -> str:

@@ -38,7 +38,7 @@ def for_hydra(settings: Mapping[str, Any], groups: Collection[str], path: Path) 
             if any(isinstance(each, dict) and f"override /{key}" in each for each in defaults):
                 raise ConfigError(f"{path}: {key} is chosen twice, also in defaults; choose it once")
             defaults.append({f"override /{key}": value})
-        elif key != "defaults":
+        elif key != "defaults" and not str(key).startswith("~"):  # the composer removes the value of a ~key
             _insert(values, key, value, path)
     # Hydra requires the overrides at the end.
     defaults.sort(key=lambda each: isinstance(each, dict) and any(str(key).startswith("override ") for key in each))

@@ -8,6 +8,7 @@ from dataclasses import replace
 from itertools import product
 from typing import Any
 
+from fedsim.configuration.inheritance import merged
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.report.choice import values_text
@@ -32,7 +33,7 @@ def cases_of(study: Study) -> list[tuple[Case, Study]]:
         is_budget = setting in LIMITS
         alone = replace(
             study,
-            settings={**study.settings, **scenario.settings, **({} if is_budget else point)},
+            settings=merged(study.settings, scenario.settings, {} if is_budget else point),
             budget=_budget(point) if is_budget else scenario.budget or study.budget,
             methods=[_in_case(each, case.label, study.chosen.get(case.label, {})) for each in study.methods],
             targets=targets,

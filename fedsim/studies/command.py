@@ -31,6 +31,7 @@ from fedsim.studies.cluster import ClusterLaunch
 from fedsim.studies.file import read_study
 from fedsim.studies.launch import Launch
 from fedsim.studies.plan import Plan
+from fedsim.studies.replacements import replaced_parts
 from fedsim.studies.result import CHOSEN_FILE, StudyResult, check_study_folder
 from fedsim.studies.site_study import for_the_data
 from fedsim.studies.stages import Launcher, Stages
@@ -96,6 +97,11 @@ def compare(
         described = replace(read_study(content, changes), name=_name(path))
         if not trust:
             check_names(described, changes)
+        is_included = path is not None and path.parent == INCLUDED
+        changed = " ".join(replaced_parts(described, changes))
+        if changed and described.title and "title" not in changes:  # the included titles name the parts
+            title = f"{described.name} with {changed}" if is_included else f"{described.title} (changed: {changed})"
+            described = replace(described, title=title)
         folder = None if out is None else check_path("out", out)
         if folder is not None:
             check_study_folder(folder, html, overwrite, beside_sweep=rerun is True)
@@ -111,7 +117,7 @@ def compare(
                 f"address={address}: gives each run one core of the cluster; leave out pool=ray or address"
             )
         folder = folder or new_folder()
-        if path is not None and path.parent == INCLUDED and path != SITES:
+        if path is not None and is_included and path != SITES and not changed:
             print(textwrap.fill(f"{path.stem}: {description(path)}", 118), file=sys.stderr)
         try:
             result = Stages(plan, folder, launch, allow_changes).run()

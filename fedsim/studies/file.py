@@ -13,6 +13,7 @@ from typing import Any, get_args
 from fedsim.configuration.choices import GROUPS
 from fedsim.configuration.compose import MAX_MEMBERS, _full_override
 from fedsim.configuration.included_studies import included_studies
+from fedsim.configuration.inheritance import merged
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.checks import check_choice, check_int, check_number, suggest
 from fedsim.core.costs import limited_costs
@@ -61,9 +62,9 @@ def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
     """
     content = _mapping("study", plain(content), (*STUDY_KEYS, "base"))
     stated = study = _study(content, changes)
-    if study.claims and "claims" not in changes:
+    if (study.claims or study.title) and "claims" not in changes:
         with contextlib.suppress(ConfigError):  # a file may be complete only with the command line
-            stated = _study(content if "claims" in content else {"base": content["base"]}, {})
+            stated = _study({"base": content["base"]} if study.claims and "claims" not in content else content, {})
     return with_fitting_claims(study, stated)
 
 
@@ -72,6 +73,9 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
     content = _on_base(dict(content))
     changes = {_full_override(key): each for key, each in changes.items()}
     whole = ("scenarios", "vary", "in_a_row", "rank_by", "title", "claims")
+    for key in (*whole, "target"):
+        if changes.pop(f"~{key}", ...) is not ...:
+            content.pop(key, None)
     content |= {key: changes.pop(key) for key in whole if key in changes}
     vary, has_new_target = _vary(content.get("vary"), changes), "target" in changes
     for key, name in (("seed", "seeds"), ("seeds", "seeds"), ("target", "target")):
@@ -94,8 +98,12 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
     if varied_limits and (other := _mapping("budget", budget).keys() - varied_limits):
         raise ConfigError(f"budget: has {other.pop()}, but vary sets the budget; leave out one of them")
     has_budgets = varied_limits or (scenarios and all(each.budget for each in scenarios.values()))
+    layers = [_settings("settings", content.get(key)) for key in ("base_settings", "settings")]
+    layers.append(_settings("command line", changes))
     study = Study(
-        settings=_settings("settings", content.get("settings")) | _settings("command line", changes),
+        settings=merged(*layers),
+        layers=layers,
+        method_layers=content.get("method_layers", {}),
         budget={} if has_budgets and budget is None else _budget(budget),
         methods=methods,
         seeds=seeds,
@@ -129,7 +137,8 @@ def _on_base(content: dict[str, Any]) -> dict[str, Any]:
     """Return a study together with the included one that it names as its ``base``, if any.
 
     Shared settings and those of each method are replaced one by one, and all other keys as a whole. The title is not
-    inherited, nor are final seeds that the study tunes with.
+    inherited, nor are final seeds that the study tunes with. The result also has ``base_settings`` and
+    :attr:`Study.method_layers`.
     """
     if (name := content.pop("base", None)) is None:
         return content
@@ -138,26 +147,28 @@ def _on_base(content: dict[str, Any]) -> dict[str, Any]:
     files = included_studies()
     base = read_settings(files[check_choice("base", str(name), [each for each in files if each != "sites"])])
     methods = base["methods"]
+    layers = {label: [_method(label, each).settings, {}] for label, each in methods.items()}
     for label, value in _mapping("methods", content.get("methods")).items():
         if value is None:
             del methods[check_choice("methods: the label to leave out", label, methods)]
         else:
-            methods[label] = _changed(_method(label, methods.get(label)), _method(label, value))
-    settings = _settings("settings", base.get("settings")) | _settings("settings", content.get("settings"))
+            old, new = _method(label, methods.get(label)), _method(label, value)
+            methods[label], layers[label] = _changed(old, new), [old.settings, new.settings]
+    base["base_settings"] = base.pop("settings", None)
     if content.get("budget") is not None or _vary(content.get("vary"), {}).keys() & LIMITS:
         for part in (base, *base.get("scenarios", {}).values()):
             part.pop("budget", None)
     if "seeds" not in content:
         tuning = _mapping("tuning", content.get("tuning")).get("seeds")
         base["seeds"] = [each for each in base["seeds"] if not isinstance(tuning, list) or each not in tuning]
-    return base | {"title": None} | content | {"settings": settings, "methods": methods}
+    return base | {"title": None} | content | {"methods": methods, "method_layers": layers}
 
 
 def _changed(old: Method, new: Method) -> dict[str, Any]:
     """Return a method as in a file. A new grid replaces an old value of its setting, and a new value an old grid."""
     settings = {key: each for key, each in old.settings.items() if key not in new.grid}
     grid = {key: each for key, each in old.grid.items() if key not in new.settings}
-    return {**settings, **new.settings, "grid": {**grid, **new.grid}, "epochs": new.epochs or old.epochs}
+    return {**merged(settings, new.settings), "grid": {**grid, **new.grid}, "epochs": new.epochs or old.epochs}
 
 
 def _mapping(where: str, value: Any, allowed: Collection[str] | None = None) -> dict[str, Any]:
@@ -183,12 +194,14 @@ def _settings(where: str, value: Any) -> dict[str, Any]:
     for key, each in _mapping(where, value).items():
         is_section = key in GROUPS and isinstance(each, Mapping)
         pairs += [(f"{key}.{name}", inner) for name, inner in each.items()] if is_section else [(key, each)]
-    pairs = [(_full_override(key), each) for key, each in pairs]
-    _check_distinct(where, [key for key, _ in pairs])
+    pairs = [(_full_override(re.sub(r"^(\w+\.)~", r"~\1", key)), each) for key, each in pairs]
+    _check_distinct(where, [key.removeprefix("~") for key, _ in pairs])
     for key, each in pairs:
+        if key.startswith("~") and each is not None:
+            raise ConfigError(f"{where}: {key}={each}: removes a setting; leave out the value")
         if reason := ELSEWHERE.get(re.split("[./]", key.lstrip("+"))[0]):
             raise ConfigError(f"{where}: {key}={each}: {reason}")
-        if not re.fullmatch(r"\+{0,2}[A-Za-z_][\w-]*(\.[\w-]+)*", key, re.ASCII):
+        if not re.fullmatch(r"(~|\+{0,2})[A-Za-z_][\w-]*(\.[\w-]+)*", key, re.ASCII):
             raise ConfigError(f"{where}: {key}: is not the key of a setting, such as local.lr")
     return dict(pairs)
 

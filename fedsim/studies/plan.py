@@ -9,7 +9,9 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from fedsim.configuration.assemble import Assembly
+from fedsim.configuration.choices import GROUPS
 from fedsim.configuration.compose import Composer, choice_names, resolved
+from fedsim.configuration.inheritance import left_out_line, merged
 from fedsim.core.concurrency import Allowance, unequal_concurrency
 from fedsim.core.costs import JOULES, limited_costs
 from fedsim.core.errors import ConfigError
@@ -26,6 +28,7 @@ from fedsim.strategy import Reference
 from fedsim.studies.cases import cases_of
 from fedsim.studies.metric import check_metric
 from fedsim.studies.references import OF_CLIENT_MODELS, ONE_EPOCH, is_of_federations, without_federation
+from fedsim.studies.replacements import checked_removals, overrides_of, replaced_keys
 from fedsim.studies.splits import brought_splits
 from fedsim.studies.study import Method, Study
 from fedsim.studies.trust import WaryComposer
@@ -34,6 +37,9 @@ from fedsim.sweeps.checks import MemberChecks
 from fedsim.sweeps.members import data_key
 from fedsim.sweeps.naming import member_key
 from fedsim.sweeps.shared_settings import Fitted, fit, key_of
+
+SCALING = {"data.mean", "data.std"}
+"""Settings that are only valid together."""
 
 
 class PlannedRun(NamedTuple):
@@ -66,6 +72,7 @@ class Plan:
     """
 
     def __init__(self, study: Study, hydra_overrides: Sequence[str], trust: bool, rerun: bool) -> None:
+        study = checked_removals(study)
         self.study, self.rerun = study, rerun
         self.cases = cases_of(study)
         self.methods = [method for _, alone in self.cases for method in alone.methods]
@@ -77,6 +84,8 @@ class Plan:
         self._composer = Composer() if trust else WaryComposer()
         self._fitted: dict[tuple[str, str], Fitted] = {}
         """The overrides that a run uses and those that it leaves out, by name and values of the grid."""
+        self._replaced: dict[str, dict[str, str]] = {}
+        """For each override of a replaced part, the new choice by the name of the method."""
         self._metrics: dict[str, dict[str, float]] = {}
         """The metrics of the initial model, by :func:`data_key`."""
         self.folds: dict[str, Sequence[int | None]] = {}
@@ -95,10 +104,10 @@ class Plan:
         with LiveProgress("study") as progress:
             for method, point in progress.show_each(points, "checking"):
                 with method.named_in_errors():
-                    self._fitted[method.name, repr(point)] = self._fit(method, point)
-                    self._check(method, point)
+                    self._add(method, point)
         self._checks.forget_data()
         self._check_shared()
+        self._leave_out_replaced()
         self._check_concurrency()
 
     def runs(
@@ -119,7 +128,21 @@ class Plan:
             runs.append(PlannedRun(f"{readable}_seed{seed}_{digest}", overrides, config, choices))
         return runs
 
-    def _fit(self, method: Method, point: Mapping[str, Any]) -> Fitted:
+    def _add(self, method: Method, point: Mapping[str, Any]) -> None:
+        """Fit and check a run. Only its data show that some values belong to a replaced part, as three means do."""
+        rejected: set[str] = set()
+        fitted = self._fit(method, point, rejected)
+        while True:
+            self._fitted[method.name, repr(point)] = before = fitted
+            try:
+                return self._check(method, point)
+            except ConfigError as error:
+                rejected |= SCALING if (key := key_of(str(error))) in SCALING else {key}
+                fitted = self._fit(method, point, rejected)
+                if fitted.kept == before.kept:
+                    raise
+
+    def _fit(self, method: Method, point: Mapping[str, Any], rejected: Collection[str]) -> Fitted:
         """Return the overrides of a run, without its seed and without the shared settings that it has no use for."""
         study = self._studies[method.case]
         own = {**(ONE_EPOCH if method.epochs else {}), **method.settings, **point}
@@ -137,8 +160,12 @@ class Plan:
         ):
             shared = {"client_eval_every": 1} | shared  # otherwise only the last row has the personal measure
         no_limits = dict.fromkeys(LIMITS)  # an experiment may bring any of them
-        settings = {**no_limits, **shared, **own, "overwrite": self.rerun}
-        overrides = [*self._search_path, *(f"{key}={value_text(value)}" for key, value in settings.items())]
+        settings = merged(no_limits, shared, own, {"overwrite": self.rerun})
+        scenario = next(case.scenario for case, _ in self.cases if case.label == method.case)
+        replaced = replaced_keys(self.study, scenario, method, settings, self._composer, self._search_path, rejected)
+        for key, choice in replaced.items():
+            self._replaced.setdefault(f"{key}={value_text(settings.pop(key))}", {})[method.name] = choice
+        overrides = [*self._search_path, *overrides_of(settings)]
         if method.epochs and "experiment" in settings:
             overrides += without_federation(settings, self._composer, self._search_path)
         return fit(overrides, self._composer, may_drop={key_of(key) for key in shared}.__contains__)
@@ -157,6 +184,30 @@ class Plan:
             if key not in LIMITS:
                 self._check_varied(key, values)
 
+    def _leave_out_replaced(self) -> None:
+        """Name the settings of replaced parts. Remove those that no run has from the study, for ``chosen.yaml``."""
+
+        def used(settings: Mapping[str, Any], methods: Sequence[Method]) -> dict[str, Any]:
+            gone = {override for override, names in self._replaced.items() if any(one.name in names for one in methods)}
+            gone -= self._kept(methods)
+            return {key: value for key, value in settings.items() if f"{key}={value_text(value)}" not in gone}
+
+        lines: dict[str, list[str]] = {}
+        study, kept = self.study, self._kept(self.methods)
+        for override, choices in self._replaced.items():
+            who = self._who(choices, self.methods) if override in kept else ", ".join(dict.fromkeys(choices.values()))
+            lines.setdefault(who, []).append(override)
+        for who, overrides in lines.items():
+            self._warn_now(left_out_line(overrides, who))
+        methods = [
+            replace(each, settings=used(each.settings, [one for one in self.methods if one.label == each.label]))
+            for each in study.methods
+        ]
+        self.study = replace(study, settings=used(study.settings, self.methods), methods=methods)
+
+    def _kept(self, methods: Sequence[Method]) -> set[str]:
+        return {override for each in methods for fitted in self._fitted_of(each) for override in fitted.kept}
+
     def _check_concurrency(self) -> None:
         """Warn of methods that may train more clients than their rivals. The report finds them in the final runs."""
         places: dict[str, list[str]] = {}
@@ -171,12 +222,16 @@ class Plan:
         override, labels = f"{key}={value_text(value)}", {case.label for case in cases}
         methods = [each for each in self.methods if each.case in labels]
         errors = self._errors(override, methods)
-        if any(override in fitted.kept for each in methods for fitted in self._fitted_of(each)):
+        is_replaced = any(each.name in self._replaced.get(override, ()) for each in methods)
+        if is_replaced or key.startswith("~") or override in self._kept(methods):
             if errors:
                 who = self._who(errors, methods)
-                self._warn_now(f"{where}{override}: is left out for {who}, where it has no effect")
+                self._warn_now(where + left_out_line([override], who))
         elif errors:
-            raise ConfigError(f"{where}{next(iter(errors.values()))}")
+            base, _, typed = self.study.layers
+            is_inherited = not where and key not in typed and (key in base or typed.keys() & GROUPS)
+            hint = f" (the override '~{key_of(key)}' removes it)" if is_inherited else ""
+            raise ConfigError(f"{where}{next(iter(errors.values()))}{hint}")
         else:
             owner = "method" if cases else "scenario"
             self._warn_now(f"{where}{override}: has no effect, because every {owner} has its own value; leave it out")
@@ -188,7 +243,7 @@ class Plan:
         unused: set[str] = set()
         for override in (f"{key}={value_text(value)}" for value in values):
             errors = self._errors(override, others)
-            if not any(override in fitted.kept for each in others for fitted in self._fitted_of(each)):
+            if override not in self._kept(others):
                 reason = (
                     f"{key}: changes no method; remove it from those that have an own value, which takes precedence"
                 )

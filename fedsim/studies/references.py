@@ -32,7 +32,7 @@ def is_of_federations(key: str) -> bool:
 
 def without_federation(settings: Mapping[str, Any], composer: Composer, search_path: Sequence[str]) -> list[str]:
     """Return the overrides that undo what the ``experiment`` of a reference line sets in ``OF_FEDERATIONS``."""
-    own = {key_of(key).partition(".")[0] for key in settings if key != "strategy"}
+    own = {key_of(key).partition(".")[0] for key in settings if key != "strategy" and not key.startswith("~")}
     groups = [group for group in OF_FEDERATIONS if group not in own]
     overrides = [f"{group}={default_name(group)}" for group in groups if group != "strategy"]
     chosen = [f"{key}={value_text(settings[key])}" for key in ("experiment", "strategy") if key in settings]

@@ -37,7 +37,7 @@ def for_the_data(study: Study, given: Mapping[str, Any], trust: bool) -> tuple[S
         raise ConfigError(
             "sites: needs your data: fedsim compare sites data.path=FOLDER data.label=COLUMN, with a file for each site"
         )
-    files = find_files(str(settings["data.path"]), settings["data.client"] == "file")
+    files = find_files(str(settings["data.path"]), settings.get("data.client") == "file")
     reasons = {
         "the test files are used as they are": files.test,
         "the latest rows are for testing (data.time)": settings.get("data.time") is not None,
@@ -45,7 +45,7 @@ def for_the_data(study: Study, given: Mapping[str, Any], trust: bool) -> tuple[S
     }
     warnings = []
     if "data.folds" not in given and (reason := next((text for text, holds in reasons.items() if holds), None)):
-        del settings["data.folds"]
+        settings.pop("data.folds", None)
         warnings.append(f"there are no folds, because {reason}; fewer rows are tested, so the intervals are wider")
     problem, data = _loaded(settings, composer)
     if _count(data) < 2 and "data.client" not in given:
@@ -64,7 +64,7 @@ def for_the_data(study: Study, given: Mapping[str, Any], trust: bool) -> tuple[S
         metric, own["problem.metrics"] = "auc", ["auc", "accuracy"]
     if data.targets == "numbers":
         own["problem.scale_targets"] = True
-    if "local.lr" not in given and (stable := _stable_rate(data)) < settings["local.lr"]:
+    if "local.lr" not in given and (stable := _stable_rate(data)) < settings.get("local.lr", 0):
         settings["local.lr"] = stable
     return replace(study, settings=settings | own | settings, metric=metric), warnings
 

@@ -10,6 +10,7 @@ from typing import Any
 import yaml
 
 from fedsim.configuration.choices import is_ours
+from fedsim.configuration.inheritance import merged
 from fedsim.configuration.own_defaults import own_default_overrides
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.studies.study import Study
@@ -26,7 +27,7 @@ def brought_splits(study: Study) -> dict[str, Any]:
     """
     brought: dict[str, Any] = {}
     for method in study.methods:
-        given = {**study.settings, **method.settings}
+        given = merged(study.settings, method.settings)
         if is_ours("strategy", str(given.get("strategy")), Path.cwd()):  # other classes are not imported here
             with suppress(ConfigError):  # the check of the method reports it
                 pairs = (each.partition("=") for each in own_default_overrides(given, Path.cwd()))
@@ -48,5 +49,5 @@ def brought_splits(study: Study) -> dict[str, Any]:
 
 def _values(study: Study, shared: Mapping[str, Any], key: str) -> list[Any]:
     """Return the values that a setting has in the runs of all methods."""
-    of_methods = (method.grid.get(key, [method.settings.get(key, shared.get(key))]) for method in study.methods)
+    of_methods = (method.grid.get(key, [merged(shared, method.settings).get(key)]) for method in study.methods)
     return [each for values in of_methods for each in values]

@@ -103,6 +103,10 @@ class Study:
     """Lines about the claims that are left out."""
     stated: Study | None = field(default=None, compare=False, repr=False)
     """The study for which the claims were stated: without overrides, or its base."""
+    layers: Sequence[Mapping[str, Any]] = field(default=({}, {}, {}), compare=False, repr=False)
+    """The shared settings of the base, of the file and of the command line."""
+    method_layers: Mapping[str, Sequence[Mapping[str, Any]]] = field(default_factory=dict, compare=False, repr=False)
+    """For each method of the base, its settings there and in the file."""
 
     def with_values(self, chosen: Mapping[str, Mapping[str, Any]], cases: Sequence[str] = ("",)) -> dict[str, Any]:
         """Return the content of a file for this study, with ``chosen`` values in place of grids.

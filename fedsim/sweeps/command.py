@@ -148,7 +148,7 @@ def _prepare_overrides(overrides: Sequence[str]) -> list[str]:
         # Hydra first composes the sweep without all keys that have several values. With strategy=a,b strategy.x=1, it
         # would look for x in the default strategy, and fail. As choice(1), strategy.x counts as a key with several
         # values, and is left out, too.
-        if dot and group in varied_groups and not each.is_sweep_override():
+        if dot and group in varied_groups and not (each.is_sweep_override() or each.is_delete()):
             text = f"{key}=choice({each.get_value_element_as_str()})"
         elif isinstance(each.value(), Glob):  # Optuna's sweeper cannot read globs
             text = f"{each.get_key_element()}={','.join(swept_values(each))}"

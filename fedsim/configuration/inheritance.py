@@ -1,0 +1,156 @@
+"""Decides which settings a run inherits from experiments and studies.
+
+Settings come in *layers*, such as an included study, the user's file and the command line. Each layer has values by
+dotted key, and takes precedence over the earlier ones. ``~key`` removes the value of an earlier layer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Collection, Mapping, Sequence
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from omegaconf import MISSING, DictConfig, OmegaConf
+
+from fedsim.configuration.choices import (
+    EXECUTION,
+    GROUPS,
+    PARTS,
+    _bases,
+    choice_file,
+    default_name,
+    load_choice,
+    plain_name,
+    preset,
+)
+from fedsim.configuration.constructors import check_settings, locate, parameters
+from fedsim.configuration.experiments import as_command, for_hydra
+from fedsim.configuration.yaml_files import read_settings
+from fedsim.core.errors import ConfigError
+from fedsim.legacy.settings import OLD_KEYS, is_old_key
+from fedsim.runs.parts import with_owners
+
+Layer = Mapping[str, Any]
+
+
+class ChosenParts(NamedTuple):
+    """The name of each group's choice, and the dotted name of its class."""
+
+    names: dict[str, str]
+    targets: dict[str, str]
+
+    @classmethod
+    def of(cls, config: DictConfig, settings: Layer) -> ChosenParts:
+        """Return the parts of a composed configuration, in which ``settings`` may still put other classes."""
+        values = {key.lstrip("+"): each for key, each in settings.items()}
+        sections = {group: section for group in GROUPS if OmegaConf.is_dict(section := config.get(group))}
+        targets = {group: values.get(f"{group}._target_", each.get("_target_")) for group, each in sections.items()}
+        names = config.hydra.runtime.choices
+        return cls(
+            {group: plain_name(str(names.get(group))) for group in sections},
+            {group: each for group, each in targets.items() if isinstance(each, str)},
+        )
+
+    def lacking(self, key: str) -> str | None:
+        """Return the group whose class lacks a setting, or the whole part that has it; None if there is none."""
+        group, name, *_ = *key.split("."), "_target_"
+        owners = with_owners(group)
+        for part, owner in reversed(list(pairwise(owners))):
+            if owner in self.targets and part not in parameters(self.targets[owner], f"{owner}._target_"):
+                return owner
+        if name == "_target_" or group not in self.targets:
+            return None
+        accepted = parameters(self.targets[group], f"{group}._target_")
+        takes_all = any(each.kind is each.VAR_KEYWORD for each in accepted.values())
+        is_old = key in OLD_KEYS and is_old_key(key, self.targets[group], self.names.get("strategy"))
+        return None if name in accepted or takes_all or is_old else group
+
+    def needs_other_type(self, key: str, value: Any) -> bool:
+        """Return whether the class that has a setting declares a type for it which the value does not have."""
+        group, _, name = key.partition(".")
+        if group not in self.targets or name not in parameters(self.targets[group], key) or "${" in str(value):
+            return False
+        try:
+            check_settings({"_target_": self.targets[group], name: value}, group)
+        except ConfigError:
+            return bool(value != MISSING)
+        return False
+
+
+def merged(*layers: Layer) -> dict[str, Any]:
+    """Return the settings of all layers. A ``~key`` stays, because it also applies to the layers before these."""
+    settings: dict[str, Any] = {}
+    for layer in layers:
+        gone = {f"{sign}{key[1:]}" for key in layer if key.startswith("~") for sign in ("", "+", "++")}
+        gone |= {f"~{key.lstrip('+')}" for key in layer}
+        settings = {key: each for key, each in settings.items() if key not in gone} | dict(layer)
+    return settings
+
+
+def left_out(
+    layers: Sequence[Layer], new: ChosenParts, parts_of: Callable[[Layer], ChosenParts], rejected: Collection[str] = ()
+) -> dict[str, str]:
+    """Return the inherited keys that belong to replaced parts, each with the new choice, such as ``partition=iid``.
+
+    A key that was wrong in its own layer is not among them, so that it is still rejected.
+
+    Args:
+        layers: the inherited settings.
+        new: the parts of the run.
+        parts_of: returns the parts that some settings choose.
+        rejected: keys whose values the run's parts have rejected. In a new choice, they mean something else.
+    """
+    settings, found = merged(*layers), {}
+    new = new._replace(targets=dict(new.targets))
+    for written in sorted(settings, key=lambda key: not key.endswith("._target_")):  # the class decides on the others
+        key, value = written.lstrip("+"), settings[written]
+        group = key.partition(".")[0]
+        if key == group and value == default_name(group):
+            continue
+        with contextlib.suppress(ConfigError):  # if it concerns this run, building the parts reports it
+            lacking = new.lacking(key)
+            is_class = key == f"{group}._target_" and new.targets.get(group) == value
+            is_misfit = lacking is None and (key in rejected or new.needs_other_type(key, value))
+            if not (lacking or is_class or is_misfit):
+                continue
+            last = max(index for index, layer in enumerate(layers) if written in layer)
+            old = parts_of(merged(*layers[: last + 1]))
+            is_replaced = lacking is None and key != group and old.names.get(group) != new.names.get(group)
+            if is_replaced and is_class:  # a subclass of the new choice stays
+                target = choice_settings(group, new.names[group]).get("_target_")
+                if target and locate(target, key) not in getattr(locate(value, key), "__mro__", ()):
+                    lacking, new.targets[group] = group, target
+            elif is_replaced and not old.needs_other_type(key, value):
+                lacking = group
+            if lacking is not None and old.lacking(key) is None:
+                is_same = old.names.get(lacking) == new.names[lacking]
+                found[written] = f"{lacking}={(new.targets if is_same else new.names)[lacking]}"
+    return found
+
+
+def left_out_line(overrides: Sequence[str], who: str) -> str:
+    """Return the warning that names the settings which some runs do not get."""
+    verb, reason = ("is", "it has no effect") if len(overrides) == 1 else ("are", "they do not apply")
+    return f"{' '.join(overrides)}: {verb} left out for {who}, where {reason}"
+
+
+def choice_settings(group: str, name: str) -> dict[str, Any]:
+    """Return the class and the defaults of a choice; for a preset, those of the strategy that it changes."""
+    path = choice_file(group, name, Path.cwd())
+    if changes := path and preset(path):
+        path = choice_file(group, changes.strategy, Path.cwd())
+    return {} if path is None else dict(load_choice(group, path).items_ex(resolve=False))
+
+
+def experiment_layers(name: Any, within: tuple[Path, ...] = ()) -> list[dict[str, Any]]:
+    """Return the settings of an experiment, after those of the experiments that it includes. Each has its name."""
+    path = choice_file("experiment", name.removesuffix(".yaml"), Path.cwd()) if isinstance(name, str) else None
+    if path is None or path in within:  # Hydra reports both
+        return []
+    written = read_settings(path)
+    bases = (str(Path(name).parent / each).removeprefix("/experiment/") for each in _bases(written))
+    removed = {key: None for key in written if str(key).startswith("~")}
+    own = as_command(for_hydra(written, (*PARTS, *EXECUTION), path)) | removed | {"experiment": name}
+    return [*(layer for base in bases for layer in experiment_layers(base, (*within, path))), own]

@@ -1,0 +1,110 @@
+"""Leaves out the settings of the parts that a study's command line, scenarios or methods replace."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from fedsim.configuration.choices import PARTS, default_name
+from fedsim.configuration.compose import Composer
+from fedsim.configuration.inheritance import ChosenParts, Layer, experiment_layers, left_out, merged
+from fedsim.core.checks import suggest
+from fedsim.core.errors import ConfigError
+from fedsim.runs.trust import distrusting
+from fedsim.studies.study import Method, Study
+from fedsim.studies.trust import REMEDY, WaryComposer, _danger
+from fedsim.studies.values import value_text
+
+
+def overrides_of(settings: Layer) -> list[str]:
+    """Return merged settings in Hydra's grammar. Only an experiment can still have the key of a ``~key``."""
+    inherited = _of_experiment(settings) if any(key.startswith("~") for key in settings) else {}
+    kept = {key: value for key, value in settings.items() if not key.startswith("~") or key[1:] in inherited}
+    return [key if key.startswith("~") else f"{key}={value_text(value)}" for key, value in kept.items()]
+
+
+def _of_experiment(settings: Layer) -> dict[str, Any]:
+    return merged(*experiment_layers(settings.get("experiment")))
+
+
+def replaced_keys(
+    study: Study,
+    scenario: str,
+    method: Method,
+    settings: Layer,
+    composer: Composer,
+    search_path: Sequence[str],
+    rejected: Collection[str],
+) -> dict[str, str]:
+    """Return :func:`left_out` for the run of a method in a scenario, given all its ``settings``."""
+    is_wary = isinstance(composer, WaryComposer)
+
+    def parts_of(layer: Layer) -> ChosenParts:
+        if is_wary:  # `check_names` has not seen the values that the command line has replaced
+            layer = {key: each for key, each in layer.items() if settings.get(key) == each or not _danger(key, each)}
+        return composer.parts([*search_path, *overrides_of(layer)])
+
+    base, file, typed = study.layers
+    of_scenario = study.scenarios[scenario].settings if scenario else {}
+    of_base, own = study.method_layers.get(method.label, ({}, method.settings))
+    if "strategy" in settings:  # shared settings are written for the methods' strategies, and not for the default
+        file = {"strategy": settings["strategy"], **file}
+    checked = {*(typed.keys() - of_scenario.keys() - of_base.keys()), *study.vary, *own, *method.grid}
+    with distrusting(REMEDY) if is_wary else contextlib.nullcontext(), contextlib.suppress(ConfigError):
+        new = composer.parts([*search_path, *overrides_of(settings)])
+        found = left_out([base, file, typed, of_scenario, of_base], new, parts_of, rejected)
+        return {key: choice for key, choice in found.items() if key in settings and key not in checked}
+    return {}  # the check of the run reports the error
+
+
+def checked_removals(study: Study) -> Study:
+    """Return a study without each ``~key`` that has nothing more to remove, so that its file can be read again.
+
+    Raises:
+        ConfigError: if a ``~key`` has removed nothing.
+    """
+    scenarios = [each.settings for each in study.scenarios.values()]
+    layers = [study.settings, *scenarios, *(each.settings for each in study.methods)]
+    if not any(key.startswith("~") for layer in layers for key in layer):
+        return study
+    layers += [{"experiment": name} for name in study.vary.get("experiment", ())]
+    experiments = list(map(_of_experiment, layers))
+
+    def checked(where: str, own: Layer, earlier: Sequence[Layer], remaining: Sequence[Layer]) -> dict[str, Any]:
+        known, left = (
+            {key.lstrip("+") for layer in (*experiments, *each) for key in layer if not key.startswith("~")}
+            for each in ([*earlier, *remaining], remaining)
+        )
+        for key in own:
+            if key.startswith("~") and key[1:] not in known:
+                raise ConfigError(f"{where}{key}: is no inherited setting, {suggest(key[1:], known)}")
+        return {key: each for key, each in own.items() if not key.startswith("~") or key[1:] in left}
+
+    methods = []
+    for each in study.methods:
+        earlier = [*study.layers, *study.method_layers.get(each.label, ())]
+        own = checked(f"method {each.label}: ", each.settings, earlier, [study.settings, *scenarios, study.vary])
+        methods.append(replace(each, settings=own))
+    of_scenarios = {
+        label: replace(each, settings=checked(f"scenario {label}: ", each.settings, study.layers, [study.settings]))
+        for label, each in study.scenarios.items()
+    }
+    settings = checked("", study.settings, study.layers, [])
+    return replace(study, settings=settings, scenarios=of_scenarios, methods=methods)
+
+
+def replaced_parts(study: Study, changes: Mapping[str, Any]) -> list[str]:
+    """Return the overrides that give a study other parts, or another target, than its title was written for."""
+    base, file, typed = study.layers
+    before = merged(_of_experiment(file), base, file)
+    keys = {"experiment", *PARTS, *(f"{group}._target_" for group in PARTS)}
+    words = [
+        key if key.startswith("~") else f"{key}={value}"
+        for key, value in typed.items()
+        if (name := key.lstrip("+~")) in keys and value != before.get(name, default_name(name))
+    ]
+    if "target" in changes and study.stated is not None and study.stated.targets != study.targets:
+        words.append(f"target={value_text(changes['target'])}")
+    return words
