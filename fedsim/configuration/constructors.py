@@ -63,7 +63,7 @@ def build(section: Any, key: str, base: type = object, **objects: Any) -> Any:
         # unless the name has one already: a strategy may reject an object that it gets, "server=Adam", or a setting of
         # such an object, "local.prox=1".
         has_key = re.split(r"[.=]", str(error))[0] in (key, *objects)
-        raise ConfigError(str(error) if has_key else f"{key}.{error}") from None
+        raise ConfigError(str(error) if has_key else f"{key}.{error}") from error.__cause__
     except (FedsimError, MemoryError):
         raise
     except Exception as error:

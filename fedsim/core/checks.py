@@ -42,9 +42,9 @@ def check_choice(key: str, value: Any, allowed: Iterable[str]) -> str:
 
 def check_bool(key: str, value: Any) -> bool:
     """Require true or false."""
-    if not isinstance(value, bool):
+    if not isinstance(value, (bool, getattr(sys.modules.get("numpy"), "bool_", bool))):
         raise ConfigError(f"{key}={value}: must be true or false")
-    return value
+    return bool(value)
 
 
 LARGEST = 10**15

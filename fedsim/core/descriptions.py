@@ -10,6 +10,7 @@ import inspect
 import json
 import math
 from collections.abc import Mapping
+from pathlib import PurePath
 from typing import Any
 
 import numpy as np
@@ -20,15 +21,38 @@ from fedsim.core.checks import is_omegaconf
 
 SCALARS = (bool, int, float, str, type(None), np.number, np.bool_, enum.Enum)
 
+DTYPES = (torch.dtype, np.dtype)
+
+CONVERTED = (np.number, np.bool_, np.str_, PurePath, torch.device, *DTYPES)
+"""The single values that :func:`ordinary` converts."""
+
 LONGEST = 24
 """Longer texts, lists and arrays are described by a hash. So labels are short, and access tokens are not stored."""
+
+
+def ordinary(value: Any) -> Any:
+    """Return a value with Python's numbers, texts and lists in place of NumPy's, and of paths, devices and dtypes.
+
+    This also holds inside lists and dictionaries. Other objects stay as they are.
+    """
+    if isinstance(value, dict):
+        return {ordinary(key) if isinstance(key, CONVERTED) else key: ordinary(each) for key, each in value.items()}
+    if isinstance(value, (list, tuple, range)):
+        return list(map(ordinary, value))
+    if isinstance(value, np.floating):  # the item of a long double is no float
+        return float(value)
+    if isinstance(value, (np.generic, np.ndarray, Tensor)) and not isinstance(value, np.complexfloating):
+        return ordinary(value.tolist())
+    if isinstance(value, type) and issubclass(value, np.generic):  # as in dtype=np.float32
+        return value.__name__
+    return str(value) if isinstance(value, CONVERTED) else value
 
 
 def scalar(value: Any) -> Any:
     """Return one of the ``SCALARS`` as JSON has it. Numbers that are not finite become texts."""
     if isinstance(value, enum.Enum):
         return value.name
-    value = value.item() if isinstance(value, np.generic) else value
+    value = ordinary(value)
     if isinstance(value, float):
         return value if math.isfinite(value) else json.dumps(value)
     return value if isinstance(value, (int, str, type(None))) else str(value)

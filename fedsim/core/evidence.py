@@ -19,6 +19,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from fedsim.core.descriptions import (
+    DTYPES,
     LONGEST,
     SCALARS,
     dotted_name,
@@ -47,7 +48,7 @@ def evidence_in(roots: Mapping[str, Any], skipped: Iterable[Any] = ()) -> dict[s
     while waiting:
         key, value, depth = waiting.popleft()
         with contextlib.suppress(Exception):  # a user's object may raise anything, and must still be usable
-            if isinstance(value, (*SCALARS, PurePath)):
+            if isinstance(value, (*SCALARS, PurePath, *DTYPES)):
                 found[key] = shortened(scalar(value))
             elif is_list(value) and len(value) <= MOST and all(isinstance(each, SCALARS) for each in value):
                 found[key] = shortened(list(map(scalar, value)))

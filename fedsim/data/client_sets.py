@@ -37,7 +37,7 @@ def suggesting_clients(data: Any) -> Iterator[None]:
     except ConfigError as error:
         first = data[0] if isinstance(data, list) and data else None
         if isinstance(first, list) and first and isinstance(first[-1], (tuple, Mapping)):
-            raise ConfigError(f"{error}; {FOR_CLIENTS}") from None
+            raise ConfigError(f"{error}; {FOR_CLIENTS}") from error.__cause__
         raise
 
 

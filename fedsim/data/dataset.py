@@ -20,14 +20,14 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.core.checks import check_choice, check_int, suggest, without_omegaconf
-from fedsim.core.errors import ConfigError, error_text, warn_once
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.arrays import as_inputs
 from fedsim.data.assignment import assign_test, assign_training, check_test_clients, has_indices, known_test_clients
 from fedsim.data.augmentation import check_augment
 from fedsim.data.batches import LABEL_COLUMNS, inputs_and_target
 from fedsim.data.client_sets import FOR_CLIENTS, ClientSets, has_data_sets, joined, joined_test, suggesting_clients
 from fedsim.data.encoding import EARLIER, SCALINGS, Encoding, fit_and_scale, shaped_inputs
-from fedsim.data.examples import Collate, Examples, as_features, first_sha256, is_indexable
+from fedsim.data.examples import Collate, Examples, as_features, first_sha256, is_indexable, unreadable_example
 from fedsim.data.findings import Findings
 from fedsim.data.folds import Tested
 from fedsim.data.hashing import content_sha256, unordered_sha256
@@ -909,9 +909,9 @@ def _inputs_and_labels(part: Any) -> tuple[Any, Any]:
     try:
         pairs = [_example(part[position]) for position in range(len(part))]
     except ConfigError as error:
-        raise type(error)(f"data={name}: {error}") from None
+        raise type(error)(f"data={name}: {error}") from error.__cause__
     except Exception as error:  # the data set is user code
-        raise ConfigError(f"data={name}: an example cannot be read ({error_text(error)})") from None
+        raise unreadable_example(f"data={name}", error) from error
     return _of_one_shape(f"data={name}", [x for x, _ in pairs]), _of_one_shape(f"data={name}", [y for _, y in pairs])
 
 
@@ -920,7 +920,7 @@ def _check_repeats(name: str, part: Any) -> None:
     try:
         is_random = first_sha256(part, 0) != first_sha256(part, 1)
     except Exception as error:  # the data set is user code
-        raise ConfigError(f"{name}: an example cannot be read ({error_text(error)})") from None
+        raise unreadable_example(name, error) from error
     if is_random:
         raise _NoTensorError(f"{name}: has random transformations")
 

@@ -169,10 +169,14 @@ class Examples:
         try:
             yield
         except ConfigError as error:
-            raise ConfigError(f"{self.name}: {error}") from None
+            raise ConfigError(f"{self.name}: {error}") from error.__cause__
         except Exception as error:  # the data set and collate are user code
-            reason = f"{type(error).__name__}: {error_text(error)}".partition("\n")[0]
-            raise ConfigError(f"{self.name}: an example cannot be read ({reason})") from error
+            raise unreadable_example(self.name, error) from error
+
+
+def unreadable_example(name: str, error: Exception) -> ConfigError:
+    """Return the error for an exception of a user's data set. Raise it from that one, which has the user's line."""
+    return ConfigError(f"{name}: an example cannot be read ({type(error).__name__}: {error_text(error)})")
 
 
 def hashable(value: Any) -> Any:

@@ -20,6 +20,7 @@ from fedsim.communication.compression import Compression
 from fedsim.communication.privacy import Privacy
 from fedsim.core.budget import MemoryBudget
 from fedsim.core.checks import check_int, check_path, without_omegaconf
+from fedsim.core.descriptions import ordinary
 from fedsim.core.errors import ConfigError, Interrupted, PoolLostError, SimulationError
 from fedsim.core.process import SignalHandler
 from fedsim.devices import System
@@ -192,7 +193,7 @@ def simulate(
         warning = check_memory(sim, _budget_bytes(checkpoint))
 
         settings = {**config_of(sim, seed), "initial": initial and str(initial)} if config is None else config
-        settings = {**settings, "group": setup.group} if setup.group else settings
+        settings = ordinary({**settings, "group": setup.group} if setup.group else dict(settings))
         identity = identity_of(sim, settings, choices or {}, initial) | record.entries(settings)
         checkpoint = checkpoint or CheckpointSchedule()
         check_own_models(strategy, problem, checkpoint, out)

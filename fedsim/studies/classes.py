@@ -1,18 +1,23 @@
-"""Lets classes and functions be values of settings in ``fedsim.sweep`` and ``fedsim.compare``."""
+"""Lets classes, functions and data sets be values of settings in ``fedsim.sweep`` and ``fedsim.compare``."""
 
 from __future__ import annotations
 
 import contextlib
 import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import FunctionType
 from typing import Any
 
+import numpy as np
+from torch import Tensor
+from torch.utils.data import Dataset as TorchDataset
+
 from fedsim.configuration.choices import GROUPS, choices, extra_choices, is_ours
 from fedsim.core.checks import without_omegaconf
 from fedsim.core.errors import ConfigError
+from fedsim.data.dataset import Dataset
 from fedsim.legacy.choices import LATER_CHOICES
 from fedsim.legacy.names import stored_name
 from fedsim.runs.provenance.given_code import giving, has_file
@@ -23,7 +28,7 @@ def with_classes(settings: Any) -> Iterator[Any]:
     """Yield settings in which names replace all classes and functions; the names are valid within the block.
 
     For a group, as in ``{"strategy": Mine}``, the class becomes the choice ``Mine``. Elsewhere, as in
-    ``{"problem.loss": focal}``, it becomes a section with a ``_target_``.
+    ``{"problem.loss": focal}``, it becomes a section with a ``_target_``. A data set becomes a choice of ``data``.
 
     Args:
         settings: mappings, lists and values that the user's program has passed, never the content of a file.
@@ -33,6 +38,7 @@ def with_classes(settings: Any) -> Iterator[Any]:
     """
     without_file: dict[str, Any] = {}
     targets: dict[tuple[str, str], str] = {}
+    loaders: dict[int, Callable[[], Any]] = {}
 
     def dotted(value: Any, key: str) -> str:
         if has_file(value):
@@ -45,6 +51,13 @@ def with_classes(settings: Any) -> Iterator[Any]:
         return f"__main__.{name}"
 
     def named(value: Any, key: str) -> Any:
+        if key == "data" and isinstance(value, (Dataset, TorchDataset)):
+            if id(value) not in loaders:
+                taken = {*choices(key, Path.cwd()), *without_file}
+                loaders[id(value)] = _loader(value, taken)
+            value = loaders[id(value)]
+        if key == "data" and isinstance(value, (np.ndarray, Tensor)) and value.ndim > 1:
+            raise ConfigError("data: arrays are no setting; give fedsim.Dataset.from_arrays(x, y)")
         if isinstance(value, Mapping):
             return {name: named(each, str(name).lstrip("+")) for name, each in value.items()}
         if isinstance(value, (list, tuple)):
@@ -65,3 +78,16 @@ def with_classes(settings: Any) -> Iterator[Any]:
     plain = named(without_omegaconf(settings), "")
     with giving(without_file), extra_choices(targets):
         yield plain
+
+
+def _loader(data: Any, taken: set[str]) -> Callable[[], Any]:
+    """Return a function that returns a data set. Like a notebook's function, it is hashed and sent with its values."""
+    name = re.sub(r"\W+", "_", data.name if isinstance(data, Dataset) else type(data).__name__, flags=re.ASCII)
+    name = name if name.isidentifier() else f"data_{name}"
+    name = next(each for each in (name, *(f"{name}_{n + 2}" for n in range(len(taken)))) if each not in taken)
+
+    def load() -> Any:
+        return data
+
+    # Without the globals of this module, the hash does not take it for a function of a library.
+    return FunctionType(load.__code__, {"__name__": "__main__"}, name, None, load.__closure__)

@@ -61,6 +61,7 @@ def compare(
         study: a study file, a mapping with the content of one, or the name of an included study, such as ``methods``
             or ``fedau``; ``fedsim list studies`` describes them. ``sites`` needs ``data.path`` and ``data.label``. In a
             mapping, a value may be a class or function, also one of a notebook: ``{"strategy": Mine}``.
+            ``data`` may be a :class:`~fedsim.Dataset`.
         overrides: words such as ``clients=20``. They replace shared settings, the budget, ``target``, or with
             ``seed=0,1`` the final seeds. Several values replace those under ``vary``.
             ``hydra/launcher=...`` chooses a launcher.

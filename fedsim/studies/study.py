@@ -56,7 +56,7 @@ class Method:
         except ConfigError as error:
             is_list = re.match(r"[\w.]+=\[.*\]: must be a (whole )?number", str(error))
             hint = "; to try several values, write the list under the method's grid, or under vary" if is_list else ""
-            raise ConfigError(f"method {self.name}: {error}{hint}") from None
+            raise ConfigError(f"method {self.name}: {error}{hint}") from error.__cause__
 
 
 @dataclass(frozen=True)

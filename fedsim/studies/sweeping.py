@@ -34,6 +34,7 @@ def sweep(
         settings: words as for ``fedsim run -m``, such as ``"seed=0,1"``, or mappings such as
             ``{"local.lr": [0.03, 0.1]}``. A list or a range has the values to try, so a value that is itself a list
             must be inside one. A value may be a class or function, also one of a notebook: ``{"strategy": Mine}``.
+            ``data`` may be a :class:`~fedsim.Dataset`.
         jobs: number of runs at a time; default: one per core.
         allow_changes: continue stopped runs although code or versions have changed.
         redo: set aside the runs for which your code or a file such as a partition has changed, and make them again.

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from fedsim.core.checks import parse_scalar
+from fedsim.core.descriptions import ordinary
 from fedsim.core.errors import ConfigError
 from fedsim.core.shell import quoted
 
@@ -18,18 +16,19 @@ def plain(value: Any) -> Any:
     """Return a value with the types of YAML only. Texts such as ``1e-3``, as PyYAML reads them, become numbers."""
     if isinstance(value, Mapping):
         return {key: plain(each) for key, each in value.items()}
-    if isinstance(value, (list, tuple, range, np.ndarray)):
+    if isinstance(value, (list, tuple)):
         return [plain(each) for each in value]
-    if isinstance(value, np.generic):
-        return value.item()
-    if isinstance(value, str):
+    if type(value) is str:
         return parse_scalar(value) if re.fullmatch(r"[+-]?[\d.]+[eE][+-]?\d+", value) else value
-    if value is None or isinstance(value, (int, float)):
+    if isinstance(value := ordinary(value), list):
+        return plain(value)
+    if value is None or isinstance(value, (int, float, str)):
         return value
-    if isinstance(value, Path) or type(value).__module__ == "datetime":
+    if type(value).__module__ == "datetime":
         return str(value)
+    name = text if len(text := repr(value)) <= 100 else type(value).__name__
     raise ConfigError(
-        f"{value!r}: settings are names, numbers and lists, as on the command line, not objects; give the class of a "
+        f"{name}: settings are names, numbers and lists, as on the command line, not objects; give the class of a "
         "part, and its arguments as settings"
     )
 

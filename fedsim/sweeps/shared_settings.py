@@ -120,7 +120,7 @@ def naming_the_method(member: Member, members: Sequence[Member]) -> Iterator[Non
         who = _choices(member, members)
         if not who or who in str(error):
             raise
-        raise ConfigError(f"{error} (in the run with {who})") from None
+        raise ConfigError(f"{error} (in the run with {who})") from error.__cause__
 
 
 def _choices(member: Member, members: Sequence[Member], about: str = "") -> str:

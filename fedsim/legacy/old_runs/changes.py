@@ -18,7 +18,7 @@ def old_changes(
     """Return the fields of :class:`~fedsim.runs.provenance.changes.Changes`."""
     settings = []
     if stored_sha256(stored) != identity["config_sha256"]:
-        before = hashed_settings(stored.config), stored.manifest
+        before = hashed_settings(_with_values(stored.config, config)), stored.manifest
         settings = changed_settings(before, (hashed_settings(config), identity))
     if is_command(config) or (record := record_of(identity)) is None:
         return settings, [], []
@@ -37,6 +37,18 @@ def old_changes(
         for now in (called, evidence)
     )
     return [text for text in settings if text not in inner], arguments, inner + found
+
+
+def _with_values(old: Any, new: Any) -> Any:
+    """Return an old configuration with the present values where it only has their type, such as ``numpy.int64``."""
+    if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        return list(map(_with_values, old, new))
+    if not isinstance(old, Mapping):
+        return old
+    if isinstance(new, Mapping):
+        return {key: _with_values(each, new.get(key)) for key, each in old.items()}
+    is_type = str(old.get("_target_")).startswith(("numpy.", "pathlib.", "torch.device", "torch.dtype"))
+    return new if is_type and new is not None else old
 
 
 def old_entries(stored: Run) -> dict[str, Any]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+import torch
+
 from fedsim.core.introspection import is_fedsim
 from fedsim.legacy.migrations import OLD_BEHAVIOUR
 from fedsim.runs.provenance.added_settings import changed_settings
@@ -57,6 +59,8 @@ def changes(stored: Run, config: Mapping[str, Any], identity: Mapping[str, Any])
         (found.settings if is_stated else found.arguments).append(text)
     for key in {**before.evidence, **now.evidence}:
         old, new = (each.evidence.get(key, "unset") for each in (before, now))
+        if old == "unset" and isinstance(vars(torch).get(str(new).removeprefix("torch.")), torch.dtype):
+            continue  # releases up to 0.6.0 have not recorded dtypes
         if old != new and not is_within(key, {*texts, *before.filled, *before.changed}):
             found.evidence.append(f"{key}={old}, not {new}")
     return found

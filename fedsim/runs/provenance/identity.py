@@ -26,7 +26,7 @@ from torch import Tensor
 from fedsim import core
 from fedsim.core import __version__
 from fedsim.core.arguments import OWN_PREFIX
-from fedsim.core.descriptions import readable_items
+from fedsim.core.descriptions import CONVERTED, ordinary, readable_items
 from fedsim.core.gpu_keys import GPU_KEYS
 from fedsim.core.introspection import is_fedsim, is_users, modules_of, signature
 from fedsim.core.process import arithmetic
@@ -285,8 +285,8 @@ def _as_yaml(value: Any) -> Any:
 
     Arrays and weights become hashes.
     """
-    if isinstance(value, PLAIN_TYPES):
-        return value
+    if isinstance(value, (*PLAIN_TYPES, *CONVERTED)):
+        return ordinary(value)
     if isinstance(value, (list, tuple)):
         return [_as_yaml(each) for each in value]
     if isinstance(value, Mapping):

@@ -11,6 +11,7 @@ import enum
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
 from itertools import pairwise
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -27,6 +28,9 @@ MAPPINGS = {each.__name__: each for each in (dict, OrderedDict, Counter, default
 
 FACTORIES = {each.__name__: each for each in (list, dict, set, int, float, str, tuple, bool)}
 """Default factories that a ``defaultdict`` may have, by name."""
+
+TEXTS: dict[str, Any] = {each.__name__: each for each in (np.str_, np.dtype, type(Path()), torch.device)}
+"""Classes whose objects are stored as their text, by name."""
 
 KIND = "\0kind"
 """Key of a tagged dict whose value says what the dict represents, such as ``range``. A dict of the state cannot be
@@ -116,6 +120,8 @@ class Packer:
         if cls is KeptTensor:
             self.kept.append(value)
             return {KIND: "file", "name": value.name, "shape": value.shape, "dtype": value.dtype}
+        if cls in TEXTS.values() or (isinstance(value, np.dtype) and value.kind in "biufc"):
+            return {KIND: "dtype" if isinstance(value, np.dtype) else cls.__name__, "text": str(value)}
         if cls is range:
             return {KIND: "range", "limits": (value.start, value.stop, value.step)}
         if hasattr(value, "__qualname__"):  # a class or a function
@@ -236,6 +242,8 @@ class Restorer:
             return np.flip(packed["tensor"].numpy(), packed["flipped"])
         if kind == "scalar":
             return np.dtype(packed["dtype"]).type(packed["value"])
+        if kind in TEXTS:
+            return TEXTS[kind](str(packed["text"]))
         if kind == "range":
             return range(*packed["limits"])
         if kind == "frozenset":
