@@ -23,6 +23,7 @@ from fedsim.communication.privacy import Privacy
 from fedsim.configuration.choices import GROUPS, PROVIDED, default_name, default_settings, without_replaced_defaults
 from fedsim.configuration.compose import unknown_key
 from fedsim.configuration.constructors import build, check_settings, defaults, locate, not_accepted
+from fedsim.configuration.inheritance import experiment_layers, merged
 from fedsim.core.checks import check_bool, check_int, parse_scalar
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Randomness, seeded
@@ -148,7 +149,12 @@ class Assembly:
         own_parts = {
             name: getattr(self, name) for name in ("strategy", "problem", "system", "selection", *CHANNEL_PARTS)
         }
-        check_unused(own_parts, self.cohort, self.clients, self._setting, self._strict)
+        try:
+            check_unused(own_parts, self.cohort, self.clients, self._setting, self._strict)
+        except UnusedSettingError as error:
+            if error.key not in merged(*experiment_layers(self.choices.get("experiment"))):
+                raise
+            raise UnusedSettingError(f"{error} ('~{error.key}' removes that of the experiment)", error.key) from None
         # A file of edges may name peers as the data do, so it is checked when these are read.
         if not hasattr(getattr(self.strategy, "topology", None), "use_client_names"):
             self.strategy.check(self.clients)

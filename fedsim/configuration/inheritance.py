@@ -21,6 +21,7 @@ from fedsim.configuration.choices import (
     _bases,
     choice_file,
     default_name,
+    default_settings,
     load_choice,
     plain_name,
     preset,
@@ -30,7 +31,7 @@ from fedsim.configuration.experiments import as_command, for_hydra
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.errors import ConfigError
 from fedsim.legacy.settings import OLD_KEYS, is_old_key
-from fedsim.runs.parts import with_owners
+from fedsim.runs.parts import owned_by, with_owners
 
 Layer = Mapping[str, Any]
 
@@ -62,6 +63,8 @@ class ChosenParts(NamedTuple):
                 return owner
         if name == "_target_" or group not in self.targets:
             return None
+        if group in owned_by("channel") and self.targets[group] == default_settings(group)["_target_"]:
+            return group  # attack=none is the base class, which has settings only for its subclasses
         accepted = parameters(self.targets[group], f"{group}._target_")
         takes_all = any(each.kind is each.VAR_KEYWORD for each in accepted.values())
         is_old = key in OLD_KEYS and is_old_key(key, self.targets[group], self.names.get("strategy"))
@@ -100,7 +103,7 @@ def left_out(
         layers: the inherited settings.
         new: the parts of the run.
         parts_of: returns the parts that some settings choose.
-        rejected: keys whose values the run's parts have rejected. In a new choice, they mean something else.
+        rejected: keys whose values the run's parts have rejected. They are left out if the choice is new.
     """
     settings, found = merged(*layers), {}
     new = new._replace(targets=dict(new.targets))

@@ -38,8 +38,8 @@ from fedsim.sweeps.members import data_key
 from fedsim.sweeps.naming import member_key
 from fedsim.sweeps.shared_settings import Fitted, fit, key_of
 
-SCALING = {"data.mean", "data.std"}
-"""Settings that are only valid together."""
+OF_IMAGES = ({"data.mean", "data.std"}, {"data.augment"})
+"""Settings that many sources of data have, but that only fit some examples. Those of a set are only valid together."""
 
 
 class PlannedRun(NamedTuple):
@@ -129,7 +129,7 @@ class Plan:
         return runs
 
     def _add(self, method: Method, point: Mapping[str, Any]) -> None:
-        """Fit and check a run. Only its data show that some values belong to a replaced part, as three means do."""
+        """Fit and check a run. Only the loaded data show whether the inherited settings ``OF_IMAGES`` fit them."""
         rejected: set[str] = set()
         fitted = self._fit(method, point, rejected)
         while True:
@@ -137,7 +137,7 @@ class Plan:
             try:
                 return self._check(method, point)
             except ConfigError as error:
-                rejected |= SCALING if (key := key_of(str(error))) in SCALING else {key}
+                rejected.update(*(keys for keys in OF_IMAGES if key_of(str(error)) in keys))
                 fitted = self._fit(method, point, rejected)
                 if fitted.kept == before.kept:
                     raise
