@@ -180,8 +180,19 @@ def modules_of(objects: Iterable[Any]) -> set[str]:
     if not of_users:  # the search below takes 10 ms
         return defining
     packages, folders = {_package(name) for name in of_users}, {_folder(name) for name in of_users} - {""}
-    candidates = [name for name in list(sys.modules) if _package(name) != "fedsim" and not _is_library(name)]
-    return defining | {name for name in candidates if _package(name) in packages or _folder(name) in folders}
+    return defining | {name for name, package, folder in _other_modules() if package in packages or folder in folders}
+
+
+_searched: tuple[dict[str, ModuleType], list[tuple[str, str, str]]] = {}, []
+
+
+def _other_modules() -> list[tuple[str, str, str]]:
+    """Return name, package and folder of the loaded modules outside fedsim and its libraries; kept until an import."""
+    global _searched
+    if (loaded := sys.modules.copy()) != _searched[0]:
+        names = [name for name in loaded if _package(name) != "fedsim" and not _is_library(name)]
+        _searched = loaded, [(name, _package(name), _folder(name)) for name in names]
+    return _searched[1]
 
 
 @cache

@@ -35,6 +35,8 @@ def by_hydra(overrides: Sequence[str], mode: RunMode = RunMode.RUN) -> DictConfi
         ["strategy=scaffold_m", "problem=quadratic", "topology=random"],
         ["model=cnn", "server=momentum", "pool=ray"],
         ["experiment=first", "strategy=fedbuff"],
+        ["strategy=diloco", "local=sam", "model=cnn"],
+        ["experiment=graphs", "partition=equal_dirichlet", "availability=markov"],
         ["strategy=fedavg", "strategy=fedasync"],
         ["hydra.verbose=true", "local=sam"],
     ],
@@ -78,6 +80,6 @@ def test_only_presets_are_composed() -> None:
         return by_hydra(overrides)
 
     shared = sharing(counting)
-    for overrides in (["local=sam", "server=momentum"], ["strategy=fedadam"], ["pool=ray"], ["strategy=fedadam"]):
+    for overrides in (["local=sam", "server=momentum"], ["strategy=fedadam"], ["strategy=fedadam", "pool=ray"]):
         shared(overrides)
     assert asked == [(), ("strategy=fedadam",)]

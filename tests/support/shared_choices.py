@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import copy
+import pickle
 import re
 from collections.abc import Callable, Sequence
 from functools import cache, wraps
@@ -35,8 +35,15 @@ def sharing(compose: Compose) -> Compose:
     ours = {group: {path.stem for path in (CONFIG_FOLDER / group).glob("*.yaml")} for group in GROUPS}
 
     @cache
-    def composed(*choices: str) -> DictConfig:
-        return compose(choices)
+    def composed(*choices: str) -> bytes:
+        return pickle.dumps(compose(choices))
+
+    @cache
+    def changed_by(group: str, name: str) -> set[str]:
+        """The groups that a preset or an experiment may change. An experiment may bring a preset."""
+        text = re.sub("#.*", "", (CONFIG_FOLDER / group / f"{name}.yaml").read_text())
+        bases = re.findall(r"/strategy(?:/|: )(\w+)", text)
+        return {group, *re.findall(r"\w+", text)}.union(*(changed_by("strategy", each) for each in bases))
 
     @cache
     def alone(group: str, name: str) -> Any:
@@ -51,13 +58,11 @@ def sharing(compose: Compose) -> Compose:
         known = all(name in ours.get(group, ()) and is_ours(group, name) for group, name in named)
         if mode is not RunMode.RUN or not known or len(named) < len(overrides) or len(set(groups)) < len(groups):
             return compose(overrides, mode)
-        nodes = [alone(group, name) for group, name in named]
-        if any(node is None for node in nodes):
-            return copy.deepcopy(composed(*overrides))
-        config = copy.deepcopy(composed())
+        changed = {each for group, name in named if alone(group, name) is None for each in changed_by(group, name)}
+        config = pickle.loads(composed(*(f"{group}={name}" for group, name in named if group in changed)))
         with open_dict(config):
-            for (group, name), node in zip(named, nodes, strict=True):
-                config[group] = node  # an assignment copies it
+            for group, name in (each for each in named if each[0] not in changed):
+                config[group] = alone(group, name)  # an assignment copies it
                 config.hydra.runtime.choices[group] = name
         return config
 

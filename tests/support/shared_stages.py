@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
-from hydra._internal import config_loader_impl
+from hydra._internal import config_loader_impl, defaults_list
 from hydra._internal.config_loader_impl import ConfigLoaderImpl
 from hydra._internal.config_repository import ConfigRepository
 from hydra._internal.defaults_list import Overrides
@@ -46,6 +46,7 @@ def share_stages(patch: pytest.MonkeyPatch) -> None:
     """Replace three stages of Hydra's composition by versions that keep their results."""
     read, list_defaults = ConfigRepository.load_config, config_loader_impl.create_defaults_list
     merge = ConfigLoaderImpl._compose_config_from_defaults_list
+    map_choices = defaults_list._create_interpolation_map
     files: dict[str, Any] = {}
     lists: dict[tuple[Any, ...], Any] = {}
     merged: dict[int, Any] = {}  # by the id of the defaults in `lists`
@@ -77,9 +78,14 @@ def share_stages(patch: pytest.MonkeyPatch) -> None:
             merged[id(defaults)] = merge(loader, defaults, repo)
         return copy.deepcopy(merged[id(defaults)])
 
+    def choices_if_needed(overrides: Any, defaults: Any, self_added: bool) -> Any:
+        """Hydra makes this map for each file, in a quarter of its time. Only defaults with ``${...}`` read it."""
+        return map_choices(overrides, defaults, self_added) if any(one.is_interpolation() for one in defaults) else None
+
     for each in (read_once, list_once, merge_once):  # they stand for Hydra, so messages must not call them the user's
         each.__code__ = each.__code__.replace(co_filename="<shared stages>")
     patch.setattr(Metadata, "__deepcopy__", _copy_metadata, raising=False)
+    patch.setattr(defaults_list, "_create_interpolation_map", choices_if_needed)
     patch.setattr(ConfigRepository, "load_config", read_once)
     patch.setattr(config_loader_impl, "create_defaults_list", list_once)
     patch.setattr(ConfigLoaderImpl, "_compose_config_from_defaults_list", merge_once)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import os
 from collections.abc import Iterator
 from functools import lru_cache
 from pathlib import Path
@@ -33,7 +34,7 @@ def imported_files(name: str, path: Path, tried: set[tuple[str, str]] | None = N
                 continue
             tried.add((folder, stem))
             for each in (f"{stem}.py", f"{stem}/__init__.py"):
-                if (root / each).is_file():
+                if os.path.isfile(f"{folder}/{each}"):  # pathlib takes four times as long, for hundreds of names
                     found[each] = root / each
                     waiting.append(each)
     return found
@@ -50,10 +51,12 @@ def _imports(name: str, source: bytes) -> frozenset[str]:
 
 
 def _named_modules(tree: ast.AST, package: list[str]) -> Iterator[list[str]]:
-    for node in ast.walk(tree):
+    for node in ast.iter_child_nodes(tree):
         if isinstance(node, ast.Import):
             yield from (each.name.split(".") for each in node.names)
         elif isinstance(node, ast.ImportFrom):
             base = package[: len(package) + 1 - node.level] if node.level else []
             base += node.module.split(".") if node.module else []
             yield from ([*base, each.name] for each in node.names)
+        elif not isinstance(node, ast.expr):  # most nodes are in expressions, which have no imports
+            yield from _named_modules(node, package)
