@@ -183,6 +183,15 @@ def scripts_find_what_lies_beside_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONSAFEPATH", "")
 
 
+@pytest.fixture(autouse=True)
+def each_test_is_a_program() -> None:
+    """Otherwise an old name in one test would bring warnings about the defaults that other tests rely on."""
+    from fedsim.legacy import defaults
+
+    defaults._old_modules.clear()
+    defaults._calls.clear()
+
+
 # ---- Ray, which takes a second to import -------------------------------------------------------------
 
 

@@ -18,6 +18,8 @@ import torch
 from support.first_release import PROGRAMS, RELEASE, last_numbers
 
 import fedsim
+from fedsim.data.partitions import Iid
+from fedsim.devices import ConstantNetwork, LognormalCompute
 from fedsim.devices.compute import Compute, UniformCompute
 from fedsim.devices.network import ConstantNetwork, Network
 from fedsim.legacy.names import TODAY
@@ -37,6 +39,7 @@ NAMES = {key: value for key, value in json.loads((RELEASE / "names.json").read_t
 
 
 def simulate(strategy: fedsim.Strategy, **arguments: Any) -> fedsim.Run:
+    arguments.setdefault("system", fedsim.System(LognormalCompute(), ConstantNetwork()))
     return fedsim.simulate(strategy, fedsim.Quadratic(3), stop=fedsim.Stop(3), clients=5, cohort=2, **arguments)
 
 
@@ -109,7 +112,7 @@ def test_every_top_level_name_exists_and_few_have_lost_arguments() -> None:
         (lambda: Scaffold(selection="binomial").round, fedsim.Round(sampling="binomial")),
         (lambda: FedBuff(weighting="equal").weighting, "uniform"),
         (lambda: fedsim.Compass(least_steps=3, most_steps=4).max_steps, 4),
-        (lambda: fedsim.Classification(None, None, None, 0.3, 0.0, 0.2).client_test, 0.2),
+        (lambda: fedsim.Classification(None, None, Iid(), 0.3, 0.0, 0.2).client_test, 0.2),
         (lambda: fedsim.number("radius", 1e300, above=0), 1e300),
         (lambda: fedsim.whole("n", 3.0, least=3, most=3), 3),
         (lambda: simulate(FedAvg(), labels={"strategy": "mine"}).manifest["strategy"], "mine"),
