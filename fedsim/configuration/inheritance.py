@@ -139,7 +139,7 @@ def left_out_line(overrides: Sequence[str], who: str) -> str:
     return f"{' '.join(overrides)}: {verb} left out for {who}, where {reason}"
 
 
-def choice_settings(group: str, name: str) -> dict[str, Any]:
+def choice_settings(group: str, name: str) -> dict[Any, Any]:
     """Return the class and the defaults of a choice; for a preset, those of the strategy that it changes."""
     path = choice_file(group, name, Path.cwd())
     if changes := path and preset(path):

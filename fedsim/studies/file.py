@@ -126,9 +126,7 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
     if content.get("baseline") is not None:
         labels = [each.label for each in methods]
         study = replace(study, baseline=check_choice("baseline", str(content["baseline"]), labels))
-    tuned = sum(len(each.points) for each in methods)
-    if (count := max(1, len(scenarios)) * prod(map(len, vary.values()))) > 1 and count * tuned > MAX_MEMBERS:
-        raise ConfigError(f"study: has more than {MAX_MEMBERS:,} combinations of scenarios and values, give fewer")
+    _check_size(study)
     _check_tuning(study)
     return study
 
@@ -323,6 +321,13 @@ def _seeds(key: str, value: Any) -> list[int]:
     seeds = [check_int(key, each) for each in value]
     _check_distinct(key, seeds)
     return seeds
+
+
+def _check_size(study: Study) -> None:
+    tuned = sum(len(each.points) for each in study.methods)
+    count = max(1, len(study.scenarios)) * prod(map(len, study.vary.values()))
+    if count > 1 and count * tuned > MAX_MEMBERS:
+        raise ConfigError(f"study: has more than {MAX_MEMBERS:,} combinations of scenarios and values, give fewer")
 
 
 def _check_tuning(study: Study) -> None:

@@ -19,7 +19,7 @@ from support.first_release import PROGRAMS, RELEASE, last_numbers
 
 import fedsim
 from fedsim.data.partitions import Iid
-from fedsim.devices import ConstantNetwork, LognormalCompute
+from fedsim.devices import LognormalCompute
 from fedsim.devices.compute import Compute, UniformCompute
 from fedsim.devices.network import ConstantNetwork, Network
 from fedsim.legacy.names import TODAY

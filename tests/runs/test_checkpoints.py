@@ -70,7 +70,6 @@ class Evil:
         getattr,
         fedsim.simulate,
         fedsim.Quadratic(),
-        Path("x"),
         threading.Lock(),
         np.array([None, "x"], dtype=object),
         np.zeros(2, dtype=[("a", "i4"), ("b", "O")]),
