@@ -197,8 +197,8 @@ def _settings(where: str, value: Any) -> dict[str, Any]:
     for key, each in pairs:
         if key.startswith("~") and each is not None:
             raise ConfigError(f"{where}: {key}={each}: removes a setting; leave out the value")
-        if reason := ELSEWHERE.get(re.split("[./]", key.lstrip("+"))[0]):
-            raise ConfigError(f"{where}: {key}={each}: {reason}")
+        if reason := ELSEWHERE.get(re.split("[./]", key.lstrip("+~"))[0]):
+            raise ConfigError(f"{where}: {key if key.startswith('~') else f'{key}={each}'}: {reason}")
         if not re.fullmatch(r"(~|\+{0,2})[A-Za-z_][\w-]*(\.[\w-]+)*", key, re.ASCII):
             raise ConfigError(f"{where}: {key}: is not the key of a setting, such as local.lr")
     return dict(pairs)

@@ -79,7 +79,9 @@ def checked_removals(study: Study) -> Study:
         )
         for key in own:
             if key.startswith("~") and key[1:] not in known:
-                raise ConfigError(f"{where}{key}: is no inherited setting, {suggest(key[1:], known)}")
+                is_later = any(key[1:] in layer for layer in layers)
+                hint = "remove it in the methods or scenarios that have it" if is_later else suggest(key[1:], known)
+                raise ConfigError(f"{where}{key}: is no inherited setting, {hint}")
         return {key: each for key, each in own.items() if not key.startswith("~") or key[1:] in left}
 
     methods = []

@@ -13,6 +13,7 @@ from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.errors import ConfigError
 from fedsim.studies.file import read_study
 from fedsim.studies.plan import Plan
+from fedsim.studies.site_study import for_the_data
 
 SMALL = {"data": "digits", "clients": 4, "cohort": 2, "partition.minimum": 2}
 SKEWED = {"partition.alpha": 3}
@@ -49,6 +50,18 @@ def test_each_included_study_takes_other_parts(name):
     for method in (each for each in plan.methods if not each.epochs):
         assert others.items() <= plan.runs(method, {}, [0])[0].choices.items()
     assert configs(read_again(plan)) == configs(plan)
+
+
+@pytest.mark.slow
+def test_the_study_of_sites_takes_other_parts():
+    Path("rows.csv").write_text("site,x,y\n" + "".join(f"s{n % 3},{n * 37 % 101},{n % 2}\n" for n in range(180)))
+    others = {"model": "mlp", "availability": "markov", "schedule": "cosine"}
+    changes = others | {"data.path": "rows.csv", "data.label": "y", "~local.lr": None, "~data.folds": None}
+    completed, _ = for_the_data(read_study(read_settings(included_studies()["sites"]), changes), changes, False)
+    plan = Plan(completed, [], False, False)
+    (run,) = plan.runs(plan.methods[0], plan.methods[0].points[0], [0])
+    assert others.items() <= run.choices.items()
+    assert run.config["data"]["folds"] is None
 
 
 @pytest.mark.parametrize(
@@ -102,6 +115,8 @@ def test_the_experiment_of_a_study_is_inherited_too():
         ({"partition.minimum": -1}, IID, "partition.minimum=-1: must be"),
         ({"partition.alpah": 3}, IID, "partition.alpah=3: unknown key"),
         (SKEWED, {"~partition.alpah": None}, "is no inherited setting, did you mean 'partition.alpha'"),
+        ({}, {"~rounds": None}, "~rounds: all methods have the same limit"),
+        ({}, {"scenarios": {"S": SKEWED}, "~partition.alpha": None}, "remove it in the methods or scenarios"),
         (SKEWED, {"~partition.alpha": 3}, "leave out the value"),
         ({"local.batch_size": 5}, {"problem": "quadratic"}, "'~local.batch_size' removes it"),
     ],
