@@ -18,7 +18,7 @@ from fedsim.client import LocalSGD
 from fedsim.client.numbers import PLANNED, Number, Numbers, check_numbers, is_changeable, unplanned, with_numbers
 from fedsim.client.sgd import PLANNING_METHODS
 from fedsim.core.arguments import own_attributes
-from fedsim.core.descriptions import dotted_name
+from fedsim.core.descriptions import SCALARS, dotted_name
 from fedsim.core.errors import ConfigError
 from fedsim.core.evidence import evidence_in
 from fedsim.core.randomness import needs_seeding
@@ -39,10 +39,12 @@ class RuleChanges:
         self._evidence = {job: _evidence(rule) for job, rule in strategy.jobs.items()}
         self._kept = {name: _numbers(each) for name, each in vars(strategy).items() if isinstance(each, LocalSGD)}
         """The rules in attributes of the strategy. Its jobs may be copies of these."""
-        self._seen: dict[str, list[Any]] = {}
+        self._seen: dict[str, dict[str, Any]] = {job: {} for job in strategy.jobs}
         """The attributes of each rule at the last call of :meth:`update`."""
         self._changes: dict[str, dict[str, Number]] = {job: {} for job in strategy.jobs}
         self._round = -1
+        self._may_differ = True
+        """False while the rules hold no objects, and no attribute was assigned since the last search for changes."""
         self.numbers: dict[str, Numbers] = dict.fromkeys(strategy.jobs, ())
         """What the next tasks carry, by job."""
 
@@ -53,14 +55,20 @@ class RuleChanges:
             ConfigError: for a number with which the rule cannot train.
         """
         for job, rule in sim.strategy.jobs.items():
-            values, seen = [*rule.__dict__.values()], self._seen.get(job, ())
-            if (len(values) != len(seen) or not all(map(is_, values, seen))) and job in self._first:
+            try:
+                if rule.__dict__ == self._seen[job]:
+                    continue
+            except Exception:  # a new job, or an array in place of another
+                pass
+            if job in self._first:
                 # A number in a tensor may change in place.
-                self._seen[job] = [] if any(isinstance(each, Tensor) and not each.ndim for each in values) else values
+                has_tensor = any(isinstance(each, Tensor) and not each.ndim for each in vars(rule).values())
+                self._seen[job], self._may_differ = {} if has_tensor else dict(vars(rule)), True
                 self._read_numbers(sim, job, rule)
-        if (round := sim.round) != self._round:  # a rule may hold a thousand values
+        if self._may_differ and (round := sim.round) != self._round:  # a rule may hold a thousand values
             self._round = round
             self._warn_of_other_changes(sim)
+            self._may_differ = bool(self._kept) or any(map(_holds_objects, sim.strategy.jobs.values()))
 
     def snapshot(self, strategy: Strategy) -> dict[str, Any]:
         """Return the state for :meth:`restore`."""
@@ -150,6 +158,11 @@ def _numbers(rule: LocalSGD) -> dict[str, Number]:
     values: dict[str, Any] = {each.name: getattr(rule, each.name, ...) for each in fields(rule)} | vars(rule)
     values |= {name: x.item() for name, x in values.items() if isinstance(x, (Tensor, np.generic)) and not x.ndim}
     return {name: value for name, value in values.items() if is_changeable(name, value)}
+
+
+def _holds_objects(rule: LocalSGD) -> bool:
+    others = (each for name, each in vars(rule).items() if name not in (*PLANNED, "optimizer", "schedule"))
+    return not (rule.uses_sgd and all(isinstance(each, SCALARS) for each in others))
 
 
 def _evidence(rule: LocalSGD) -> dict[str, Any]:

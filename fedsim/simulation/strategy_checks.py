@@ -20,6 +20,7 @@ class StrategyChecks:
 
     def __init__(self, strategy: Strategy) -> None:
         self._first = {path: _number_at(strategy, path) for pair in strategy._fedsim_acts_through for path in pair}
+        self._round = -1
         self.aggregator: Mean | None = None
         """The strategy's aggregator after its start, or at its last model."""
 
@@ -45,10 +46,9 @@ class StrategyChecks:
             ConfigError: if the run would pass for a private or a robust one.
         """
         strategy = sim.strategy
-        for path, other in strategy._fedsim_acts_through:
-            has_changed = _number_at(strategy, path) != self._first[path]
-            if has_changed and ("." not in path or _number_at(strategy, other) == self._first[other]):
-                _compare(sim, path, other)
+        if self._first and sim.round != self._round:
+            self._round = sim.round
+            self._compare_changed(sim)
         before, self.aggregator = self.aggregator, strategy.aggregator
         # A strategy may also replace its aggregator after the call.
         if type(before) is Mean or before is not self.aggregator or not hasattr(before.__call__, "counts_results"):
@@ -57,6 +57,13 @@ class StrategyChecks:
             vars(before)["_fedsim_unpublished"] -= 1
         elif not same_values(model, sim.current):
             _report_skipped_aggregator(sim)
+
+    def _compare_changed(self, sim: RunState) -> None:
+        strategy = sim.strategy
+        for path, other in strategy._fedsim_acts_through:
+            has_changed = _number_at(strategy, path) != self._first[path]
+            if has_changed and ("." not in path or _number_at(strategy, other) == self._first[other]):
+                _compare(sim, path, other)
 
 
 def _report_skipped_aggregator(sim: RunState) -> None:
