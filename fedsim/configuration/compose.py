@@ -316,7 +316,7 @@ class Composer:
         typed = {each.key_or_group: each.value() for each in given}
         if not (layers := experiment_layers(typed.get("experiment"))):
             return *self._chosen(given), []
-        config, parsed = self._chosen(_with_removals(given, layers))
+        config, parsed = self._with_removals(given, layers)
 
         def parts_of(layer: Layer) -> ChosenParts:
             return ChosenParts.of(self._chosen(parse([f"experiment={quoted(layer['experiment'])}"]))[0], {})
@@ -339,6 +339,32 @@ class Composer:
                     del config[group][names[0]]
         return config, parsed, [left_out_line(words, choice) for choice, words in by_choice.items()]
 
+    def _with_removals(self, given: Sequence[Override], layers: Sequence[Layer]) -> tuple[DictConfig, list[Override]]:
+        """Return :meth:`_chosen`, where the ``~key`` of an experiment's setting has the default of the chosen parts."""
+        typed, inherited = {each.key_or_group: each.value() for each in given}, merged(*layers)
+        given = [*parse([key for key in inherited if key.startswith("~") and key[1:] not in typed]), *given]
+        if not (removed := [each.key_or_group for each in given if each.is_delete()]):
+            return self._chosen(given)
+        # Hydra would only delete the key, and with it the value of a preset, such as FedProx's `local.prox`.
+        names = {key: each for key, each in (inherited | typed).items() if key in GROUPS and key != "experiment"}
+        plain = self(
+            [f"{key}={quoted(each)}" for key, each in names.items() if isinstance(each, str) and key not in removed]
+        )
+        groups = {key: name for key, name in choice_names(plain.hydra).items() if key in removed}
+        others = [each for each in given if each.key_or_group not in groups]
+        config, parsed = self._chosen([*parse([f"{key}={name}" for key, name in groups.items()]), *others])
+        for key in removed:
+            parent, _, name = key.rpartition(".")
+            own, default = (OmegaConf.select(each, parent) for each in (config, plain))
+            is_inherited = key not in groups and (not parent or any(key in layer for layer in layers))
+            if is_inherited and OmegaConf.is_dict(own) and OmegaConf.is_dict(default):
+                values = dict(default.items_ex(resolve=False))
+                target = (inherited | typed).get(f"{parent}._target_") or values.get("_target_")
+                if name in values and target == values.get("_target_"):  # another class has its own defaults
+                    with open_dict(own):
+                        own[name] = values[name]
+        return config, parsed
+
     def _chosen(self, given: Sequence[Override]) -> tuple[DictConfig, list[Override]]:
         """Return the configuration before values are set, and the overrides with those that the choices add."""
         command = with_experiment({each.key_or_group: each.value() for each in given}, Path.cwd())
@@ -358,22 +384,6 @@ class Composer:
             self._composed[other_overrides] = pickle.dumps(composed)
             check_unambiguous({each.key_or_group for each in parsed}, choice_names(composed.hydra), Path.cwd())
         return pickle.loads(self._composed[other_overrides]), parsed
-
-
-def _with_removals(given: Sequence[Override], layers: Sequence[Layer]) -> list[Override]:
-    """Return overrides with each ``~key`` of an experiment's files.
-
-    A class has defaults for the keys that Hydra deletes. A group and a setting of the whole run get theirs here.
-    """
-    typed = {each.key_or_group for each in given}
-    removals = parse([key for key in merged(*layers) if key.startswith("~") and key[1:] not in typed])
-    defaults = {each.key: each.default for each in settings("", CONFIG_FOLDER / f"{CONFIG_NAME}.yaml")}
-    words = []
-    for each in (*removals, *given):
-        key = each.key_or_group
-        default = each.is_delete() and (default_name(key) or defaults.get(key))
-        words.append(f"{key}={default}" if default else str(each.input_line))
-    return parse(words)
 
 
 def _with_our_name(default: Override) -> str:

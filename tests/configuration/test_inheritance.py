@@ -82,3 +82,21 @@ def test_each_member_of_a_sweep_inherits_what_its_part_has():
     assert {run.setting("partition.alpha") for run in runs} == {None, 0.5}
     assert {(run.manifest["choices"]["attack"], run.setting("eval_every")) for run in runs} == {("none", 1)}
     assert 10 not in {run.setting("partition.minimum") for run in runs}
+
+
+@pytest.mark.parametrize(
+    ("strategy", "key", "value"),
+    [
+        ("fedprox", "local.prox", 0.5),
+        ("fedadam", "server", "momentum"),
+        ("fedavg", "local.lr", 0.5),
+        ("fedavg", "rounds", 3),
+    ],
+)
+def test_a_removed_setting_gets_the_default_of_the_strategy(strategy, key, value):
+    Path("changed.yaml").write_text(f"strategy: {strategy}\n{key}: {value}")
+    found, expected = (
+        compose_command([*words, "out=null"], "")[0]
+        for words in (["experiment=changed.yaml", f"~{key}"], [f"strategy={strategy}"])
+    )
+    assert found == expected

@@ -131,7 +131,7 @@ def test_a_run_is_not_resumed_with_another_file(tmp_path):
             table(public, 30, 8)
         return simulate(FedDF(steps=1), from_table(tmp_path, public), 3, **more)
 
-    with pytest.raises(fedsim.ConfigError, match=r"problem\.server_examples"):
+    with pytest.raises(fedsim.ConfigError, match=r"the content of .*public\.csv"):
         interrupted(run, tmp_path / "run", lambda sim: sim.round == 1)
 
 
