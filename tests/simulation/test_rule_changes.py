@@ -17,6 +17,7 @@ from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.optimizers import AdamW, ExponentialDecay
 from fedsim.pool import InlinePool
 from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.feddf import FedDF
 from fedsim.strategies.fednova import FedNova
 from fedsim.strategies.scaffold import Scaffold
 
@@ -193,3 +194,17 @@ def test_fednova_normalises_by_the_numbers_that_its_tasks_had():
             return model
 
     assert_same(*(simulate(kind(fedsim.LocalSGD(steps=[1, 2, 5] * 2))) for kind in (Briefly, FedNova)))
+
+
+def test_a_change_reaches_the_clients_of_every_architecture():
+    def run(jobs):
+        def change(sim):
+            for job in jobs or sim.strategy.jobs:
+                sim.strategy.jobs[job].weight_decay = 0.1 * sim.round
+
+        torch.manual_seed(0)
+        models = [nn.Sequential(nn.Linear(4, width), nn.Linear(width, 3)) for width in (2, 5)]
+        problem = fedsim.Classification((torch.randn(160, 4), torch.arange(160) % 3), models, server_examples=0.2)
+        return fedsim.simulate(FedDF(steps=1), problem, stop=fedsim.Stop(rounds=4), clients=4, observer=change)
+
+    assert_same(run(["train"]), run(None))
