@@ -17,7 +17,7 @@ from fedsim.runs.parts import objects_of
 from fedsim.runs.preparation.memory import check_memory
 from fedsim.runs.preparation.prepare import prepare
 from fedsim.runs.provenance.identity import data_identity, identify
-from fedsim.runs.provenance.named_files import rewritten_files
+from fedsim.runs.provenance.stored_files import rewritten_files
 from fedsim.runs.reference import prepare_training
 from fedsim.runs.simulate import check_final_state, check_own_models
 from fedsim.runs.storage.directory import in_use

@@ -33,7 +33,7 @@ from fedsim.runs.parts import named_code, objects_of
 from fedsim.runs.preparation.prepare import starting_model
 from fedsim.runs.provenance.given_code import GivenCode, given_code, receive
 from fedsim.runs.provenance.identity import PROCESSOR, data_identity, identify, initial_identity, loads_other_data
-from fedsim.runs.provenance.named_files import rewritten_files
+from fedsim.runs.provenance.stored_files import rewritten_files
 from fedsim.runs.results import format_seconds
 from fedsim.sweeps.checks import changed_files
 from fedsim.sweeps.index import Index

@@ -45,8 +45,8 @@ from fedsim.runs.provenance.identity import (
     loads_other_data,
     with_files_of,
 )
-from fedsim.runs.provenance.named_files import rewritten_files
 from fedsim.runs.provenance.record import RecordMaker
+from fedsim.runs.provenance.stored_files import rewritten_files
 from fedsim.runs.storage.directory import InUseError, check_free, in_use
 from fedsim.runs.storage.recompute import announce, predecessor
 from fedsim.runs.storage.resuming import only_limits, stored_kernel

@@ -9,7 +9,7 @@ from fedsim.core.gpu_keys import GPU_KEYS
 from fedsim.runs.grouping.compared_settings import settings_of
 from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.run_values import DATA_HASH
-from fedsim.runs.provenance.named_files import stored_files
+from fedsim.runs.provenance.stored_files import stored_files
 from fedsim.runs.results import Run
 
 MAXIMUM_NAMED = 3

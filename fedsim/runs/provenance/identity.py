@@ -41,7 +41,8 @@ from fedsim.runs.provenance.added_settings import implied_settings
 from fedsim.runs.provenance.given_code import given_hashes
 from fedsim.runs.provenance.imported_files import imported_files
 from fedsim.runs.provenance.loaded_data import BASE_DATA, loaded_sha256
-from fedsim.runs.provenance.named_files import file_entries, file_sha256, rewritten_files
+from fedsim.runs.provenance.named_files import file_entries, file_sha256
+from fedsim.runs.provenance.stored_files import rewritten_files
 from fedsim.runs.results import Run
 from fedsim.runs.settings import find_setting, settings_view
 from fedsim.simulation.engine import Simulation

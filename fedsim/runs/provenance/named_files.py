@@ -1,4 +1,4 @@
-"""Hashes and compares the files that the settings of a run name, such as a partition, a graph or a trace.
+"""Hashes the files that the settings of a run name, such as a partition, a graph or a trace.
 
 An identity has their hashes under ``traces``, and their paths under the same keys in ``files``. The hashes of
 the data and of the initial model are entries of their own.
@@ -17,7 +17,6 @@ from fedsim.data.hashing import content_sha256
 from fedsim.data.partitions import Partition, PartitionFile
 from fedsim.devices import Availability, Compute, Network
 from fedsim.problems.supervised import server_source
-from fedsim.runs.results import Run
 from fedsim.runs.settings import find_setting
 from fedsim.topology import Topology
 
@@ -49,31 +48,6 @@ def _files_of(config: Mapping[str, Any], part: Any) -> Iterator[tuple[str, str, 
         yield "partition.names", content_sha256(part._fedsim_clients()), path
     if isinstance(source := server_source(part), str):
         yield "problem.server_examples", _path_sha256(Path(source)), source
-
-
-def rewritten_files(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
-    """Return the paths of the files in which two identities differ. A file without a hash counts as unchanged."""
-    before, paths = _hashes(old), _entry(new, "files")
-    return sorted({paths.get(key, key) for key, now in _hashes(new).items() if before.get(key, now) != now})
-
-
-def stored_files(run: Run) -> list[tuple[str, str, str]]:
-    """Return the key, the hash and the path of each file that a stored run has read."""
-    hashes, paths = _hashes(run.manifest), _entry(run.manifest, "files")
-    if hashes and "files" not in run.manifest:  # before 0.7.0
-        paths = {
-            str(run.setting(f"{group}._target_")).rpartition(".")[2]: run.setting(f"{group}.path") for group in READERS
-        } | {key: run.setting(key) for key in ("initial", "problem.server_examples")}
-    return [(key, str(sha256), str(paths[key])) for key, sha256 in hashes.items() if paths.get(key)]
-
-
-def _hashes(identity: Mapping[str, Any]) -> dict[str, Any]:
-    initial = identity.get("initial_sha256")
-    return {**_entry(identity, "traces"), **({"initial": initial} if initial else {})}
-
-
-def _entry(identity: Mapping[str, Any], key: str) -> Mapping[str, Any]:
-    return entry if isinstance(entry := identity.get(key), Mapping) else {}
 
 
 def file_sha256(path: Path) -> str:
