@@ -277,7 +277,12 @@ def test_a_stored_run_keeps_the_size_of_its_images(tmp_path):
     assert hashes(resumed) == hashes(whole)
     assert fedsim.load("stopped").predict("photos").equals(predicted)
     settings = f"{IMAGES} model.lora=2 initial=stopped/model.safetensors"
-    assert start_of(settings, "dino").loss == whole.metrics.loss.iloc[-1]
+    loss = start_of(settings, "dino").loss
+    # A run from a stored model has other bits in its inputs, so only another such run has exactly this loss.
+    assert loss == pytest.approx(whole.metrics.loss.iloc[-1], rel=1e-6)
+    Path("next").rename("cropping")
+    Path("dino/preprocessor_config.json").write_text(json.dumps(without_size))
+    assert loss == start_of(settings.replace("stopped", "whole"), "dino").loss
 
 
 @pytest.mark.parametrize("adapters", ["", "peft", "add_adapter"])
