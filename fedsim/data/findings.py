@@ -5,10 +5,42 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
+from fedsim.core.errors import ConfigError
 from fedsim.core.shell import override, quoted
 from fedsim.data.summary import shown
+
+MISFITS = {
+    "range": "values in {} are far outside the range of the server's data; check the unit",
+    "category": "values in {} are none of the server's categories; check their spelling",
+    "empty": "some rows have no value in any feature; check for a row of units or totals",
+    "lacking": "there is no {}",
+    "class": "values in {} are none of the server's classes",
+    "cell": "values in {} are missing or cannot be read",
+}
+"""The kinds of a :class:`Misfit`, in the words of a deployment's server, with a place for the columns."""
+
+
+class Misfit(NamedTuple):
+    """A way in which a table does not fit the encoding of other data. Only ``details`` quotes its content."""
+
+    kind: str
+    column: str
+    details: str
+
+
+class MisfitError(ConfigError):
+    """A column cannot be used."""
+
+    misfit: Misfit
+
+    @classmethod
+    def of(cls, kind: str, column: Any, text: str) -> MisfitError:
+        """Return an error with this message."""
+        error = cls(text)
+        error.misfit = Misfit(kind, str(column), text)
+        return error
 
 
 @dataclass(frozen=True)
@@ -21,6 +53,7 @@ class Findings:
         unwanted: further columns to leave out.
         group: a column that should be ``data.group``; None if there is none.
         of_files: whether the data were read from files, and not from a data frame.
+        misfits: for a table with the encoding of other data, what does not fit it; otherwise None.
     """
 
     ADVICE: ClassVar[str] = "to fix all findings about columns, set "
@@ -30,6 +63,7 @@ class Findings:
     unwanted: tuple[str, ...] = ()
     group: str | None = None
     of_files: bool = True
+    misfits: tuple[Misfit, ...] | None = None
 
     @property
     def remedy(self) -> str:

@@ -28,7 +28,7 @@ from fedsim.data.tables.features import (
 from fedsim.data.tables.inputs import TableInputs
 from fedsim.data.tables.lacking import LackingError, admit_lacking_columns, check_recorded
 from fedsim.data.tables.oddities import check_rows, names_rows, warn_of_counter
-from fedsim.data.tables.ranges import ranges_of
+from fedsim.data.tables.ranges import far_values, ranges_of
 from fedsim.data.tables.settings import FILLS, RANGES, READING, ColumnRoles, as_list, reading_entry
 from fedsim.data.tables.splitting import Split, keep_placed_rows, sites_of_test_rows, split_findings, split_tables
 from fedsim.data.tables.survival import read_survival
@@ -95,6 +95,7 @@ class Conversion:
             admit_lacking_columns(table, labels, roles)
         inputs, values = (self._fitted if given is None else self._given)(tables, labels, split.train)
         findings = split_findings(tables, roles, split, labels, [each.name for each in inputs.features])
+        findings = replace(findings, misfits=given and tuple(each for table in tables for each in table.misfits))
         values = [
             [column[split.train] for column in values[0]],
             [_test_rows(columns, split) for columns in zip(*values, strict=True)],
@@ -201,6 +202,7 @@ class Conversion:
         values = [inputs.values(each) for each in tables]
         for table, each in zip(tables, values, strict=True):
             inputs = inputs.widened(table, each)
+            table.misfits += far_values(table, features, each, self.encoding)
         return inputs, values
 
     def _feature_columns(self, table: Table, labels: list[Any]) -> tuple[list[Any], dict[Any, str]]:

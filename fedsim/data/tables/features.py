@@ -230,8 +230,10 @@ def warn_of_empty_rows(table: Table, features: Sequence[Feature], markers: Seque
         else:
             is_empty &= np.isnan(numbers_with_gaps(table, feature, markers))
     if is_empty.any():
-        table.warn(
-            f"{counted(int(is_empty.sum()), 'row')} without a value in any feature, first {table.place(is_empty)}"
+        table.warn_of_misfit(
+            "empty",
+            "",
+            f"{counted(int(is_empty.sum()), 'row')} without a value in any feature, first {table.place(is_empty)}",
         )
 
 
@@ -243,9 +245,11 @@ def _positions(table: Table, feature: Feature, markers: Sequence[str]) -> NDArra
     found = [known.get(each, known.get(each.strip(), gap if each in (*MISSING, *markers) else -1)) for each in texts]
     positions: NDArray[np.int32] = np.array(found, dtype=np.int32)[codes]
     if new := [text or "(empty)" for text, at in zip(texts, found, strict=True) if at < 0]:
-        table.warn(
+        table.warn_of_misfit(
+            "category",
+            feature.name,
             f"column {shown(feature.name)} has values that no training row has ({listed(new, 3)}) in "
-            f"{counted(int((positions < 0).sum()), 'row')}; all its inputs are 0 there"
+            f"{counted(int((positions < 0).sum()), 'row')}; all its inputs are 0 there",
         )
     return positions
 

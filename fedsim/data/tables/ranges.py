@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.data.encoding import Encoding
+from fedsim.data.findings import Misfit
 from fedsim.data.summary import listed, shown
 from fedsim.data.tables.features import Feature
 from fedsim.data.tables.settings import RANGES
@@ -48,7 +49,18 @@ def _known_ranges(features: Sequence[Feature], encoding: Encoding) -> dict[str, 
 def warn_of_far_values(
     table: Table, features: Sequence[Feature], values: Sequence[NDArray[Any]], encoding: Encoding
 ) -> None:
-    """Warn of each column with a value that is far outside its range in the training rows, or with most outside.
+    """Warn of the columns of :func:`far_values`."""
+    found = far_values(table, features, values, encoding)
+    for each in found[:5]:
+        table.warn(each.details)
+    if others := [each.column for each in found[5:]]:
+        table.warn(f"further columns are far outside the training range: {listed(others, 20)}")
+
+
+def far_values(
+    table: Table, features: Sequence[Feature], values: Sequence[NDArray[Any]], encoding: Encoding
+) -> list[Misfit]:
+    """Return each column with a value that is far outside its range in the training rows, or with most outside.
 
     A single value is far if its distance from the range is more than twice the width of the range.
     """
@@ -67,7 +79,4 @@ def warn_of_far_values(
                 f"{is_far.sum():,} of {len(column):,} rows, such as {float(column[is_far][0]):g} in "
                 f"{table.place(is_far)}; check its unit"
             )
-    for line in list(lines.values())[:5]:
-        table.warn(line)
-    if others := list(lines)[5:]:
-        table.warn(f"further columns are far outside the training range: {listed(others, 20)}")
+    return [Misfit("range", name, line) for name, line in lines.items()]

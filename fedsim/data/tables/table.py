@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from fedsim.core.checks import plain_name, suggest
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.data.findings import list_setting
+from fedsim.data.findings import Misfit, MisfitError, list_setting
 from fedsim.data.summary import WARNING, listed, shown
 from fedsim.data.tables.numbers import GAPS, as_numbers, is_number, without
 
@@ -46,6 +46,7 @@ class Table:
         decimals: the decimal mark of each of several files.
         excluded: the columns that the settings leave out.
         unwanted: the columns that messages have advised to leave out.
+        misfits: what does not fit the encoding of the rows.
     """
 
     where: str
@@ -58,6 +59,7 @@ class Table:
     decimals: Sequence[str | None] = ()
     excluded: Sequence[Any] = ()
     unwanted: list[str] = field(default_factory=list)
+    misfits: list[Misfit] = field(default_factory=list)
 
     def __len__(self) -> int:
         return len(self.frame)
@@ -83,9 +85,13 @@ class Table:
         """As :meth:`find`, but raise a :class:`ConfigError` unless all files have the column."""
         found = self.find(name)
         if found is None:
-            raise ConfigError(f"{self.where}: there is no column {shown(name)}, {self.choices(name)}")
+            raise MisfitError.of(
+                "lacking", name, f"{self.where}: there is no column {shown(name)}, {self.choices(name)}"
+            )
         if found in self.lacking:
-            raise ConfigError(f"{self.where}: there is no column {shown(found)} in {self.lacking[found]}")
+            raise MisfitError.of(
+                "lacking", name, f"{self.where}: there is no column {shown(found)} in {self.lacking[found]}"
+            )
         return found
 
     def choices(self, name: Any = None) -> str:
@@ -234,12 +240,17 @@ class Table:
 
     def error(self, name: Any, text: str) -> ConfigError:
         """Return an error about a column."""
-        return ConfigError(f"{self.where}: column {shown(name)} {text}")
+        return MisfitError.of("cell", name, f"{self.where}: column {shown(name)} {text}")
 
     def warn(self, text: str) -> None:
         """Log a warning, and keep it for the log of the run."""
         warn_once(f"{self.where}: {text}")
         self.notes.append(WARNING + text)
+
+    def warn_of_misfit(self, kind: str, column: str, text: str) -> None:
+        """Log a warning, and keep it in :attr:`misfits`, too."""
+        self.warn(text)
+        self.misfits.append(Misfit(kind, column, text))
 
 
 def joined(where: str, tables: Sequence[Table]) -> Table:

@@ -15,6 +15,7 @@ from torch import Tensor
 from fedsim.core.errors import ConfigError
 from fedsim.data.batches import LABEL_COLUMNS
 from fedsim.data.encoding import Encoding
+from fedsim.data.findings import MisfitError
 from fedsim.data.labels import ClientNames, number_clients
 from fedsim.data.limits import check_fits
 from fedsim.data.summary import UnlabelledRows, counted, listed, shown
@@ -125,12 +126,12 @@ def table_labels(
         labels, classes, found = labels_and_classes(
             where, targets, distinct[0], (*distinct, None)[1], label_names, given
         )
-    except ConfigError:
+    except ConfigError as error:
         if len(tables) > 1 and len(distinct[0]) > 100 and is_number(pa.array(train.texts(name)[0])).all():
             raise train.error(
                 name, f"has {len(distinct[0]):,} numbers, and the test rows others; {REGRESSION}"
             ) from None
-        raise
+        raise MisfitError.of("class", name, str(error)) from None
     return (
         [y[torch.from_numpy(each.texts(name)[1]).long()] for y, each in zip(labels, tables, strict=True)],
         classes,
