@@ -12,7 +12,7 @@ import re
 import shutil
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -28,10 +28,11 @@ from fedsim.configuration.compose import compose_command, warn_of_repeated_keys
 from fedsim.core.checks import check_int, check_path
 from fedsim.core.errors import ConfigError, Interrupted, one_line, warn_once
 from fedsim.core.process import interruptible
+from fedsim.core.shell import quoted
 from fedsim.flower.app_files import app_files, read_project, write_app
 from fedsim.flower.certificates import check_host
 from fedsim.flower.commands import SERVER_COMMANDS, instructions, write_deployment, write_run_config
-from fedsim.flower.deployable import check_deployable, is_pool_of_nodes
+from fedsim.flower.deployable import check_deployable, check_settings, is_pool_of_nodes
 from fedsim.flower.federation_folder import further_instructions, next_run_folder, read_federation
 from fedsim.flower.guard import STATE_VARIABLE
 from fedsim.flower.internals import require_supported
@@ -126,6 +127,9 @@ def _run_and_overrides(options: argparse.Namespace) -> tuple[Run | None, list[st
     if not paths and options.method is not None:
         raise ConfigError(f"--method={options.method}: needs the folder of a study: fedsim deploy STUDY --method ...")
     run = trusted_run(Path(paths[0]), options.method, options.trust) if paths else None
+    names_model = any(each.startswith("initial=") for each in words)
+    if run is not None and deployment_settings(options.overrides).evaluate_only and not names_model:
+        words.append(f"initial={quoted(f'{run.path}/model.safetensors')}")
     return run, [each for each in words if each not in paths]
 
 
@@ -162,17 +166,24 @@ def _warn_of_differences(run: Run, deployed: DeploymentConfig, app: Path | None)
         warn_once(f"{run.path}: a run does not store --app, --loader and deployment.*; give them again if it had any")
 
 
-def _run_config(assembly: Assembly, out: Path, options: argparse.Namespace, launch: dict[str, Any]) -> dict[str, str]:
-    """Return the run configuration of the Flower app. Its paths are absolute, because the app runs in other folders."""
-    initial = None if assembly.initial is None else str(check_path("initial", assembly.initial).absolute())
-    config: dict[str, Any] = {**assembly.config, "out": str(out.absolute()), "initial": initial}
-    given = [each.removeprefix(SETTING_PREFIX) for each in options.overrides if each.startswith(SETTING_PREFIX)]
+def deployment_settings(words: Sequence[str], before: DeploymentSettings | None = None) -> DeploymentSettings:
+    """Return the defaults, or the settings ``before``, changed by the overrides ``deployment.*`` among some words."""
+    given = [each.removeprefix(SETTING_PREFIX) for each in words if each.startswith(SETTING_PREFIX)]
     try:
-        settings = DeploymentSettings.parse({str(key): value for key, value in OmegaConf.from_dotlist(given).items()})
+        values = {str(key): value for key, value in OmegaConf.from_dotlist(given).items()}
+        return DeploymentSettings.parse((vars(before) if before else {}) | values)
     except (yaml.YAMLError, OmegaConfBaseException):
         raise ConfigError(f"{' '.join(SETTING_PREFIX + each for each in given)}: cannot be read as key=value") from None
     except ConfigError as error:
         raise ConfigError(f"{SETTING_PREFIX}{error}") from None
+
+
+def _run_config(assembly: Assembly, out: Path, options: argparse.Namespace, launch: dict[str, Any]) -> dict[str, str]:
+    """Return the run configuration of the Flower app. Its paths are absolute, because the app runs in other folders."""
+    initial = None if assembly.initial is None else str(check_path("initial", assembly.initial).absolute())
+    config: dict[str, Any] = {**assembly.config, "out": str(out.absolute()), "initial": initial}
+    settings = deployment_settings(options.overrides)
+    check_settings(assembly, settings)
     if settings.node_data and options.loader:
         raise ConfigError(f"{SETTING_PREFIX}node_data={settings.node_data}: has no effect with --loader; leave out one")
     run_config = DeploymentConfig(config, assembly.choices, settings, options.loader or "", launch).run_config()

@@ -8,19 +8,19 @@ import secrets
 import sys
 import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import psutil
 from typing_extensions import override
 
-from fedsim.cli.deploy import run_locally
+from fedsim.cli.deploy import deployment_settings, run_locally
 from fedsim.core.errors import ConfigError, Interrupted
 from fedsim.core.process import interruptible
 from fedsim.flower.app_files import app_files, write_app
 from fedsim.flower.commands import read_server_commands, write_run_config
-from fedsim.flower.deployable import is_pool_of_nodes
+from fedsim.flower.deployable import check_min_sites, is_pool_of_nodes
 from fedsim.flower.local import GRACE_SECONDS, LocalDeployment, is_listening
 from fedsim.flower.messages import DeploymentConfig
 from fedsim.flower.restarts import read_start
@@ -34,7 +34,9 @@ MARK = "FEDSIM_RESUMED"
 """The environment variable by which :class:`ResumedServer` finds its processes."""
 
 
-def resume_deployment(path: Path, execution: Mapping[str, Any], allow_changes: bool, trust: bool) -> int:
+def resume_deployment(
+    path: Path, execution: Mapping[str, Any], allow_changes: bool, trust: bool, waiting: Sequence[str] = ()
+) -> int:
     """Continue a deployment from its last checkpoint, and return the exit status.
 
     Args:
@@ -42,6 +44,7 @@ def resume_deployment(path: Path, execution: Mapping[str, Any], allow_changes: b
         execution: new settings of the groups ``checkpoint`` and ``tracker``, by group.
         allow_changes: continue although code or versions have changed since the start.
         trust: treat the run as if this user had started it.
+        waiting: overrides of ``deployment.*``, for this resume.
 
     Raises:
         ConfigError: if the deployment cannot be continued, or still runs.
@@ -52,6 +55,8 @@ def resume_deployment(path: Path, execution: Mapping[str, Any], allow_changes: b
     started, folder = read_start(path, trust)
     if not started.launch:
         raise ConfigError(f"{path}: was not started by fedsim deploy; start its app with DeploymentConfig(resume=True)")
+    started = dataclasses.replace(started, settings=deployment_settings(waiting, started.settings))
+    check_min_sites(started.settings, started.config["clients"])
     out = path.absolute()
     settings = {**started.config, **execution, "out": str(out)}
     run_config = dataclasses.replace(started, config=settings, resume=True, allow_changes=allow_changes).run_config()

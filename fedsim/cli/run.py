@@ -32,6 +32,9 @@ from fedsim.sweeps import sweep
 FLAGS = ("-m", "--multirun", "-j", "--jobs", "--allow-changes", "--redo", "--cfg", "--help")
 """The flags of ``fedsim run``, to suggest one for a flag that does not exist."""
 
+WAITING = tuple(f"deployment.{each}" for each in ("min_sites", "outage_seconds", "wait_seconds"))
+"""The settings of a deployment that a resume may change, for example if a site will not come back."""
+
 CANNOT_CHANGE = (
     f"cannot change in a run that is resumed; only {', '.join(EXECUTION)} and privacy.budget can, and with "
     "checkpoint.keep_final=true the budget"
@@ -110,7 +113,8 @@ def resume(directory: str, overrides: Sequence[str], allow_changes: bool, trust:
     path = follow(Path(directory))
     check_format(path)
     limits = [each for each in overrides if each.partition("=")[0] in (*LIMITS, BUDGET)]
-    overrides = [each for each in overrides if each not in limits]
+    waiting = [each for each in overrides if each.partition("=")[0] in WAITING and load(path).clock == "wall"]
+    overrides = [each for each in overrides if each not in (*limits, *waiting)]
     for each in overrides:
         if re.split(r"[.=]", each)[0] not in EXECUTION:
             raise ConfigError(f"{each}: {CANNOT_CHANGE}")
@@ -147,7 +151,7 @@ def resume(directory: str, overrides: Sequence[str], allow_changes: bool, trust:
         privacy, budget = section_of(started.config, "privacy"), find_setting(config, BUDGET)
         if "budget" in privacy and (budget is None or isinstance(budget, (int, float))):
             execution = {**execution, "privacy": {**privacy, "budget": budget}}
-        return resume_deployment(path, execution, allow_changes, trust)
+        return resume_deployment(path, execution, allow_changes, trust, waiting)
     trusted = trust or is_trusted(path)
     try:
         return _resume(path, config, choices, overrides, allow_changes, trusted)

@@ -35,7 +35,7 @@ class SimulationError(FedsimError, RuntimeError):
 
 
 class PoolLostError(SimulationError):
-    """All workers are lost; the run can continue with another pool."""
+    """All workers, or too many nodes, are lost. The run is saved, and can continue with another pool or later."""
 
 
 class TaskError(SimulationError):

@@ -12,6 +12,7 @@ Superlink and supernode are programs of Flower. Server app and client app are co
 
 - ``server_app`` starts a run that ``deployable`` accepts; ``deployment`` is its event loop, with ``remote_tasks`` and
   ``measured_devices``; ``restarts`` saves what a resume needs;
+- ``attendance`` waits for the required sites, ``site_checks`` checks their data, and ``site_summary`` records both;
 - ``node_pool`` sends the strategy's tasks to the nodes and checks the replies; ``backlog`` has the given-up tasks;
 - ``pulls`` collects the replies without waiting for uploads;
 - ``client_app`` trains the tasks of one client, with ``learner``, ``node_data`` and ``client_store``;

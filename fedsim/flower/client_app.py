@@ -48,6 +48,7 @@ from fedsim.flower.learner import Learner, has_local_data, learner_for, seconds_
 from fedsim.flower.messages import (
     CODE,
     HELD_OUT,
+    LOADER_KEY,
     LOSS,
     MIRRORED,
     NOISE,
@@ -65,6 +66,7 @@ from fedsim.flower.messages import (
 )
 from fedsim.flower.node_code import code_hashes
 from fedsim.flower.node_evaluation import evaluate_model, held_out_counts
+from fedsim.flower.site_checks import FINDINGS, findings_record, may_share
 from fedsim.flower.step_times import time_terms
 from fedsim.simulation.starting import untrained_payload
 from fedsim.simulation.waiting import is_mirrored
@@ -126,13 +128,16 @@ def _describe_node(content: RecordDict, context: Context) -> RecordDict:
     client = check_int("partition-id", config.get("partition-id", offer.client))
     clients = check_int("num-partitions", config.get("num-partitions", offer.clients), minimum=1)
     samples, parameters, seconds, step_times = 0, 0, 0.0, ConfigRecord()
-    version, noise, held_out = __version__, ConfigRecord(), {}
+    version, noise, of_data = __version__, ConfigRecord(), {}
     if client < offer.clients:  # otherwise the server rejects the node
         learner = learner_for(context, client, content)
         samples, parameters = int(learner.problem.samples[client]), learner.problem.layout.size
         version, private = learner.version, next(iter(learner.jobs.values()))._private
         if HELD_OUT in content:
-            held_out[HELD_OUT] = held_out_counts(learner.problem, client)
+            of_data[HELD_OUT] = held_out_counts(learner.problem, client)
+        if has_local_data(context):
+            shares = may_share(not learner.sends_losses, config)
+            of_data[FINDINGS] = findings_record(learner.problem, bool(context.run_config.get(LOADER_KEY)), shares)
         if samples and private is not None:
             noise["value"] = private.noise_multiplier(client, samples)
         if samples:
@@ -152,7 +157,7 @@ def _describe_node(content: RecordDict, context: Context) -> RecordDict:
         local_data=has_local_data(context),
     )
     code = ConfigRecord({**code_hashes(DeploymentConfig.parse(context.run_config).config)})
-    records = {STEP_TIMES: step_times, NOISE: noise, CODE: code, NUMBERS: ConfigRecord(), **held_out}
+    records = {STEP_TIMES: step_times, NOISE: noise, CODE: code, NUMBERS: ConfigRecord(), **of_data}
     return RecordDict({"description": description.pack(), **records})
 
 

@@ -9,7 +9,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import default_settings
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.devices import Energy
-from fedsim.flower.messages import MessageError, check_dtype
+from fedsim.flower.messages import DeploymentSettings, MessageError, check_dtype
 from fedsim.runs.preparation.unused import CHANNEL_PARTS
 from fedsim.simulation.combination import Combination
 from fedsim.simulation.compatibility import check
@@ -42,3 +42,24 @@ def check_deployable(assembly: Assembly) -> None:
         check_dtype(assembly.problem.layout.dtype)
     except MessageError as error:
         raise ConfigError(f"model: {error}") from None
+
+
+def check_min_sites(settings: DeploymentSettings, clients: int) -> None:
+    """Reject more required sites than clients, with a ``ConfigError``."""
+    if settings.min_sites > clients:
+        raise ConfigError(f"deployment.min_sites={settings.min_sites}: must be at most clients={clients}")
+
+
+def check_settings(assembly: Assembly, settings: DeploymentSettings) -> None:
+    """Reject settings of a deployment that do not fit its run, with a ``ConfigError``."""
+    check_min_sites(settings, assembly.clients)
+    if not settings.evaluate_only:
+        return
+    needs = {
+        "a model; give the folder of a run, or initial=FILE": assembly.initial is not None,
+        "evaluations; set eval_every=1": assembly.eval_every,
+        "test examples at the sites; add problem.client_test=0.2": assembly.client_eval_every
+        or assembly.problem.client_parts,
+    }
+    for what in (what for what, is_there in needs.items() if not is_there):
+        raise ConfigError(f"deployment.evaluate_only=true: needs {what}")

@@ -11,7 +11,7 @@ these times. A task passes through these steps:
 4. The strategy gets the update. The next message to the node says whether the strategy has used the update.
 
 A deployment that is resumed waits for the nodes of its checkpoint, and sends them its running tasks again. Its clock
-continues at the time of the checkpoint.
+continues at the time of the checkpoint. It treats a lack of sites alike, see :mod:`fedsim.flower.attendance`.
 
 An *instant* is all events that have the same time, see :mod:`fedsim.core.event_queue`.
 """
@@ -41,6 +41,7 @@ from fedsim.core.event_queue import NS, EventQueue, Phase, to_ns
 from fedsim.core.randomness import Randomness
 from fedsim.devices import Faults, System
 from fedsim.federation import Reply
+from fedsim.flower.attendance import Attendance
 from fedsim.flower.measured_devices import ConnectedClients, MeasuredSpeeds, UnknownNetwork
 from fedsim.flower.messages import DeploymentConfig, MessageError, NodeDescription
 from fedsim.flower.node_code import code_hashes, warn_of_other_code
@@ -49,6 +50,7 @@ from fedsim.flower.node_pool import GridChanges, NodePool
 from fedsim.flower.remote_tasks import RemoteRun, RemoteTasks
 from fedsim.flower.sample_changes import report_samples
 from fedsim.flower.site_evaluation import SiteEvaluation
+from fedsim.flower.site_summary import SiteSummary
 from fedsim.runs.preparation.prepare import connect, starting_model
 from fedsim.simulation.engine import Simulation
 from fedsim.strategy import Synchronous
@@ -97,6 +99,11 @@ class Deployment(RemoteRun):
         if local_data:
             self.evaluation.move_to_sites()
         self.tasks = RemoteTasks(self)
+        self.attendance = Attendance(self.clients, config.settings, read_clock)
+        self.sites = SiteSummary(self.attendance, self.evaluation)
+        self.add_account(self.sites)
+        self._round_began = 0, 0
+        """The newest synchronous round, and the number of updates before it."""
         if isinstance(self.strategy, Synchronous):
             self.pool.rounds_expire = self.strategy.round.deadline is not None
         # A node with its own data reports how many examples it has when it connects.
@@ -154,6 +161,7 @@ class Deployment(RemoteRun):
             state["strategy"] = {**state["strategy"], "aggregator": public}
         measured = self._has_local_data, self._samples, self.speeds.seconds_per_step, self.speeds.overhead
         state["sample_changes"] = self.samples_may_change, self._before
+        state["attendance"], state["sites"] = self.attendance.snapshot(), list(map(vars, self.sites.records))
         return state | {"started": self._started, "pool": self.pool.snapshot(), "measured": measured}
 
     @override
@@ -164,6 +172,11 @@ class Deployment(RemoteRun):
         if isinstance(self.strategy.aggregator, PrivateMean):
             self.strategy.aggregator.randomness = self.channel.noise_source
         self.pool.restore(snapshot["pool"])
+        self.attendance.restore(snapshot.get("attendance", self.attendance.snapshot()))
+        self.sites.load(self, snapshot.get("sites"))
+        self._round_began = self.round, self.updates
+        if snapshot["tasks"].get("has_repeated"):
+            self.tasks.note_repetition()
         self._has_local_data, _, self.speeds.seconds_per_step, self.speeds.overhead = snapshot["measured"]
         # The strategies of releases before 0.6 may have missed a change.
         missed = self._has_local_data, self._samples.copy() if self._has_local_data else None
@@ -190,6 +203,9 @@ class Deployment(RemoteRun):
         self._start_time = self._read_clock()
         self.connections.advance(0)
         self.samples_may_change, self._before = self._has_local_data or len(self.pool.nodes) < self.clients, None
+        self.attendance.count(self.pool.nodes)
+        if self.settings.evaluate_only:
+            self.stop("evaluate_only")
         super()._start()
         if self.samples_may_change:
             self.tasks.sums = None  # the weight of an update may change while it waits
@@ -203,6 +219,8 @@ class Deployment(RemoteRun):
         check_noise(self, description, content)
         warn_of_other_code(self._code, client, content)
         self.evaluation.add_node(client, description.local_data, content)
+        if description.local_data:
+            self.sites.add_own_data(self, client, content)
 
     @override
     def _handle(self, event: tuple[str, Any]) -> None:
@@ -210,6 +228,19 @@ class Deployment(RemoteRun):
             before, self._before = self._before, None
             report_samples(self, before, has_changed=not np.array_equal(before, self._samples))
         super()._handle(event)
+
+    @override
+    def _conclude(self) -> bool:
+        """Repeat a synchronous round whose tasks were all lost. Real tasks fail at once, and would use up the run."""
+        if not isinstance(self.strategy, Synchronous):
+            return super()._conclude()
+        if self._round_began[0] != self.round:
+            self._round_began, self.tasks.failures.lost_rounds = (self.round, self.updates), 0
+        # Rejected updates, as of a run that diverges, count as in a simulation.
+        elif not self._scheduled and self._round_began[1] == self.updates and self.strategy._fedsim_drop_lost_round():
+            self.tasks.failures.lost_rounds += 1
+            self.tasks.note_repetition()
+        return super()._conclude()
 
     def _continue(self) -> None:
         """Wait for the nodes that were connected at the checkpoint, and give them their tasks again."""
@@ -227,6 +258,8 @@ class Deployment(RemoteRun):
         if self._is_restored:
             self._wait_for_clients(set(np.flatnonzero(self.connections.connected).tolist()))
             self._is_restored = False
+        elif self.attendance.required > 1:
+            self._wait_for_required()
 
     @override
     def wait_until(self, is_done: Callable[[], bool], seconds: float) -> None:
@@ -248,12 +281,10 @@ class Deployment(RemoteRun):
         end = self._read_clock() + wait_seconds
         self._add_nodes(self.pool.poll())
         while not (self.pool.nodes and clients <= self.pool.nodes.keys()) and self._read_clock() < end:
-            for observer in self._observers:
-                observer(self)
-            self._sleep(self.settings.poll_seconds)
-            self._add_nodes(self.pool.poll())
-        connected = len(self.pool.nodes)
-        reasons = "".join(f"; rejected: {reason}" for reason in dict.fromkeys(self.pool.rejected.values()))
+            self._await_nodes()
+        if self.attendance.required > 1 or self.settings.outage_seconds is not None:
+            self._wait_for_required()
+        connected, reasons = len(self.pool.nodes), self._rejections()
         if starting := self.pool.starting_nodes:
             reasons += f"; {starting} connected but did not reply in time: raise deployment.wait_seconds"
         verb = "joined" if reasons else "connected"
@@ -268,6 +299,23 @@ class Deployment(RemoteRun):
         else:
             logger.info("the run starts with all %d clients", connected)
 
+    def _wait_for_required(self) -> None:
+        """Wait for ``min_sites`` while no task is at a node: at the start, and before the final evaluation."""
+        self.attendance.require(self.pool.nodes)
+        while self.attendance.has_outage:
+            self.attendance.check_duration(self.pool.nodes, self._rejections())
+            self._await_nodes()
+            self.attendance.require(self.pool.nodes)
+
+    def _await_nodes(self) -> None:
+        for observer in self._observers:
+            observer(self)
+        self._sleep(self.settings.poll_seconds)
+        self._add_nodes(self.pool.poll())
+
+    def _rejections(self) -> str:
+        return "".join(f"; rejected: {reason}" for reason in dict.fromkeys(self.pool.rejected.values()))
+
     def _run_next_instant(self) -> None:
         """Wait until the next event or the next poll is due. Run an instant if there are events."""
         if self._is_restored:
@@ -276,10 +324,13 @@ class Deployment(RemoteRun):
                 return
         due = self.queue.next_time()
         wait = self.settings.poll_seconds
-        if due is not None:
+        is_paused = self.attendance.has_outage and not self.pool.has_running_tasks
+        if due is not None and not is_paused:
             wait = min(wait, (due - self._elapsed()) / NS)
         if wait > 0:
             self._sleep(wait)
+        if is_paused:
+            self._start_time = self._read_clock() - self.now
         now, limit = self._elapsed(), self.limits.time_limit
         self.queue.now = now
         if limit is not None and now >= to_ns(limit):
@@ -300,9 +351,12 @@ class Deployment(RemoteRun):
             quiet_seconds = (now - self._last_event) / NS
             if quiet_seconds >= self.settings.wait_seconds:
                 self._end_stuck(f"nothing has happened for {quiet_seconds:.0f} s")
-        if self.stopped is None:
-            working = np.flatnonzero(self.connections.connected & (self._samples > 0)).tolist()
-            self.tasks.failures.check(working, self.updates, isinstance(self.strategy, Synchronous))
+        if self.stopped is not None:
+            return
+        working = np.flatnonzero(self.connections.connected & (self._samples > 0)).tolist()
+        self.tasks.failures.check_sites(working, self.updates, self.attendance.required)
+        self.attendance.check_duration(self.pool.nodes, self._rejections())
+        if not self.attendance.has_outage:
             self.tasks.send(self.before_sending)
 
     def _elapsed(self) -> int:
@@ -312,6 +366,8 @@ class Deployment(RemoteRun):
 
     def _receive(self, changes: GridChanges) -> None:
         """Add events to this instant for the changes at the nodes: replies, disconnected nodes and new nodes."""
+        self.attendance.count(self.pool.nodes.keys() - self.pool.failing)
+        self.attendance.require(self.pool.nodes)
         for task_end in changes.ended:
             report = task_end.report
             if task_end.new_samples is not None:
@@ -320,12 +376,13 @@ class Deployment(RemoteRun):
                 self._expect_change()  # a node's own estimate lacks the transfers and the start of its process
             self.tasks.receive(task_end)
         for node in changes.left:
-            self.connections.connected[node.client] = False
-            self.tasks.interrupt(node.client)
+            self.tasks.suspend(node.client) if self.attendance.has_outage else self.tasks.interrupt(node.client)
         self._add_nodes(changes)
         for joined in changes.joined:  # as visible as the warning that the client is missing
             logger.warning("client %d has joined, with %d examples", joined.client, joined.samples)
-        if changes.joined or changes.left:
+        if (changes.joined or changes.left) and not self.attendance.has_outage:
+            self.connections.connected[:] = [client in self.pool.nodes for client in range(self.clients)]
+            self.tasks.continue_suspended()
             self._update_availability()
 
     def _add_nodes(self, changes: GridChanges) -> None:

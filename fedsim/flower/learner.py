@@ -48,6 +48,7 @@ from fedsim.flower.messages import (
     MessageError,
 )
 from fedsim.flower.node_data import hold_out, read_node_data
+from fedsim.flower.site_checks import may_share
 from fedsim.legacy.noise_plans import AS_NODE_OF_0_3, PRIVACY_OF_0_3, is_config_of_0_3
 from fedsim.problems import Problem
 from fedsim.problems.held_out import client_shares
@@ -169,14 +170,8 @@ def _build_learner(
         if config.loader:
             problem = _with_local_data(problem, config.loader, client, node_config)
         else:
-            path = str(node_config.get("data", config.settings.node_data.replace("{client}", str(client))))
-            if not (isinstance(problem, Supervised) and encoding):
-                raise ConfigError(f"data={path}: {type(problem).__name__} cannot use a node's files; give a loader")
-            with at_rules(problem.model, rules):
-                data = read_node_data(path, config.config["data"], _parse_encoding(encoding))
-            problem = problem.with_data(data, OneHolder(client))
-            file = Path(path).expanduser()
-            has_test = holds_out and has_test_part(file, config.config["data"], _parse_encoding(encoding), build)
+            with at_rules(getattr(problem, "model", None), rules):
+                problem, has_test = _with_own_file(assembly, config, client, node_config, encoding, holds_out)
         if isinstance(problem, Supervised) and encoding:
             use_encoding_of_server(problem, _parse_encoding(encoding))
     elif encoding and config.config["initial"] is not None and isinstance(problem, LabelledProblem):
@@ -219,6 +214,20 @@ def _build_learner(
         not hides_losses(channel.privacy, assembly.strategy),
     )
     return Learner(problem, jobs, trainer, randomness, channel, device, sends_losses, version, kernel)
+
+
+def _with_own_file(
+    assembly: Assembly, config: DeploymentConfig, client: int, node_config: Mapping[str, Any], encoding: str,
+    holds_out: bool,
+) -> tuple[Supervised, bool]:  # fmt: skip
+    """Return the configured problem with the examples at the node's path, and whether these have a test part to use."""
+    path = str(node_config.get("data", config.settings.node_data.replace("{client}", str(client))))
+    if not (isinstance(problem := assembly.problem, Supervised) and encoding):
+        raise ConfigError(f"data={path}: {type(problem).__name__} cannot use a node's files; give a loader")
+    reading = config.config["data"], _parse_encoding(encoding)
+    data = read_node_data(path, *reading, may_share(hides_losses(assembly.privacy, assembly.strategy), node_config))
+    has_test = holds_out and has_test_part(Path(path).expanduser(), *reading, build)
+    return problem.with_data(data, OneHolder(client)), has_test
 
 
 def _hold_out(problem: Problem, assembly: Assembly, data: Mapping[str, Any], has_test: bool) -> None:

@@ -35,7 +35,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 from torch import Tensor
 
 from fedsim.client import LocalSGD, TensorSpec
-from fedsim.core.checks import check_bool, check_int, check_seconds, suggest
+from fedsim.core.checks import check_bool, check_int, check_optional_seconds, check_seconds, suggest
 from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.core.vectors import Layout
 
@@ -101,6 +101,10 @@ class DeploymentSettings:
         most_samples: largest number of training examples that a node may report if it loads local data.
         node_data: path of each node's own table, image folder or npz file on its machine, in which ``{client}`` stands
             for the client's id. A node's setting ``data`` replaces it. Empty if nodes have no such default.
+        min_sites: the run needs so many sites that are connected and whose tasks do not fail. With fewer, it waits and
+            spends no rounds.
+        outage_seconds: how long the run waits for ``min_sites``. Then it is saved and stops. None for ``wait_seconds``.
+        evaluate_only: let the sites evaluate the model of ``initial``, or of the deployed run, and train nothing.
     """
 
     wait_seconds: float = 300.0
@@ -108,12 +112,18 @@ class DeploymentSettings:
     ttl_seconds: float = 3600.0
     most_samples: int = 1_000_000
     node_data: str = ""
+    min_sites: int = 1
+    outage_seconds: float | None = None
+    evaluate_only: bool = False
 
     def __post_init__(self) -> None:
         check_seconds("wait_seconds", self.wait_seconds, minimum=0)
         check_seconds("poll_seconds", self.poll_seconds, above=0)
         check_seconds("ttl_seconds", self.ttl_seconds, above=0)
         check_int("most_samples", self.most_samples, minimum=1)
+        check_int("min_sites", self.min_sites, minimum=1)
+        check_optional_seconds("outage_seconds", self.outage_seconds, minimum=0)
+        check_bool("evaluate_only", self.evaluate_only)
         if type(self.node_data) is not str:
             raise ConfigError(f"node_data={self.node_data}: must be a path, such as ./{{client}}.csv")
 

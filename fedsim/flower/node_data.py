@@ -22,18 +22,27 @@ from fedsim.data.encoding import Encoding
 from fedsim.data.examples import Examples, hashable
 from fedsim.data.hashing import content_sha256
 from fedsim.data.partitions import DisjointSpread
+from fedsim.flower.site_checks import without_values
 from fedsim.problems.client_split import HELD_OUT_PARTS, ClientSplit
 from fedsim.problems.held_out import evaluated_sizes
 from fedsim.problems.supervised import Supervised
 from fedsim.runs.preparation.example_files import read_examples
 
 
-def read_node_data(path: str, configured: Mapping[str, Any], encoding: Encoding) -> Dataset:
-    """Return the examples at a path of this machine; other arguments and errors as in :func:`read_examples`."""
+def read_node_data(path: str, configured: Mapping[str, Any], encoding: Encoding, shares: bool = True) -> Dataset:
+    """Return the examples at a path of this machine; other arguments and errors as in :func:`read_examples`.
+
+    Errors go to the server. Those about a table name a column at most, and only if the node ``shares`` its findings.
+    """
     file = Path(path).expanduser()
     if not file.exists():
         raise ConfigError(f"data={path}: this node has no such file or folder")
-    return read_examples(file, configured, encoding, build)
+    try:
+        return read_examples(file, configured, encoding, build)
+    except ConfigError as error:
+        if encoding.inputs["kind"] not in ("table", "texts"):
+            raise
+        raise without_values(error, path, encoding, shares) from None
 
 
 def hold_out(problem: Supervised, client: int, shares: Mapping[str, float], has_test_part: bool, seed: int) -> None:

@@ -219,6 +219,8 @@ class NodePool(Pool):
         """The last node of each client that has none now, by client id. The client's next node continues its lists."""
         self._silent: set[int] = set()
         """Ids of nodes that have not replied to a message in time. They only get offers if there are no other nodes."""
+        self.failing: set[int] = set()
+        """The clients in :attr:`nodes` whose last task has ended with an error."""
         self._banned: set[int] = set()
         """Ids of nodes that have sent a reply larger than any valid one. They get no more messages."""
         self._offers: dict[str, tuple[int, int]] = {}
@@ -444,6 +446,9 @@ class NodePool(Pool):
                     left.append(self._remove(sent.node, "has not replied in time and is removed"))
                 elif sent.node.id in self._banned:
                     left.append(self._remove(sent.node, "has sent a reply that is too large and is removed"))
+        if len(self.nodes) - len(self.failing) < self.settings.min_sites:
+            # A new description shows when their data are back, and costs no privacy, as a task would.
+            left += [self._remove(self.nodes[each], "has failed and must join again") for each in sorted(self.failing)]
         self._offer_clients(connected)
         return GridChanges(joined, left, ended)
 
@@ -472,6 +477,7 @@ class NodePool(Pool):
                 self.forget(task.id)
         self._backlog.busy.pop(node.id, None)  # a node that comes back may have been restarted
         self._former[node.client] = self.nodes.pop(node.client)
+        self.failing.discard(node.client)
         self._retry_at.clear()  # one of these nodes may be suitable for the client id that is free now
         return node
 
@@ -576,10 +582,12 @@ class NodePool(Pool):
                 why_lost = "interrupted"
             else:
                 why_lost = "failed"
+                self.failing.add(node.client)
             # If the text is a traceback, its last line has the message of the exception.
             error_text = one_line(lines[-1].strip()[:300]) if lines else f"error {code}"
             return TaskEnd(task.id, why_lost=why_lost, error_text=error_text)
         self._silent.discard(node.id)
+        self.failing.discard(node.client)
         try:
             if SAMPLES in (records := self.checked_content(node.id, reply).config_records):
                 samples = self._checked_samples(node.client, records[SAMPLES].get("value"))

@@ -13,8 +13,10 @@ from typing_extensions import override
 
 from fedsim.client import TensorSpec
 from fedsim.communication import Channel
+from fedsim.communication.privacy import Accountant
 from fedsim.core.event_queue import NS, Phase, to_ns
 from fedsim.federation import Clients
+from fedsim.flower.attendance import Attendance
 from fedsim.flower.failures import Failures
 from fedsim.flower.measured_devices import ConnectedClients, MeasuredSpeeds
 from fedsim.flower.node_pool import InvalidResult, NodePool, TaskEnd
@@ -51,12 +53,20 @@ def place_transfers(task: LiveTask, times: TransferTimes, training: int | None, 
     task.idle = fetched - dispatched, 0, task.upload_delay + now - complete
 
 
+def keep_to_epsilon(accountant: Accountant | None) -> None:
+    """Make ``privacy.epsilon`` the budget. The noise was chosen for a run that repeats no round and no task."""
+    if accountant is not None and (epsilon := accountant.privacy.epsilon) is not None:
+        budget = min(accountant.privacy.budget or np.inf, epsilon)
+        accountant.privacy = dataclasses.replace(accountant.privacy, budget=budget)
+
+
 class RemoteRun(Simulation):
     """The part of a :class:`~fedsim.flower.deployment.Deployment` that its tasks and evaluations use."""
 
     pool: NodePool
     connections: ConnectedClients
     speeds: MeasuredSpeeds
+    attendance: Attendance
     _start_time: float
     """The reading of the real clock at which the run's time is 0 (s)."""
 
@@ -66,7 +76,7 @@ class RemoteRun(Simulation):
 
     @abstractmethod
     def reconnect(self) -> None:
-        """After a checkpoint was restored, wait for the nodes that were connected then."""
+        """After a checkpoint was restored, wait for the nodes that were connected then; and wait for ``min_sites``."""
 
     def _update_availability(self) -> None:
         """Add an event to this instant that determines again which clients are online."""
@@ -86,6 +96,9 @@ class RemoteTasks(Lifecycle):
         self.uncounted: dict[int, int] = {}
         """The client of each task that a node gets, by task id, until the privacy accountant has counted its update."""
         self.failures = Failures()
+        self._suspended: dict[int, bool] = {}
+        """The running tasks that an outage has left without a node, by id, and whether each was sent."""
+        self._has_repeated = False
 
     @override
     def dispatch(
@@ -125,7 +138,8 @@ class RemoteTasks(Lifecycle):
         if task_end.result is None:
             kind = "client code that raised" if task_end.why_lost == "failed" else "lost tasks"
             sim.warn(f"client {task.client} has lost task {task.id}: {task_end.error_text}", kind)
-            self._stop_and_schedule_loss(task, task_end.why_lost)
+            if task.client in sim.pool.nodes or not sim.attendance.has_outage:  # otherwise see `suspend`
+                self._stop_and_schedule_loss(task, task_end.why_lost)
             if task_end.why_lost != "interrupted" and task_end.new_samples is None:
                 self.failures.add(task.client, task_end.error_text)
             return
@@ -174,6 +188,28 @@ class RemoteTasks(Lifecycle):
         if task is not None and task.status == Status.RUNNING and task.end_event is None:
             self._stop_and_schedule_loss(task, "interrupted")
 
+    def suspend(self, client: int) -> None:
+        """Keep the task of a client whose node has left during an outage, for :meth:`continue_suspended`."""
+        task = self.of_client.get(client)
+        if task is None or task.status != Status.RUNNING or task.end_event is not None or task.id in self._suspended:
+            return
+        self._suspended[task.id] = self.uncounted.pop(task.id, None) is not None
+        if self._suspended[task.id]:  # its update may have left the node
+            self.sim.channel.count_upload(client)
+            self.note_repetition()
+
+    def note_repetition(self) -> None:
+        """Record that clients get more tasks than the run's limits have planned for."""
+        self._has_repeated = True
+        if self.sim.channel.clients_add_noise:
+            keep_to_epsilon(self.sim.channel.accountant)
+
+    def continue_suspended(self) -> None:
+        """After an outage, hand the suspended tasks to the pool, and end those whose nodes have not come back."""
+        suspended, self._suspended = self._suspended, {}
+        for task in [each for each in self.of_client.values() if each.id in suspended]:
+            self._continue(task, suspended[task.id])
+
     @override
     def _why_invalid(self, result: TaskResult, spec: dict[str, TensorSpec]) -> str:
         return result.reason if isinstance(result, InvalidResult) else super()._why_invalid(result, spec)
@@ -193,7 +229,9 @@ class RemoteTasks(Lifecycle):
             is_over = sim.limits.rounds is not None and sim.round >= sim.limits.rounds
             if is_over or accountant.is_spent():  # the run ends after this instant, and the replies would cost epsilon
                 return
-        for task in tasks:
+        self._suspended |= {task.id: False for task in tasks if task.client not in sim.pool.nodes}
+        with_node = [task for task in tasks if task.client in sim.pool.nodes]
+        for task in with_node:
             chosen_by_client = sim.pool.nodes[task.client].next_steps
             if sim.strategy.clients_choose_steps and chosen_by_client >= 0:
                 task.steps = chosen_by_client
@@ -204,7 +242,7 @@ class RemoteTasks(Lifecycle):
             task.status = Status.RUNNING
             task.trains_at = task.uploads_at = task.arrives_at = NOT_YET
             self._schedule_deadline(task)
-        sim.pool.hold([task.input for task in tasks if task.input is not None])
+        sim.pool.hold([task.input for task in with_node if task.input is not None])
 
     def send(self, before_sending: Callable[[], None]) -> None:
         """Send the tasks whose nodes are free. If there are any, call ``before_sending`` first."""
@@ -225,10 +263,14 @@ class RemoteTasks(Lifecycle):
     def continue_restored(self) -> None:
         """Hand the running tasks of a checkpoint to the pool again, and end those whose nodes have not come back."""
         for task in list(self.of_client.values()):
-            if task.client not in self.sim.pool.nodes or (task.input is not None and not self._reserve_again(task)):
-                self.interrupt(task.client)
-            elif task.input is not None:
-                self.sim.pool.hold([task.input])
+            self._continue(task, was_sent=True)
+
+    def _continue(self, task: LiveTask, was_sent: bool) -> None:
+        is_repeated = was_sent and task.input is not None
+        if task.client not in self.sim.pool.nodes or (is_repeated and not self._reserve_again(task)):
+            self.interrupt(task.client)
+        elif task.input is not None:
+            self.sim.pool.hold([task.input])
 
     def _reserve_again(self, task: LiveTask) -> bool:
         """Reserve the private steps of a repeated task, which draws new noise; False if too few are left."""
@@ -243,6 +285,10 @@ class RemoteTasks(Lifecycle):
         accountant.reserve(task.client, task.steps, batch_size)
         accountant.review([task.client])
         return True
+
+    @override
+    def snapshot(self) -> dict[str, Any]:
+        return super().snapshot() | {"has_repeated": self._has_repeated}
 
     @override
     def restore(self, snapshot: dict[str, Any], rows: list[Any]) -> None:

@@ -10,7 +10,6 @@ two things must be on the disk *before* a message leaves the server:
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import hmac
 import json
 import logging
@@ -30,6 +29,7 @@ from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.core.files import read_json, sync, write
 from fedsim.flower.deployment import Deployment
 from fedsim.flower.messages import DeploymentConfig
+from fedsim.flower.remote_tasks import keep_to_epsilon
 from fedsim.runs.loading import DEPLOYMENT_FILE
 from fedsim.runs.storage.checkpoint import CheckpointSchedule
 from fedsim.runs.storage.directory import RunDirectory
@@ -171,9 +171,7 @@ def _count_recorded_releases(accountant: Accountant, path: Path) -> None:
         accountant.traced_at += added
     accountant.releases = releases
     logger.warning("privacy: %d releases after the checkpoint count, too; epsilon is %.4g", added, accountant.epsilon())
-    privacy = accountant.privacy
-    if privacy.epsilon is not None:  # the noise was chosen for a run that repeats no round
-        accountant.privacy = dataclasses.replace(privacy, budget=min(privacy.budget or np.inf, privacy.epsilon))
+    keep_to_epsilon(accountant)
 
 
 def _count_recorded_steps(accountant: ExampleAccountant, path: Path) -> None:

@@ -16,7 +16,7 @@ from flwr.serverapp import Grid, ServerApp
 
 from fedsim.configuration.assemble import Assembly, new_folder
 from fedsim.flower.app_files import use_named_code
-from fedsim.flower.deployable import check_deployable
+from fedsim.flower.deployable import check_deployable, check_settings
 from fedsim.flower.deployment import Deployment
 from fedsim.flower.messages import DeploymentConfig
 from fedsim.flower.restarts import DeploymentRecorder
@@ -110,6 +110,7 @@ def deploy(
                 assembly.problem, assembly.clients, assembly.seed, assembly.initial, resumed, strategy=assembly.strategy
             )
         check_deployable(assembly)
+        check_settings(assembly, config.settings)
         deployment = Deployment(cast(Grid, watched), assembly, config, read_clock, sleep)
         complete(deployment, assembly.out if config.resume else None)
         inherit_privacy(deployment, assembly.initial, resumed)

@@ -22,7 +22,9 @@ from fedsim.core.log import PERSONAL
 from fedsim.flower.messages import HELD_OUT, MessageError
 from fedsim.flower.pulls import Pulls
 from fedsim.flower.remote_tasks import RemoteRun
+from fedsim.flower.site_best import SiteBest
 from fedsim.problems.supervised import Supervised
+from fedsim.runs.site_records import NO_SITE_EVALUATES, named_clients
 from fedsim.simulation.evaluation import Evaluation, Moment
 from fedsim.simulation.personal_measure import PREFIXES, Columns, client_summary, personal_summary
 from fedsim.simulation.state import logger
@@ -40,7 +42,7 @@ class _Query:
     counts: dict[str, NDArray[np.int64]] = field(default_factory=dict)
     """The columns ``test_samples`` and ``validation_samples``."""
     asked: set[int] = field(default_factory=set)
-    replies: int = 0
+    replied: set[int] = field(default_factory=set)
     row: int | None = None
     """Its row in ``metrics``, once that is written."""
     has_client_columns: bool = False
@@ -51,11 +53,15 @@ class SiteEvaluation(Evaluation):
     """The evaluation of a deployment. While all nodes have parts of the server's data, it is that of a simulation."""
 
     sim: RemoteRun
+    best: SiteBest
 
     def __init__(self, sim: RemoteRun, read_clock: Callable[[], float]) -> None:
         super().__init__(sim, sim.evaluation.every, sim.evaluation.client_every, sim.evaluation.seconds)
         self.log = sim.evaluation.log  # accounts have added columns
         self.is_wanted = bool(self.client_every or sim.problem.client_parts)
+        self.best = SiteBest(self.best.metric)
+        self.with_findings: list[int] = []
+        """The clients whose data do not fit the server's."""
         self.query = _Query()
         """The newest evaluation at the nodes."""
         self._pulls = Pulls(sim.pool.grid, read_clock, sim.pool.settings.ttl_seconds)
@@ -75,6 +81,8 @@ class SiteEvaluation(Evaluation):
         """Record whether a new node can evaluate, and warn if not."""
         parts = description.config_records.get(HELD_OUT)
         self._has_examples[client] = bool(parts)
+        if has_own_data and self.every and not self.is_wanted and isinstance(self.sim.problem, Supervised):
+            self.sim.announce(NO_SITE_EVALUATES, "the server's test set")
         if self.is_wanted and not parts and (has_own_data or self.is_at_sites or not self.sim.problem.client_parts):
             reason = (
                 "this needs fedsim 0.6 at its node and at the start of the run"
@@ -147,7 +155,7 @@ class SiteEvaluation(Evaluation):
             except MessageError as error:
                 self.sim.warn(f"client {client} has not evaluated the model: {error}", "lost evaluations")
                 continue
-            query.replies += 1
+            query.replied.add(client)
             for name, value in metrics.items():
                 query.columns.setdefault(name, np.full(self.sim.clients, np.nan))[client] = value
             for part, count in counts.items():
@@ -174,7 +182,7 @@ class SiteEvaluation(Evaluation):
 
     def _summary(self, query: _Query) -> dict[str, float]:
         of_clients = client_summary(query.columns, self.sim.problem) if query.has_client_columns else {}
-        return of_clients | personal_summary(query.columns, self.sim.problem) | {"evaluated_sites": query.replies}
+        return of_clients | personal_summary(query.columns, self.sim.problem) | {"evaluated_sites": len(query.replied)}
 
     def _change_rows(self, indices: range, metrics: Mapping[str, float | None]) -> None:
         rows = self.log.rows()
@@ -196,10 +204,28 @@ class SiteEvaluation(Evaluation):
         query, followed = self.query, self.sim.problem.target_metric
         if query.moment == self._moment():
             query.row, query.has_client_columns = len(self.log), self._clients_evaluated_at == query.moment
-            metrics = {**metrics, **({"evaluated_sites": query.replies} if query.replies else {})}
+            metrics = {**metrics, **({"evaluated_sites": len(query.replied)} if query.replied else {})}
             if followed and followed[0].startswith(PERSONAL):  # limits need the column, even if no node has replied
                 metrics.setdefault(followed[0], math.nan)
+                self.best.expect(query.replied)
+                if lacking := sorted(self.best.lacking):
+                    text = (
+                        f"evaluations without {named_clients(lacking)} do not count for the best model or for stopping"
+                    )
+                    self.sim.announce(text, text)
         super().add_row(progress, metrics)
+
+    @override
+    def reached(self, target: float) -> bool:
+        return self.best.is_comparable and super().reached(target)
+
+    @override
+    def _announce_divergence(self, how: str) -> None:
+        if self.with_findings:
+            remedy = f"correct the data of {named_clients(self.with_findings)}"
+            self.sim.announce(f"the run diverges: {how}; {remedy}", "divergence")
+        else:
+            super()._announce_divergence(how)
 
     @override
     def snapshot(self) -> dict[str, Any]:

@@ -270,7 +270,8 @@ def _add_clients(sites: dict[str, Site], clients: pd.DataFrame, label: str) -> N
 
 
 def _add_results(sites: dict[str, Site], table: pd.DataFrame, metric: str, label: str, seed: str, run: Run) -> None:
-    fold, rows = fold_of(run), table["test_samples"].tolist()
+    fold = None if is_evaluated_at_sites(run) else fold_of(run)  # only the server's table has folds
+    rows = table["test_samples"].tolist()
     units, lists = list(table.get("test_groups", rows)), list(table.get(f"jackknife_{metric}", [()] * len(rows)))
     if run.setting("data.group") is not None and "test_groups" not in table:
         lists = [()] * len(rows)  # release 0.3.0 has left out rows, and not groups

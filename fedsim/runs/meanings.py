@@ -6,8 +6,13 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Protocol
 
+from fedsim.runs.site_records import site_records
+
 TEST_SET, CLIENTS_TEST = "the test set", "the clients' test examples"
 DIFFERENT = "different examples"
+
+TEST_CAVEAT = "test_caveat"
+"""The key of a summary with the warning that the initial model may have been trained on the test rows."""
 
 _COLUMN = re.compile(
     r"(?P<of>personal_|(own_)?client_|nodes_|average_(?!precision)|train_)?(?P<val>val_)?(?P<name>.*?)(_std|_worst)?"
@@ -36,6 +41,11 @@ def has_private_layers(run: _Run) -> bool:
 def is_evaluated_at_sites(run: _Run) -> bool:
     """Return whether the nodes of a deployment have measured the metrics of clients, on data of their own."""
     return bool(run.summary.get("evaluated_at_sites"))
+
+
+def has_data_at_sites(run: _Run) -> bool:
+    """Return whether nodes of a deployment have trained on their own data, which may include the server's test rows."""
+    return is_evaluated_at_sites(run) or any(each.own_data for each in site_records(run.summary))
 
 
 def examples_in(metric: str, run: _Run) -> str | None:
@@ -73,7 +83,7 @@ def metric_title(metric: str, runs: Iterable[_Run], name: str | None = None) -> 
     """Return a text such as ``accuracy on the test set``; ``name`` replaces the name of the column in it."""
     runs = list(runs)
     examples = examples_of(metric, runs)
-    if examples in (TEST_SET, "the validation set") and any(map(is_evaluated_at_sites, runs)):
+    if examples in (TEST_SET, "the validation set") and any(map(has_data_at_sites, runs)):
         examples = examples.replace("the", "the server's", 1)
     # The prefix would be read as Flower's nodes. A name that quotes the column keeps it.
     title = re.sub("^nodes_", "peers' ", metric) if name is None else re.sub("^nodes ", "peers' ", name)

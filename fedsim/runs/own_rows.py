@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
@@ -41,20 +42,32 @@ def has_sites(run: Run) -> bool:
 def have_client_test(runs: Iterable[Run], metric: str) -> bool:
     """Return whether all runs with sites have a metric on the rows of ``problem.client_test``, and no folds."""
     return all(
-        "test_samples" in run.clients
-        and metric in run.clients
-        and "folds" not in run.summary
-        # With 0, simulated clients are tested on their rows of the test set.
-        and (run.setting("problem.client_test") != 0 or is_evaluated_at_sites(run))
+        is_evaluated_at_sites(run)
+        or (
+            "test_samples" in run.clients
+            and metric in run.clients
+            and "folds" not in run.summary
+            and run.setting("problem.client_test") != 0  # with 0, clients are tested on their rows of the test set
+        )
         for run in runs
         if has_sites(run)
     )
 
 
+def only_validates(run: Run) -> bool:
+    """Return whether the sites of a complete deployment have held out validation rows, but no test rows."""
+    return is_evaluated_at_sites(run) and "test_samples" not in run.clients
+
+
 def own_results(run: Run, metric: str, is_client_test: bool) -> pd.DataFrame | None:
     """Return a row for each client of a run with sites, with the final metric on its own rows; None without one."""
-    if is_client_test:  # releases before 0.3.0 have no personal_NAME
+    if is_client_test or is_evaluated_at_sites(run):  # releases before 0.3.0 have no personal_NAME
         clients = run.clients
+        if only_validates(run):
+            clients = clients.rename(columns=lambda name: re.sub("^(own_)?val_", r"\1", name))
+            clients = clients.rename(columns={"validation_samples": "test_samples"})
+        if metric not in clients:
+            return None
         return clients.assign(**{metric: clients.get(f"own_{metric}", clients[metric]).fillna(clients[metric])})
     return run.sites[run.sites["client"] >= 0] if metric in run.sites else None
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -20,7 +20,7 @@ from fedsim.legacy.group_settings import NameWithSettings, SettingsWithName
 from fedsim.runs.cells import run_html
 from fedsim.runs.choice_names import chosen_name
 from fedsim.runs.guarantee import Guarantee, guarantee_of
-from fedsim.runs.meanings import has_private_layers, metric_title
+from fedsim.runs.meanings import has_data_at_sites, has_private_layers, is_evaluated_at_sites, metric_title
 from fedsim.runs.parts import EXECUTION_KEYS
 from fedsim.runs.settings import (
     find_setting,
@@ -31,6 +31,14 @@ from fedsim.runs.settings import (
     recorded_attributes,
     settings_view,
     with_infinities,
+)
+from fedsim.runs.site_records import (
+    IF_NOT_TRAINED,
+    MOST_SITES,
+    SiteRecord,
+    evaluated_sites,
+    named_clients,
+    site_records,
 )
 from fedsim.runs.within_sites import far_lower_within_sites
 
@@ -323,11 +331,7 @@ class Run:
             if cost.column in summary:
                 parts.append(cost.text.format(value=summary[cost.column], millions=summary[cost.column] / 1e6))
         main = main_metric(summary["metrics"])
-        # With private layers the two are equal.
-        for name in (main,) if has_private_layers(self) else (main, f"{PERSONAL}{main}"):
-            if name is not None and name in summary["metrics"]:
-                value = summary["metrics"][name]
-                parts.append(metric_title(name, [self], f"{name} {'not finite' if value is None else f'{value:.4g}'}"))
+        parts += [*_metric_parts(self, main), *_site_parts(site_records(summary))]
         if (within := far_lower_within_sites(self, str(main))) is not None:
             parts.append(f"WITHIN SITES ONLY {main} {within:.4g} (median)")
         if main != "entity_f1" and (entities := summary["metrics"].get("entity_f1")) is not None:
@@ -338,7 +342,9 @@ class Run:
             which = one_line(str(missed[0])) if len(missed) == 1 else f"{len(missed)} classes"
             parts.append(f"NEVER PREDICTS {which} (share of the majority {summary['majority_share']:.4g})")
         if (best := summary.get("best")) and best["round"] != summary["round"]:
-            parts.append(f"best {best['metric']} in round {best['round']}")
+            sites = summary.get("sites_of_best", ())
+            only = f" (at {named_clients(map(int, sites))})" if 0 < len(sites) < len(site_records(summary)) else ""
+            parts.append(f"best {best['metric']} in round {best['round']}{only}")
         if summary.get("diverged"):
             parts.append("DIVERGED")
         if self.guarantee is not None:
@@ -359,6 +365,34 @@ class Run:
         table = self.in_memory[name] if name in self.in_memory else read_table(self._file(f"{name}.parquet"))
         frame: pd.DataFrame = table.to_pandas()
         return frame
+
+
+def _metric_parts(run: Run, main: str | None) -> Iterator[str]:
+    """Yield the main metric and its personal measure for :meth:`Run.describe`. The number of real sites comes first."""
+    metrics, personal = run.summary["metrics"], f"{PERSONAL}{main}"
+    notes = {main: IF_NOT_TRAINED if has_data_at_sites(run) and "data_use" in run.manifest else ""}
+    if is_evaluated_at_sites(run):
+        notes = {personal if personal in metrics else f"{PERSONAL}val_{main}": evaluated_sites(run.summary), **notes}
+    elif not has_private_layers(run):  # with private layers the two are equal
+        notes[personal] = ""
+    for name, note in notes.items():
+        if name is not None and name in metrics:
+            value = "not finite" if metrics[name] is None else f"{metrics[name]:.4g}"
+            yield metric_title(name, [run], f"{name} {value}") + (f" ({note})" if note else "")
+
+
+def _site_parts(sites: list[SiteRecord]) -> Iterator[str]:
+    """Yield the updates, absences and findings of a deployment's sites for :meth:`Run.describe`."""
+    updates, absent = [each.updates for each in sites], [each for each in sites if each.absences]
+    if any(updates):
+        is_short = len(sites) <= MOST_SITES
+        yield f"updates by site {'/'.join(map(str, updates)) if is_short else f'{min(updates)} to {max(updates)}'}"
+    if len(absent) > MOST_SITES:
+        yield f"{len(absent)} sites absent for up to {format_seconds(max(each.absent_seconds for each in absent))}"
+    else:
+        yield from (f"client {each.client} absent for {format_seconds(each.absent_seconds)}" for each in absent)
+    if doubtful := [each.client for each in sites if each.findings]:
+        yield f"FINDINGS IN THE DATA of {named_clients(doubtful)}, see run.log"
 
 
 def preset_values(choices: Any) -> dict[str, str]:

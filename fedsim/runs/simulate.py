@@ -358,7 +358,8 @@ def run_recorded(
         except Interrupted as interruption:
             raise Interrupted(recorder.interrupt(sim), interruption.signal) from None
         except PoolLostError as error:
-            raise SimulationError(recorder.interrupt(sim, f"{error}: stopped", override=" pool=inline")) from None
+            other_pool = " pool=inline" if sim.clock == "virtual" else ""
+            raise SimulationError(recorder.interrupt(sim, f"{error}: stopped", other_pool)) from None
         except BaseException as error:
             recorder.fail(sim, error)
             raise

@@ -248,6 +248,12 @@ class Synchronous(Strategy, ABC):
             self._end_round(fed)
             self._begin_round(fed)
 
+    def _fedsim_drop_lost_round(self) -> bool:
+        """Let a round whose tasks have all ended without an update not count, and return whether this is one."""
+        if is_lost := self._running and not (self._awaited or self._replies or self.publishes_noise_alone):
+            self._running = False
+        return is_lost
+
     def _end_round(self, fed: Federation) -> None:
         """End the current round, if there is one, and publish the result of :meth:`aggregate` or noise alone."""
         if self._running:

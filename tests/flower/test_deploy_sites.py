@@ -11,6 +11,7 @@ from pathlib import Path
 
 import numpy as np
 import pandas as pd
+import psutil
 import pytest
 import torch
 from support.machines import Machines
@@ -55,11 +56,11 @@ TUNED = "data=table data.path=test.csv partition=iid model=net strategy=ours cli
 DEPLOY = "fedsim deploy tuned --app . deployment.node_data=own"
 
 
-def write_table(path: Path, rows: int, is_flipped: bool = False) -> None:
+def write_table(path: Path, rows: int, is_flipped: bool = False, unit: float = 1.0) -> None:
     x = np.random.default_rng(rows).normal(size=(rows, 2))
     path.parent.mkdir(parents=True, exist_ok=True)
     labels = ((x[:, 0] > x[:, 1]) ^ is_flipped).astype(int)
-    pd.DataFrame({"a": x[:, 0], "b": x[:, 1], "label": labels}).to_csv(path, index=False)
+    pd.DataFrame({"a": x[:, 0], "b": unit * x[:, 1], "label": labels}).to_csv(path, index=False)
 
 
 def accuracy(model: dict[str, torch.Tensor], path: Path) -> float:
@@ -78,7 +79,7 @@ def until_logged(machines: Machines, out: str, text: str) -> None:
     machines.until(lambda: Path(out, "run.log").exists() and text in Path(out, "run.log").read_text())
 
 
-def test_a_federation_serves_two_runs_with_a_late_site_a_restart_and_a_stop(
+def test_a_federation_serves_two_runs_with_a_late_site_an_outage_another_unit_and_a_stop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sites, (port,) = [tmp_path / f"node-{node}" for node in range(3)], free_ports(1)
@@ -119,7 +120,9 @@ def test_a_federation_serves_two_runs_with_a_late_site_a_restart_and_a_stop(
         assert expected[2] < 0.5 < expected[0]
 
         # The updates of this model are above the superlink's --largest-reply.
-        typed(machines, f"{DEPLOY} model.width=50000 local.lr=0.0001 rounds=2 out=second")
+        required = "deployment.min_sites=3 deployment.outage_seconds=300"
+        typed(machines, f"{DEPLOY} model.width=50000 local.lr=0.000001 rounds=2 {required} out=second")
+        write_table(sites[0] / "own/train.csv", 100, unit=88.4)
         (sites[1] / "hold").touch()
         nodes[2].popen.kill()
         nodes[2].popen.wait()
@@ -131,11 +134,28 @@ def test_a_federation_serves_two_runs_with_a_late_site_a_restart_and_a_stop(
         until_logged(machines, "second", "and saved; continue with")
         (sites[1] / "hold").unlink()
         machines.until(lambda: not in_use(Path("second")))
-        typed(machines, "fedsim resume second")
+
+        # A site is switched off in the middle of a task.
+        (sites[2] / "hold").touch()
+        resumed = machines.on_server("fedsim", "resume", "second")
+        machines.until((sites[2] / "held").exists)
+        for each in [node := psutil.Process(nodes[2].popen.pid), *node.children(recursive=True)]:
+            each.kill()
+        machines.shorten_patience(2, nodes[2])
+        until_logged(machines, "second", "the run waits up to 300 s for client 2")
+        (sites[2] / "hold").unlink()
+        nodes[2] = machines.start_node(2, port)
+        machines.succeeds(resumed)
         assert [each.status for each in nodes] == [None] * 3
 
     assert fedsim.load("second").events.query("outcome == 'applied'").groupby("client").size().tolist() == [2, 2, 2]
     assert not re.search("lost its state|another version|failed", Path("second/run.log").read_text())
+    records = fedsim.load("second").summary["sites"]
+    assert [(each["absences"], len(each["findings"])) for each in records] == [(0, 1), (0, 0), (1, 0)]
+    assert "client 0: values in column b are far outside" in started.log.read_text()
+    assert "such as" in nodes[0].log.read_text()
+    assert "such as" not in started.log.read_text() + Path("second/run.log").read_text()
+    assert not any(each["findings"] or each["unchecked"] for each in first.summary["sites"])
     for site in sites:
         received = {path.name for path in (site / "home/apps").rglob("*") if path.is_file() and path.suffix != ".pyc"}
         assert received - {"CONTENT"} == {"pyproject.toml", "ours.py", "site_app.py"}

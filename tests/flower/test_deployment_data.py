@@ -113,7 +113,7 @@ def test_a_node_needs_no_trace_of_the_server(tmp_path):
         (None, "this node has no such file; give it data of its own"),
         ("missing.csv", "missing.csv: this node has no such file or folder"),
         ("no_age.csv", "age"),
-        ("other_class.csv", "maybe"),
+        ("other_class.csv", "column sick are none of the server's classes"),
     ],
 )
 def test_a_node_whose_data_do_not_fit_is_rejected_with_the_reason(tmp_path, own, reason):

@@ -140,7 +140,7 @@ def test_a_run_whose_nodes_are_all_gone_says_so(tmp_path):
     grid = grid_of(tmp_path, "rounds=100", "local.steps=10", speeds=(0.1, 0.1, 0.1), wait_seconds=5.0)
     for node in (1000, 1001, 1002):
         grid.clock.later(2.5, lambda node=node: grid.remove(node))
-    with pytest.raises(SimulationError, match=r"nothing has happened for 5 s at .* s of wall time, .* 0 of 3 clients"):
+    with pytest.raises(SimulationError, match=r"waited 5 s .* for clients 0, 1 and 2 .* saved; continue with"):
         deployed(grid)
 
 

@@ -196,6 +196,15 @@ def _kept_first_weights(run: Run) -> bool:
     return bool(stores) and (_had_data_at_nodes(run) or (run.finished and "node" in run.clients))
 
 
+def _compared_other_sites(run: Run) -> bool:
+    return run.setting("problem.monitor") == "personal" and run.metrics["evaluated_sites"].nunique() > 1
+
+
+def _counted_lost_rounds(run: Run) -> bool:
+    has_losses = run.clock == "wall" and "flower" not in run.config and {"failed", "interrupted"} & run.outcomes.keys()
+    return bool(has_losses) and run.summary["round"] > run.summary["version"]
+
+
 def _had_other_prompts(run: Run) -> bool:
     """Return whether answers were trained with a chat template that writes reasoning blocks or the date."""
     file = run.path and run.path / "pretrained/chat_template.jinja"
@@ -395,6 +404,8 @@ CORRECTIONS = (
         "files of partitions, graphs and devices were matched by position, which is wrong if they have the same names "
         "in another order",
     ),
+    CorrectedResult("0.7.0", _compared_other_sites, "the best model and early stopping compared means of other sites"),
+    CorrectedResult("0.7.0", _counted_lost_rounds, "a deployment counted rounds in which all tasks had failed"),
 )  # fmt: skip
 
 
