@@ -19,6 +19,7 @@ from fedsim.data.encoding import EARLIER, IN_ORDER, Encoding
 from fedsim.data.files import Femnist, ImageFolder, Leaf, NpzFile, TableFile
 from fedsim.data.findings import Findings
 from fedsim.data.folds import Tested
+from fedsim.data.hashing import content_sha256
 from fedsim.data.images import Embedded
 from fedsim.data.overview import overview
 from fedsim.data.partitions import Dirichlet, DisjointSpread, FlwrDatasets, Iid, LabelTable, Natural, Partition, Spread
@@ -75,6 +76,7 @@ class LabelledProblem(Problem):
     _findings: Findings | None = None
     _data_use = DataUse()
     _fedsim_examples: str | None = None
+    _fedsim_labels: str | None = None
     labels: NDArray[np.int64]
     outputs: int
     spread: Spread
@@ -122,6 +124,8 @@ class LabelledProblem(Problem):
         self._data_use, self._data_remarks = self._describe_use(data), ()
         if is_users or not is_fedsim(type(self.data).__module__):
             self._fedsim_examples = examples_sha256(data)
+            # One text, because the hash of a user's problem includes all attributes but single values.
+            self._fedsim_labels = f"{content_sha256(data.train_y)} {content_sha256(data.test_y)}"
             self._data_remarks = (*overview(data), *self._data_use.lines)
             self._new_remarks += self._data_use.lines if is_users else self._data_remarks
         self._findings = None

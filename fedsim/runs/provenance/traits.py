@@ -25,6 +25,9 @@ from fedsim.runs.settings import ATTRIBUTES, flat_settings, is_from_python, sett
 from fedsim.simulation.engine import Simulation
 from fedsim.strategy import Reference
 
+LABELS = "labels_sha256"
+"""Key of a manifest: hashes that show whether a user's training and test examples have changed, with any encoding."""
+
 
 def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
     """Return entries of a manifest.
@@ -32,7 +35,7 @@ def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
     They are ``unused``, the settings and groups without effect; ``method``, the name of the strategy's class;
     ``reference``, which is ``pooled``, ``separate`` or None; ``known_solution``; ``attributes``; ``hub_commit``;
     ``initial_privacy``; ``gradients_per_step``, which is None unless it holds for all tasks; ``step_terms``;
-    ``data_use``; ``examples_sha256``; and for a module from Python a hash of its layers.
+    ``data_use``; ``examples_sha256``; ``labels_sha256``; and for a module from Python a hash of its layers.
     """
     owners = [
         sim.system,
@@ -55,6 +58,8 @@ def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
         traits["data_use"] = entry
     if isinstance(sim.problem, LabelledProblem) and (examples := sim.problem._fedsim_examples):
         traits[EXAMPLES] = examples
+    if isinstance(sim.problem, LabelledProblem) and (labels := sim.problem._fedsim_labels):
+        traits[LABELS] = labels.split()
     if sim.clock == "virtual":  # the objects of a deployment have the secret seed of its noise
         with contextlib.suppress(Exception):  # a user's objects may contain anything, such as each other
             traits[ATTRIBUTES] = _attributes(sim, config)
