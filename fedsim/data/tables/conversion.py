@@ -95,7 +95,8 @@ class Conversion:
             admit_lacking_columns(table, labels, roles)
         inputs, values = (self._fitted if given is None else self._given)(tables, labels, split.train)
         findings = split_findings(tables, roles, split, labels, [each.name for each in inputs.features])
-        findings = replace(findings, misfits=given and tuple(each for table in tables for each in table.misfits))
+        if given is not None:
+            findings = replace(findings, misfits=tuple(each for table in tables for each in table.misfits))
         values = [
             [column[split.train] for column in values[0]],
             [_test_rows(columns, split) for columns in zip(*values, strict=True)],
