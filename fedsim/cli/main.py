@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.cli import deploy_flags
-from fedsim.cli.report_flags import add_figure_flags
+from fedsim.cli.report_flags import TABLE_HELP, add_figure_flags, add_table_flags
 from fedsim.core import __version__
 from fedsim.core.checks import check_path
 from fedsim.core.errors import ConfigError, FedsimError, Interrupted, one_line, user_frames, user_traceback
@@ -342,6 +342,7 @@ def _add_compare(commands: argparse._SubParsersAction[_Parser]) -> None:
     compare.add_argument("--trust", action="store_true", help="run the code that the study names, such as a strategy")
     compare.add_argument("--allow-changes", action="store_true", help="continue runs although code has changed")
     compare.add_argument("--format", help="print all tables instead of the verdict, as for fedsim report")
+    compare.add_argument("--table", action="store_true", help=TABLE_HELP)
     compare.add_argument("-v", "--verbose", action="store_true", help="print a line per run, and the chosen values")
     compare.add_argument("--html", action="store_true", help="also write report.html, a page with tables and figures")
     compare.add_argument("--overwrite", action="store_true", help="also replace files that fedsim has not written")
@@ -407,6 +408,7 @@ def _add_report(commands: argparse._SubParsersAction[_Parser]) -> None:
     report.add_argument(
         "--by", help="criterion of --best: final (default), late (the last fifth), best, mean, or time to target"
     )
+    add_table_flags(report)
     add_figure_flags(report)
     report.add_argument("--overwrite", action="store_true", help=OVERWRITE)
     report.add_argument("--html", action="store_true", help="also write report.html, a page with tables and figures")

@@ -1,4 +1,4 @@
-"""The flags that ``fedsim report`` and ``fedsim plot`` share: labels of groups, and the look of figures."""
+"""The flags of ``fedsim report`` and ``fedsim plot`` for labels of groups, and for the look of tables and figures."""
 
 from __future__ import annotations
 
@@ -7,6 +7,18 @@ import re
 from typing import Any
 
 from typing_extensions import override
+
+TABLE_HELP = "instead of the verdict, a table of methods by settings with mean and standard deviation"
+
+
+def add_table_flags(parser: argparse.ArgumentParser) -> None:
+    """Add the flags for ``Report.table``."""
+    parser.add_argument("--table", action="store_true", help=TABLE_HELP)
+    parser.add_argument("--columns", metavar="KEY,...", help="settings in the columns of --table (data,partition)")
+    parser.add_argument(
+        "--value",
+        help="for --table: late (mean over the last fifth of a run; default), final, or best on validation data",
+    )
 
 
 def add_figure_flags(parser: argparse.ArgumentParser) -> None:

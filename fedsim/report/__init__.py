@@ -6,6 +6,7 @@ group needs to reach a *target*, such as an accuracy of 0.8.
 ``command`` is the command, ``making`` makes a report, ``result`` is one, and ``comparison`` has the numbers. ``tables``
 turns them into readable tables, which ``terminal``, ``formats`` (Markdown, CSV), ``latex`` and ``page`` (HTML) write.
 ``paper`` and ``figures`` make what a paper prints, and ``scenarios`` joins the reports of the cases of a study.
+``results_table`` is the table with standard deviations, for which ``pivot`` arranges the groups of a sweep.
 ``ablation`` tests the values of a varied setting. ``base`` prints and writes both kinds of reports.
 ``measures`` ranks the groups, ``verdict`` says the result in sentences, and ``overview`` shows it in one short table.
 The report by site has its numbers in ``site_results`` and ``site_statistics``, and its texts in ``site_verdict`` and
@@ -18,6 +19,7 @@ from fedsim.report.latex import as_latex
 from fedsim.report.making import make_report
 from fedsim.report.page import as_page
 from fedsim.report.result import Report
+from fedsim.report.results_table import ResultsTable
 from fedsim.report.scenarios import ScenarioReport
 from fedsim.report.sites import SiteReport
 from fedsim.report.tables import TextTable, heading, text_tables
@@ -25,6 +27,7 @@ from fedsim.report.terminal import print_rich, printable
 
 __all__ = [
     "Report",
+    "ResultsTable",
     "ScenarioReport",
     "SiteReport",
     "TextTable",

@@ -22,16 +22,16 @@ from fedsim.plots.text import fitted, literal
 from fedsim.report.claim_texts import CLAIMS_FILE, claim_paragraphs, claim_tables, claims_csv
 from fedsim.report.claims import ClaimResult
 from fedsim.report.figures import Panel, save_both
+from fedsim.report.formats import FORMATS as FORMATS
 from fedsim.report.formats import as_markdown, markdown_lists
 from fedsim.report.latex import PaperTable, as_paper_latex
 from fedsim.report.page import Head
 from fedsim.report.paper import Outcome, paper_tables
+from fedsim.report.results_table import ResultsTable, results_table
 from fedsim.report.sites import SITE_FILES
 from fedsim.report.tables import TextTable
 from fedsim.report.terminal import as_text, paragraphs_text, print_rich, printable
 from fedsim.runs.grouping.cases import study_name
-
-FORMATS = ("rich", "markdown", "csv", "latex")
 
 RANKING_FILE, TABLE_FILE = "report_ranking.csv", "report_table.tex"
 
@@ -155,6 +155,29 @@ class BaseReport(ABC):
 
     def _with_warnings(self, table: TextTable) -> TextTable:
         return replace(table, notes=[*table.notes, *(f"Warning: {line}" for line in self.warnings)])
+
+    def table(
+        self,
+        columns: str | Sequence[str] | None = None,
+        *,
+        value: str | None = None,
+        headings: Mapping[Any, str] | None = None,
+    ) -> ResultsTable:
+        """Return methods in rows and settings in columns, with mean ± standard deviation; accuracies in percent.
+
+        Args:
+            columns: the settings whose values are the columns, such as ``partition.alpha``; default: the scenarios and
+                the varied setting of a study, or else the data and the partition.
+            value: the number of each run: ``late``, the mean over its last fifth (default); ``final``; or ``best``, at
+                the best validation value.
+            headings: other texts for columns or their setting, such as ``{"iid": "IID"}``.
+
+        Raises:
+            ConfigError: if the runs do not differ in one of ``columns``, or have no metric.
+        """
+        keys = [key.strip() for key in columns.split(",") if key] if isinstance(columns, str) else columns
+        texts = {str(name): str(text) for name, text in (headings or {}).items()}
+        return results_table(self._outcomes, keys, value, texts, self.warnings)
 
     def print(self, format: str | None = None) -> None:
         """Print the verdict and one table; or all tables, in one of the formats of :meth:`text`."""

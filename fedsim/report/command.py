@@ -16,12 +16,15 @@ from fedsim.report.base import FORMATS, TABLE_FILE, file_names
 from fedsim.report.figures import FIGURE_FILES
 from fedsim.report.making import make_report
 from fedsim.report.result import Report
+from fedsim.report.results_table import STD_FILES, ResultsTable
 from fedsim.report.scenarios import study_figure
+from fedsim.report.tables import TextTable
 from fedsim.report.terminal import printable
 from fedsim.runs import print_warning
 from fedsim.runs.grouping.cases import has_scenarios, lists_cases
 from fedsim.runs.grouping.groups import Groups, Labels, as_groups, common_folder, prefer_finished
 from fedsim.runs.grouping.study_record import StudyRecord
+from fedsim.runs.loading import Warn
 
 
 def main(
@@ -39,6 +42,9 @@ def main(
     best: Sequence[str] | None = None,
     by: str | None = None,
     in_a_row: int | None = None,
+    table: bool = False,
+    columns: str | None = None,
+    value: str | None = None,
     **options: Unpack[CommandOptions],
 ) -> int:
     """Print the verdict on the runs in ``directories``, and write it to files with all tables and a figure.
@@ -54,6 +60,7 @@ def main(
         overwrite: also replace files that the user has written or changed. Reports of fedsim are always replaced.
         best: tuned settings, such as ``local.lr``. Only the groups with their best values are reported.
         by: what ``best`` goes by, see :data:`~fedsim.report.choice.CRITERIA`.
+        table: print :meth:`Report.table` instead, and also write it. Its ``columns`` and ``value`` imply this.
         options: the band, limits and scales of the axes, and the looks of methods.
 
     Returns:
@@ -85,40 +92,69 @@ def main(
     if has_cases and folder is not None:
         check_outputs(folder, FIGURE_FILES, overwrite)
     groups: Groups = {}
-    tried = []
+    tried: list[TextTable] = []
     if best:
         if has_cases:
             raise ConfigError(f"best={best[0]}: the study has chosen its settings in each scenario; leave it out")
-        from fedsim.report.best import keep_best  # imports torch, which takes seconds
-        from fedsim.report.choice import choice_table, criterion_for
-
         for line in StudyRecord.read(Path(directories[0])).warnings if is_study else ():
             warn(line)
-        groups = as_groups(directories, warn)
-        runs = [run for each in prefer_finished(groups).values() for run in each]
         level = target[0] if isinstance(target, Sequence) else target
-        criterion = criterion_for(runs, by or "final", metric, better, level, warn, in_a_row or 1)
-        groups, choices = keep_best(groups, ",".join(best).split(","), criterion, warn)
-        tried = [choice_table(choices)] if choices else []
+        groups, tried = _best(
+            as_groups(directories, warn),
+            best,
+            warn,
+            by=by or "final",
+            metric=metric,
+            better=better,
+            level=level,
+            in_a_row=in_a_row or 1,
+        )
     make = partial(
         make_report, target=target, metric=metric, baseline=baseline, better=better, labels=labels, in_a_row=in_a_row
     )
     printed = report = make(groups or directories, warnings=warnings, extra_tables=tried)
-    if format is not None and is_study and not (has_cases or best or report.claims):
+    usual = report.table(columns, value=value) if table or (columns, value) != (None, None) else None
+    if format is not None and is_study and not (usual or has_cases or best or report.claims):
         # Programs read this output, which has never had the target and the baseline of a study without claims.
         printed = make(as_groups(directories, warnings.append), warnings=warnings, warn=lambda _: None)
         if printed.tables != report.tables:
             print_warning(f"format={format}: prints tables without the study's target and baseline; files have them")
-    printed.print(format)
+    if usual:
+        show_table(usual, format, folder, overwrite)
+    else:
+        printed.print(format)
     if folder is None:
         message = "no figure: the runs have no common folder; name a folder with --out"
     else:
         if is_study and not best:
             drawn = study_figure(report, report._with_stated(drawn))
-        message = _write(report, folder, html, format == "latex", overwrite, drawn)
+        message = _write(report, folder, html, format == "latex" and not usual, overwrite, drawn)
+        message = table_files(folder) if usual else message
     # With the formats for other programs, standard output contains only the tables.
     print(printable(message), file=sys.stdout if format in (None, "rich") else sys.stderr)
     return 0
+
+
+def _best(groups: Groups, keys: Sequence[str], warn: Warn, **criterion: Any) -> tuple[Groups, list[TextTable]]:
+    """Return the groups with the best values of some settings, and the table of all that were tried."""
+    from fedsim.report.best import keep_best  # imports torch, which takes seconds
+    from fedsim.report.choice import choice_table, criterion_for
+
+    runs = [run for each in prefer_finished(groups).values() for run in each]
+    kept, choices = keep_best(groups, ",".join(keys).split(","), criterion_for(runs, warn=warn, **criterion), warn)
+    return kept, [choice_table(choices)] if choices else []
+
+
+def show_table(table: ResultsTable, format: str | None, folder: Path | None, overwrite: bool) -> None:
+    """Write the table with standard deviations if there is a folder, and print it."""
+    if folder is not None:
+        table.write(folder, overwrite=overwrite)
+    sys.stdout.write(printable(table.text(format or "rich")))
+
+
+def table_files(folder: Path) -> str:
+    """Return the line that names the files of :func:`show_table`."""
+    return f"table: {folder / STD_FILES['latex']} (also .md, .csv)"
 
 
 def _write(report: Report, folder: Path, html: bool, latex: bool, overwrite: bool, drawn: dict[str, Any]) -> str:

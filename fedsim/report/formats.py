@@ -27,6 +27,8 @@ from fedsim.runs.grouping.groups import Interval
 from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.reference import is_reference
 
+FORMATS = ("rich", "markdown", "csv", "latex")
+
 MARKUP = re.compile(r"\\(?=[^\w\s])|\\(?=_|$)|\||&(?=#?\w+;)|](?=[(\[])|(?<![^\W_])_|_(?![^\W_])")
 """Characters that Markdown would read as markup. An underscore within a word, as in ``buffer_size``, is none."""
 
@@ -53,18 +55,22 @@ def as_markdown(tables: Sequence[TextTable], verdict: Sequence[str] = ()) -> str
     """Return tables as Markdown with aligned columns, after a paragraph with the sentences of a ``verdict``."""
     texts = [_markdown_line(" ".join(verdict)) + "\n"] if verdict else []
     for table in tables:
-        rows = [[_markdown_text(text) for text in row] for row in [table.columns, *table.rows]]
-        first_width, *widths = (max(3, *map(len, column)) for column in zip(*rows, strict=True))
-        aligned = [
-            [first.ljust(first_width), *(text.rjust(width) for text, width in zip(others, widths, strict=True))]
-            for first, *others in rows
-        ]
-        # The line below the names of the columns. Its colons tell Markdown how the columns are aligned.
-        aligned.insert(1, [":" + "-" * (first_width - 1), *("-" * (width - 1) + ":" for width in widths)])
-        lines = [f"| {' | '.join(row)} |" for row in aligned]
+        lines = markdown_rows([[_markdown_text(text) for text in row] for row in [table.columns, *table.rows]])
         lines += ["\n" + _markdown_line(note) for note in table.notes]
         texts.append("\n".join([_markdown_line(table.heading), "", *lines]) + "\n")
     return "\n".join(texts)
+
+
+def markdown_rows(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Return the lines of a table, given its head and its rows as Markdown."""
+    first_width, *widths = (max(3, *map(len, column)) for column in zip(*rows, strict=True))
+    aligned = [
+        [first.ljust(first_width), *(text.rjust(width) for text, width in zip(others, widths, strict=True))]
+        for first, *others in rows
+    ]
+    # The line below the names of the columns. Its colons tell Markdown how the columns are aligned.
+    aligned.insert(1, [":" + "-" * (first_width - 1), *("-" * (width - 1) + ":" for width in widths)])
+    return [f"| {' | '.join(row)} |" for row in aligned]
 
 
 def markdown_lists(paragraphs: Sequence[Sequence[str]]) -> str:

@@ -25,6 +25,7 @@ from fedsim.core.shell import override
 from fedsim.pool.job import planning_for_cluster
 from fedsim.report import printable
 from fedsim.report.base import FORMATS, TABLE_FILE
+from fedsim.report.command import show_table, table_files
 from fedsim.report.figures import FIGURE_FILES
 from fedsim.studies.classes import with_classes
 from fedsim.studies.cluster import ClusterLaunch
@@ -138,7 +139,7 @@ def compare(
     return result
 
 
-def main(study: str, overrides: Sequence[str], format: str | None = None, **options: Any) -> int:
+def main(study: str, overrides: Sequence[str], format: str | None = None, table: bool = False, **options: Any) -> int:
     """Run ``fedsim compare`` with the ``options`` of :func:`compare`. Return 1 if a run has failed, else 0."""
     if format is not None:
         check_choice("format", format, FORMATS)
@@ -146,6 +147,10 @@ def main(study: str, overrides: Sequence[str], format: str | None = None, **opti
     messages = sys.stdout if format in (None, "rich") else sys.stderr
     with contextlib.redirect_stdout(messages):
         result = compare(study, *overrides, **options)
+    if table:
+        show_table(result.report.table(), format, result.path, options.get("overwrite", False))
+        print(printable(table_files(result.path)), file=messages)
+        return 1 if result.failed else 0
     result.report.print(format)
     figures = [name for name in (*FIGURE_FILES, "report_sites.png") if name.endswith(".png")]
     figures = [name for name in figures if (result.path / name).exists()]

@@ -1,0 +1,201 @@
+"""The usual table of a paper: methods in rows, settings in columns, and mean ± standard deviation over seeds."""
+
+from __future__ import annotations
+
+import csv
+import io
+import math
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from fedsim.core.checks import check_choice, suggest
+from fedsim.core.errors import ConfigError
+from fedsim.core.outputs import check_outputs, output
+from fedsim.plots.names import shown_label
+from fedsim.report.comparison import _results
+from fedsim.report.formats import FORMATS, _inert, _inert_value, _markdown_line, _markdown_text, _raw, markdown_rows
+from fedsim.report.latex import Cell, PaperTable, as_paper_latex
+from fedsim.report.measures import OWN, _samples
+from fedsim.report.overview import LAST_FIFTH
+from fedsim.report.page import _html_tables
+from fedsim.report.paper import _BOLD, Outcome, _capital, as_text_table
+from fedsim.report.pivot import pivot
+from fedsim.report.tables import NONE
+from fedsim.report.terminal import print_verdict
+from fedsim.runs.grouping.cases import study_name
+from fedsim.runs.grouping.groups import prefer_finished
+from fedsim.runs.grouping.paired import Sample, Value
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+__all__: list[str] = []
+
+VALUES = ("late", "final", "best")
+
+STD_FILES = {"latex": "report_std.tex", "markdown": "report_std.md", "csv": "report_std.csv"}
+
+
+class _Entry(NamedTuple):
+    method: str
+    column: str
+    mean: float
+    std: float
+    seeds: int
+    cell: Cell
+
+
+@dataclass(frozen=True, repr=False)
+class ResultsTable:
+    """Mean ± sample standard deviation over seeds, as ``report.table()`` returns it. A notebook shows it."""
+
+    _entries: Sequence[_Entry]
+    _table: PaperTable
+    _warnings: Sequence[str]
+    _study: str
+
+    @property
+    def frame(self) -> pd.DataFrame:
+        """The numbers, with accuracies in percent. ``frame["mean"]``, ``"std"`` and ``"seeds"`` are each a table."""
+        import pandas as pd
+
+        rows, numbers = pd.DataFrame(self._entries), ["mean", "std", "seeds"]
+        columns = pd.MultiIndex.from_product(
+            [numbers, self._table.columns[1:]], names=[None, self._table.setting or None]
+        )
+        wide = rows.pivot(index="method", columns="column", values=numbers)
+        return wide.reindex(index=rows["method"].unique(), columns=columns)
+
+    def text(self, format: str = "rich") -> str:
+        """Return the table as ``rich`` for a terminal, ``markdown``, ``latex``, or ``csv`` with a row for each cell."""
+        check_choice("format", format, FORMATS)
+        table, stream = self._table, io.StringIO()
+        if format == "latex":
+            return as_paper_latex([table], self._warnings, self._study)
+        if format == "markdown":
+            cells = [list(map(Cell, table.columns)), *table.sections[""]]
+            rows = [[("**{}**" if mark else "{}").format(_markdown_text(text)) for text, mark in row] for row in cells]
+            caption = f"Columns: {table.setting}. " * bool(table.setting) + table.caption
+            notes = [caption, *(f"Warning: {line}" for line in self._warnings)]
+            return "\n\n".join(["\n".join(markdown_rows(rows)), *map(_markdown_line, notes)]) + "\n"
+        if format == "csv":
+            writer = csv.writer(stream, lineterminator="\n")
+            writer.writerow(["method", _inert(table.setting or "column"), "mean", "std", "seeds"])
+            for method, column, mean, std, seeds, _ in self._entries:
+                writer.writerow([_inert(method), _inert_value(column), _raw(mean), _raw(std), seeds])
+        else:
+            print_verdict((), as_text_table(table), stream, all_columns=True)
+        return stream.getvalue().lstrip("\n")
+
+    def write(self, folder: str | os.PathLike[str], *, overwrite: bool = False) -> None:
+        """Write ``report_std.tex``, ``.md`` and ``.csv``. ``overwrite`` also replaces files that you have changed."""
+        check_outputs(Path(folder), list(STD_FILES.values()), overwrite)
+        for format, name in STD_FILES.items():
+            with output(Path(folder), name) as draft:
+                draft.write_text(self.text(format), encoding="utf-8", newline="\n")
+
+    def __repr__(self) -> str:
+        return self.text().rstrip()
+
+    def _repr_html_(self) -> str:
+        table = as_text_table(self._table)
+        parts = _html_tables([replace(table, heading="", notes=[table.heading])])
+        return f'<div class="tex2jax_ignore mathjax_ignore">{"".join(parts)}</div>'
+
+
+def results_table(
+    outcomes: Sequence[Outcome],
+    columns: Sequence[str] | None,
+    value: str | None,
+    headings: Mapping[str, str],
+    warnings: Sequence[str],
+) -> ResultsTable:
+    """Return the table of a report; see :meth:`~fedsim.report.Report.table`."""
+    if value is not None:
+        check_choice("value", value, VALUES)
+    if not (outcomes := [each for each in outcomes if each.comparison.target.metric != "round"]):
+        raise ConfigError("table: the runs have no metric; run them with eval_every=1")
+    if any(each.metric_key == OWN for each in outcomes):
+        if value not in (None, "final"):
+            raise ConfigError(f"value={value}: sites that train alone are compared by their final models; leave it out")
+        value = "final"
+    value = value or "late"
+    by_title, setting, hidden = _columns(outcomes, columns)
+    known = [*by_title, *filter(None, [setting])]
+    if unknown := [name for name in headings if name not in known]:
+        raise ConfigError(f"headings={unknown[0]}: no such column, {suggest(unknown[0], known)}")
+    titles = [headings.get(title, title) for title in by_title]
+    if len(set(titles)) < len(titles):
+        raise ConfigError(f"headings={', '.join(titles)}: two columns have the same heading; give each its own")
+    entries = [
+        each for title, of in zip(titles, by_title.values(), strict=True) for each in _entries(title, *of, value)
+    ]
+    counts = sorted({each.seeds for each in entries if each.seeds})
+    cells = {
+        (method, title): cell._replace(text=cell.text + f" ({seeds})" * bool(seeds and seeds < counts[-1]))
+        for method, title, _, _, seeds, cell in entries
+    }
+    methods = dict.fromkeys(each.method for each in entries)
+    rows = [[Cell(method), *(cells.get((method, title), Cell(NONE)) for title in titles)] for method in methods]
+    caption = _caption(outcomes, value, counts) + f" {_BOLD} method." * any(each.cell.mark for each in entries)
+    caption += f" The cells also differ in {', '.join(hidden)}." * bool(hidden)
+    table = PaperTable("std", caption, ["Method", *titles], {"": rows}, headings.get(setting, setting))
+    return ResultsTable(entries, table, warnings, study_name(each.comparison.groups for each in outcomes))
+
+
+def _columns(
+    outcomes: Sequence[Outcome], keys: Sequence[str] | None
+) -> tuple[dict[str, tuple[Outcome, Mapping[str, str]]], str, Sequence[str]]:
+    """Return by title each column's outcome and the group in each of its rows; then the rest of a ``Pivot``."""
+    first = outcomes[0]
+    if not first.case.label:
+        labels, setting, hidden = pivot(prefer_finished(first.comparison.groups), keys)
+        name = _capital(first.comparison.target.metric) + " (%)" * first.in_per_cent
+        return {title or name: (first, rows) for title, rows in labels.items()}, setting, hidden
+    if keys is not None and not (keys and set(keys) <= {first.case.setting, first.case.scenario and "scenario"}):
+        raise ConfigError(f"columns={','.join(keys)}: the study's scenarios and vary give the columns; leave it out")
+    has_one_metric, found = len({each.metric_name for each in outcomes}) == 1, {}
+    for each in outcomes:
+        title = each.case.label if each.case.scenario else each.case.value
+        rows = {label: label for label in prefer_finished(each.comparison.groups)}
+        found[title if has_one_metric else f"{title} ({each.metric_name})"] = each, rows
+    return dict(found), "" if first.case.scenario else first.case.setting, ()
+
+
+def _entries(title: str, outcome: Outcome, rows: Mapping[str, str], value: str) -> Iterator[_Entry]:
+    comparison, target = outcome.comparison, outcome.comparison.target
+    ranking = outcome.rankings.get(OWN) or outcome.rankings.get("final" if value == "best" else value)
+    samples: Mapping[str, Sample] = ranking.samples if ranking else {}
+    if value == "best":
+        groups = {label: comparison.groups[label] for label in rows.values()}
+        samples = _samples(groups, lambda run: Value(_results(run, target).get("best", math.nan)))
+    scale = 100 if outcome.in_per_cent else 1
+    numbers = {label: [scale * each.value for each in samples.get(label, {}).values()] for label in rows.values()}
+    means = {label: float(np.mean(each)) for label, each in numbers.items() if each}
+    rivals = {label: mean for label, mean in means.items() if ranking and label not in ranking.outsiders}
+    best = (max if target.larger_is_better else min)(rivals.values()) if len(rivals) > 1 else math.nan
+    for row, label in rows.items():
+        mean, seeds, runs = means.get(label, math.nan), len(numbers[label]), comparison.groups[label]
+        std = float(np.std(numbers[label], ddof=1)) if seeds > 1 else math.nan
+        form = ".1f" if outcome.in_per_cent else ".3f" if 0.1 <= abs(mean) < 1e3 else ".3g"
+        text = f"{mean:{form}}" + f" ± {std:{form}}" * (seeds > 1) if seeds else NONE
+        if label in comparison.diverged:
+            text = f"{text} (diverged)" if seeds and outcome.in_per_cent else "diverged"
+        is_best = math.isclose(rivals.get(label, math.nan), best, rel_tol=1e-12)
+        yield _Entry(shown_label(row, runs), title, mean, std, seeds, Cell(text, "best" if is_best else ""))
+
+
+def _caption(outcomes: Sequence[Outcome], value: str, counts: Sequence[int]) -> str:
+    names = " or ".join(dict.fromkeys(each.metric_name + " (%)" * each.in_per_cent for each in outcomes))
+    chosen_by = " or ".join(dict.fromkeys(each.comparison.target.selection_column for each in outcomes))
+    when = {"late": f"averaged {LAST_FIFTH}", "final": "at the end of the run", "best": f"at the best {chosen_by}"}
+    most = max(counts, default=0)
+    over = {0: "no finite result", 1: "one seed"}.get(most, f"mean ± standard deviation over {most} seeds")
+    over += ", or over the number in parentheses" * (len(counts) > 1)
+    is_whole = all(prefer_finished(each.comparison.groups).keys() == each.comparison.groups.keys() for each in outcomes)
+    return f"{_capital(names)}, {when[value]}: {over}." + " Unfinished runs are left out." * (not is_whole)

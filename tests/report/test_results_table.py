@@ -1,0 +1,103 @@
+"""The table of methods by settings with mean ± standard deviation."""
+
+from __future__ import annotations
+
+import io
+import itertools
+import shutil
+import subprocess
+
+import numpy as np
+import pandas as pd
+import pytest
+from support.written_runs import FEDAVG, FEDBUFF, write_run
+
+import fedsim
+from fedsim.cli.main import main
+from fedsim.report import make_report
+from fedsim.report.making import report_of_cases
+from fedsim.runs.grouping.cases import Case
+
+METHODS = {"FedAvg": FEDAVG, "FedBuff": FEDBUFF}
+
+
+def _run(folder, method, alpha, seed, table=None, lr=0.1):
+    partition = {"_target_": "fedsim.data.partitions.Dirichlet", "alpha": alpha}
+    partition = partition if alpha else {"_target_": "fedsim.data.partitions.IID"}
+    settings = {"strategy": METHODS[method], "partition": partition, "local": {"lr": lr}}
+    table = table or {"accuracy": [0.1, 0.5]}
+    return fedsim.load(write_run(folder / f"{method}{alpha}-{lr}-{seed}", seed=seed, table=table, **settings))
+
+
+@pytest.fixture(scope="module")
+def sweep(tmp_path_factory):
+    """A row for each run, with its three numbers in percent."""
+    folder, random, rows = tmp_path_factory.mktemp("sweep"), np.random.default_rng(0), []
+    for method, alpha, seed in itertools.product(METHODS, (10, 2, 0.5), range(3)):
+        test, validation = random.uniform(0.5, 0.9, (2, 11))
+        run = _run(folder, method, alpha, seed, {"accuracy": test, "val_accuracy": validation, "time": np.arange(11.0)})
+        numbers = {"late": 100 * test[9:].mean(), "final": 100 * test[-1], "best": 100 * test[validation.argmax()]}
+        rows.append({"method": method, "alpha": alpha, "run": run} | numbers)
+    return pd.DataFrame(rows)
+
+
+@pytest.mark.parametrize("value", ["late", "final", "best"])
+def test_the_numbers_are_those_of_pandas(sweep, value):
+    table = make_report(sweep["run"]).table(value=value)
+    wanted = sweep.pivot_table(value, "method", "alpha", ["mean", "std", "count"])
+    np.testing.assert_allclose(table.frame, wanted, rtol=1e-12)
+    assert (list(table.frame.index), list(table.frame["std"])) == (list(METHODS), ["0.5", "2", "10"])
+    mean, std, _ = wanted.xs(2, axis=1, level=1).sort_values("mean").iloc[-1]
+    cells = {"latex": r"\textbf{%.1f $\pm$ %.1f}", "markdown": "**%.1f ± %.1f**", "rich": "*%.1f ± %.1f"}
+    for format, cell in cells.items():
+        assert cell % (mean, std) in table.text(format)
+        assert "standard deviation over 3 seeds" in " ".join(table.text(format).split())
+
+
+def test_the_cases_of_a_study_are_the_columns(sweep):
+    cases = [
+        Case("", "partition.alpha", f"{alpha:g}", groups=rows.groupby("method")["run"].agg(list).to_dict())
+        for alpha, rows in sweep.groupby("alpha")
+    ]
+    pd.testing.assert_frame_equal(report_of_cases(cases).table().frame, make_report(sweep["run"]).table().frame)
+    with pytest.raises(fedsim.ConfigError, match="columns=data: the study's"):
+        report_of_cases(cases).table("data")
+
+
+def test_missing_seeds_and_cells_are_shown(sweep):
+    table = make_report(sweep["run"][:-4]).table()
+    assert table.frame["seeds"].loc["FedBuff"].fillna(0).tolist() == [0, 2, 3]
+    assert table.text().count(" (2)") == 1
+
+
+def test_a_tuned_setting_splits_a_row_only_if_a_column_has_several_values(tmp_path):
+    runs = [_run(tmp_path, "FedAvg", alpha, 0, lr=lr) for alpha, lr in ((0.5, 0.1), (2, 0.3), (None, 0.1), (2, 0.1))]
+    table = make_report(runs[:3]).table("partition.alpha")
+    assert table.frame["mean"].shape == (1, 3)
+    assert "iid" in table.frame["mean"]
+    assert "also differ in local.lr" in table.text("markdown")
+    assert sorted(make_report(runs).table().frame.index) == ["FedAvg, local.lr=0.1", "FedAvg, local.lr=0.3"]
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"columns": "alpha"}, {"value": "last"}, {"headings": {3: "x"}}, {"headings": {2: "10"}}]
+)
+def test_a_wrong_argument_is_named(sweep, wrong):
+    with pytest.raises(fedsim.ConfigError, match=f"^{next(iter(wrong))}="):
+        make_report(sweep["run"]).table(**wrong)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("pdflatex"), reason="needs pdflatex")
+def test_the_command_prints_the_table_and_writes_latex_that_compiles(sweep, tmp_path, capsys):
+    words = ["--table", "--format", "csv", "--out", str(tmp_path), "--label", "fedavg=50% & $_ours"]
+    assert main(["report", str(sweep["run"][0].path.parent), *words]) == 0
+    printed = pd.read_csv(io.StringIO(capsys.readouterr().out))
+    np.testing.assert_allclose(printed["std"], sweep.groupby(["alpha", "method"])["late"].std(), rtol=1e-12)
+    assert set(printed["method"]) == {"50% & $_ours", "FedBuff"}
+    text = r"\documentclass{article}\usepackage{booktabs}\begin{document}\input{report_std}\end{document}"
+    (tmp_path / "paper.tex").write_text(text)
+    done = subprocess.run(
+        ["pdflatex", "-interaction=nonstopmode", "paper"], cwd=tmp_path, capture_output=True, check=True
+    )
+    assert b"Overfull" not in done.stdout
