@@ -8,6 +8,7 @@ turns them into readable tables, which ``terminal``, ``formats`` (Markdown, CSV)
 ``paper`` and ``figures`` make what a paper prints, and ``scenarios`` joins the reports of the cases of a study.
 ``results_table`` is the table with standard deviations, for which ``pivot`` arranges the groups of a sweep.
 ``ablation`` tests the values of a varied setting. ``base`` prints and writes both kinds of reports.
+``brief`` fits a report into a few lines of a terminal, for which ``case_verdict`` sums up the cases of a study.
 ``measures`` ranks the groups, ``verdict`` says the result in sentences, and ``overview`` shows it in one short table.
 The report by site has its numbers in ``site_results`` and ``site_statistics``, and its texts in ``site_verdict`` and
 ``sites``.

@@ -7,14 +7,15 @@ import io
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from itertools import combinations, groupby
+from itertools import combinations, groupby, permutations, starmap
 from typing import NamedTuple
 
 from fedsim.plots.names import shown_label
+from fedsim.report.brief import Wordings
 from fedsim.report.formats import _inert, _inert_value, _raw
 from fedsim.report.latex import Cell, PaperTable
 from fedsim.report.measures import COSTS, OWN, WORDS
-from fedsim.report.overview import LAST_FIFTH, p_text, pair_text
+from fedsim.report.overview import LAST_FIFTH, goal_text, p_text, pair_text
 from fedsim.report.paper import Outcome, _capital
 from fedsim.report.tables import NONE
 from fedsim.report.verdict import _name, _names
@@ -36,7 +37,9 @@ class Ablation(NamedTuple):
     def title(self) -> str:
         """The measure in words."""
         if self.measure in COSTS:
-            return f"{WORDS[self.measure].word} to {self.outcome.goal}"
+            return (
+                f"{WORDS[self.measure].word} to {goal_text(self.outcome.comparison.target, self.outcome.in_per_cent)}"
+            )
         return self.outcome.metric_name if self.measure == OWN else f"mean {self.outcome.metric_name} {LAST_FIFTH}"
 
 
@@ -93,6 +96,23 @@ def ablation_verdict(found: Sequence[Ablation]) -> list[str]:
     return sentences
 
 
+def brief_ablation(found: Sequence[Ablation]) -> Wordings:
+    """Return one sentence on the first measure of each scenario: for which methods the setting matters."""
+    firsts = {each.outcome.case.scenario: each.measure for each in reversed(found)}
+    own = [each for each in found if each.measure == firsts[each.outcome.case.scenario]]
+    if not own:
+        return [""]
+    affected = [each.method for each in own if any(starmap(each.ranking.beats, permutations(each.ranking.order, 2)))]
+    setting, where = own[0].outcome.case.setting, " in at least one scenario" * (len(firsts) > 1)
+    if affected:
+        short = f"{setting} has a significant effect for {_names(list(dict.fromkeys(affected)))}{where}."
+    elif any(each.ranking.is_tested for each in own):
+        short = f"{setting} has no significant effect."
+    else:
+        short = f"The effect of {setting} could not be tested."
+    return " ".join(ablation_verdict(own)), short
+
+
 def ablation_tables(found: Sequence[Ablation]) -> list[PaperTable]:
     """Return a table for each measure, which compares each value with the best value of the same method."""
     tables = []
@@ -138,10 +158,7 @@ def _rows(ablation: Ablation) -> Iterator[list[Cell]]:
         elif value == ranking.order[0]:
             texts = ["best" if ranking.first else "never reached", NONE, NONE]
         else:
-            text = pair_text(ranking, value, ranking.order[0])
-            if _in_points(ablation):
-                mean, low, high = (f"{100 * each:+.2f}" for each in pair.estimate[:3])
-                text = mean if math.isnan(pair.estimate.low) else f"{mean} ({low} to {high})"
+            text = pair_text(ranking, value, ranking.order[0], _in_points(ablation))
             wins = f"{pair.wins}/{pair.seeds}" if pair.seeds else NONE
             texts = [text, wins, NONE if math.isnan(pair.effect) else p_text(pair.p)]
         yield list(map(Cell, (shown_label(method, ablation.outcome.comparison.groups[method]), value, *texts)))

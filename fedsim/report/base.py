@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, ClassVar, TextIO, Unpack, cast
+from typing import Any, ClassVar, Unpack, cast
 
 from matplotlib.figure import Figure
 
@@ -19,6 +19,7 @@ from fedsim.core.outputs import check_outputs, is_output, output
 from fedsim.plots.options import FigureOptions, StyleOptions, check_options, style_of
 from fedsim.plots.style import OwnAxes, title_size
 from fedsim.plots.text import fitted, literal
+from fedsim.report.brief import Brief
 from fedsim.report.claim_texts import CLAIMS_FILE, claim_paragraphs, claim_tables, claims_csv
 from fedsim.report.claims import ClaimResult
 from fedsim.report.figures import Panel, save_both
@@ -41,6 +42,7 @@ class BaseReport(ABC):
 
     warnings: Sequence[str]
     notes: Sequence[str]
+    remarks: Sequence[str]
     claims: Sequence[ClaimResult]
     title: str
     name: str
@@ -78,9 +80,10 @@ class BaseReport(ABC):
     def text(self, format: str = "rich") -> str:
         """Return the tables in one of ``FORMATS``."""
 
+    @property
     @abstractmethod
-    def _print_short(self, table: TextTable, file: TextIO) -> None:
-        """Print the verdict with this table."""
+    def _brief(self) -> Brief:
+        """What a terminal shows."""
 
     @abstractmethod
     def _write_figures(self, folder: Path, latex: bool, style: StyleOptions) -> dict[str, Figure]:
@@ -154,7 +157,11 @@ class BaseReport(ABC):
         return [self._with_warnings(first), *others]
 
     def _with_warnings(self, table: TextTable) -> TextTable:
-        return replace(table, notes=[*table.notes, *(f"Warning: {line}" for line in self.warnings)])
+        return replace(table, notes=[*table.notes, *self._warning_lines])
+
+    @property
+    def _warning_lines(self) -> list[str]:
+        return [f"Warning: {line}" for line in self.warnings]
 
     def table(
         self,
@@ -181,12 +188,10 @@ class BaseReport(ABC):
 
     def print(self, format: str | None = None) -> None:
         """Print the verdict and one table; or all tables, in one of the formats of :meth:`text`."""
-        if format in (None, "rich"):
-            sys.stdout.write(paragraphs_text(claim_paragraphs(self.claims), bold=sys.stdout.isatty()))
         if format is None:
-            table = self._with_warnings(self.overview) if _prints_to_own_file() else self.overview
-            self._print_short(table, sys.stdout)
+            self._brief.print(sys.stdout, self._warning_lines if _prints_to_own_file() else ())
         elif format == "rich":
+            sys.stdout.write(paragraphs_text(claim_paragraphs(self.claims), bold=sys.stdout.isatty()))
             print_rich(self.tables_with_warnings if _prints_to_own_file() else self.tables)
         else:
             sys.stdout.write(printable(self.text(format)))
@@ -233,10 +238,13 @@ class BaseReport(ABC):
             with output(folder, name) as draft:
                 draft.write_text(text, encoding="utf-8", newline="\n")
 
+    def __str__(self) -> str:
+        """Return the verdict, the table and its legend. The warnings were printed when the report was made."""
+        self._brief.print(stream := io.StringIO())
+        return stream.getvalue().rstrip()
+
     def __repr__(self) -> str:
-        stream = io.StringIO()
-        stream.write(paragraphs_text(claim_paragraphs(self.claims)))
-        self._print_short(self._with_warnings(self.overview), stream)
+        self._brief.print(stream := io.StringIO(), [*self.remarks, *self._warning_lines])
         return "\n".join([stream.getvalue().rstrip(), *self.notes])
 
 

@@ -76,8 +76,8 @@ def _candidates(name: str, runs: Sequence[Sequence[Run]], keys: Sequence[str], w
     seeds = [{run.seed for run in each} for each in runs]
     common = set.intersection(*seeds)
     if any(each != common for each in seeds):
-        how = f"seeds {', '.join(sorted(map(str, common)))} decide" if common else "luck may decide"
-        warn(f"{name}: the tried settings have different seeds, so {how}")
+        how = f"only seeds {', '.join(sorted(map(str, common)))} count" if common else "the choice may be chance"
+        warn(f"{name}: the tried settings have different seeds, so {how}; run all with the same seeds")
     varied = [key for key in keys if len({repr(_value(each[0], key)) for each in runs}) > 1] or keys
     counted = [[run for run in each if run.seed in common or not common] for each in runs]
     return [

@@ -57,8 +57,8 @@ def _pooled_warnings(groups: Groups) -> Iterator[str]:
         if found := {label: each for label, runs in groups.items() if (each := within_sites(runs, metric)) is not None}:
             values = " to ".join(dict.fromkeys(f"{choose(found.values()):.3g}" for choose in (min, max)))
             yield (
-                f"{named_groups(list(found))}: the pooled {metric} rewards telling the sites apart; within sites, the "
-                f"final {metric} is only {values} (median); judge by the results by site"
+                f"{named_groups(list(found))}: the pooled {metric} is inflated by differences between the sites; "
+                f"within sites, the final {metric} is only {values} (median); judge by the results by site"
             )
 
 
@@ -87,6 +87,8 @@ def data_findings(groups: Groups) -> list[str]:
 
 def spacing_warnings(comparison: Comparison) -> list[str]:
     """Return a line if other times of evaluation could change the order of two groups, or much of their ratio."""
+    if comparison.target.is_automatic and comparison.target.metric != "round":  # the verdict ignores such a target
+        return []
     groups = without_references(comparison.groups)
     periods = {run.setting("eval_seconds") for runs in groups.values() for run in runs}
     is_shared = len(periods) == 1 and None not in periods  # then all groups are late by about the same time
@@ -97,12 +99,10 @@ def spacing_warnings(comparison: Comparison) -> list[str]:
             others = [value for other, (value, _) in means.items() if other != label]
             may_swap = excess > NOTICEABLE * mean and any(mean - excess < each <= mean for each in others)
             if may_swap or (others and not is_shared and excess > LARGE * mean):
-                remedy = (
-                    "lower eval_seconds" if is_shared else "evaluate all at the same times, with a small eval_seconds"
-                )
+                remedy = "lower eval_seconds" if is_shared else "give all methods the same small eval_seconds"
                 return [
-                    f"group {label}: up to {excess / mean:.0%} of its {name} to the target is the wait for its next "
-                    f"evaluation, which may change the result; {remedy}"
+                    f"group {label}: evaluations are rare, so its {name} to {comparison.target.level:g} may be up to "
+                    f"{100 * excess / mean:.0f} % {'shorter' if cost == 'time' else 'less'} than shown; {remedy}"
                 ]
     return []
 

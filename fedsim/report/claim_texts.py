@@ -5,14 +5,16 @@ from __future__ import annotations
 import csv
 import io
 import math
+from collections import Counter
 from collections.abc import Sequence
 
 from fedsim.plots.style import MEGABYTE
+from fedsim.report.brief import Wordings
 from fedsim.report.claims import ClaimResult, PlannedComparison
 from fedsim.report.formats import _inert, _raw
 from fedsim.report.latex import Cell, PaperTable
 from fedsim.report.measures import OWN, WORDS
-from fedsim.report.overview import LAST_FIFTH, number_text
+from fedsim.report.overview import LAST_FIFTH, goal_text, number_text
 from fedsim.report.tables import NONE
 from fedsim.report.verdict import _QUALIFIERS, _count, _name
 from fedsim.runs.grouping.cases import CLAIM_COSTS
@@ -30,6 +32,29 @@ def claim_paragraphs(results: Sequence[ClaimResult]) -> list[list[str]]:
         return []
     paragraphs = [[_headline(each), *(_sentence(each, one) for one in each.comparisons)] for each in results]
     return [*paragraphs, [_correction(results[0])]]
+
+
+def brief_claims(results: Sequence[ClaimResult]) -> list[Wordings]:
+    """Return the outcomes of claims for a terminal; for a single claim also its comparisons."""
+    counts = ", ".join(f"{count} {outcome}" for outcome, count in Counter(each.outcome for each in results).items())
+    summary = f"Claims{' in a changed setting' * any(each.claim.changed for each in results)}: {counts}."
+    first, *others = headlines = list(map(_headline, results))
+    if others:
+        return [(" ".join(headlines), f"{summary} {first}", summary)]
+    comparisons, parts, outcomes = results[0].comparisons, [], []
+    for each in comparisons:
+        effect, (value, interval) = each.judgement.effect, _numbers(each)
+        outcomes.append(f"{_against(each)}: {each.judgement.outcome}")
+        kind = "" if not each.judgement.relative else "speed-up " if each.by in ("time", "rounds") else "factor "
+        lead = f", {kind}{_QUALIFIERS[effect.bound]}{value}" * (not math.isnan(effect.value))
+        parts.append(f"{outcomes[-1]}{lead}{f' ({_level(each)} CI {interval})' * bool(interval)}.")
+    confirmed = sum(each.judgement.outcome == "confirmed" for each in comparisons)
+    tally = f"It holds in {confirmed} of {_count(len(comparisons), 'comparison')}."
+    return [(first, summary), (" ".join(parts), ". ".join(outcomes) + ".", tally, "")]
+
+
+def _against(each: PlannedComparison) -> str:
+    return f"Against {_name(each.against)}{f' ({each.case})' * bool(each.case)}"
 
 
 def claim_tables(results: Sequence[ClaimResult], name: str = "claim") -> list[PaperTable]:
@@ -81,12 +106,12 @@ def _correction(result: ClaimResult) -> str:
     count = round(ALPHA / (1 - first.judgement.confidence))
     if count == 1:
         return "The one planned comparison is paired by seed, and needs no correction."
-    return f"Only the {count} planned comparisons, paired by seed, share Bonferroni's correction."
+    return f"The intervals are paired by seed, and Bonferroni-corrected for the {count} planned comparisons."
 
 
 def _sentence(result: ClaimResult, each: PlannedComparison) -> str:
     judgement, method, rival = each.judgement, _name(result.claim.method), _name(each.against)
-    start = f"Against {rival}{f' ({each.case})' * bool(each.case)}: {judgement.outcome}."
+    start = f"{_against(each)}: {judgement.outcome}."
     limits = [f"{line}." for line in _limits(result, each)]
     if math.isnan(judgement.effect.value):
         return " ".join([start, *limits])
@@ -133,8 +158,7 @@ def _level(each: PlannedComparison) -> str:
 def _goal(each: PlannedComparison) -> str:
     if (target := each.target) is None:
         return "the target"
-    goal = f"{target.selection_column} {'>=' if target.larger_is_better else '<='} {target.level or 0:g}"
-    return goal + f" in {target.in_a_row} evaluations in a row" * (target.in_a_row > 1)
+    return goal_text(target, target.metric.endswith("accuracy") and (target.level or 0) <= 1)
 
 
 def _measure(each: PlannedComparison) -> str:

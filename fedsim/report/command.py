@@ -165,7 +165,7 @@ def _write(report: Report, folder: Path, html: bool, latex: bool, overwrite: boo
     report.write(folder, html=html, latex=latex, overwrite=overwrite, **drawn)
     page = f"page: {folder / 'report.html'}\n" if html else ""
     tables = ", report.tex, report_table.tex" if latex else ""
-    return f"{page}figure: {folder / 'report.png'} (also report.pdf, report.csv, report.md{tables})"
+    return f"{page}report: {folder / 'report.md'} (also report.png, report.pdf, report.csv{tables})"
 
 
 def parse_levels(texts: Sequence[str] | None) -> list[float] | None:

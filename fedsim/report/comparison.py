@@ -21,13 +21,13 @@ import numpy as np
 from fedsim.core.checks import check_accuracy, check_choice, check_int, check_number, suggest
 from fedsim.core.costs import BACKHAUL, limited_costs, optional_costs
 from fedsim.core.directions import DIRECTIONS, assume_direction, direction
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.core.explosion import explosion
 from fedsim.core.log import METRIC_COLUMNS, PERSONAL
 from fedsim.runs import Run, main_metric, print_warning
 from fedsim.runs.grouping.folds import of_each_seed, run_key
 from fedsim.runs.grouping.groups import Groups, Interval, distinctions, over_seeds, without_references
-from fedsim.runs.grouping.labels import present_label
+from fedsim.runs.grouping.labels import present_label, strategy_name
 from fedsim.runs.grouping.origins import named_groups
 from fedsim.runs.grouping.paired import Value, bound_of
 from fedsim.runs.guarantee import Guarantee, guarantee_of
@@ -456,10 +456,12 @@ def unequal_conditions(groups: Groups) -> list[str]:
     problems = sorted({str(run.setting("problem._target_")).rpartition(".")[2] for run in firsts} - {"None"})
     if len(problems) > 1:
         lines.append(f"groups learn different problems ({', '.join(problems)}), so their metrics cannot be compared")
-    weightings = sorted({str(run.setting("strategy.weighting")) for run in firsts} - {"None"})
-    if len(weightings) > 1:
-        names = ", ".join(weightings)
-        lines.append(f"groups differ in weighting ({names}); every method takes strategy.weighting=uniform")
+    weightings = {str(run.setting("strategy.weighting")) for run in firsts} - {"None"}
+    if len(weightings) > 1 and not _is_swept(groups, "strategy.weighting") and not all(map(_has_equal_clients, firsts)):
+        lines.append(
+            "some methods weight clients by their data, others equally; for a fair comparison, add "
+            "strategy.weighting=uniform"
+        )
     unasked = {
         BACKHAUL in run.totals
         for run in firsts
@@ -469,8 +471,8 @@ def unequal_conditions(groups: Groups) -> list[str]:
         lines.append("only the methods that need edge servers have any; set edges.count, so that all use the backhaul")
     rules = [run.setting("local") or {} for run in firsts]
     sizes = {str(rule["batch_size"] or "all examples") for rule in rules if "batch_size" in rule}
-    if len(sizes) > 1:
-        lines.append(f"groups differ in batch size ({', '.join(sorted(sizes))})")
+    if len(sizes) > 1 and not _is_swept(groups, "local.batch_size"):
+        lines.append(f"groups differ in batch size ({', '.join(sorted(sizes))}); give all the same local.batch_size")
     examples_per_update = {}
     for label, runs in groups.items():
         samples, updates = (sum(run.totals.get(name, 0) for run in runs) for name in ("samples", "updates"))
@@ -483,8 +485,27 @@ def unequal_conditions(groups: Groups) -> list[str]:
             extremes = (choose(examples_per_update.items(), key=lambda each: each[1]) for choose in (min, max))
             examples_per_update = dict(extremes)
         texts = "; ".join(f"{label}: {examples:.0f}" for label, examples in examples_per_update.items())
-        lines.append(f"groups differ in local work (examples per update: {texts}); compare them by time_limit")
+        lines.append(
+            f"groups differ in local work (examples per update: {texts}); for a fair comparison, set time_limit"
+        )
     return lines
+
+
+def _is_swept(groups: Groups, key: str) -> bool:
+    """Return whether the labels name a setting, and all strategies have the same values of it, as in an ablation."""
+    tried = defaultdict(set)
+    for run, *_ in groups.values():
+        tried[strategy_name(run)].add(str(run.setting(key)))
+    is_named = all(f"{key.removeprefix('strategy.')}=" in label for label in groups)
+    return is_named and len(set(map(frozenset, tried.values()))) == 1
+
+
+def _has_equal_clients(run: Run) -> bool:
+    """Return whether all clients have equally many examples, so that both weightings are the same."""
+    try:
+        return bool(run.clients["samples"].nunique() == 1)
+    except (FedsimError, LookupError):
+        return False
 
 
 def reversed_metrics(run: Run) -> list[str]:

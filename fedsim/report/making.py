@@ -225,6 +225,4 @@ def _without_automatic_target(report: Report) -> Report:
     if not target.is_automatic or target.metric == "round":
         return report
     targets = [replace(target, level=None, is_automatic=False)]
-    of_target = spacing_warnings(comparison)
-    warnings = [line for line in report.warnings if line not in of_target]
-    return replace(report, comparison=compare(comparison.groups, targets, comparison.baselines), warnings=warnings)
+    return replace(report, comparison=compare(comparison.groups, targets, comparison.baselines))

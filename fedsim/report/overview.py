@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from fedsim.plots.style import MEGABYTE
+from fedsim.report.brief import Wordings
 from fedsim.report.comparison import Comparison, Target
 from fedsim.report.measures import COSTS, WORDS, cost_ranking
-from fedsim.report.tables import NONE, TextTable, _decimals, _metric, _with_caveats
+from fedsim.report.tables import NONE, TextTable, _decimals, _interval, _metric, _with_caveats
 from fedsim.runs.grouping.groups import Interval
 from fedsim.runs.grouping.paired import Estimate
 from fedsim.runs.grouping.ranking import Ranking
@@ -19,36 +20,42 @@ __all__: list[str] = []
 
 LAST_FIFTH = "over the last fifth of the run"
 
+NOT_SIGNIFICANT = "Not significant: with these seeds, the gap to the best may be chance"
+
 MISSES = (
     "A run that misses the target counts with its whole budget, which makes the mean a lower bound; (3/5) means that 3 "
     "of 5 seeds reached the target"
 )
 
 
-def overview_table(comparison: Comparison, ranked: Mapping[str, Ranking], measure: str | None) -> TextTable | None:
+def overview_table(
+    comparison: Comparison, ranked: Mapping[str, Ranking], measure: str | None, percent: bool = False
+) -> TextTable | None:
     """Return a row for each group, the best first, given the rankings and the key of the one that decides."""
     if measure is None:
         return None
     ranking, target = ranked[measure], comparison.target
     labels = [*ranking.order, *(label for label in comparison.groups if label not in ranking.order)]
     columns = {"group": labels, "place": [place_text(comparison, ranking, label) for label in labels]}
+    in_points = percent and measure not in COSTS
     if measure in COSTS:
         unit = ranking.unit.removeprefix("virtual ").replace("bytes", "MB")
         for each in comparison.targets:
             of_target = ranking if each is target else cost_ranking(comparison, each, measure)
-            name = ranking.name.replace("target", f"{each.level:g}") + (f" [{unit}]" if unit else "")
+            name = ranking.name.replace("target", level_text(each, percent)) + (f" [{unit}]" if unit else "")
             columns[name] = [cost_text(of_target, label) for label in labels]
     else:
-        columns[ranking.name] = [_metric_text(ranking, label, target) for label in labels]
+        columns[ranking.name + " [%]" * percent] = [_metric_text(ranking, label, target, percent) for label in labels]
     others = {label: compared_with(comparison, ranking, label) for label in labels}
     if names := set(others.values()) - {None}:
         gain = "speed-up over" if measure in ("time", "rounds") else "saving over" if measure in COSTS else "ratio to"
         name = f"{gain if ranking.relative else 'difference from'} {names.pop() if len(names) == 1 else 'baseline'}"
-        rows = [_pair_cells(ranking, label, others[label], measure in COSTS) for label in labels]
+        rows = [_pair_cells(ranking, label, others[label], measure in COSTS, in_points) for label in labels]
         for column, cells in zip((name, "wins", "p"), zip(*rows, strict=True), strict=True):
             columns |= {column: list(cells)} if set(cells) - {"", NONE} else {}
     if measure in COSTS and "late" in ranked:
-        columns[ranked["late"].name] = [_metric_text(ranked["late"], label, target) for label in labels]
+        late = ranked["late"]
+        columns[late.name + " [%]" * percent] = [_metric_text(late, label, target, percent) for label in labels]
     if not any(columns["place"]):
         del columns["place"]
     heading = _heading(comparison, ranking, measure, "p" in columns)
@@ -64,7 +71,7 @@ def compared_with(comparison: Comparison, ranking: Ranking, label: str) -> str |
 
 
 def place_text(comparison: Comparison, ranking: Ranking, label: str) -> str:
-    """Return whether a group is best or not decided, or why it does not compete."""
+    """Return whether a group is best or not significantly worse, or why it does not compete."""
     runs = comparison.groups[label]
     if label in comparison.diverged:
         return f"diverged {len(comparison.diverged[label])}/{len(runs)}"
@@ -72,12 +79,14 @@ def place_text(comparison: Comparison, ranking: Ranking, label: str) -> str:
         return "reference" if is_reference(runs[0]) else "" if all(run.finished for run in runs) else "unfinished"
     if not ranking.is_tested or label not in ranking.first:
         return ""
-    return "best" if label in ranking.best else "not decided"
+    return "best" if label in ranking.best else "not significant"
 
 
 def _heading(comparison: Comparison, ranking: Ranking, measure: str, has_tests: bool) -> str:
     target = comparison.target
-    parts = [f"{'Geometric means' if ranking.relative else 'Means'} over seeds, with 95 % confidence intervals"]
+    parts = [
+        f"{'Geometric means' if ranking.relative else 'Means'} over seeds, with 95 % confidence intervals (± or a to b)"
+    ]
     if measure in COSTS:
         streak = f"of {target.in_a_row} evaluations in a row" if target.in_a_row > 1 else "evaluation"
         chosen = " (chosen from the data)" * target.is_automatic
@@ -88,12 +97,57 @@ def _heading(comparison: Comparison, ranking: Ranking, measure: str, has_tests: 
         runs = [run for runs in comparison.groups.values() for run in runs]
         parts.append(f"Late: mean {metric_title(target.metric, runs)} {LAST_FIFTH}")
     if ranking.is_tested and ranking.first != ranking.best:
-        parts.append("Not decided: the seeds do not separate it from the best, however large the gap")
+        parts.append(NOT_SIGNIFICANT)
         if has_tests and set(comparison.baselines.values()) - {ranking.order[0]}:
             parts.append("Wins and p compare with the baseline, not with the best")
     if has_tests:
-        parts.append("The p-values have Holm's correction for all pairs, and the intervals have none")
+        parts.append("The p-values are Holm-corrected for all pairs; the intervals are not")
     return ". ".join(parts) + "."
+
+
+def overview_legend(comparison: Comparison, ranking: Ranking, table: TextTable) -> list[Wordings]:
+    """Return the legend of the short table for a terminal."""
+    cells = " ".join(text for row in table.rows for text in row[1:])
+    signs = " and ".join(sign for sign, mark in (("±", "±"), ("(a to b)", " to ")) if mark in cells)
+    items: list[Wordings] = [[f"{signs}: 95 % confidence interval."]] if signs else []
+    if "not significant" in cells:
+        items.append((f"{NOT_SIGNIFICANT}.", ""))
+    if "p" in table.columns and comparison.baselines:
+        items.append(("p: against the baseline.", ""))
+    items.append(reached_legend([ranking]))
+    if any(name.startswith("late ") for name in table.columns):
+        items.append((f"Late: mean {LAST_FIFTH}.", "Late: last fifth of the run.", ""))
+    return [*items, ("Means are geometric." * bool(signs and ranking.relative), "")]
+
+
+def reached_legend(rankings: Sequence[Ranking]) -> Wordings:
+    """Return what the first count of seeds such as ``(3/5)`` means; nothing if no run has missed its target."""
+    for ranking in rankings:
+        for label, sample in ranking.samples.items():
+            if (reached := ranking.reached(label)) < len(sample):
+                count = f"({reached}/{len(sample)})"
+                return f"{count}: seeds that reached the target.", ""
+    return [""]
+
+
+def is_share(target: Target, ranked: Mapping[str, Ranking]) -> bool:
+    """Return whether the metric is an accuracy between 0 and 1, which papers show in percent."""
+    means = ranked["late"].estimates.values() if "late" in ranked else ()
+    return target.metric.endswith("accuracy") and all(0 <= each.value <= 1 for each in means)
+
+
+def level_text(target: Target, percent: bool) -> str:
+    """Return the level of a target, such as ``0.75`` or ``75 %``."""
+    return f"{100 * (target.level or 0):g} %" if percent else f"{target.level or 0:g}"
+
+
+def goal_text(target: Target, percent: bool) -> str:
+    """Return a target in words, such as ``75 % validation accuracy`` or ``validation loss <= 0.5``."""
+    name, level = target.selection_column, level_text(target, percent)
+    name = f"validation {name.removeprefix('val_')}" if name.startswith("val_") else name
+    sign = ">=" if target.larger_is_better else "<="
+    goal = f"{level} {name}" if percent and target.larger_is_better else f"{name} {sign} {level}"
+    return goal + f" in {target.in_a_row} evaluations in a row" * (target.in_a_row > 1)
 
 
 def cost_text(ranking: Ranking, label: str) -> str:
@@ -108,19 +162,26 @@ def cost_text(ranking: Ranking, label: str) -> str:
     return text if math.isnan(low) else f"{text} ({number_text(low / unit)} to {number_text(high / unit)})"
 
 
-def _metric_text(ranking: Ranking, label: str, target: Target) -> str:
+def _metric_text(ranking: Ranking, label: str, target: Target, percent: bool) -> str:
     if label not in ranking.samples or ranking.relative:
         return cost_text(ranking, label)
     mean, _, high, _ = ranking.estimates[label]
-    return _metric(Interval(mean, high - mean, len(ranking.samples[label])), target)
+    value = Interval(mean, high - mean, len(ranking.samples[label]))
+    return _interval(value, 2, 0.01) if percent else _metric(value, target)
 
 
-def _pair_cells(ranking: Ranking, label: str, other: str | None, is_cost: bool) -> tuple[str, str, str]:
+def _pair_cells(
+    ranking: Ranking, label: str, other: str | None, is_cost: bool, in_points: bool
+) -> tuple[str, str, str]:
     """Return the gain of a group over another, its wins, and the p-value."""
     if other is None:
         return "", "", ""
     pair = ranking.pair(label, other)
-    gain = pair_text(ranking, other, label) if is_cost and ranking.relative else pair_text(ranking, label, other)
+    gain = (
+        pair_text(ranking, other, label)
+        if is_cost and ranking.relative
+        else pair_text(ranking, label, other, in_points)
+    )
     p = NONE if math.isnan(pair.effect + pair.p) else p_text(pair.p)
     return gain, f"{pair.wins} of {pair.seeds}" if pair.seeds else "unpaired", p
 
@@ -144,22 +205,24 @@ def estimate_text(ranking: Ranking, label: str) -> str:
     return f"{bound} {number_text(value / (MEGABYTE if ranking.unit == 'bytes' else 1))}".lstrip()
 
 
-def pair_text(ranking: Ranking, label: str, other: str) -> str:
+def pair_text(ranking: Ranking, label: str, other: str, in_points: bool = False) -> str:
     """Return ``label`` over or less ``other``, such as ``2.34 (1.92 to 2.84)``. A bound has no interval."""
     estimate = ranking.pair(label, other).estimate
     if math.isnan(estimate.value):
         return NONE
-    value, low, high = estimate_texts(ranking, estimate)
+    value, low, high = estimate_texts(ranking, estimate, in_points)
     if estimate.bound or math.isnan(estimate.low):
         return f"{estimate.bound} {value}".lstrip()
     return f"{value} ({low} to {high})"
 
 
-def estimate_texts(ranking: Ranking, estimate: Estimate) -> list[str]:
+def estimate_texts(ranking: Ranking, estimate: Estimate, in_points: bool = False) -> list[str]:
     """Return a ratio or a difference, and the ends of its interval."""
     numbers = estimate[:3]
     if ranking.relative:
         return [f"{each:.2f}" if 0.0995 <= each < 9.995 else number_text(each) for each in numbers]
+    if in_points:
+        return [f"{100 * each:+.2f}" for each in numbers]
     if "accuracy" in ranking.name:
         return [f"{each:+.4f}" for each in numbers]
     return [number_text(each / (MEGABYTE if ranking.unit == "bytes" else 1), "+") for each in numbers]

@@ -11,7 +11,7 @@ from fedsim.plots.panels import all_methods
 from fedsim.report.comparison import Comparison
 from fedsim.report.latex import Cell, PaperTable
 from fedsim.report.measures import COSTS, OWN, WORDS
-from fedsim.report.overview import LAST_FIFTH, MISSES, cost_text, number_text, pair_text
+from fedsim.report.overview import LAST_FIFTH, MISSES, cost_text, is_share, number_text, pair_text
 from fedsim.report.tables import NONE, TextTable, _decimals
 from fedsim.runs.grouping.cases import Case, label_in
 from fedsim.runs.grouping.folds import seed_count
@@ -22,9 +22,9 @@ from fedsim.runs.own_rows import OWN_ROWS
 
 __all__: list[str] = []
 
-_BOLD, _UNDERLINED = "Bold: the best", "Underlined: runners-up"
+_BOLD, _UNDERLINED = "Bold: the best", "Underlined:"
 
-TIES = f"{_UNDERLINED} that are not significantly worse, up to the first that is"
+TIED = "next best, and not significantly worse"
 
 _SIGNS = {"best": "*", "tied": "†", "": ""}
 
@@ -68,8 +68,7 @@ class Outcome(NamedTuple):
     @property
     def in_per_cent(self) -> bool:
         """Whether the metric is a share, which is shown in per cent."""
-        means = self.rankings["late"].estimates.values() if "late" in self.rankings else ()
-        return self.comparison.target.metric.endswith("accuracy") and all(0 <= each.value <= 1 for each in means)
+        return is_share(self.comparison.target, self.rankings)
 
     def shows(self, label: str) -> bool:
         """Return whether a method has a metric to show. After a divergence, only a share stays readable."""
@@ -101,9 +100,7 @@ def as_text_table(table: PaperTable) -> TextTable:
         for first, *others in rows
     ]
     first, *others = table.columns
-    heading = table.caption.replace(_BOLD, "A star marks the best").replace(
-        _UNDERLINED, "A dagger (†) marks runners-up"
-    )
+    heading = table.caption.replace(_BOLD, "A star marks the best").replace(_UNDERLINED, "Dagger (†):")
     heading = heading.strip()
     return TextTable(f"Columns: {table.setting}. " * bool(table.setting) + heading, [first.lower(), *others], rows)
 
@@ -252,7 +249,7 @@ def _marks_sentence(outcomes: Sequence[Outcome], measure: str) -> str:
         return f"{text}; with one seed, no difference is tested."
     if not any(each.tied for each in rankings):
         return f"{text}."
-    return f"{text}. {TIES} (t-tests paired by seed, with Holm's correction, at the 5 % level)."
+    return f"{text}. {_UNDERLINED} {TIED} (t-tests paired by seed, with Holm's correction, at the 5 % level)."
 
 
 def _capital(text: str) -> str:

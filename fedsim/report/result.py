@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import compress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TextIO, Unpack
+from typing import TYPE_CHECKING, Any, Unpack
 
 from matplotlib.figure import Figure
 
@@ -18,22 +18,22 @@ from fedsim.plots.names import shown_label
 from fedsim.plots.options import FigureOptions, StyleOptions
 from fedsim.plots.style import OwnAxes
 from fedsim.report.base import FORMATS, BaseReport
+from fedsim.report.brief import Brief, Wordings
 from fedsim.report.caveats import data_findings
-from fedsim.report.claim_texts import claim_tables
+from fedsim.report.claim_texts import brief_claims, claim_tables
 from fedsim.report.claims import ClaimResult
 from fedsim.report.comparison import Comparison
 from fedsim.report.figures import Panel, comparison_figure, looks_of
 from fedsim.report.formats import TEXT_COLUMNS, as_csv, as_markdown, ranking_csv
 from fedsim.report.latex import as_latex, as_paper_latex
 from fedsim.report.measures import OWN, WORDS, deciding_measure, rankings
-from fedsim.report.overview import overview_table
+from fedsim.report.overview import is_share, overview_legend, overview_table
 from fedsim.report.page import as_cell, as_page
 from fedsim.report.paper import Outcome
 from fedsim.report.site_results import site_results
 from fedsim.report.sites import SiteReport, alone_notes, with_findings, with_own_rows, write_sites
 from fedsim.report.tables import TextTable, text_tables
-from fedsim.report.terminal import print_verdict
-from fedsim.report.verdict import verdict
+from fedsim.report.verdict import mishaps, reservations, verdict
 from fedsim.runs.grouping.cases import Case
 from fedsim.runs.grouping.ranking import Ranking
 
@@ -92,11 +92,20 @@ class Report(BaseReport):
         return [*(self._answer.verdict if self._answer else ()), *self._ranking_verdict]
 
     @cached_property
-    def _ranking_verdict(self) -> list[str]:
+    def _wordings(self) -> list[Wordings]:
         if self._answer and len(self._answer.results.methods) == 1 and not (self.failed or self.comparison.diverged):
             return []  # the comparison with training alone is the only one
-        sentences = verdict(self.comparison, self.rankings, self.measure, self.failed)
-        return [*sentences, *(f"However, {line}." for line in self.caveats)]
+        return verdict(self.comparison, self.rankings, self.measure, self.failed, self._in_percent)
+
+    @property
+    def _ranking_verdict(self) -> list[str]:
+        sentences = [each[0] for each in self._wordings]
+        return sentences and [*sentences, *(f"However, {line}." for line in self.caveats)]
+
+    @property
+    def _in_percent(self) -> bool:
+        """A verdict has one unit, and results by site are fractions."""
+        return is_share(self.comparison.target, self.rankings) and not self.sites
 
     @property
     def _answer(self) -> SiteReport | None:
@@ -196,17 +205,42 @@ class Report(BaseReport):
             return claims + as_latex([_renamed(table, names) for table in tables], self.warnings, self._study)
         return self._plain_text(format)
 
-    def _print_short(self, table: TextTable, file: TextIO) -> None:
-        if not self._answer:
-            print_verdict(self._general_verdict, table, file)
-            if self.sites:
-                self.sites.print(file)
-        elif self._ranking_verdict:
-            self._answer._print(self._answer.verdict, file)
-            file.write("\n")
-            print_verdict(self._ranking_verdict, table, file)
-        else:  # the notes of the overview have the guarantees of privacy, and the warnings
-            self._answer._print(self._general_verdict, file, more=table.notes)
+    @property
+    def _brief(self) -> Brief:
+        of_sites = self.sites._brief if self.sites else Brief([], [], [])
+        tables, legend = [], self._privacy_legend
+        if self._wordings and self.measure:
+            table = overview_table(self.comparison, self.rankings, self.measure, self._in_percent)
+            assert table is not None
+            tables.append(with_own_rows(table, self.sites, self._alone_notes))
+            if self._alone_notes and not self.sites:
+                legend.append(["Training alone is tested on all sites' rows; add problem.client_test=0.2."])
+            legend += overview_legend(self.comparison, self.rankings[self.measure], table)
+        elif self._wordings:
+            tables.append(self.overview)
+            legend.append(["±: 95 % confidence interval."])
+        # Unlike the files, a terminal leaves to the table what only repeats it.
+        first, *others = [each[1:] if at == 1 and each[2:] else each for at, each in enumerate(self._wordings)] or [
+            [""]
+        ]
+        troubles = [mishaps(list(self.comparison.diverged), self.failed), reservations(self.caveats)]
+        if self.claims:
+            sentences = [*brief_claims(self.claims), *troubles]
+        elif self._answer:
+            sentences = [*of_sites.verdict, *troubles, (*first, "")]
+        else:
+            sentences = [first, reservations(self.caveats), *others, *of_sites.verdict]
+        if self._answer:
+            return Brief(sentences, [*of_sites.tables, *tables], [*of_sites.legend, *legend])
+        return Brief(sentences, [*tables, *of_sites.tables], [*legend, *of_sites.legend])
+
+    @property
+    def _privacy_legend(self) -> list[Wordings]:
+        guarantees = self.comparison.guarantees.values()
+        caveats = "; ".join(dict.fromkeys(each.caveat for each in guarantees if each.caveat))
+        deltas = " or ".join(sorted({f"{each.delta:g}" for each in guarantees}))
+        flaw = f"Epsilon*: {caveats}.", "Epsilon* is no full guarantee; see report.md."
+        return [*[flaw] * bool(caveats), *[(f"Epsilon is for delta {deltas}.", "")] * bool(deltas)]
 
     def _write_figures(self, folder: Path, latex: bool, style: StyleOptions) -> dict[str, Figure]:
         looks = looks_of(self._outcomes, style)

@@ -8,18 +8,21 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TextIO, Unpack, cast
+from typing import TYPE_CHECKING, Any, Unpack, cast
 
 from matplotlib.figure import Figure
 from typing_extensions import override
 
 from fedsim.core.checks import check_choice, parse_scalar
-from fedsim.core.errors import one_line
 from fedsim.core.outputs import output
 from fedsim.plots.options import CurveOptions, FigureOptions, StyleOptions
 from fedsim.plots.style import OwnAxes
-from fedsim.report.ablation import Ablation, ablation_csv, ablation_tables, ablation_verdict, ablations
+from fedsim.report.ablation import Ablation, ablation_csv, ablation_tables, ablation_verdict, ablations, brief_ablation
 from fedsim.report.base import FORMATS, BaseReport
+from fedsim.report.brief import Brief
+from fedsim.report.case_verdict import cases_legend, cases_verdict
+from fedsim.report.caveats import data_findings
+from fedsim.report.claim_texts import brief_claims
 from fedsim.report.claims import ClaimResult
 from fedsim.report.figures import (
     FIGURE_FILES,
@@ -40,7 +43,7 @@ from fedsim.report.paper import Outcome, as_text_table, paper_tables
 from fedsim.report.result import Report
 from fedsim.report.sites import SiteReport, write_sites
 from fedsim.report.tables import TextTable
-from fedsim.report.terminal import print_verdict, printable
+from fedsim.report.verdict import mishaps, reservations
 from fedsim.runs.grouping.cases import Case, label_in
 
 if TYPE_CHECKING:
@@ -49,7 +52,7 @@ if TYPE_CHECKING:
 __all__: list[str] = []
 
 WHOLE_VERDICTS = 4
-"""With more cases, a terminal shows only the first sentence of each verdict."""
+"""With more cases, a notebook shows only the first sentence of each verdict."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -177,16 +180,27 @@ class ScenarioReport(BaseReport):
             return self._paper_latex()
         return self._plain_text(format)
 
-    def _print_short(self, table: TextTable, file: TextIO) -> None:
-        print_verdict(self._short_verdict, table, file, all_columns=True)
-        for number, (label, each) in enumerate(self.sites.items(), 1):
-            if len(self.cases) <= WHOLE_VERDICTS and each.results.has_gains:  # its verdict is above
-                file.write("\n")
-                each._print([label], file, with_notes=number == len(self.sites))
-            elif len(self.cases) <= WHOLE_VERDICTS:
-                each.print(file, label, with_notes=number == len(self.sites))
-            elif each.verdict and not each.results.has_gains:
-                print(printable(one_line(f"{label}: {each.verdict[0]}")), file=file)
+    @property
+    def _brief(self) -> Brief:
+        reports, table, setting = self.reports.values(), self.overview, self.cases[0].setting
+        sentences = (
+            brief_claims(self.claims)
+            if self.claims
+            else [*cases_verdict(self.reports), brief_ablation(self._ablations)]
+        )
+        if not any(each[0] for each in sentences):
+            sentences = [["No case has two methods to compare."]]
+        diverged = list(dict.fromkeys(label for each in reports for label in each.comparison.diverged))
+        sentences.append(mishaps(diverged, list(dict.fromkeys(label for each in reports for label in each.failed))))
+        caveats = [line for each in reports for line in (*each.caveats, *data_findings(each.comparison.groups))]
+        sentences.append(reservations(list(dict.fromkeys(caveats))))
+        if not self._summaries:
+            return Brief(sentences, [table], [[f"{table.heading}."]])
+        deciding = [cost for cost in COSTS if any(each.measure == cost for each in reports)]
+        shows_metric = table is self._summaries[0] and any("late" in each.rankings for each in reports)
+        legend = cases_legend(self._outcomes, None if shows_metric else deciding[0])
+        corner = f"method / {setting}" if setting else "method"
+        return Brief(sentences, [replace(table, columns=[corner, *table.columns[1:]])], legend)
 
     @property
     def _short_verdict(self) -> list[str]:

@@ -7,11 +7,14 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from fedsim.report.brief import Wordings, optional
 from fedsim.report.site_results import MOST_ROWS, NOTHING, Site, SiteResults
 from fedsim.report.verdict import MOST_NAMES, _count, _name, _names
 from fedsim.runs.grouping.folds import seed_count
 
 __all__: list[str] = []
+
+_DETECTABLE = "; the smallest detectable gain is "
 
 
 def site_verdict(results: SiteResults) -> list[str]:
@@ -30,6 +33,21 @@ def site_verdict(results: SiteResults) -> list[str]:
     return [f"{each}." for each in sentences if each]
 
 
+def brief_site_verdict(results: SiteResults) -> list[Wordings]:
+    """Return the answer for the best method, and what limits it, for a terminal."""
+    if not (results.methods and results.mean_gain(label := results.methods[0]).answer):
+        return optional(site_verdict(results))
+    answer = _mean_gain(results, label).partition(_DETECTABLE)[0]  # the table has this number
+    trivial = list(_like_a_constant(results, [*filter(None, [results.alone]), label]))
+    return [
+        [f"{answer}."],
+        *optional([f"{_decided(results, label)}."]),
+        *[(f"{'. '.join(trivial)}.", "Some models do not beat a constant prediction.")] * bool(trivial),
+        *[["Read the warnings about the data first."]] * bool(results.findings),
+        *optional([f"{each}." for each in _unequal_seeds(results)]),
+    ]
+
+
 def _mean_gain(results: SiteResults, label: str) -> str:
     gain, text = results.mean_gain(label), results.text
     kept = [site for site in results.clients if site.name not in results.left_out]
@@ -44,7 +62,7 @@ def _mean_gain(results: SiteResults, label: str) -> str:
     if gain.answer != "unclear":
         amount = f"{text(abs(gain.value))} in {results.metric}"
         return f"On average, a site {gain.answer} {amount} {method} ({interval}, {sites})"
-    could = "" if math.isnan(gain.detectable) else f"; the smallest detectable gain is {results.could_show(gain)}"
+    could = "" if math.isnan(gain.detectable) else f"{_DETECTABLE}{results.could_show(gain)}"
     could = "; the data are too few to detect any gain" if results.could_show(gain) == NOTHING else could
     mean = f"{text(gain.value, '+')} in {results.metric}"
     status = "could not be tested" if math.isnan(gain.low) else "is not significant"

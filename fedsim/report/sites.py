@@ -21,13 +21,14 @@ from fedsim.plots.lines import Looks
 from fedsim.plots.options import StyleOptions, check_style
 from fedsim.plots.sites import SitePanel, site_figure
 from fedsim.plots.style import OwnAxes, first_panel
+from fedsim.report.brief import Brief, Wordings, optional
 from fedsim.report.comparison import Comparison
 from fedsim.report.figures import save_both
 from fedsim.report.formats import _inert, _raw
 from fedsim.report.latex import as_latex
 from fedsim.report.site_results import CHANCE, MOST_ROWS, Site, SiteResults, class_shares, site_rows
 from fedsim.report.site_statistics import FEWEST_UNITS, Gain
-from fedsim.report.site_verdict import site_verdict
+from fedsim.report.site_verdict import brief_site_verdict, site_verdict
 from fedsim.report.tables import NONE, TextTable
 from fedsim.report.terminal import print_verdict
 from fedsim.report.verdict import _count, _names
@@ -241,16 +242,32 @@ class SiteReport:
     def print(self, file: TextIO, case: str = "", with_notes: bool = True) -> None:
         """Print the sentences, after the label of a ``case``, and the short tables."""
         file.write("\n")
-        self._print([f"{case}: {each}" if case else each for each in self.verdict], file, with_notes)
-
-    def _print(self, sentences: Sequence[str], file: TextIO, with_notes: bool = True, more: Sequence[str] = ()) -> None:
-        """Print sentences and the short tables, of which the first gets ``more`` notes."""
+        sentences = [f"{case}: {each}" if case else each for each in self.verdict]
         for at, table in enumerate(self.short_tables):
-            shown = replace(table, notes=[*table.notes, *more[: 0 if at else None]])
+            shown = table if with_notes else replace(table, heading="", notes=())
             file.write("\n" * bool(at))
-            print_verdict(
-                () if at else sentences, shown if with_notes else replace(table, heading="", notes=()), file, True
-            )
+            print_verdict(() if at else sentences, shown, file, True)
+
+    @property
+    def _brief(self) -> Brief:
+        """The part of a report in a terminal. Of many sites it has only the distribution."""
+        results, tables = self.results, []
+        for table in self.short_tables:
+            first, *others = table.columns
+            if table.heading.startswith(("by site", "held-out")):
+                tables.append(
+                    replace(table, columns=["held out" if table.heading.startswith("held") else first, *others])
+                )
+        columns = [name for table in tables for name in table.columns]
+        legend: list[Wordings] = [(f"By site: final {results.metric} on its own test rows.", "")]
+        if any(name.startswith("gain of ") for name in columns):
+            legend.append(["Gain: over training alone (95 % confidence interval)."])
+        if results.deployed:
+            legend.append(["Sites report these numbers outside any privacy guarantee."])
+        if results.clients and not any(site.test_rows for site in results.clients):
+            legend.append(["The sites have no test rows; set problem.client_test=0.2."])
+        legend += optional(["Could show: the smallest gain that the data can detect."] * ("could show" in columns))
+        return Brief(brief_site_verdict(results), tables, legend)
 
     def __repr__(self) -> str:
         self.print(stream := io.StringIO())

@@ -75,7 +75,8 @@ def print_verdict(verdict: Sequence[str], table: TextTable, file: TextIO, all_co
     # The files have all columns. Here the less important ones make way, so that the table stays in one piece.
     late = [name for name in table.columns[3:] if name.startswith("late ")]
     costs = [name for name in reversed(table.columns) if re.match(r"\w+ to -?\d", name)]
-    steps = [(late, r" ± \S+"), (late, ""), (costs, r" \(\S+ to \S+\)"), (["wins", "p"], "")]
+    steps = [(["wins"], ""), (late, r" ± \S+"), (late, ""), (costs, r" \(\S+ to \S+\)"), (["p"], "")]
+    steps.append((table.columns[1:], r" \(\S+ to \S+\)"))
     for name, interval in ((name, interval) for names, interval in steps for name in names):
         if all_columns or name not in table.columns or len(fitted(table, console.width + 2, 2)) == 1:
             continue
@@ -87,7 +88,8 @@ def print_verdict(verdict: Sequence[str], table: TextTable, file: TextIO, all_co
             kept = [each != name for each in table.columns]
             rows = [list(compress(row, kept)) for row in table.rows]
             table = replace(table, columns=list(compress(table.columns, kept)), rows=rows)
-    _print(console, [replace(table, heading="", notes=["", table.heading, *table.notes])], None)
+    notes = list(filter(None, [table.heading, *table.notes]))
+    _print(console, [replace(table, heading="", notes=["", *notes] if notes else [])], None)
 
 
 def _print(console: Console, tables: Sequence[TextTable], frame: box.Box | None) -> None:
@@ -146,7 +148,9 @@ def fitted(table: TextTable, width: int, gap: int) -> list[tuple[TextTable, list
 
 def _words(text: str) -> list[str]:
     """Return the pieces between which a line may break. Numbers with intervals, and [units], stay whole."""
-    if re.fullmatch(r"([*†+]?[<>~] )?\S+( (±|\+/-) \S+)?( \((\d+(/\d+)?|\S+ to \S+)\))?|\d+ of \d+|not decided", text):
+    if re.fullmatch(
+        r"([*†+]?[<>~] )?\S+( (±|\+/-) \S+)?( \((\d+(/\d+)?|\S+ to \S+)\))?|\d+ of \d+|not significant", text
+    ):
         return [text]
     return re.findall(r"\[[^]]{,20}](?!\S)|[\d.]+ [a-z]{,12}(?:,|$)(?!\S)|\S+", text) or [""]
 

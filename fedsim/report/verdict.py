@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
+from fedsim.report.brief import Wordings
 from fedsim.report.caveats import within_sites
 from fedsim.report.comparison import Comparison
 from fedsim.report.measures import COSTS, WORDS
-from fedsim.report.overview import LAST_FIFTH, estimate_text, estimate_texts
+from fedsim.report.overview import LAST_FIFTH, estimate_text, estimate_texts, goal_text
 from fedsim.runs.grouping.paired import MOST_SEEDS
 from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.meanings import metric_title
@@ -19,47 +20,68 @@ __all__: list[str] = []
 MOST_NAMES = 4
 """A list with more labels is shortened."""
 
+Namer = Callable[[Sequence[str]], str]
+
 _QUALIFIERS = {"": "", ">": "more than ", "<": "less than ", "~": "about "}
 
 
 def verdict(
-    comparison: Comparison, ranked: Mapping[str, Ranking], measure: str | None, failed: Sequence[str] = ()
-) -> list[str]:
-    """Return at most three sentences.
+    comparison: Comparison,
+    ranked: Mapping[str, Ranking],
+    measure: str | None,
+    failed: Sequence[str] = (),
+    percent: bool = False,
+) -> list[Wordings]:
+    """Return at most three sentences, each followed by shorter wordings for a terminal.
 
     Args:
         comparison: the numbers of the report.
         ranked: the rankings by measure.
         measure: the key of the ranking that decides.
         failed: labels of methods without a complete run.
+        percent: whether to give the metric in percent, and its differences in points.
     """
     if measure is None or not ranked[measure].order:
         why = f"{_have(list(comparison.diverged))} diverged" if comparison.diverged else "the runs have no metric"
-        return [f"Nothing is ranked, because {why}."]
+        return [[f"Nothing is ranked, because {why}."]]
     ranking = ranked[measure]
-    sentences = _Sentences(comparison, ranking, measure)
-    first = "; ".join([sentences.first(), *_remarks(comparison, ranking, failed)])
+    sentences, start = _Sentences(comparison, ranking, measure, percent), ""
     has_target = comparison.target.level is not None and not comparison.target.is_automatic
     if measure not in COSTS and has_target and "time" in ranked:
-        who = "The initial model already" if ranked["time"].first else "No method"
-        first = f"{who} reaches {sentences.goal}, and {first}"
-    return [f"{each}." for each in (first, sentences.margin(), sentences.outlook()) if each]
+        start = f"{'The initial model already' if ranked['time'].first else 'No method'} reaches {sentences.goal}, and "
+    firsts = (
+        start + "; ".join([sentences.first(names), *_remarks(comparison, ranking, failed, names)])
+        for names in (_names, _methods)
+    )
+    items = list(firsts), [*sentences.margin(), ""], [sentences.outlook(), ""]
+    return [[each and f"{each}." for each in wordings] for wordings in items if wordings[0]]
+
+
+def mishaps(diverged: Sequence[str], failed: Sequence[str]) -> Wordings:
+    """Return a sentence on the methods whose runs have gone wrong; an empty one if there are none."""
+    texts = ("; ".join(_gone_wrong(diverged, failed, names)) for names in (_names, _methods))
+    return [each and f"{each}." for each in texts]
+
+
+def reservations(caveats: Sequence[str]) -> Wordings:
+    """Return a sentence on the warnings that may explain a verdict; an empty one if there are none."""
+    return " ".join(f"However, {line}." for line in caveats), "Read the warnings first." * bool(caveats)
 
 
 class _Sentences:
-    def __init__(self, comparison: Comparison, ranking: Ranking, measure: str) -> None:
+    def __init__(self, comparison: Comparison, ranking: Ranking, measure: str, percent: bool) -> None:
         self.comparison, self.ranking, self.measure = comparison, ranking, measure
+        self.in_points = percent and measure not in COSTS
         self.best, *self.others = ranking.order
         self.undecided = ranking.first[1:]
         self.tied = [label for label in self.undecided if ranking.mark(label)]
         target = comparison.target
-        self.goal = f"{target.selection_column} {'>=' if target.larger_is_better else '<='} {target.level or 0:g}"
-        self.goal += f" in {target.in_a_row} evaluations in a row" if target.in_a_row > 1 else ""
+        self.goal = goal_text(target, percent)
         runs = [run for label in ranking.order for run in comparison.groups[label]]
         title = f"mean {metric_title(target.metric, runs)} {LAST_FIFTH}"
         self.criterion = ranking.name.replace("target", self.goal) if measure in COSTS else title
 
-    def first(self) -> str:
+    def first(self, names: Namer) -> str:
         """Return which groups are first."""
         ranking, best = self.ranking, _name(self.best)
         if not self.others:
@@ -69,18 +91,18 @@ class _Sentences:
         rest, where = [each for each in self.undecided if each not in ranking.best], f"in {self.criterion}"
         where += f" ({self._mean()}, {self._seeds()})"
         if len(ranking.best) > 1:
-            doubt = f"; their lead over {_names(rest)} is not decided" if rest else ""
-            return f"{_names(ranking.best)} have the same mean {where}{doubt}"
+            doubt = f"; their lead over {names(rest)} is not significant" if rest else ""
+            return f"{names(ranking.best)} have the same mean {where}{doubt}"
         return (
-            f"{best} is ahead {where}; its lead over {_names(rest)} is not decided"
+            f"{best} is ahead {where}; its lead over {names(rest)} is not significant"
             if rest
             else f"{best} is first {where}"
         )
 
-    def margin(self) -> str:
+    def margin(self) -> list[str]:
         """Return the lead of the best group over the best one that is not tied with it, or else over the second."""
         if not self.others:
-            return "There is nothing to compare it with"
+            return ["There is nothing to compare it with"]
         ranking, best = self.ranking, _name(self.best)
         other = next((label for label in self.others if label not in self.tied), self.others[0])
         pair, name = ranking.pair(self.best, other), _name(other)
@@ -92,24 +114,25 @@ class _Sentences:
         if not ranking.reached(other) or math.isnan(pair.estimate.value):
             reached = f"{ranking.reached(self.best)} of {_count(len(ranking.samples[self.best]))}"
             how = "never reaches" if not ranking.reached(other) else "also misses"
-            return f"{name} {how} the target, which {best} reaches with {reached}"
+            return [f"{name} {how} the target, which {best} reaches with {reached}"]
         pair = pair if ranking.larger_is_better else ranking.pair(other, self.best)  # so that a lead is positive
-        value, low, high = (text.removeprefix("+") for text in estimate_texts(ranking, pair.estimate))
+        value, low, high = (text.removeprefix("+") for text in estimate_texts(ranking, pair.estimate, self.in_points))
         if pair.estimate.bound:
             details.insert(0, "a run that misses the target counts with its whole budget")
         elif not math.isnan(pair.estimate.low):
             details.insert(0, f"95 % confidence interval {low} to {high}")
         value = _QUALIFIERS[pair.estimate.bound] + value
         if not ranking.relative:
-            claim = f"is {value}{self._unit()} behind {best}"
+            claim, rest = f"is {value}{' points' if self.in_points else self._unit()} behind", f" {best}"
         elif self.measure in COSTS:
-            claim = f"needs {value} times {WORDS[self.measure].multiple} as {best}"
+            claim, rest = f"needs {value} times {WORDS[self.measure].multiple}", f" as {best}"
         else:
-            claim = f"is behind {best} by a factor of {value}"
+            claim, rest = f"is behind {best} by a factor of {value}", ""
         doubt = ", which is not significant" if other in self.undecided and ranking.is_tested else ""
         if doubt and not pair.estimate.bound and pair.estimate.low > ranking.relative:
             doubt += " after the correction for all pairs"
-        return f"{name} {claim}{doubt} ({'; '.join(details)})"
+        interval = f" ({details[0]})" * (len(details) > 1 and not pair.estimate.bound)
+        return [f"{name} {claim}{rest}{doubt} ({'; '.join(details)})", f"{name} {claim}{interval}"]
 
     def outlook(self) -> str:
         """Return what would decide a tie, or the lead over the baseline if there is no tie."""
@@ -119,16 +142,15 @@ class _Sentences:
         tested = [label for label in self.undecided if not math.isnan(ranking.pair(self.best, label).effect)]
         if not tested:
             if min(len(ranking.samples[label]) for label in ranking.first) < 2:
-                return (
-                    "One seed cannot show a difference; run at least 3, and 10 for close methods (runs with the same "
-                    "group=NAME count as seeds)"
-                )
+                return "Run at least 3 seeds, and 10 for close methods"
+            if not any(ranking.estimates[label].bound for label in ranking.first):
+                return "Both seeds give the same gap; run more seeds"
             return "Too many runs miss the target; lower it, or raise the budget"
         seeds = {label: ranking.seeds_to_decide(self.best, label) or math.inf for label in tested}
         easiest, second = min(tested, key=seeds.__getitem__), tested[0]
         if math.isinf(seeds[easiest]):
-            return f"A new study might need over {MOST_SEEDS} seeds to separate {best} from {_names(tested, 'or')}"
-        text = f"A new study would need about {_rounded(seeds[easiest])} seeds to separate {best} from {_name(easiest)}"
+            return f"Even {MOST_SEEDS} seeds might not separate {best} from {_names(tested, 'or')}"
+        text = f"Run a new study with about {_rounded(seeds[easiest])} seeds to separate {best} from {_name(easiest)}"
         if _rounded(seeds[second]) == _rounded(seeds[easiest]):
             return text
         many = f"over {MOST_SEEDS}" if math.isinf(seeds[second]) else f"about {_rounded(seeds[second])}"
@@ -145,6 +167,8 @@ class _Sentences:
         return text if estimate.value > 1 else ""
 
     def _mean(self) -> str:
+        if self.in_points:
+            return f"{100 * self.ranking.estimates[self.best].value:.1f} %"
         return estimate_text(self.ranking, self.best).replace("> ", _QUALIFIERS[">"]) + self._unit()
 
     def _unit(self) -> str:
@@ -155,7 +179,7 @@ class _Sentences:
         return _count(most) if fewest == most else f"{fewest} to {_count(most)}"
 
 
-def _remarks(comparison: Comparison, ranking: Ranking, failed: Sequence[str]) -> list[str]:
+def _remarks(comparison: Comparison, ranking: Ranking, failed: Sequence[str], names: Namer) -> list[str]:
     """Return clauses about a misleading pooled metric, and about the methods whose runs have gone wrong."""
     methods = {label: runs for label, runs in comparison.groups.items() if not is_reference(runs[0])}
     diverged = [label for label in comparison.diverged if label in methods]
@@ -163,9 +187,16 @@ def _remarks(comparison: Comparison, ranking: Ranking, failed: Sequence[str]) ->
     best, metric = ranking.order[0], comparison.target.metric.removeprefix("val_")
     within = within_sites(comparison.groups[best], metric)
     remarks = [] if within is None else [f"within sites, the final {metric} of {_name(best)} is only {within:.3g}"]
-    remarks += [f"{_have(diverged)} diverged"] if diverged else []
-    remarks += [f"{_have(failed)} failed"] if failed else []
+    remarks += _gone_wrong(diverged, failed, names)
     return remarks + ([f"{_count(unfinished, 'unfinished run')} left out"] if unfinished else [])
+
+
+def _gone_wrong(diverged: Sequence[str], failed: Sequence[str], names: Namer) -> list[str]:
+    return [f"{_have(labels, names)} {verb}" for labels, verb in ((diverged, "diverged"), (failed, "failed")) if labels]
+
+
+def _methods(labels: Sequence[str]) -> str:
+    return _count(len(labels), "method")
 
 
 def _name(label: str) -> str:
@@ -180,8 +211,8 @@ def _names(labels: Sequence[str], conjunction: str = "and") -> str:
     return f"{', '.join(names[:-1])} {conjunction} {names[-1]}" if len(names) > 1 else names[0]
 
 
-def _have(labels: Sequence[str]) -> str:
-    return f"{_names(labels)} {'have' if len(labels) > 1 else 'has'}"
+def _have(labels: Sequence[str], names: Namer = _names) -> str:
+    return f"{names(labels)} {'have' if len(labels) > 1 else 'has'}"
 
 
 def _count(number: int, noun: str = "seed") -> str:

@@ -26,7 +26,6 @@ from fedsim.pool.job import planning_for_cluster
 from fedsim.report import printable
 from fedsim.report.base import FORMATS, TABLE_FILE
 from fedsim.report.command import show_table, table_files
-from fedsim.report.figures import FIGURE_FILES
 from fedsim.studies.classes import with_classes
 from fedsim.studies.cluster import ClusterLaunch
 from fedsim.studies.file import read_study
@@ -152,13 +151,8 @@ def main(study: str, overrides: Sequence[str], format: str | None = None, table:
         print(printable(table_files(result.path)), file=messages)
         return 1 if result.failed else 0
     result.report.print(format)
-    figures = [name for name in (*FIGURE_FILES, "report_sites.png") if name.endswith(".png")]
-    figures = [name for name in figures if (result.path / name).exists()]
-    first = "report.png"
-    if study == "sites" and "report_sites.png" in figures:  # it has the answer, and the curves do not
-        first, figures = "report_sites.png", [first, *figures[:-1]]
-    others = ", ".join([*figures, "report.pdf", "report.csv", "report.md", "report.tex", TABLE_FILE, CHOSEN_FILE])
-    files = f"figure: {result.path / first} (also {others})"
+    figure = "report_sites.png" if study == "sites" and result.report.sites else "report.png"
+    files = f"report: {result.path / 'report.md'} (also {figure}, {TABLE_FILE}, {CHOSEN_FILE})"
     page = [f"page: {result.path / 'report.html'}"] if options.get("html") else []
     notes = result.report.notes if format or options.get("verbose") else ()
     print(printable("\n".join([*notes, *page, files])), file=messages)

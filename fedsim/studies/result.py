@@ -138,6 +138,9 @@ class StudyResult:
         if isinstance(self.report, Report):
             write_figures([self.report._outcome], self.path, with_ratios=RATIOS not in options.get("x", ()))
 
+    def __str__(self) -> str:
+        return str(self.report)
+
     def __repr__(self) -> str:
         return repr(self.report)
 

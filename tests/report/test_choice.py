@@ -125,4 +125,7 @@ def test_a_seed_that_only_one_rate_has_does_not_decide(sweep: Path) -> None:
     warnings: list[str] = []
     kept, _ = keep_best(groups_of(sweep), ["local.lr"], FINAL, warnings.append)
     assert [runs[0].setting("local.lr") for runs in kept.values()] == [0.1, 1]
-    assert warnings[0] == "fedavg: the tried settings have different seeds, so seeds 0, 1 decide"
+    assert (
+        warnings[0]
+        == "fedavg: the tried settings have different seeds, so only seeds 0, 1 count; run all with the same seeds"
+    )

@@ -54,7 +54,7 @@ def test_equal_training_costs_the_same_or_gets_a_warning_that_names_eval_seconds
     report = make_report(groups, target=level)
     often, rarely = report.frame["bytes"]
     assert (often == rarely) == (seconds is not None)
-    assert any("same times, with a small eval_seconds" in line for line in report.warnings) == (seconds is None)
+    assert any("the same small eval_seconds" in line for line in report.warnings) == (seconds is None)
 
 
 def test_the_training_loss_of_a_round_is_that_of_its_start_if_clients_make_one_full_step():

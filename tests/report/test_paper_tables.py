@@ -104,7 +104,7 @@ def test_the_values_of_an_ablation_are_tested_against_each_other(groups):
         holm = np.maximum.accumulate(np.sort([each.pvalue for each in tests]) * [3, 2, 1])
         np.testing.assert_allclose(np.sort(own.p_holm), holm)
     for text in (repr(report), report._markdown()):
-        assert "time to accuracy 0.75: for A, -2 is significantly better than 1." in " ".join(text.split())
+        assert "time to 75 % accuracy: for A, -2 is significantly better than 1." in " ".join(text.split())
     assert ":vary-time}" in report.text("latex")
 
 

@@ -313,7 +313,7 @@ def test_unlike_weighting_batch_size_and_local_work_are_said(
     groups = groups_of(tmp_path)
     first, second, third = groups
     assert unequal_conditions({label: groups[label] for label in (first, second)}) == [
-        "groups differ in weighting (samples, uniform); every method takes strategy.weighting=uniform"
+        "weight clients by their data, others equally; for a fair comparison, add strategy.weighting=uniform"
     ]
     report.main([str(tmp_path)], format="csv")
     printed = capsys.readouterr()
@@ -492,7 +492,7 @@ def test_rich_table_is_whole_in_a_pipe(sweep: Path, capsys: pytest.CaptureFixtur
     line, _ = [line for line in text.splitlines() if "a|[b]$" in line]
     assert line.rstrip().endswith("3/3 |")
     assert "[virtual s]" in text
-    assert text.splitlines()[-1] == f"figure: {sweep / 'report.png'} (also report.pdf, report.csv, report.md)"
+    assert text.splitlines()[-1] == f"report: {sweep / 'report.md'} (also report.png, report.pdf, report.csv)"
 
 
 @pytest.mark.slow

@@ -115,4 +115,4 @@ def test_a_scenario_without_a_target_gets_no_warning_about_the_time_to_one(tmp_p
         write_run(tmp_path / str(steps), local={"steps": steps}, table=table)
     for targets, count in (([0.5], 1), ([], 0)):
         report = report_of_cases([Case("IID", targets=targets, groups=groups_of(tmp_path))])
-        assert sum("next evaluation" in line for line in report.warnings) == count
+        assert sum("evaluations are rare" in line for line in report.warnings) == count

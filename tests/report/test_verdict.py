@@ -84,23 +84,23 @@ def test_the_numbers_are_those_of_the_run_files(groups):
     assert cells["Pooled"][1:3] == ["reference", "-"]
     assert report.frame.set_index("group").time["D"] == times["D"].mean()
     ratio = stats.gmean(times["C"] / times["A"])
-    assert re.fullmatch(r"A is ahead in time .*, 5 seeds\); its lead over B is not decided\.", report.verdict[0])
+    assert re.fullmatch(r"A is ahead in time .*, 5 seeds\); its lead over B is not significant\.", report.verdict[0])
     assert report.verdict[1].startswith(f"The next, C, needs {ratio:.2f} times as long as A")
-    assert re.fullmatch(r"A new study .* \d+ seeds to separate A from B\.", report.verdict[2])
+    assert re.fullmatch(r"Run a new study .* \d+ seeds to separate A from B\.", report.verdict[2])
 
 
 @pytest.mark.parametrize(
     ("labels", "seeds", "options", "wanted"),
     [
         ("ACD", 5, {"baseline": "D"}, r"^A is first .* wins 5 of 5 seeds\)\. The baseline D needs more than"),
-        ("AC", 1, {}, r"^A is ahead .* no difference could be tested\. C needs 3\.10 times .* One seed cannot"),
-        ("ABC", 2, {}, r"2 seeds\); its lead over B and C is not decided"),
+        ("AC", 1, {}, r"^A is ahead .* no difference could be tested\. C needs 3\.10 times .* Run at least 3"),
+        ("ABC", 2, {}, r"2 seeds\); its lead over B and C is not significant"),
         ("A", 5, {}, "^A is the only method"),
         (
             "AC",
             5,
             {"target": 0.99},
-            "^No method reaches val_accuracy >= 0.99, and A is first in mean accuracy over the last fifth",
+            "^No method reaches 99 % validation accuracy, and A is first in mean accuracy over the last fifth",
         ),
         ("AC", 5, {"target": 1, "metric": "loss"}, "^The initial model already reaches loss <= 1"),
         ("CA", 5, {"target": None, "metric": "loss"}, r"^A is first in mean loss over .* C is 0\.\d+ behind A"),
@@ -198,14 +198,14 @@ def test_needed_seeds_are_rounded_up_to_coarser_steps():
 def test_a_noisy_method_behind_a_beaten_one_is_not_marked_but_named(runs):
     times = {"A": [10, 13, 21, 8, 16], "steady": [13, 17, 27, 10, 21], "noisy": [5, 60, 15, 40, 30]}
     report = make_report({label: runs(each) for label, each in times.items()}, target=0.5)
-    assert [row[:2] for row in report.overview.rows] == [["A", "best"], ["steady", ""], ["noisy", "not decided"]]
-    assert re.fullmatch("A is ahead .*; its lead over noisy is not decided.", report.verdict[0])
+    assert [row[:2] for row in report.overview.rows] == [["A", "best"], ["steady", ""], ["noisy", "not significant"]]
+    assert re.fullmatch("A is ahead .*; its lead over noisy is not significant.", report.verdict[0])
     assert report.rankings["time"].first == ["A", "noisy"]
 
 
 def test_a_full_table_keeps_each_row_in_one_line():
     names = ["group", "place", "time to 0.75 [s]", "speed-up over FedAvg", "wins", "p", "late accuracy"]
     numbers = ["16.7 (11.4 to 24.3)", "1.56 (1.02 to 2.39)", "10 of 10", "< 0.001", "0.8023 ± 0.0162"]
-    rows = [["FedAvg, deadline", "not decided", *numbers], ["DFedSAM-MGS", "", *numbers]]
+    rows = [["FedAvg, deadline", "not significant", *numbers], ["DFedSAM-MGS", "", *numbers]]
     print_verdict([], TextTable("", names, rows), file := io.StringIO())
-    assert re.search("FedAvg, deadline +not decided .* 0.8023", file.getvalue())
+    assert re.search("FedAvg, deadline +not significant .* 0.8023", file.getvalue())

@@ -168,8 +168,8 @@ def group(runs: Iterable[Run], warn: Warn = print_warning) -> dict[str, list[Run
     groups = dict(zip(automatic_labels(members, [each for each, _ in by_settings.values()]), members, strict=True))
     if any(number for _, number in by_settings):
         warn(
-            "some runs have equal settings and seeds but other results, so they form the groups with #, in the order "
-            "of the runs; to set the groups, give each method its own group=NAME, or pass a mapping such as "
+            "some runs have equal settings and seeds but different results, so their groups are numbered (#2); give "
+            "each method its own group=NAME, or pass a mapping such as "
             '{"narrow": runs, "wide": others}'
         )
     by_partition = [label for label, each in groups.items() if each[1:] and has_partition_by_seed(compared[each[0]][0])]

@@ -11,6 +11,7 @@ from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError, one_line
 from fedsim.runs.choice_names import class_text
 from fedsim.runs.grouping.compared_settings import settings_of
+from fedsim.runs.grouping.own_partitions import BY_SEED
 from fedsim.runs.grouping.run_values import DATA_HASH, UNSET, ComparedSettings, short_name
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Run
@@ -40,7 +41,10 @@ def automatic_labels(groups: Sequence[Sequence[Run]], settings: Sequence[Compare
     """
     labels, counts = [], Counter[str]()
     of_name = Counter(group_name(runs[0]) for runs in groups if runs[0].finished)
+    by_seed = {text for each in settings if (text := each.as_text(DATA_HASH)).startswith(BY_SEED)}
     for (run, *_), own, distinguishing in zip(groups, settings, distinguishing_settings(groups, settings), strict=True):
+        if by_seed == {distinguishing.get(DATA_HASH)}:  # the labels of the runs with other data tell them apart
+            del distinguishing[DATA_HASH]
         name = distinguishing.pop("strategy", "")
         if not name and set(distinguishing.values()) <= {UNSET}:  # as for a single group
             name = strategy_name(run)

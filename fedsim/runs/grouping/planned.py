@@ -16,6 +16,7 @@ from fedsim.runs.grouping.paired import (
     Value,
     _beats,
     _estimate,
+    _is_same_gap_twice,
     _paired,
     _rounding,
     _scaled,
@@ -107,7 +108,6 @@ def _lead(first: list[Value], second: list[Value], relative: bool, alpha: float)
         return Estimate(math.nan, math.nan, math.nan)
     mean, error, freedom = _paired(_scaled(first, relative), _scaled(second, relative))
     error = max(error, _rounding(first, second, relative) / math.sqrt(len(first)))
-    # Equal methods with coarse numbers have the same gap twice in up to 6 % of studies, and three times in under 2 %.
-    if len(first) == 2 and error <= 1e-9 * abs(mean):
+    if _is_same_gap_twice(len(first), mean, error):
         error = math.nan
     return _estimate(mean, error, freedom, relative, bound_of(first, second), alpha)

@@ -1,4 +1,4 @@
-# The seven named methods in the usual setting of their field: ResNet-18 on CIFAR-10, 100 clients, a tenth in each of
+# Seven methods in the usual setting of their field: ResNet-18 on CIFAR-10, 100 clients, a tenth in each of
 # 1,000 rounds. Needs the data (fedsim data cifar10 --download), and weeks on a few CPU cores. It was only tested
 # briefly on a stand-in, and its rates are not tuned.
 title: ResNet-18 on CIFAR-10
