@@ -110,7 +110,7 @@ def brief_ablation(found: Sequence[Ablation]) -> Wordings:
         short = f"{setting} has no significant effect."
     else:
         short = f"The effect of {setting} could not be tested."
-    return " ".join(ablation_verdict(own)), short
+    return [" ".join(ablation_verdict(own)), short] if affected else [short]
 
 
 def ablation_tables(found: Sequence[Ablation]) -> list[PaperTable]:

@@ -10,6 +10,7 @@ import numpy as np
 
 from fedsim.report.comparison import Comparison, Target, first_reaching, reversed_metrics
 from fedsim.report.data_use import data_use_warnings
+from fedsim.report.measures import COSTS, WORDS
 from fedsim.report.unpriced import unpriced_work
 from fedsim.runs import Run
 from fedsim.runs.grouping.corrections import correction_warnings
@@ -85,20 +86,20 @@ def data_findings(groups: Groups) -> list[str]:
     ]
 
 
-def spacing_warnings(comparison: Comparison) -> list[str]:
-    """Return a line if other times of evaluation could change the order of two groups, or much of their ratio."""
-    if comparison.target.is_automatic and comparison.target.metric != "round":  # the verdict ignores such a target
+def spacing_warnings(comparison: Comparison, measure: str | None) -> list[str]:
+    """Return a line if more evaluations could change the order by the deciding ``measure``, or much of a ratio."""
+    if measure not in COSTS:
         return []
     groups = without_references(comparison.groups)
     periods = {run.setting("eval_seconds") for runs in groups.values() for run in runs}
     is_shared = len(periods) == 1 and None not in periods  # then all groups are late by about the same time
-    for cost, name in (("time", "time"), ("bytes", "traffic")):
+    for cost, name in {COSTS[key].column: WORDS[key].word for key in (measure, "time", "bytes")}.items():
         found = {label: _cost_and_excess(runs, comparison.target, cost) for label, runs in groups.items()}
         means = {label: each for label, each in found.items() if each is not None}
         for label, (mean, excess) in sorted(means.items(), key=lambda each: -each[1][1]):
             others = [value for other, (value, _) in means.items() if other != label]
             may_swap = excess > NOTICEABLE * mean and any(mean - excess < each <= mean for each in others)
-            if may_swap or (others and not is_shared and excess > LARGE * mean):
+            if (may_swap and cost == COSTS[measure].column) or (others and not is_shared and excess > LARGE * mean):
                 remedy = "lower eval_seconds" if is_shared else "give all methods the same small eval_seconds"
                 return [
                     f"group {label}: evaluations are rare, so its {name} to {comparison.target.level:g} may be up to "

@@ -85,13 +85,9 @@ def make_report(
     Raises:
         ConfigError: if an argument is wrong, or there are no runs.
     """
-    lines = list(warnings)
-
-    def note(line: str) -> None:
-        if line not in lines:
-            lines.append(line)
-            warn(line)
-
+    lines, note = _collector(warnings, warn)
+    given: dict[str, Any] = {"target": target, "metric": metric, "better": better, "in_a_row": in_a_row}
+    given["extra_tables"] = extra_tables
     runs = runs if isinstance(runs, str | Mapping) or not isinstance(runs, Iterable) else list(runs)
     only = runs[0] if isinstance(runs, list) and len(runs) == 1 else runs
     listed = cases_of_runs(runs, note) if isinstance(runs, list) else []
@@ -101,15 +97,42 @@ def make_report(
         for line in record.warnings:
             note(line)
         cases, baseline = relabelled_cases(listed, labels, baseline)
-        given: dict[str, Any] = {
-            "target": target,
-            "metric": metric,
-            "baseline": baseline,
-            "better": better,
-            "in_a_row": in_a_row,
-        }
-        given |= {"extra_tables": extra_tables, "failed": failed or None}
+        given |= {"baseline": baseline, "failed": failed or None}
         return cast("Report", report_of_cases(cases, warn, lines, notes or record.notes, record.caveats, **given))
+    given |= {"baseline": baseline, "labels": labels, "failed": failed}
+    return _report_of_groups(runs, warn=warn, warnings=lines, notes=notes, **given)
+
+
+def _collector(earlier: Sequence[str], warn: Warn) -> tuple[list[str], Warn]:
+    """Return a list of warnings, and a function that adds a new one and passes it to ``warn``."""
+    lines = list(earlier)
+
+    def note(line: str) -> None:
+        if line not in lines:
+            lines.append(line)
+            warn(line)
+
+    return lines, note
+
+
+def _report_of_groups(
+    runs: Runs,
+    *,
+    baseline: str | None,
+    in_a_row: int | None,
+    failed: Sequence[str],
+    warn: Warn,
+    target: float | Sequence[float] | None = None,
+    metric: str | None = None,
+    better: str | None = None,
+    labels: Labels | None = None,
+    warnings: Sequence[str] = (),
+    notes: Sequence[str] = (),
+    extra_tables: Sequence[TextTable] = (),
+    rank_by: str = "",
+) -> Report:
+    """Return the report of one comparison; arguments as for :func:`make_report`."""
+    lines, note = _collector(warnings, warn)
     in_a_row = 1 if in_a_row is None else in_a_row
     found = as_groups(runs, note)
     groups = relabelled(found, labels)
@@ -133,10 +156,11 @@ def make_report(
     if is_automatic and len({str(run.seed) for run in single}) > 1:
         note(f"{len(single)} groups have one run each; to average runs as seeds, start them with the same group=NAME")
     comparison = compare(groups, targets, {} if baseline is None else find_baselines(complete, baseline, note))
-    for line in (*divergence_warnings(comparison), *spacing_warnings(comparison)):
+    report = Report(comparison, lines, notes, extra_tables, failed, rank_by=rank_by, caveats=caveats)
+    for line in (*divergence_warnings(comparison), *spacing_warnings(comparison, report.measure)):
         note(line)
     prefer_evaluated(groups, note, first.metric)  # names the groups that the figure lacks
-    return Report(comparison, lines, notes, extra_tables, failed, caveats=caveats)
+    return report
 
 
 def report_of_cases(
@@ -159,8 +183,8 @@ def report_of_cases(
         if "metric" in given and given["metric"] != (case.metric or choose_target(case.groups, warn=_ignore).metric):
             own = {}  # the study's target is a level of its own metric
         own |= {"baseline": baseline, "in_a_row": case.in_a_row, "failed": case.failed}
-        made = make_report(case.groups, **own | given, **more)
-        return replace(made, rank_by=case.rank_by, caveats=[*made.caveats, *caveats])
+        made = _report_of_groups(case.groups, rank_by=case.rank_by, **own | given, **more)
+        return replace(made, caveats=[*made.caveats, *caveats])
 
     def claims(reports: Mapping[str, Report]) -> list[ClaimResult]:
         is_as_stated = not given.keys() & {"target", "metric", "better", "in_a_row"}

@@ -42,7 +42,7 @@ def brief_site_verdict(results: SiteResults) -> list[Wordings]:
     return [
         [f"{answer}."],
         *optional([f"{_decided(results, label)}."]),
-        *[(f"{'. '.join(trivial)}.", "Some models do not beat a constant prediction.")] * bool(trivial),
+        *[(f"{'. '.join(trivial)}.", "Some models may not beat a constant prediction.")] * bool(trivial),
         *[["Read the warnings about the data first."]] * bool(results.findings),
         *optional([f"{each}." for each in _unequal_seeds(results)]),
     ]

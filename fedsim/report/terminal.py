@@ -78,7 +78,10 @@ def print_verdict(verdict: Sequence[str], table: TextTable, file: TextIO, all_co
     steps = [(["wins"], ""), (late, r" ± \S+"), (late, ""), (costs, r" \(\S+ to \S+\)"), (["p"], "")]
     steps.append((table.columns[1:], r" \(\S+ to \S+\)"))
     for name, interval in ((name, interval) for names, interval in steps for name in names):
-        if all_columns or name not in table.columns or len(fitted(table, console.width + 2, 2)) == 1:
+        if all_columns or name not in table.columns:
+            continue
+        (_, widths), *further = fitted(table, console.width + 2, 2)
+        if not further and (name != "wins" or all(cell_len(row[0]) <= widths[0] for row in table.rows)):
             continue
         if interval:  # the column loses only this
             at = table.columns.index(name)

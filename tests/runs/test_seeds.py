@@ -98,7 +98,9 @@ def test_a_partition_for_each_seed_gives_one_group_for_each_method(form):
     assert [list(each) for each in distinctions(groups).values()] == [["local.lr"]] * 2
     assert SAYS_SO in lines[0]
     assert lines[1:] == []
-    assert seeds([*runs, unpacked("0.5.0") / "complete/python_table"]) == [[0], [1, 2], [2]]
+    mixed = [*runs, unpacked("0.5.0") / "complete/python_table"]
+    assert seeds(mixed) == [[0], [1, 2], [2]]
+    assert not any("one for each seed" in label for label in as_groups(mixed))
 
 
 @pytest.mark.parametrize("form", ["indices", "files"])
