@@ -40,6 +40,8 @@ from fedsim.runs.grouping.ranking import Ranking
 if TYPE_CHECKING:
     import pandas as pd
 
+_SHORT_LABEL = 16
+
 
 @dataclass(frozen=True, repr=False)
 class Report(BaseReport):
@@ -212,7 +214,7 @@ class Report(BaseReport):
         if self._wordings and self.measure:
             table = overview_table(self.comparison, self.rankings, self.measure, self._in_percent)
             assert table is not None
-            tables.append(with_own_rows(table, self.sites, self._alone_notes))
+            tables.append(with_own_rows(_with_short_reference(table, self.comparison), self.sites, self._alone_notes))
             if self._alone_notes and not self.sites:
                 legend.append(["Training alone is tested on all sites' rows; add problem.client_test=0.2."])
             legend += overview_legend(self.comparison, self.rankings[self.measure], table)
@@ -271,6 +273,15 @@ class Report(BaseReport):
         return as_cell(
             short, self.notes, figure or self.figure(), self._whole_verdict, self._details, self._head.claims
         )
+
+
+def _with_short_reference(table: TextTable, comparison: Comparison) -> TextTable:
+    """Return the overview with a word in its head in place of a long label, which would take several lines."""
+    word, columns = "baseline" if comparison.baselines else "best", table.columns
+    for label in sorted(comparison.groups, key=len, reverse=True):
+        if len(label) > _SHORT_LABEL:
+            columns = [name.removesuffix(label) + word if name.endswith(f" {label}") else name for name in columns]
+    return replace(table, columns=columns)
 
 
 def _renamed(table: TextTable, names: Mapping[str, str]) -> TextTable:

@@ -76,12 +76,12 @@ def print_verdict(verdict: Sequence[str], table: TextTable, file: TextIO, all_co
     late = [name for name in table.columns[3:] if name.startswith("late ")]
     costs = [name for name in reversed(table.columns) if re.match(r"\w+ to -?\d", name)]
     steps = [(["wins"], ""), (late, r" ± \S+"), (late, ""), (costs, r" \(\S+ to \S+\)"), (["p"], "")]
-    steps.append((table.columns[1:], r" \(\S+ to \S+\)"))
     for name, interval in ((name, interval) for names, interval in steps for name in names):
         if all_columns or name not in table.columns:
             continue
         (_, widths), *further = fitted(table, console.width + 2, 2)
-        if not further and (name != "wins" or all(cell_len(row[0]) <= widths[0] for row in table.rows)):
+        breaks_labels = widths[0] < max(cell_len(row[0]) for row in table.rows) <= LONGEST_WORD
+        if not further and not (breaks_labels and (name == "wins" or "±" in interval)):
             continue
         if interval:  # the column loses only this
             at = table.columns.index(name)

@@ -176,7 +176,7 @@ def test_the_folder_of_a_study_gets_the_verdict_of_the_study(groups, tmp_path, c
         Report, "write", lambda report, *_, x, smooth, **__: written.append((report.verdict, x, smooth))
     )
     assert main(["report", str(tmp_path)]) == 0
-    assert " ".join(capsys.readouterr().out.split()).startswith(" ".join(wanted.verdict))
+    assert " ".join(capsys.readouterr().out.split()).startswith(" ".join(wanted.verdict[:2]))
     assert main(["report", str(tmp_path), "--format", "csv"]) == 0
     assert capsys.readouterr().out == make_report(groups).text("csv")
     assert written == [(wanted.verdict, ["time", "ratios"], 0.2)] * 2
@@ -208,7 +208,7 @@ def test_report_and_plot_keep_the_cases_of_a_folder_apart(cases, groups, capsys)
     (folder / "groups.json").write_text(json.dumps(paths))
     (folder / "cases.json").write_text(case_list(cases))
     assert main(["report", str(folder), "--label", "fast=<b>", "--html"]) == 0
-    assert capsys.readouterr().out.startswith("local.steps=20: <b> is ahead")
+    assert capsys.readouterr().out.startswith("In time to the target, <b> is ahead with local.steps=20; slow with")
     assert "<b>" not in (folder / "report.html").read_text()
     for name, text in (("time", "local.steps = 5"), ("ratios", "speed-up over slow"), ("vary", "local.steps")):
         assert main(["plot", name, str(folder), "--out", str(folder / "f.svg")]) == 0

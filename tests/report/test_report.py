@@ -313,7 +313,8 @@ def test_unlike_weighting_batch_size_and_local_work_are_said(
     groups = groups_of(tmp_path)
     first, second, third = groups
     assert unequal_conditions({label: groups[label] for label in (first, second)}) == [
-        "weight clients by their data, others equally; for a fair comparison, add strategy.weighting=uniform"
+        "some methods weight clients by their data, others equally; "
+        "for a fair comparison, add strategy.weighting=uniform"
     ]
     report.main([str(tmp_path)], format="csv")
     printed = capsys.readouterr()

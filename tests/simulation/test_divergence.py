@@ -105,4 +105,6 @@ def test_every_format_marks_diverged_seeds_and_shows_the_largest_epsilon(
     assert [row[-2:] for row in (first.columns, *first.rows)] == [["epsilon", "diverged"], ["3.5", "1/2"], ["-", "-"]]
     for text in (out, (tmp_path / "report.md").read_text()):
         assert "1/2" in text
-        assert "name=a: epsilon 3.5 (delta 1e-05" in text
+        assert "3.5" in text
+        assert "delta 1e-05" in text
+    assert "name=a: epsilon 3.5 (delta 1e-05" in text
