@@ -99,16 +99,8 @@ def main(
         for line in StudyRecord.read(Path(directories[0])).warnings if is_study else ():
             warn(line)
         level = target[0] if isinstance(target, Sequence) else target
-        groups, tried = _best(
-            as_groups(directories, warn),
-            best,
-            warn,
-            by=by or "final",
-            metric=metric,
-            better=better,
-            level=level,
-            in_a_row=in_a_row or 1,
-        )
+        criterion = {"by": by or "final", "metric": metric, "better": better, "level": level, "in_a_row": in_a_row or 1}
+        groups, tried = _best(as_groups(directories, warn), best, warn, **criterion)
     make = partial(
         make_report, target=target, metric=metric, baseline=baseline, better=better, labels=labels, in_a_row=in_a_row
     )

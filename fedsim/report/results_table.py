@@ -161,10 +161,10 @@ def _columns(
         raise ConfigError(f"columns={','.join(keys)}: the study's scenarios and vary give the columns; leave it out")
     has_one_metric, found = len({each.metric_name for each in outcomes}) == 1, {}
     for each in outcomes:
-        title = each.case.label if each.case.scenario else each.case.value
+        title = ", ".join(filter(None, (each.case.scenario, each.case.value)))
         rows = {label: label for label in prefer_finished(each.comparison.groups)}
         found[title if has_one_metric else f"{title} ({each.metric_name})"] = each, rows
-    return dict(found), "" if first.case.scenario else first.case.setting, ()
+    return dict(found), first.case.setting and "scenario, " * bool(first.case.scenario) + first.case.setting, ()
 
 
 def _entries(title: str, outcome: Outcome, rows: Mapping[str, str], value: str) -> Iterator[_Entry]:

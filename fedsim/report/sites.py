@@ -8,6 +8,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import compress
 from pathlib import Path
 from typing import TYPE_CHECKING, TextIO, Unpack
 
@@ -253,11 +254,10 @@ class SiteReport:
         """The part of a report in a terminal. Of many sites it has only the distribution."""
         results, tables = self.results, []
         for table in self.short_tables:
-            first, *others = table.columns
             if table.heading.startswith(("by site", "held-out")):
-                tables.append(
-                    replace(table, columns=["held out" if table.heading.startswith("held") else first, *others])
-                )
+                kept = [name != "classes" for name in table.columns]  # they take several lines for each site
+                (first, *others), *rows = (list(compress(row, kept)) for row in (table.columns, *table.rows))
+                tables.append(TextTable("", ["held out" if table.heading.startswith("held") else first, *others], rows))
         columns = [name for table in tables for name in table.columns]
         legend: list[Wordings] = [(f"By site: final {results.metric} on its own test rows.", "")]
         if any(name.startswith("gain of ") for name in columns):
