@@ -162,7 +162,7 @@ class Report(BaseReport):
 
     @property
     def frame(self) -> pd.DataFrame:
-        """The numbers with the columns of ``report.csv``."""
+        """The numbers with the columns of ``report.csv``. The column ``warnings`` is there even if it is empty."""
         import pandas as pd
 
         text = as_csv(self.comparison, for_spreadsheets=False, warnings=self.warnings)
@@ -170,7 +170,7 @@ class Report(BaseReport):
         for name in table.columns.difference([*TEXT_COLUMNS, "target_chosen_from_data"]):
             # Python reads every digit of a number, unlike the parser of pandas.
             table[name] = [int(text) if text.isdigit() else float(text or "nan") for text in table[name]]
-        return table
+        return table if self.warnings else table.assign(warnings="")
 
     @property
     def _outcome(self) -> Outcome:

@@ -73,7 +73,7 @@ def test_two_seeds_with_the_same_gap_are_not_tested(tmp_path):
 
 @pytest.mark.parametrize("target", [None, 0.5])
 def test_rare_evaluations_matter_only_for_a_given_target(groups, target):
-    assert any("evaluations are rare" in line for line in make_report(groups, target=target).warnings) == bool(target)
+    assert ("evaluations are rare" in make_report(groups, target=target).frame["warnings"][0]) == bool(target)
 
 
 @pytest.mark.parametrize("other", [FEDAVG, FEDBUFF])
