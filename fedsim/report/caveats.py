@@ -18,6 +18,8 @@ from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.groups import Groups, without_references
 from fedsim.runs.grouping.origins import named_groups
 from fedsim.runs.limits import cut_short
+from fedsim.runs.meanings import TEST_CAVEAT, is_evaluated_at_sites, may_train_on_test_set
+from fedsim.runs.site_records import IF_NOT_TRAINED, NO_SITE_EVALUATES, named_clients, site_records, site_warnings
 from fedsim.runs.within_sites import BY_CHANCE, far_lower_within_sites
 
 NOTICEABLE, LARGE = 0.1, 0.25
@@ -33,7 +35,9 @@ def run_warnings(groups: Groups) -> list[str]:
                 affected[line][label] = None
             if isinstance(caveat := run.manifest.get("compute_caveat"), str):
                 affected[caveat][label] = None
-            if (fold := fold_of(run)) and run.guarantee is not None:
+            for line in _of_test_rows_and_sites(run):
+                affected[line][label] = None
+            if (fold := fold_of(run)) and run.clock != "wall" and run.guarantee is not None:
                 affected[_spent_by_folds(fold[1])][label] = None
             # Later formats store the directions that a problem has stated.
             if run.manifest.get("format", 1) in (0, 1) and (names := reversed_metrics(run)):
@@ -45,6 +49,17 @@ def run_warnings(groups: Groups) -> list[str]:
     lines = [f"{named_groups(list(labels))}: {line}" for line, labels in affected.items()]
     lines += [*_pooled_warnings(groups), *data_use_warnings(groups)]
     return [*data_findings(groups), *lines, *unpriced_work(list(groups.values())), *correction_warnings(groups)]
+
+
+def _of_test_rows_and_sites(run: Run) -> Iterator[str]:
+    yield from site_warnings(run.summary)
+    if isinstance(caveat := run.summary.get(TEST_CAVEAT), str):
+        yield caveat
+    if may_train_on_test_set(run) and run.evaluated and not run.has_metric("evaluated_sites"):
+        asks_sites = is_evaluated_at_sites(run)
+        yield (
+            f"no site has evaluated, and the server's metrics are {IF_NOT_TRAINED}" if asks_sites else NO_SITE_EVALUATES
+        )
 
 
 def within_sites(runs: Sequence[Run], metric: str) -> float | None:
@@ -130,5 +145,9 @@ def divergence_warnings(comparison: Comparison) -> list[str]:
     for label, by_seed in comparison.diverged.items():
         seeds = "; ".join(f"seed {seed}: {how}" for seed, how in by_seed.items())
         noise = "its noise by a smaller privacy.clip, or " if label in comparison.guarantees else ""
-        lines.append(f"group {label}: diverged ({seeds}); lower {noise}its learning rate, such as local.lr")
+        remedy = f"lower {noise}its learning rate, such as local.lr"
+        sites = (site for run in comparison.groups[label] for site in site_records(run.summary))
+        if doubtful := sorted({site.client for site in sites if site.findings}):
+            remedy = f"correct the data of {named_clients(doubtful)}"
+        lines.append(f"group {label}: diverged ({seeds}); {remedy}")
     return lines

@@ -95,8 +95,10 @@ class Report(BaseReport):
 
     @cached_property
     def _wordings(self) -> list[Wordings]:
-        if self._answer and len(self._answer.results.methods) == 1 and not (self.failed or self.comparison.diverged):
-            return []  # the comparison with training alone is the only one
+        results = self._answer.results if self._answer else None
+        has_one_method = results and len(results.methods if results.has_gains else self.comparison.groups) == 1
+        if has_one_method and not (self.failed or self.comparison.diverged):
+            return []  # the result by site is the only one
         return verdict(self.comparison, self.rankings, self.measure, self.failed, self._in_percent)
 
     @property
@@ -111,8 +113,8 @@ class Report(BaseReport):
 
     @property
     def _answer(self) -> SiteReport | None:
-        """The report by site if it has gains, so that the report begins with it."""
-        return self.sites if self.sites and self.sites.results.has_gains else None
+        """The report by site if it has gains or real sites, so that the report begins with it."""
+        return self.sites if self.sites and (self.sites.results.has_gains or self.sites.results.deployed) else None
 
     @cached_property
     def overview(self) -> TextTable:

@@ -23,7 +23,7 @@ from fedsim.runs import Run
 from fedsim.runs.grouping.folds import fold_of, seed_of
 from fedsim.runs.grouping.groups import Groups, prefer_finished
 from fedsim.runs.meanings import is_evaluated_at_sites
-from fedsim.runs.own_rows import has_sites, have_client_test, own_results
+from fedsim.runs.own_rows import has_sites, have_client_test, only_validates, own_results
 from fedsim.runs.reference import REFERENCES, reference_of
 
 if TYPE_CHECKING:
@@ -125,6 +125,12 @@ class SiteResults:
     def deployed(self) -> list[str]:
         """The groups whose numbers were measured by the nodes of a deployment."""
         return [label for label, runs in self.groups.items() if any(map(is_evaluated_at_sites, runs))]
+
+    @property
+    def part(self) -> str:
+        """Which rows the sites' numbers are of: ``test``, or ``validation`` if real sites hold out no others."""
+        runs = (run for runs in self.groups.values() for run in runs if run.finished)
+        return " or ".join(sorted({"validation" if only_validates(run) else "test" for run in runs}))
 
     @property
     def folds(self) -> int:

@@ -11,6 +11,7 @@ from fedsim.report.brief import Wordings, optional
 from fedsim.report.site_results import MOST_ROWS, NOTHING, Site, SiteResults
 from fedsim.report.verdict import MOST_NAMES, _count, _name, _names
 from fedsim.runs.grouping.folds import seed_count
+from fedsim.runs.site_records import IF_NOT_TRAINED
 
 __all__: list[str] = []
 
@@ -19,7 +20,7 @@ _DETECTABLE = "; the smallest detectable gain is "
 
 def site_verdict(results: SiteResults) -> list[str]:
     """Return the answer for each of the first methods, and then the caveats."""
-    sentences, methods = [], results.methods[:MOST_NAMES]
+    sentences, methods = _measured_at_sites(results), results.methods[:MOST_NAMES]
     for label in methods:
         has_gain = bool(results.mean_gain(label).answer)
         sentences += [_mean_gain(results, label), _decided(results, label)] if has_gain else []
@@ -36,7 +37,8 @@ def site_verdict(results: SiteResults) -> list[str]:
 def brief_site_verdict(results: SiteResults) -> list[Wordings]:
     """Return the answer for the best method, and what limits it, for a terminal."""
     if not (results.methods and results.mean_gain(label := results.methods[0]).answer):
-        return optional(site_verdict(results))
+        sentences, first = site_verdict(results), len(_measured_at_sites(results))
+        return [*([each] for each in sentences[:first]), *optional(sentences[first:])]
     answer = _mean_gain(results, label).partition(_DETECTABLE)[0]  # the table has this number
     trivial = list(_like_a_constant(results, [*filter(None, [results.alone]), label]))
     return [
@@ -46,6 +48,28 @@ def brief_site_verdict(results: SiteResults) -> list[Wordings]:
         *[["Read the warnings about the data first."]] * bool(results.findings),
         *optional([f"{each}." for each in _unequal_seeds(results)]),
     ]
+
+
+def _measured_at_sites(results: SiteResults) -> list[str]:
+    """Return the means that the nodes of deployments have measured, and then the server's numbers with their limit."""
+    labels = sorted(results.deployed, key=lambda label: -results.sign * results.mean(label))[:MOST_NAMES]
+    means, of_server = [], []
+    for label in labels:
+        name = f" for {_name(label)}" * (len(results.groups) > 1)
+        count = sum(label in site.scores for site in results.clients)
+        means.append(
+            f"{results.text(results.mean(label))}{name} ({count} of {len(results.groups[label][0].clients)} sites)"
+        )
+        finals = [run.column(results.metric)[-1] for run in results.groups[label] if run.has_metric(results.metric)]
+        of_server.append(results.text(float(np.mean(finals or math.nan))))
+    return (
+        [
+            f"On the sites' own {results.part} rows, the mean final {results.metric} is {_joined(means)}",
+            f"On the server's test set it is {_joined(of_server)}, which is {IF_NOT_TRAINED}",
+        ]
+        if labels
+        else []
+    )
 
 
 def _mean_gain(results: SiteResults, label: str) -> str:

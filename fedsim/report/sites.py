@@ -82,15 +82,15 @@ class SiteReport:
 
     @property
     def short_tables(self) -> list[TextTable]:
-        """The tables with the best method and the references."""
-        return self._tables(self.results.methods[:1])
+        """The tables with the best method, the deployed ones and the references."""
+        return self._tables([*dict.fromkeys([*self.results.methods[:1], *self.results.deployed])])
 
     def _tables(self, methods: Sequence[str]) -> list[TextTable]:
         results, tables = self.results, []
         labels = [label for label in results.groups if label in methods or label not in results.methods]
         rows = "its local test rows (problem.client_test)" if results.is_client_test else "its rows of the test set"
         if len(results.deployed) == len(results.groups):
-            rows = "its own test rows, measured at the site"
+            rows = f"its own {results.part} rows, measured at the site"
         kinds = (
             (results.clients, labels, f"by site: final {results.metric} of each site's model on {rows}"),
             (
@@ -129,7 +129,7 @@ class SiteReport:
             ["no.", *(str(numbers.get(site.name, "")) for site in sites), ""],
             ["training rows", *(f"{np.mean(site.samples):.0f}" if site.samples else "" for site in sites), ""],
             ["classes", *(_shares_text(class_shares(results, site)) for site in sites), ""],
-            ["test rows", *(str(site.test_rows) for site in sites), ""],
+            [f"{results.part} rows", *(str(site.test_rows) for site in sites), ""],
             ["test groups", *(str(site.test_units) * has_groups for site in sites), ""],
             ["constant", *(text(site.constant) * has_constant for site in sites), ""],
             *(
@@ -259,7 +259,7 @@ class SiteReport:
                 (first, *others), *rows = (list(compress(row, kept)) for row in (table.columns, *table.rows))
                 tables.append(TextTable("", ["held out" if table.heading.startswith("held") else first, *others], rows))
         columns = [name for table in tables for name in table.columns]
-        legend: list[Wordings] = [(f"By site: final {results.metric} on its own test rows.", "")]
+        legend: list[Wordings] = [(f"By site: final {results.metric} on its own {results.part} rows.", "")]
         if any(name.startswith("gain of ") for name in columns):
             legend.append(["Gain: over training alone (95 % confidence interval)."])
         if results.deployed:

@@ -43,9 +43,10 @@ def is_evaluated_at_sites(run: _Run) -> bool:
     return bool(run.summary.get("evaluated_at_sites"))
 
 
-def has_data_at_sites(run: _Run) -> bool:
+def may_train_on_test_set(run: _Run) -> bool:
     """Return whether nodes of a deployment have trained on their own data, which may include the server's test rows."""
-    return is_evaluated_at_sites(run) or any(each.own_data for each in site_records(run.summary))
+    has_own_data = is_evaluated_at_sites(run) or any(each.own_data for each in site_records(run.summary))
+    return has_own_data and run.setting("problem.client_test") is not None  # other problems have no test set
 
 
 def examples_in(metric: str, run: _Run) -> str | None:
@@ -83,7 +84,7 @@ def metric_title(metric: str, runs: Iterable[_Run], name: str | None = None) -> 
     """Return a text such as ``accuracy on the test set``; ``name`` replaces the name of the column in it."""
     runs = list(runs)
     examples = examples_of(metric, runs)
-    if examples in (TEST_SET, "the validation set") and any(map(has_data_at_sites, runs)):
+    if examples in (TEST_SET, "the validation set") and any(map(may_train_on_test_set, runs)):
         examples = examples.replace("the", "the server's", 1)
     # The prefix would be read as Flower's nodes. A name that quotes the column keeps it.
     title = re.sub("^nodes_", "peers' ", metric) if name is None else re.sub("^nodes ", "peers' ", name)

@@ -20,7 +20,7 @@ from fedsim.legacy.group_settings import NameWithSettings, SettingsWithName
 from fedsim.runs.cells import run_html
 from fedsim.runs.choice_names import chosen_name
 from fedsim.runs.guarantee import Guarantee, guarantee_of
-from fedsim.runs.meanings import has_data_at_sites, has_private_layers, is_evaluated_at_sites, metric_title
+from fedsim.runs.meanings import has_private_layers, is_evaluated_at_sites, may_train_on_test_set, metric_title
 from fedsim.runs.parts import EXECUTION_KEYS
 from fedsim.runs.settings import (
     find_setting,
@@ -370,7 +370,7 @@ class Run:
 def _metric_parts(run: Run, main: str | None) -> Iterator[str]:
     """Yield the main metric and its personal measure for :meth:`Run.describe`. The number of real sites comes first."""
     metrics, personal = run.summary["metrics"], f"{PERSONAL}{main}"
-    notes = {main: IF_NOT_TRAINED if has_data_at_sites(run) and "data_use" in run.manifest else ""}
+    notes = {main: IF_NOT_TRAINED if may_train_on_test_set(run) else ""}
     if is_evaluated_at_sites(run):
         notes = {personal if personal in metrics else f"{PERSONAL}val_{main}": evaluated_sites(run.summary), **notes}
     elif not has_private_layers(run):  # with private layers the two are equal
