@@ -29,7 +29,7 @@ from fedsim.core.checks import check_int, check_path
 from fedsim.core.errors import ConfigError, Interrupted, one_line, warn_once
 from fedsim.core.process import interruptible
 from fedsim.core.shell import quoted
-from fedsim.flower.app_files import app_files, read_project, write_app
+from fedsim.flower.app_files import LISTED, PROJECT, app_files, listing, read_project, write_app
 from fedsim.flower.certificates import check_host
 from fedsim.flower.commands import SERVER_COMMANDS, instructions, write_deployment, write_run_config
 from fedsim.flower.deployable import check_deployable, check_settings, is_pool_of_nodes
@@ -68,15 +68,7 @@ def main(options: argparse.Namespace) -> int:
         raise ConfigError("strategy=flower: simulates a Flower app; to deploy the app itself, use Flower: flwr run DIR")
     require_supported()
     read_project(options.app)
-    if options.loader and not re.fullmatch(r"[\w.]+:\w+", options.loader):
-        raise ConfigError(f"--loader={options.loader}: must be package.module:function")
-    if options.local is not None:
-        check_int("--local", options.local, minimum=1, maximum=MAX_LOCAL_NODES)
-        for name in ("host", "port", "folder"):
-            if getattr(options, name) is not None:
-                raise ConfigError(
-                    f"--{name}={getattr(options, name)}: is for deployments on several machines, not --local"
-                )
+    _check_flags(options)
     folder, nodes = options.folder or FOLDER, options.local
     if is_further := options.local is None and os.path.isfile(folder / SERVER_COMMANDS):
         given = {"host": options.host, "port": options.port, "tls": options.tls or None}
@@ -94,13 +86,16 @@ def main(options: argparse.Namespace) -> int:
     out = assembly.out or Path("runs") / datetime.now().strftime("%Y-%m-%d_%H-%M-%S")
     launch: dict[str, Any] = {"app": options.app and str(options.app), "reply_bytes": reply_bytes}
     launch |= {"folder": str(folder.absolute())} if options.local is None else {"nodes": nodes, "tls": options.tls}
+    files = app_files(options.app, DeploymentConfig.parse(_run_config(assembly, out, options, launch)))
+    launch[LISTED] = sorted(files)
     run_config = _run_config(assembly, out, options, launch)
     if run is not None:
         _warn_of_differences(run, DeploymentConfig.parse(run_config), options.app)
     if options.local is not None:
+        if files.keys() != {PROJECT}:
+            print(f"# The nodes get the files {listing(files)}", flush=True)
         run_locally(launch, run_config, out)
         return 0
-    files = app_files(options.app, DeploymentConfig.parse(run_config))
     place = next_run_folder(folder) if is_further else folder
     with _whole_or_not_at_all(place):
         if is_further:
@@ -112,8 +107,20 @@ def main(options: argparse.Namespace) -> int:
         write_app(place / "app", files)
     if run is not None:
         print(one_line(f"# The settings come from {run.path}."))
-    print(one_line(f"# The nodes get the files in {place / 'app'}: {', '.join(sorted(files))}"), text, sep="\n")
+    print(one_line(f"# The nodes get the files in {place / 'app'}: ") + listing(files), text, sep="\n")
     return 0
+
+
+def _check_flags(options: argparse.Namespace) -> None:
+    if options.loader and not re.fullmatch(r"[\w.]+:\w+", options.loader):
+        raise ConfigError(f"--loader={options.loader}: must be package.module:function")
+    if options.local is not None:
+        check_int("--local", options.local, minimum=1, maximum=MAX_LOCAL_NODES)
+        for name in ("host", "port", "folder"):
+            if getattr(options, name) is not None:
+                raise ConfigError(
+                    f"--{name}={getattr(options, name)}: is for deployments on several machines, not --local"
+                )
 
 
 def _run_and_overrides(options: argparse.Namespace) -> tuple[Run | None, list[str]]:

@@ -16,14 +16,14 @@ import psutil
 from typing_extensions import override
 
 from fedsim.cli.deploy import deployment_settings, run_locally
-from fedsim.core.errors import ConfigError, Interrupted
+from fedsim.core.errors import ConfigError, Interrupted, warn_once
 from fedsim.core.process import interruptible
-from fedsim.flower.app_files import app_files, write_app
+from fedsim.flower.app_files import LISTED, app_files, listing, write_app
 from fedsim.flower.commands import read_server_commands, write_run_config
 from fedsim.flower.deployable import check_min_sites, is_pool_of_nodes
 from fedsim.flower.local import GRACE_SECONDS, LocalDeployment, is_listening
 from fedsim.flower.messages import DeploymentConfig
-from fedsim.flower.restarts import read_start
+from fedsim.flower.restarts import read_start, record_launch
 from fedsim.runs import load
 from fedsim.runs.storage.directory import in_use
 
@@ -42,7 +42,7 @@ def resume_deployment(
     Args:
         path: the run directory.
         execution: new settings of the groups ``checkpoint`` and ``tracker``, by group.
-        allow_changes: continue although code or versions have changed since the start.
+        allow_changes: continue although code or versions have changed since the start, and send new files.
         trust: treat the run as if this user had started it.
         waiting: overrides of ``deployment.*``, for this resume.
 
@@ -59,14 +59,38 @@ def resume_deployment(
     check_min_sites(started.settings, started.config["clients"])
     out = path.absolute()
     settings = {**started.config, **execution, "out": str(out)}
-    run_config = dataclasses.replace(started, config=settings, resume=True, allow_changes=allow_changes).run_config()
+    resumed = dataclasses.replace(started, config=settings, resume=True, allow_changes=allow_changes)
     with contextlib.chdir(folder):  # commands and settings may have relative paths
+        launch = {**started.launch, LISTED: _listed_files(resumed)}
+        if launch != started.launch:
+            record_launch(out, launch)
+        run_config = dataclasses.replace(resumed, launch=launch).run_config()
         if "folder" in started.launch:
             _resume_on_superlink(Path(started.launch["folder"]), run_config, out)
         else:
             _reject_running(out)
-            run_locally(started.launch, run_config, out, resume=True)
+            run_locally(launch, run_config, out, resume=True)
     return 0
+
+
+def _app_of(launch: Mapping[str, Any]) -> Path | None:
+    """Return the user's folder of a deployment. Before 0.6, only the command of the run named it."""
+    app = launch["app"] if "app" in launch else read_server_commands(Path(launch["folder"]), Path())[1].words[2]
+    return Path(app) if app else None
+
+
+def _listed_files(run: DeploymentConfig) -> list[str]:
+    """Return the names of the files that a resume may send, and print those that no list has had yet."""
+    present = set(app_files(_app_of(run.launch), dataclasses.replace(run, launch={})))
+    listed = set(run.launch.get(LISTED, ()))
+    if gone := listing(listed - present):
+        warn_once(f"{gone}: deleted or excluded since the start, and no longer sent to the nodes")
+    if new := listing(present - listed):
+        if listed and not run.allow_changes:
+            warn_once(f"{new}: new since the start, and not sent to the nodes; --allow-changes sends new files")
+            return sorted(listed)
+        print(f"# The nodes {'also get the new' if listed else 'get the'} files {new}", flush=True)
+    return sorted(listed | present)
 
 
 def _resume_on_superlink(folder: Path, run_config: Mapping[str, str], out: Path) -> None:
@@ -75,9 +99,7 @@ def _resume_on_superlink(folder: Path, run_config: Mapping[str, str], out: Path)
         config_file = Path(temporary, "run.toml")
         write_run_config(config_file, run_config)
         config = DeploymentConfig.parse(run_config)
-        # Before 0.6, only the command of the run named the user's app.
-        app = config.launch.get("app", read_server_commands(folder, config_file)[1].words[2])
-        write_app(Path(temporary, "app"), app_files(app and Path(app), config))  # the present code, as in a simulation
+        write_app(Path(temporary, "app"), app_files(_app_of(config.launch), config))  # with their present content
         superlink, run = read_server_commands(folder, config_file, Path(temporary, "app"))
         has_superlink = is_listening(superlink)
         if not has_superlink:

@@ -6,22 +6,24 @@ app. So ``flwr run`` gets a folder with copies of the chosen files.
 
 from __future__ import annotations
 
+import functools
 import glob
 import os
 import sys
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import tomli_w
 from pathspec import GitIgnoreSpec
 
-from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.errors import ConfigError, one_line, warn_once
 from fedsim.core.introspection import is_user_code
 from fedsim.core.outputs import OUTPUT_LIST
 from fedsim.flower import internals
 from fedsim.flower.commands import APP_PROJECT, check_app
+from fedsim.flower.ignored_files import IgnoredFiles
 from fedsim.flower.messages import DeploymentConfig
 from fedsim.runs.loading import MARKER
 from fedsim.runs.parts import named_code, sections
@@ -31,6 +33,9 @@ PROJECT = "pyproject.toml"
 
 NAMED_CODE = "fedsim_named_code"
 """The folder in an app with the modules that the configuration names, and that lie outside of ``--app``."""
+
+LISTED = "files"
+"""The key in a deployment's ``launch`` with the names of the files that were printed. Runs before 0.7 lack it."""
 
 _MARKERS = (MARKER, OUTPUT_LIST, "multirun.yaml", "home/config.toml", "pyvenv.cfg", "conda-meta")
 """What the folder of a run, a report or study, a sweep, a federation or a Python environment contains."""
@@ -42,22 +47,34 @@ _TEXTS = ("*.toml", "*.md", "*.yaml", "*.yml", "*.json")
 def app_files(app: Path | None, run: DeploymentConfig) -> dict[str, bytes]:
     """Return the files of the app of a run by their names. ``app`` is the user's folder, if there is one.
 
+    If the run has a list of its files, all others are left out.
+
     Raises:
         ConfigError: if a file cannot be read.
     """
     project = read_project(app)
     # They are applied here, and Flower rejects a pattern that matches no file of the copy.
     include, exclude = (project["tool"]["flwr"]["app"].pop(key, []) for key in ("fab-include", "fab-exclude"))
+    ignored_in = functools.cache(IgnoredFiles)
     try:
         files = {} if app is None else _chosen(app.resolve(), include, exclude, _data_paths(run))
         for name, path in named_files(run.config, app).items():
             if app is None or not (app / name).exists() or (name not in files and path.is_symlink()):
-                files[f"{NAMED_CODE}/{name}"] = path
+                if _is_ignored(name, path, ignored_in):
+                    warn_once(f"{name}: is not sent because Git ignores it, so each machine needs its own copy")
+                else:
+                    files[f"{NAMED_CODE}/{name}"] = path
             elif name not in files:
                 warn_once(f"--app={app}: {name} is excluded from the app, so each machine needs its own copy")
-        return {name: path.read_bytes() for name, path in files.items()} | {PROJECT: tomli_w.dumps(project).encode()}
+        listed = sorted(files.keys() & run.launch.get(LISTED, files))
+        return {name: files[name].read_bytes() for name in listed} | {PROJECT: tomli_w.dumps(project).encode()}
     except OSError as error:
         raise ConfigError(f"{error.filename}: cannot be read for the app: {error.strerror}") from None
+
+
+def listing(names: Iterable[str]) -> str:
+    """Return the names of files as one line, which is never shortened."""
+    return ", ".join(map(one_line, sorted(names)))
 
 
 def write_app(folder: Path, files: Mapping[str, bytes]) -> None:
@@ -110,21 +127,28 @@ def named_files(config: Mapping[str, Any], app: Path | None) -> dict[str, Path]:
     return found
 
 
+def _is_ignored(name: str, path: Path, ignored_in: Callable[[Path], IgnoredFiles]) -> bool:
+    """Return whether Git ignores a module of :func:`named_files`, or the file to which it links."""
+    root, target = path.parents[name.count("/")].resolve(), path.resolve()
+    return root / name in ignored_in(root) or target in ignored_in(root if root in target.parents else target.parent)
+
+
 def _chosen(app: Path, include: list[str], exclude: list[str], data: set[Path]) -> dict[str, Path]:
     """Return the files of the user's folder that travel, given the patterns of its ``pyproject.toml``."""
     # Any text in the folder in which the user works may be data or a key. A folder apart was filled for the nodes.
     default = _CODE if Path.cwd().is_relative_to(app) else _CODE + _TEXTS
-    ignored = (app / ".gitignore").read_text(errors="replace").splitlines() if (app / ".gitignore").is_file() else []
-    patterns = include or default, internals.APP_FILES, internals.NO_APP_FILES, ignored, exclude
+    patterns = include or default, internals.APP_FILES, internals.NO_APP_FILES, exclude
     try:
         wanted, possible, *unwanted = map(GitIgnoreSpec.from_lines, patterns)
     except ValueError as error:
-        raise ConfigError(f"--app={app}: {error}; correct it in {PROJECT} or .gitignore") from None
-    files, undeclared = {}, []
+        raise ConfigError(f"--app={app}: {error}; correct it in {PROJECT}") from None
+    files, undeclared, ignored = {}, [], IgnoredFiles(app)
     for path in _files_below(app):
         name = path.relative_to(app).as_posix()
         is_data = path.suffix != ".py" and not data.isdisjoint([path, *path.parents])
         if possible.match_file(name) and not is_data and not any(each.match_file(name) for each in unwanted):
+            if path in ignored:
+                continue
             if wanted.match_file(name):
                 files[name] = path
             elif not (include or name.startswith("conf/") or path.suffix == ".md"):

@@ -28,7 +28,7 @@ from fedsim.communication.privacy import Accountant, PrivateMean
 from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.core.files import read_json, sync, write
 from fedsim.flower.deployment import Deployment
-from fedsim.flower.messages import DeploymentConfig
+from fedsim.flower.messages import CONFIG_KEY, DeploymentConfig
 from fedsim.flower.remote_tasks import keep_to_epsilon
 from fedsim.runs.loading import DEPLOYMENT_FILE
 from fedsim.runs.storage.checkpoint import CheckpointSchedule
@@ -209,6 +209,23 @@ def _saved_noise(path: Path, models: int, size: int) -> Tensor:
         if len(numbers) == size + 1 and numbers[-1] == models and np.isfinite(numbers).all():
             return torch.from_numpy(numbers[:-1])
     return torch.zeros(size, dtype=torch.float64)
+
+
+def record_launch(path: Path, launch: Mapping[str, Any]) -> None:
+    """Replace ``launch`` in a record that :func:`read_start` has read. The current folder must be the server's.
+
+    Raises:
+        ConfigError: if the record cannot be written.
+    """
+    record = read_json(path / DEPLOYMENT_FILE)
+    start = json.loads(record["start"])
+    start["run_config"][CONFIG_KEY] = json.dumps(json.loads(start["run_config"][CONFIG_KEY]) | {"launch": launch})
+    text = json.dumps(start)
+    signature = sign(text) if record["signature"] == sign(record["start"]) else ""  # --trust holds for one command
+    try:
+        write(path / DEPLOYMENT_FILE, [json.dumps({"start": text, "signature": signature}).encode()], wait=True)
+    except OSError as error:
+        raise ConfigError(f"{path / DEPLOYMENT_FILE}: cannot be written: {error.strerror}") from None
 
 
 def read_start(path: Path, trust: bool) -> tuple[DeploymentConfig, Path]:
