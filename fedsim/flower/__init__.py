@@ -20,6 +20,7 @@ Superlink and supernode are programs of Flower. Server app and client app are co
 - ``commands`` writes the files of a deployment, and returns the commands that start it. ``fedsim deploy`` prints these
   commands, and ``local`` runs them on this machine;
 - ``app_files`` chooses what travels to the nodes; ``federation_folder`` adds further runs; ``mods`` adds Flower's mods;
+- ``ignored_files`` applies the rules of Git; ``newer_settings`` and ``node_versions`` are for nodes of older releases;
 - ``watched_grid`` notices ``flwr stop`` and restarted nodes;
 - ``guard`` and ``certificates`` restrict who can connect; ``reply_filter`` and ``lost_answers`` handle their requests;
 - ``transfer_times`` measures downloads and uploads at the superlink; ``task_process`` starts a node's tasks quickly;

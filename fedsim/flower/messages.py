@@ -38,6 +38,7 @@ from fedsim.client import LocalSGD, TensorSpec
 from fedsim.core.checks import check_bool, check_int, check_optional_seconds, check_seconds, suggest
 from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.core.vectors import Layout
+from fedsim.flower.newer_settings import set_apart, take_back
 
 CONFIG_KEY = "fedsim"
 """The key in Flower's run configuration whose value is fedsim's whole configuration as a JSON string."""
@@ -141,6 +142,10 @@ class DeploymentSettings:
         return cls(**values)
 
 
+_FIRST_SETTINGS = ("wait_seconds", "poll_seconds", "ttl_seconds", "most_samples", "node_data")
+"""Nodes before 0.7 reject all other :class:`DeploymentSettings`. These travel apart, and older nodes ignore them."""
+
+
 @dataclass(frozen=True)
 class DeploymentConfig:
     """The configuration that the server and all nodes of a deployment receive.
@@ -155,6 +160,7 @@ class DeploymentConfig:
         launch: how ``fedsim deploy`` has started the deployment, as plain values for ``fedsim resume``.
         resume: continue the deployment in ``out`` from its last checkpoint.
         allow_changes: resume although code or versions of libraries have changed.
+        omitted: the keys of ``config`` that :meth:`parse` has found apart, see :mod:`fedsim.flower.newer_settings`.
     """
 
     config: Mapping[str, Any]
@@ -164,10 +170,13 @@ class DeploymentConfig:
     launch: Mapping[str, Any] = field(default_factory=dict)
     resume: bool = False
     allow_changes: bool = False
+    omitted: tuple[str, ...] = field(default=(), compare=False, kw_only=True)
 
     def run_config(self) -> dict[str, str]:
         """Return the run configuration for Flower, which accepts flat values only."""
-        values = {"config": self.config, "choices": self.choices, "deployment": asdict(self.settings)}
+        (config, apart), later = set_apart(self.config, self.omitted), asdict(self.settings)
+        first = {name: later.pop(name) for name in _FIRST_SETTINGS}
+        values = {"config": config, "since": apart, "choices": self.choices, "deployment": first, "server": later}
         values |= {name: getattr(self, name) for name in ("launch", "resume", "allow_changes")}
         return {CONFIG_KEY: json.dumps(values), LOADER_KEY: self.loader}
 
@@ -189,12 +198,17 @@ class DeploymentConfig:
             values = json.loads(text)
             config, choices, settings = (dict(values[name]) for name in ("config", "choices", "deployment"))
             launch = dict(values.get("launch", {}))
-        except (ValueError, TypeError, KeyError):
+            omitted, later = take_back(config, values.get("since", {})), values.get("server", {})
+            known = later.keys() & {each.name for each in fields(DeploymentSettings)}
+            settings = {name: later[name] for name in known} | settings
+        except (ValueError, TypeError, LookupError, AttributeError):
             raise ConfigError(
                 f"{CONFIG_KEY}={text[:40]}: must be a JSON object with config, choices and deployment"
             ) from None
         resume, allow_changes = (check_bool(name, values.get(name, False)) for name in ("resume", "allow_changes"))
-        return cls(config, choices, DeploymentSettings.parse(settings), loader, launch, resume, allow_changes)
+        return cls(
+            config, choices, DeploymentSettings.parse(settings), loader, launch, resume, allow_changes, omitted=omitted
+        )
 
 
 # ---- Plain values -----------------------------------------------------------------------------------------

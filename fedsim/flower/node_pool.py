@@ -87,6 +87,7 @@ from fedsim.flower.messages import (
     size_of,
     unpack_tensors,
 )
+from fedsim.flower.node_versions import NodeVersions
 from fedsim.flower.pulls import Pulls
 from fedsim.flower.step_times import received_times
 from fedsim.legacy.noise_plans import PRIVACY_OF_0_3
@@ -237,6 +238,9 @@ class NodePool(Pool):
         """Gets a node's description and its whole reply, and raises a ``MessageError`` to reject the node."""
         pool = weakref.proxy(self)  # a cycle would keep the channel and its vectors after the run
         self._backlog = Backlog(lambda node_id: pool._send(node_id, PING, {}))
+        self._versions = NodeVersions(
+            lambda to, offer: pool._send(to, DESCRIBE, {"offer": offer.pack()}), self.rejected
+        )
         self._sent: dict[int, SentTask] = {}
         """Tasks without a reply, by task id."""
         self._node_of_update: dict[int, ClientNode] = {}
@@ -425,7 +429,7 @@ class NodePool(Pool):
         joined: list[NodeDescription] = []
         ended: list[TaskEnd] = []
         sent_tasks = {sent.message_id: sent for sent in self._sent.values()}
-        unanswered = [*self._offers, *sent_tasks, *self._backlog.unanswered]
+        unanswered = [*self._offers, *sent_tasks, *self._backlog.unanswered, *self._versions.unanswered]
         for reply in self._pulls.poll(unanswered) if unanswered else ():
             message_id = reply.metadata.reply_to_message_id
             if message_id in self._offers:
@@ -435,6 +439,8 @@ class NodePool(Pool):
                     joined.append(description)
             elif message_id in self._backlog.unanswered:
                 self._collect(message_id)
+            elif message_id in self._versions.unanswered:
+                self._versions.collect(reply)
             elif message_id in sent_tasks:
                 sent = self._sent.pop(sent_tasks.pop(message_id).task.id)
                 task_end = self._end_task(sent, reply)
@@ -539,7 +545,7 @@ class NodePool(Pool):
             return None
         try:
             if reply.has_error():
-                raise MessageError(str(reply.error.reason or f"error {reply.error.code}"))
+                raise MessageError(self._versions.reason(node_id, str(reply.error.reason or f"error {error_code}")))
             description = NodeDescription.unpack(self.checked_content(node_id, reply), "description")
             client, key = description.client, connected[node_id]
             if _client_of_key(key) not in (None, client):
