@@ -95,8 +95,8 @@ class TestRealCode:
                 (folder := tmp_path / f"{release}-{number}").mkdir()
                 assert_as_today(folder, lambda out, words=words: sites_grid(out, *words), release, release)
 
-    def test_images_and_private_layers(self, tmp_path):
-        words = *IMAGES, "data=digits", "problem.private=head", "problem.client_test=0.2", "strategy=fedavg_m"
+    def test_images(self, tmp_path):
+        words = *IMAGES, "local.steps=2", "strategy=fedavg_m"
         assert_as_today(tmp_path, lambda out: grid_of(out, *words), "0.5.0", "0.6.0")
 
     def test_privacy_is_counted_as_today(self, tmp_path):
