@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import sys
-from dataclasses import dataclass, replace
 
 import pandas as pd
 import pytest
@@ -18,9 +17,8 @@ from support.sites import sites_grid
 from fedsim.configuration.choices import CONFIG_FOLDER, load_choice
 from fedsim.core.errors import SimulationError
 from fedsim.data.partitions import Iid
-from fedsim.flower import messages
 from fedsim.flower.learner import SERVER_GROUPS
-from fedsim.flower.messages import CONFIG_KEY, DeploymentConfig, DeploymentSettings
+from fedsim.flower.messages import CONFIG_KEY, DeploymentConfig
 from fedsim.flower.newer_settings import ADDED, set_apart
 from fedsim.runs.grouping.corrections import release_number
 
@@ -115,18 +113,11 @@ class TestRealCode:
         assert "client 0 is not evaluated" in caplog.text
 
     def test_a_resume_with_a_new_setting_of_the_server(self, tmp_path, monkeypatch):
-        @dataclass(frozen=True)
-        class Later(DeploymentSettings):
-            later: int = 0
-
         monkeypatch.setenv("FEDSIM_NODE_STATE", str(tmp_path / "states"))
         expected = deployed(sites_grid(tmp_path / "new", "strategy=scaffold", "rounds=3"))
-        monkeypatch.setattr(messages, "DeploymentSettings", Later)
-        grid = use_releases(sites_grid(tmp_path, "strategy=scaffold", "rounds=3"), "0.5.0", "0.6.0")
-        config = DeploymentConfig.parse(grid.run_config)
-        grid.run_config = replace(config, settings=replace(config.settings, later=2)).run_config()
+        grid = use_releases(sites_grid(tmp_path, "strategy=scaffold", "rounds=3", min_sites=3), "0.5.0", "0.6.0")
         killed(grid, lambda run: run.version == 1)
-        assert DeploymentConfig.parse(grid.run_config).settings.later == 2
+        assert DeploymentConfig.parse(grid.run_config).settings.min_sites == 3
         assert difference(*(load_file(run.path / "model.safetensors") for run in (deployed(grid), expected))) < 1e-6
 
     def test_a_run_that_needs_a_newer_node_names_site_version_and_setting(self, tmp_path, caplog):
