@@ -49,14 +49,13 @@ def calibration(runs: Runs, ax: Axes | None = None, **style: Unpack[StyleOptions
             each[rows > 0] for each in (predicted / rows.clip(1), observed / rows.clip(1), rows / rows.sum())
         )
         for *point, size in zip(x, y, np.sqrt(5 + 150 * share), strict=True):
-            drawn.plot(*point, clip_on=False, linestyle="none", zorder=4, **_marker(line) | {"markersize": size})
+            drawn.plot(*point, linestyle="none", zorder=4, **_marker(line) | {"markersize": size})
         line.set(data=(x, y), markevery=[])
         drawn.add_line(line)
-    drawn.set(xlim=(0, 1), ylim=(0, 1))
     subject = _subject([run for group in groups.values() for run in group])
     drawn.set_xlabel(axis_label(drawn, f"predicted probability of {subject}", ax is None), fontsize=label_size())
     drawn.set_ylabel("observed share in the test set", fontsize=label_size())
-    format_axes(drawn)
+    format_axes(drawn, from_zero=False)
     explain_lines(drawn, groups, looks, "", ax is None)
     return drawn
 

@@ -19,7 +19,16 @@ from fedsim.core.errors import ConfigError, one_line
 from fedsim.plots.legends import note_size
 from fedsim.plots.names import shown_label
 from fedsim.plots.single_run import first_run, with_lowest_seed
-from fedsim.plots.style import COLOURS, axes_for, figure_of, format_frame, ink, label_size, tick_size
+from fedsim.plots.style import (
+    COLOURS,
+    axes_for,
+    figure_of,
+    format_frame,
+    ink,
+    label_size,
+    prepare_for_colorbars,
+    tick_size,
+)
 from fedsim.plots.text import literal
 from fedsim.plots.theme import own_cycle, setting
 from fedsim.runs import Run
@@ -51,8 +60,7 @@ def participation(runs: Runs, ax: Axes | None = None) -> Axes:
     spans = np.minimum((events["arrived"].to_numpy() / end * SPANS).astype(np.int64), SPANS - 1)
     applied = np.zeros((len(run.clients), SPANS))
     np.add.at(applied, (events["client"].to_numpy(), spans), 1)
-    drawn = axes_for(ax)
-    _heat_map(drawn, _sum_neighbours(applied), (0.0, end, len(run.clients) - 0.5, -0.5), "updates applied")
+    drawn = _heat_map(ax, _sum_neighbours(applied), (0.0, end, len(run.clients) - 0.5, -0.5), "updates applied")
     drawn.set_xlabel(literal(f"{run.clock} time (s)"), fontsize=label_size())
     drawn.set_ylabel(_client_axis(run), fontsize=label_size())
     drawn.yaxis.set_major_locator(MaxNLocator(6, integer=True))
@@ -72,8 +80,9 @@ def partition(runs: Runs, ax: Axes | None = None) -> Axes:
     classes = counts.shape[1]
     if not classes:
         raise ConfigError(f"partition: the clients table of {run.path} has no classes")
-    drawn = axes_for(ax)
-    _heat_map(drawn, _sum_neighbours(counts).T, (-0.5, len(counts) - 0.5, classes - 0.5, -0.5), "training examples")
+    drawn = _heat_map(
+        ax, _sum_neighbours(counts).T, (-0.5, len(counts) - 0.5, classes - 0.5, -0.5), "training examples"
+    )
     drawn.set_xlabel(_client_axis(run), fontsize=label_size())
     drawn.set_ylabel("class", fontsize=label_size())
     drawn.xaxis.set_major_locator(MaxNLocator("auto", integer=True))
@@ -129,15 +138,18 @@ def _sum_neighbours(counts: Floats) -> Floats:
     return summed
 
 
-def _heat_map(ax: Axes, counts: Floats, extent: tuple[float, float, float, float], name: str) -> None:
+def _heat_map(own: Axes | None, counts: Floats, extent: tuple[float, float, float, float], name: str) -> Axes:
     """Draw counts as colours, with a colour bar.
 
     Args:
-        ax: axes to draw on.
+        own: axes to draw on; None for a new figure.
         counts: ``[rows, columns]``.
         extent: coordinates of the left, right, lower and upper edge.
         name: label of the colour bar.
     """
+    ax = axes_for(own)
+    if own is None:
+        prepare_for_colorbars(figure_of(ax))
     # A single hue from white to dark can be read without colours, too.
     colours = setting("image.cmap", "Blues")
     image = ax.imshow(counts, cmap=colours, vmin=0, aspect="auto", interpolation="nearest", extent=extent)
@@ -148,6 +160,7 @@ def _heat_map(ax: Axes, counts: Floats, extent: tuple[float, float, float, float
     bar.outline.set_linewidth(0.6)
     format_frame(ax)
     ax.grid(visible=False)
+    return ax
 
 
 def topology(runs: Runs, ax: Axes | None = None) -> Axes:
@@ -177,7 +190,7 @@ def topology(runs: Runs, ax: Axes | None = None) -> Axes:
     drawn.scatter(positions[:, 0], positions[:, 1], s=size, color=colour, zorder=3, linewidths=0)
     if peers <= 40:  # the numbers of more peers would overlap
         for peer, (x, y) in enumerate(positions):
-            drawn.text(1.13 * x, 1.13 * y, str(peer), fontsize=note_size(), ha="center", va="center")
+            drawn.text(1.13 * x, 1.13 * y, str(peer), fontsize=note_size(), ha="center", va="center", clip_on=True)
     drawn.set_aspect("equal")
     drawn.set_axis_off()
     drawn.set_xlim(-1.25, 1.25)

@@ -42,7 +42,7 @@ from fedsim.plots.options import (
 )
 from fedsim.plots.panels import all_methods, case_curves
 from fedsim.plots.single_run import with_lowest_seed
-from fedsim.plots.style import COLUMN, FORMATS, figure_of, new_figure, save, title_size
+from fedsim.plots.style import COLUMN, FORMATS, figure_of, new_figure, prepare_for_colorbars, save, title_size
 from fedsim.plots.text import CHARACTERS_PER_INCH, literal, wrapped
 from fedsim.plots.theme import magnification, setting
 from fedsim.plots.timeline import client_timeline, draw_timeline, timeline_legend
@@ -279,6 +279,8 @@ def _figure_with_panels(
     title_height = 0.14 * max(title.count("\n") for title in titles)  # of the second and further lines
     panel_height = kind.height * (1 if columns == 1 else 0.75)  # narrow panels are lower
     figure = new_figure(width, (panel_height + title_height) * rows)
+    if kind.draw in (participation, partition):
+        prepare_for_colorbars(figure)
     cells = figure.subplots(rows, columns, squeeze=False).flat
     panels = list(cells[: len(groups)])
     for cell in cells[len(groups) :]:

@@ -34,6 +34,7 @@ from fedsim.plots.style import (
     label_size,
     new_figure,
     own_panels,
+    propose_ylim,
 )
 from fedsim.plots.text import literal
 from fedsim.runs import Run, main_metric
@@ -125,7 +126,7 @@ def draw_curves(
     opacity = 0.16 if len(curves) <= 4 else 0.1  # many overlapping bands would hide the lines
     if options.get("xscale") == "log":
         ax.set_xscale("log")
-    means, positions = [], []
+    means, positions, earlier = [], [], _used_y_limits(ax)
     own, on_own_rows = own_means(groups, metric), []
     for index, (label, line) in enumerate((label, looks.line(label)) for label in groups):
         # Without other groups, a reference is a curve against rounds. Its time and traffic mean nothing.
@@ -146,21 +147,34 @@ def draw_curves(
             positions.append(np.full(2, math.nan))
         means.append(_draw_group(ax, line, points, by_run, band, geometric, opacity))
     ax.margins(x=0.01)
+    ax.autoscale_view()
     is_linear = scale == ax.get_xscale() == "linear" and not options.get("xlim") and not options.get("ylim")
     _set_y_limits(ax, metric, _after_start(positions, means) if is_linear else np.concatenate(means), scale == "log")
-    clocks = {run.clock for run in all_runs}
-    time_label = f"{clocks.pop()} time (s)" if len(clocks) == 1 else "time (s)"
-    ax.set_xlabel(literal(X_LABELS.get(x, time_label)), fontsize=label_size())
-    remark = " (geometric mean)" if geometric and any(len(group) > 1 for group in groups.values()) else ""
-    title = metric_title(metric, all_runs, metric.replace("_", " ") + remark)
-    ax.set_ylabel(literal(title.replace(" on ", "\non ", 1) if len(title) > 30 else title), fontsize=label_size())
+    shown = [each for each in (*earlier, *ax.get_ylim()) if each > 0 or ax.get_yscale() != "log"]
+    propose_ylim(ax, min(shown), max(shown))
     format_axes(ax)
+    _label_axes(ax, x, metric, all_runs, geometric and any(len(group) > 1 for group in groups.values()))
     set_limits(ax, options)
     format_logarithmic_ticks(ax)
     share = options.get("smooth")
     smoothed = f"smoothed over the last {100 * share:g} % of the run so far" if share else ""
     rows = f"{', '.join(on_own_rows)}: on {OWN_ROWS}, mean over sites" if on_own_rows else ""
     return "; ".join(filter(None, (literal(band_name(among or groups, band)), literal(smoothed), rows)))
+
+
+def _label_axes(ax: Axes, x: XAxis, metric: str, runs: Sequence[Run], geometric: bool) -> None:
+    clocks = {run.clock for run in runs}
+    time_label = f"{clocks.pop()} time (s)" if len(clocks) == 1 else "time (s)"
+    ax.set_xlabel(literal(X_LABELS.get(x, time_label)), fontsize=label_size())
+    title = metric_title(metric, runs, metric.replace("_", " ") + " (geometric mean)" * geometric)
+    ax.set_ylabel(literal(title.replace(" on ", "\non ", 1) if len(title) > 30 else title), fontsize=label_size())
+    if x in ("round", "updates") and ax.get_xscale() == "linear":
+        ax.locator_params(axis="x", integer=True, min_n_ticks=2)
+
+
+def _used_y_limits(ax: Axes) -> tuple[float, ...]:
+    """Return the limits of a y axis that already shows something, in this panel or in one that shares it."""
+    return ax.get_ylim() if any(each.has_data() for each in ax.get_shared_y_axes().get_siblings(ax)) else ()
 
 
 def _after_start(positions: Sequence[Floats], means: Sequence[Floats]) -> Floats:
@@ -345,11 +359,12 @@ def mark_targets(ax: Axes, targets: Sequence[float], label: str, options: CurveO
     """Draw a thin line at each level, and return an entry for a legend."""
     thin: dict[str, Any] = {"color": ink(), "linestyle": (0, (6, 2, 1, 2)), "linewidth": 0.5}
     for target in targets:
-        ax.axhline(target, zorder=1, **thin)
         low, high = ax.get_ylim()
+        ax.axhline(target, zorder=1, **thin)
         span = high - low
         if not options.get("ylim") and ax.get_yscale() == "linear" and low - span < target < high + span:
-            ax.set_ylim(min(low, target - 0.03 * span), max(high, target + 0.03 * span))
+            low, high = min(low, target - 0.03 * span), max(high, target + 0.03 * span)
+        propose_ylim(ax, low, high)
     return Line2D([], [], label=literal(label), **thin)
 
 
@@ -417,14 +432,15 @@ def _set_y_limits(ax: Axes, metric: str, means: Floats, logarithmic: bool) -> No
     finite = means[np.isfinite(means)]
     if logarithmic:
         ax.set_yscale("log", nonpositive="mask")
+    if ax.get_yscale() == "log":
         finite = finite[finite > 0]
         if finite.size:
             factor = min(2.0, max(1.05, float(finite.max() / finite.min()) ** 0.1))
-            ax.set_ylim(float(finite.min()) / factor, float(finite.max()) * factor)
+            propose_ylim(ax, float(finite.min()) / factor, float(finite.max()) * factor)
     elif "accuracy" in metric and finite.size and 0 <= finite.min() <= finite.max() <= 1:
         margin = 0.06 * max(float(np.ptp(finite)), 0.05)
-        ax.set_ylim(max(0.0, float(finite.min()) - margin), min(1.02, float(finite.max()) + margin))
+        propose_ylim(ax, max(0.0, float(finite.min()) - margin), min(1.02, float(finite.max()) + margin))
     elif finite.size and np.ptp(finite) > 0:
         low, high = float(finite.min()), float(finite.max())
         margin = 0.25 * (high - low)
-        ax.set_ylim(max(0.0, low - margin) if low >= 0 else low - margin, high + margin)
+        propose_ylim(ax, max(0.0, low - margin) if low >= 0 else low - margin, high + margin)

@@ -14,7 +14,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.plots.legends import explain_lines
 from fedsim.plots.lines import Looks
 from fedsim.plots.options import StyleOptions, check_style
-from fedsim.plots.style import axes_for, axis_label, format_axes, label_size
+from fedsim.plots.style import axes_for, axis_label, format_axes, label_size, propose_ylim
 from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Runs, as_groups, without_references
 from fedsim.runs.results import Floats
@@ -54,7 +54,7 @@ def staleness(runs: Runs, ax: Axes | None = None, **style: Unpack[StyleOptions])
     drawn.set_ylabel("share of applied updates", fontsize=label_size())
     format_axes(drawn, from_zero=False)
     drawn.xaxis.set_major_locator(MaxNLocator(6, integer=True))
-    drawn.set_ylim(bottom=0)
+    propose_ylim(drawn, 0, None)
     explain_lines(drawn, groups, looks, "", ax is None)
     return drawn
 
@@ -101,7 +101,7 @@ def client_accuracy(
         line.set_drawstyle("steps-post")
         drawn.add_line(line)
     drawn.autoscale_view()
-    drawn.set_ylim(0, 1.02)
+    propose_ylim(drawn, 0, 1.02)
     drawn.set_xlabel(
         axis_label(drawn, f"final {metric.replace('_', ' ')} on held-out examples of a client", ax is None),
         fontsize=label_size(),

@@ -12,7 +12,7 @@ from matplotlib.lines import Line2D
 from matplotlib.ticker import NullLocator
 
 from fedsim.plots.lines import Looks
-from fedsim.plots.style import format_axes, format_frame, format_logarithmic_ticks, ink, tick_size
+from fedsim.plots.style import format_axes, format_frame, format_logarithmic_ticks, ink, propose_ylim, tick_size
 from fedsim.plots.text import literal, wrapped
 from fedsim.plots.theme import setting
 from fedsim.runs.grouping.paired import Estimate
@@ -104,7 +104,7 @@ def _draw_row(ax: Axes, line: Line2D, row: int, neutral: float, estimate: Estima
             arrow = {"arrowstyle": "<-", "linewidth": 0.7, "shrinkA": 0, "shrinkB": 0, "mutation_scale": 7}
             arrow["color"] = ink("black")
             ax.annotate("", (value, row), (points, 0), textcoords="offset points", arrowprops=arrow, zorder=3)
-    ax.plot([value], [row], linestyle="none", zorder=4, gid="estimate", **_marker(line))
+    ax.plot([value], [row], linestyle="none", zorder=4, gid="estimate", label=line.get_label(), **_marker(line))
 
 
 def _marker(line: Line2D) -> dict[str, Any]:
@@ -189,7 +189,7 @@ def draw_points(
     ax.margins(x=0.08)
     ax.autoscale_view()
     if rows:
-        ax.set_ylim(_limits(np.array(rows), logarithmic, whole=True))
+        propose_ylim(ax, *_limits(np.array(rows), logarithmic, whole=True))
     format_axes(ax, from_zero=False)
     format_logarithmic_ticks(ax)
 

@@ -12,8 +12,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.legend import Legend
 from matplotlib.text import Text
-from matplotlib.transforms import Bbox, IdentityTransform, offset_copy
-from typing_extensions import override
+from matplotlib.transforms import offset_copy
 
 from fedsim.plots.lines import Looks
 from fedsim.plots.style import FONT, figure_of, group_line, ink, title_size
@@ -21,6 +20,9 @@ from fedsim.plots.text import ZERO_WIDTH_SPACE, fitted, text_width, wrapped
 from fedsim.plots.theme import font_size, magnification
 
 __all__: list[str] = []
+
+_NOTE = "fedsim note"
+"""The label of the artist that is a note."""
 
 _COMPACT: dict[str, Any] = {
     "frameon": False, "handletextpad": 0.5, "columnspacing": 1.0, "labelspacing": 0.3, "borderpad": 0.1,
@@ -43,12 +45,14 @@ def explain(ax: Axes, handles: Sequence[Artist], note: str, is_new: bool, legend
     if is_new:
         add_legend(figure_of(ax), handles, note)
         return
-    if legend and handles:
-        _add_panel_legend(ax, handles)
+    # Axes from twinx have no x axis of their own.
+    below = next((each for each in figure_of(ax).axes if each.bbox.bounds == ax.bbox.bounds), ax)
     if note:
-        ax.add_artist(_Note(note, ax))
+        _add_note(below, note)
+    if legend and handles:
+        _add_panel_legend(ax, handles, _lower_edge(below, with_legend=below is not ax))
     if note or (legend and handles):
-        _make_room(ax)
+        _make_room(ax, min(_lower_edge(ax), _lower_edge(below)))
 
 
 def explain_lines(ax: Axes, labels: Iterable[str], looks: Looks, note: str, is_new: bool) -> None:
@@ -71,7 +75,11 @@ def add_legend(figure: Figure, handles: Sequence[Artist], title: str = "") -> No
     )  # fmt: skip
     legend.get_title().set_color(ink())
     _set_labels(legend, labels)
-    figure.set_size_inches(width, height + legend.get_window_extent().height / figure.dpi + 0.05)
+    pixels = legend.get_window_extent().height
+    figure.set_size_inches(width, height + pixels / figure.dpi + 0.05)
+    # tight_layout leaves no room for a figure's legend, but for this blank label. With y, our own layout ignores it.
+    blank = figure.supxlabel("\n", y=0, fontsize=size, usetex=False)
+    blank.set_fontsize(size * pixels / blank.get_window_extent().height)
 
 
 def add_group_legend(figure: Figure, labels: Iterable[str], title: str = "") -> None:
@@ -82,9 +90,9 @@ def add_group_legend(figure: Figure, labels: Iterable[str], title: str = "") -> 
     add_legend(figure, lines if len(lines) > 1 else [], title)
 
 
-def _add_panel_legend(ax: Axes, handles: Sequence[Artist]) -> None:
+def _add_panel_legend(ax: Axes, handles: Sequence[Artist], top: float) -> None:
     figure, size = figure_of(ax), font_size("legend.fontsize", FONT - 2)
-    width, drop = ax.bbox.width / figure.dpi, (ax.bbox.y0 - _lower_edge(ax, None)) / figure.dpi
+    width, drop = ax.bbox.width / figure.dpi, (ax.bbox.y0 - top) / figure.dpi
     labels = _labels(handles, width - 0.3, size)
     legend = ax.legend(
         handles, [" "] * len(handles), loc="upper center", bbox_to_anchor=(0.5, 0),
@@ -115,19 +123,18 @@ def _columns(labels: Sequence[str], width: float, size: float, handle: float) ->
     return 1
 
 
-def _lower_edge(ax: Axes, renderer: Any) -> float:
-    """Return the lowest pixel of the frame, the x axis and the legend of axes."""
-    legend = ax.get_legend()
-    boxes = [ax.bbox, ax.xaxis.get_tightbbox(renderer), legend.get_tightbbox(renderer) if legend else None]
+def _lower_edge(ax: Axes, with_legend: bool = True) -> float:
+    """Return the lowest pixel of the frame, the x axis, the note and the legend of axes."""
+    parts = [ax.xaxis, *_notes(ax), ax.get_legend() if with_legend else None]
+    boxes = [ax.bbox, *(each.get_tightbbox() for each in parts if each is not None)]
     return float(min(box.y0 for box in boxes if box is not None))
 
 
-def _make_room(ax: Axes) -> None:
+def _make_room(ax: Axes, lowest: float) -> None:
     """Widen the margin or the gap below a subplot for what was added there, unless a layout engine does this."""
     figure, cell = figure_of(ax), ax.get_subplotspec()
     if figure.get_layout_engine() is not None or ax.figure is not figure or cell is None:
         return
-    lowest = min([_lower_edge(ax, None), *(each.get_window_extent().y0 for each in ax.texts if type(each) is _Note)])
     margins, cell = figure.subplotpars, cell.get_topmost_subplotspec()
     # A position of its own would mislead a later tight_layout.
     if cell.is_last_row():
@@ -140,32 +147,18 @@ def _make_room(ax: Axes) -> None:
         figure.subplots_adjust(hspace=max(margins.hspace, gap / height))
 
 
-class _Note(Text):
-    """A text below the x axis that is never wider than the panel, whose size is only known when it is drawn."""
+def _notes(ax: Axes) -> list[Text]:
+    return [each for each in ax.texts if each.get_label() == _NOTE]
 
-    def __init__(self, text: str, ax: Axes) -> None:
-        super().__init__(text=text, ha="center", va="top", size=note_size(), color=ink(), clip_on=False)
-        self.set_transform(IdentityTransform())
-        self._ax = ax
-        for earlier in [each for each in ax.texts if type(each) is _Note]:  # of another call with the same axes
-            earlier.remove()
-            if (words := " ".join(earlier.get_text().split())) != text:
-                self.set_text(words if text in words else f"{words}; then {text}")
 
-    def _place(self, renderer: Any) -> None:
-        ax, pixels = self._ax, figure_of(self._ax).dpi / 72
-        # The names of rows can take most of a panel.
-        names = None if ax.get_ylabel() or ax.spines["left"].get_visible() else ax.yaxis.get_tightbbox(renderer)
-        left, right = min(ax.bbox.x0, names.x0) if names else ax.bbox.x0, ax.bbox.x1
-        self.set_text(fitted(self.get_text(), 0.95 * (right - left) / pixels, float(self.get_fontsize())))
-        self.set_position(((left + right) / 2, _lower_edge(ax, renderer) - 2 * pixels))
-
-    @override
-    def get_window_extent(self, renderer: Any = None, dpi: float | None = None) -> Bbox:
-        self._place(renderer)
-        return super().get_window_extent(renderer, dpi)
-
-    @override
-    def draw(self, renderer: Any) -> None:
-        self._place(renderer)
-        super().draw(renderer)
+def _add_note(ax: Axes, text: str) -> None:
+    """Add a text below the label of the x axis, with lines as wide as the panel."""
+    for earlier in _notes(ax):  # of another call with the same axes
+        earlier.remove()
+        words = " ".join(earlier.get_text().split())
+        text = words if text in words else f"{words}; then {text}"
+    ax.annotate(
+        fitted(text, 0.9 * 72 * ax.bbox.width / figure_of(ax).dpi, note_size()), (0.5, 0), (0, -2),
+        xycoords=("axes fraction", ax.xaxis.label), textcoords="offset points", ha="center", va="top",
+        size=note_size(), color=ink(), label=_NOTE,
+    )  # fmt: skip

@@ -123,7 +123,7 @@ def case_curves(
         if len({(panel.get_yscale(), panel.get_ylabel()) for panel in row}) == 1:
             lows, highs = zip(*(panel.get_ylim() for panel in row), strict=True)
             for panel in row:
-                panel.set_ylim(min(lows), max(highs))
+                panel.set_ylim(min(lows), max(highs), auto=None)
     label_edges(panels)
     lines = [looks.line(label) for label in methods] if len(methods) <= MAXIMUM_LEGEND else []
     explain(panels[-1], [*lines, *target], (name + remark).removeprefix("; "), ax is None, looks.legend)

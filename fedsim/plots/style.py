@@ -11,13 +11,11 @@ from typing import Any
 import matplotlib
 import numpy as np
 from matplotlib.axes import Axes
-from matplotlib.axis import Axis
 from matplotlib.figure import Figure
 from matplotlib.layout_engine import ConstrainedLayoutEngine
 from matplotlib.lines import Line2D
 from matplotlib.ticker import AutoMinorLocator, LogLocator, MaxNLocator, NullFormatter, ScalarFormatter
 from numpy.typing import NDArray
-from typing_extensions import override
 
 from fedsim.core.errors import ConfigError, one_line
 from fedsim.core.outputs import output
@@ -59,20 +57,6 @@ class _NotebookFigure(Figure):
         return as_png(self, dpi=150)
 
 
-class _FewTicks(MaxNLocator):
-    """Places at most ``most`` intervals, and fewer in a panel that is too small for their labels."""
-
-    def __init__(self, most: int, **options: Any) -> None:
-        super().__init__(most, **options)
-        self._most = most
-
-    @override
-    def __call__(self) -> Any:
-        if isinstance(self.axis, Axis):
-            self.set_params(nbins=min(self._most, max(3, self.axis.get_tick_space())))
-        return super().__call__()
-
-
 def new_figure(width: float, height: float) -> Figure:
     """Return an empty figure of this size in inches, or larger in proportion if the user's fonts are large.
 
@@ -84,6 +68,11 @@ def new_figure(width: float, height: float) -> Figure:
 def _layout() -> ConstrainedLayoutEngine:
     # The padding separates the last tick of a panel from the first tick of the next one.
     return ConstrainedLayoutEngine(w_pad=0.05, h_pad=0.04, wspace=0.03)
+
+
+def prepare_for_colorbars(figure: Figure) -> None:
+    """Give a new figure the tight layout. With a colour bar in a constrained one, ``tight_layout`` raises an error."""
+    figure.set_layout_engine("tight", pad=0.4)
 
 
 def axes_for(ax: Axes | None, height: float = 2.3) -> Axes:
@@ -176,22 +165,30 @@ def format_axes(ax: Axes, *, from_zero: bool = True) -> None:
     format_frame(ax)
     ax.tick_params(which="minor", labelsize=tick_size() - 1)
     if not has_own_frame():
-        ax.spines[["top", "right"]].set_visible(False)
+        is_twin = ax.yaxis.get_label_position() == "right"
+        ax.spines[["top", "left" if is_twin else "right"]].set_visible(False)
         ax.tick_params(which="minor", length=1.5, width=0.4, color=GREY)
-        ax.grid(axis="y", color="#DDDDDD", linewidth=0.5, zorder=0)
+        if not is_twin:  # its grid would cover the lines of the original
+            ax.grid(axis="y", color="#DDDDDD", linewidth=0.5, zorder=0)
         ax.set_axisbelow(True)
     if ax.get_xscale() == "linear":
-        if from_zero:
-            ax.set_xlim(left=0)
-        ax.xaxis.set_major_locator(_FewTicks(6, steps=ROUND_STEPS))
+        if from_zero and ax.get_autoscalex_on():
+            ax.set_xlim(left=0, auto=None)
+        ax.xaxis.set_major_locator(MaxNLocator("auto", steps=ROUND_STEPS, min_n_ticks=3))
         formatter = ScalarFormatter(useMathText=True)
-        formatter.set_powerlimits((-3, 5))
+        formatter.set_powerlimits((-3, 4))
         ax.xaxis.set_major_formatter(formatter)
         ax.xaxis.get_offset_text().set_fontsize(tick_size("x"))
     if ax.get_yscale() == "linear":
-        ax.yaxis.set_major_locator(_FewTicks(8, steps=ROUND_STEPS))
+        ax.yaxis.set_major_locator(MaxNLocator("auto", steps=ROUND_STEPS, min_n_ticks=3))
         if not has_own_frame():
             ax.yaxis.set_minor_locator(AutoMinorLocator(2))
+
+
+def propose_ylim(ax: Axes, low: float | None, high: float | None) -> None:
+    """Set the limits of the y axis unless the user has set them. A later line or scale still adjusts them."""
+    if ax.get_autoscaley_on():
+        ax.set_ylim(low, high, auto=None)
 
 
 def format_logarithmic_ticks(ax: Axes) -> None:
@@ -199,7 +196,7 @@ def format_logarithmic_ticks(ax: Axes) -> None:
     for axis in (ax.xaxis, ax.yaxis):
         low, high = sorted(axis.get_view_interval())
         if axis.get_scale() == "log" and high < 200 * low:
-            axis.set_major_locator(LogLocator(subs=(1, 2, 5)) if high > 6 * low else MaxNLocator(5, steps=ROUND_STEPS))
+            axis.set_major_locator(LogLocator(subs=(1, 2, 5), numticks=99))
             axis.set_major_formatter("{x:g}")
             axis.set_minor_formatter(NullFormatter())
 

@@ -83,13 +83,13 @@ def draw_timeline(drawn: Axes, run: Run, span: Limits | None, max_rows: int = 30
     clients = np.unique(stages.loc[stages["client"] >= 0, "client"].to_numpy())
     chosen = np.unique(np.linspace(0, len(clients) - 1, min(max_rows, len(clients))).round().astype(np.int64))
     rows = {client: row for row, client in enumerate(_with_edges(run, clients[chosen].tolist()))}
-    drawn.barh(range(len(rows)), last - first, left=first, height=BAR_HEIGHT, color=IDLE, linewidth=0, zorder=1)
+    drawn.barh(range(len(rows)), last - first, left=first, height=BAR_HEIGHT, color=IDLE, lw=0, zorder=1, label="idle")
     for stage in (*STAGES, *OTHER_JOBS, "gossip"):
         drawn.add_collection(_bars(stages, stage, rows))
     lost = lost_tasks(run)
     crosses = lost[lost["client"].isin(rows) & lost["time"].between(first, last)]
     heights = [rows[client] for client in crosses["client"]]
-    drawn.plot(crosses["time"], heights, "x", color=LOST, markersize=4, markeredgewidth=1.3, zorder=4)
+    drawn.plot(crosses["time"], heights, "x", color=LOST, ms=4, mew=1.3, zorder=4, label="lost" if heights else None)
     drawn.set_xlabel(literal(f"{run.clock} time (s)"), fontsize=label_size())
     drawn.set_ylabel("client", fontsize=label_size())
     format_axes(drawn, from_zero=False)
@@ -239,7 +239,7 @@ def _bars(stages: pd.DataFrame, stage: str, rows: dict[int, int]) -> PolyCollect
     # The edge keeps a message visible that takes no time, or very little.
     colour, edge = (GOSSIP, 0.6) if stage == "gossip" else ((STAGES | OTHER_JOBS)[stage], 0.0)
     bars = PolyCollection(list(boxes), facecolors=colour, edgecolors=colour, linewidths=edge, zorder=2)
-    bars.set_label(stage)
+    bars.set_label(stage if len(stages) else f"_{stage}")  # legends skip a label with an underscore
     return bars
 
 
@@ -263,7 +263,8 @@ def _mark_versions(ax: Axes, times: Floats, first: float, last: float, rows: int
     numbers_bottom = marks_bottom - 1.2 * mark_height
     numbers_top = numbers_bottom - (0.06 * rows + 0.1)
     shown = np.flatnonzero((times >= first) & (times <= last))
-    ax.vlines(times[shown], marks_top, marks_bottom, color=ink(), linewidth=0.7, zorder=3, label="version")
+    label = "version" if shown.size else "_version"
+    ax.vlines(times[shown], marks_top, marks_bottom, color=ink(), linewidth=0.7, zorder=3, label=label)
     cell = ax.get_subplotspec()
     panel_inches = figure_of(ax).get_figwidth() / (1 if cell is None else cell.get_gridspec().ncols)
     maximum_numbers = max(2.0, 4 * (panel_inches / magnification() - 0.6))  # four numbers per inch of the axes
@@ -274,5 +275,5 @@ def _mark_versions(ax: Axes, times: Floats, first: float, last: float, rows: int
         if time - last_numbered >= minimum_gap:
             last_numbered = time
             ax.vlines(time, marks_bottom, rows - 0.5, color=ink(), linewidth=0.4, linestyle=(0, (2, 2)), zorder=3)
-            ax.text(time, numbers_bottom, f"{index + 1}", fontsize=note_size(), color=ink(), ha="center", va="bottom")
+            ax.annotate(f"{index + 1}", (time, numbers_bottom), size=note_size(), color=ink(), ha="center", va="bottom")
     ax.set_ylim(rows - 0.4, numbers_top)

@@ -68,7 +68,7 @@ def comparison_figure(outcome: Outcome, x: Sequence[Panel], options: FigureOptio
     if ax is None:
         figure = new_figure(PAGE + 2.5 * (len(axes) - 1), max(2.6, _ratios_height([outcome], looks)))
         widths = [*[1.6] * len(axes), 1]
-        *panels, last = figure.subplots(1, len(widths), width_ratios=widths, gridspec_kw={"wspace": 0.05})
+        *panels, last = figure.subplots(1, len(widths), width_ratios=widths)
         for panel in panels[1:]:
             panel.sharey(panels[0])
     else:
