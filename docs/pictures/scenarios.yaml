@@ -8,6 +8,7 @@ scenarios:
   IID: {partition: iid}
   Skewed: {partition.alpha: 0.3, target: 0.65}
 vary: {compute.sigma: [0.25, 0.5, 1.0]}
+figure: {labels: {compute.sigma: spread of speeds}}
 methods:
   FedAvg: {strategy: fedavg}
   FedBuff: {strategy: fedbuff}

@@ -28,13 +28,15 @@ def add_figure_flags(parser: argparse.ArgumentParser) -> None:
         action="append",
         dest="labels",
         metavar="GROUP=TEXT",
-        help="another label for a group or a strategy, such as 'fedavg=Our baseline'; may be repeated",
+        help="another label for a group, a strategy or a varied setting, such as 'fedavg=Baseline'; may be repeated",
     )
     parser.add_argument(
         "--band",
         metavar="KIND",
-        help="range of the seeds (default), interval (95 %% confidence interval), stderr, seeds (a line each) or none",
+        help="range of the seeds (default), interval (95 %% confidence interval), std (standard deviation), stderr, "
+        "seeds (a line each) or none",
     )
+    parser.add_argument("--steps", action="store_const", const=True, help="hold each value until the next evaluation")
     parser.add_argument(
         "--smooth",
         type=float,

@@ -13,12 +13,13 @@ from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.groups import Groups, t_interval
 from fedsim.runs.results import Floats
 
-Band = Literal["range", "interval", "stderr", "seeds", "none"]
+Band = Literal["range", "interval", "std", "stderr", "seeds", "none"]
 """What is drawn around a mean. The default is ``range``: the t-interval of three seeds is about 2.6 times as wide."""
 
 BAND_NAMES = {
     "range": "mean and range of {} seeds",
     "interval": "mean and 95 % confidence interval of {} seeds",
+    "std": "mean ± standard deviation of {} seeds",
     "stderr": "mean ± standard error of {} seeds",
     "seeds": "mean of {} seeds; thin lines: single seeds",
     "none": "mean of {} seeds",
@@ -41,8 +42,8 @@ def mean_and_band(by_run: Floats, band: Band, geometric: bool = False) -> tuple[
     with np.errstate(all="ignore"):  # the logarithm of 0 leaves a gap in the line
         values = np.log(by_run) if geometric else by_run
         mean, half = t_interval(values)
-        if band == "stderr" and len(values) > 1:
-            half = values.std(axis=0, ddof=1) / math.sqrt(len(values))
+        if band in ("std", "stderr") and len(values) > 1:
+            half = values.std(axis=0, ddof=1) / (math.sqrt(len(values)) if band == "stderr" else 1)
         low, high = mean - half, mean + half
         if band == "range" and len(values) > 1:
             low, high = values.min(axis=0), values.max(axis=0)
@@ -60,6 +61,12 @@ def evaluations(run: Run, x: str, metric: str) -> tuple[Floats, Floats]:
     xs, values = xs[kept], values[kept]
     is_last = np.append(np.diff(xs) > 0, True)  # of several evaluations at one position, the last one counts
     return xs[is_last], values[is_last]
+
+
+def interpolated(xs: Floats, values: Floats, points: Floats, geometric: bool = False) -> Floats:
+    """Return the values at ``points`` on straight lines between evaluations; with ``geometric``, of logarithms."""
+    with np.errstate(all="ignore"):
+        return np.exp(np.interp(points, xs, np.log(values))) if geometric else np.interp(points, xs, values)
 
 
 def trailing_mean(xs: Floats, values: Floats, points: Floats, share: float, geometric: bool = False) -> Floats:

@@ -40,7 +40,7 @@ from fedsim.plots.options import (
     set_limits,
     style_of,
 )
-from fedsim.plots.panels import all_methods, case_curves
+from fedsim.plots.panels import case_curves, case_looks
 from fedsim.plots.single_run import with_lowest_seed
 from fedsim.plots.style import COLUMN, FORMATS, figure_of, new_figure, prepare_for_colorbars, save, title_size
 from fedsim.plots.text import CHARACTERS_PER_INCH, literal, wrapped
@@ -177,7 +177,7 @@ def main(
                 replace(each, metric=metric or each.metric, targets=()) for each in listed_cases(directories, labels)
             ]
             if cases:
-                return case_curves(cases, [kind.x], given, Looks(all_methods(cases), given), width)
+                return case_curves(cases, [kind.x], given, case_looks(cases, given), width)
         groups = relabelled(as_groups(directories, unfinished=not kind.needs_clients), labels)
         return draw(name, groups, metric=metric, width=width, **given)
 

@@ -17,7 +17,7 @@ from matplotlib.lines import Line2D
 
 from fedsim.core.checks import check_choice, suggest
 from fedsim.core.errors import ConfigError
-from fedsim.plots.bands import Band, band_name, common_points, evaluations, mean_and_band, trailing_mean
+from fedsim.plots.bands import Band, band_name, common_points, evaluations, interpolated, mean_and_band, trailing_mean
 from fedsim.plots.legends import explain, explain_lines
 from fedsim.plots.lines import Looks
 from fedsim.plots.options import CurveOptions, FigureOptions, check_figure_options, set_limits
@@ -50,7 +50,10 @@ X_LABELS = {"bytes": "traffic, up + down (MB)", "round": "round", "updates": "up
 """Labels of the x axis. The label for ``time`` also names the clock, which is virtual or real."""
 
 MAXIMUM_POINTS = 200
-"""Maximum number of points of a curve."""
+"""Maximum number of points of a curve that has steps or is smoothed."""
+
+_MAXIMUM_JOINED = 5000
+"""That of other curves. They show every evaluation, also after ``set_xlim``, as long as files stay small."""
 
 MAXIMUM_VALUE = 1e60
 """Larger values are left out, because matplotlib cannot draw an axis for them. Runs that diverge have such values."""
@@ -70,7 +73,7 @@ def metric_against(
 ) -> Axes:
     """Draw a line for each group: the mean of a metric over seeds, with a band around it that the figure names.
 
-    A value holds until the next evaluation, so curves are steps. Groups of ``strategy=centralized`` and
+    Straight lines join the evaluations of each seed, unless ``steps`` is set. Groups of ``strategy=centralized`` and
     ``strategy=local`` are horizontal lines at their final value; natural clients that train alone are measured on
     their own test rows.
 
@@ -133,8 +136,7 @@ def draw_curves(
         if not is_reference(groups[label][0]) or (label in curves and x == "round"):
             points, by_run = _values_between_evaluations(groups[label], x, metric, options, geometric)
             line.set_markevery(_marked(points, (index + 0.5) / len(groups), ax.get_xscale()))
-            # There is no model between two rounds, which a line could show too early.
-            if not options.get("smooth") and not (x == "round" and (np.diff(points) <= 1).all()):
+            if options.get("steps"):
                 line.set_drawstyle("steps-post")
             positions.append(points)
         else:
@@ -193,12 +195,15 @@ def _after_start(positions: Sequence[Floats], means: Sequence[Floats]) -> Floats
 def _values_between_evaluations(
     runs: Sequence[Run], x: XAxis, metric: str, options: CurveOptions, geometric: bool
 ) -> tuple[Floats, Floats]:
-    """Return points on the x axis, and the values ``[runs, points]`` of each run's latest or smoothed evaluations."""
+    """Return points on the x axis, and the values ``[runs, points]`` of each run there."""
     unit = MEGABYTE if x == "bytes" else 1.0
     by_run = [(xs / unit, values) for xs, values in (evaluations(run, x, metric) for run in runs)]
     limits, logarithmic = options.get("xlim") or (None, None), options.get("xscale") == "log"
-    points = common_points([xs for xs, _ in by_run], MAXIMUM_POINTS, limits, logarithmic)
-    if not (share := options.get("smooth")):
+    steps, share = options.get("steps"), options.get("smooth")
+    points = common_points([xs for xs, _ in by_run], MAXIMUM_POINTS if steps else _MAXIMUM_JOINED, limits, logarithmic)
+    if not share and not steps:
+        return points, np.stack([interpolated(xs, values, points, geometric) for xs, values in by_run])
+    if not share:
         return points, np.stack([step_function(xs, values, points) for xs, values in by_run])
     if points.size > 1:
         points = (np.geomspace if logarithmic else np.linspace)(points[0], points[-1], MAXIMUM_POINTS)

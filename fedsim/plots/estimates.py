@@ -73,7 +73,7 @@ def draw_ratios(ax: Axes, ranking: Ranking, baseline: str, looks: Looks, scale: 
         )  # fmt: skip
     ax.axvline(neutral, color=ink(), linewidth=0.6, zorder=2)
     ax.set_yticks(range(len(order)), [_emphasised(row_label(label, looks), ranking.mark(label)) for label in order])
-    ax.set_ylim(len(order) - 0.4, -0.6)
+    ax.set_ylim(len(order) - 0.4, -0.6, auto=None)
     ax.set_xlim(_limits(np.array([(neutral,) * 3, *ends]), ranking.relative))
     ax.spines[["top", "right", "left"]].set_visible(False)
     ax.yaxis.set_minor_locator(NullLocator())

@@ -21,8 +21,8 @@ from fedsim.plots.theme import font_size, magnification
 
 __all__: list[str] = []
 
-_NOTE = "fedsim note"
-"""The label of the artist that is a note."""
+_NOTE = "_fedsim_note"
+"""The label of the artist that is a note. Legends skip it because of the underscore."""
 
 _COMPACT: dict[str, Any] = {
     "frameon": False, "handletextpad": 0.5, "columnspacing": 1.0, "labelspacing": 0.3, "borderpad": 0.1,
@@ -47,12 +47,11 @@ def explain(ax: Axes, handles: Sequence[Artist], note: str, is_new: bool, legend
         return
     # Axes from twinx have no x axis of their own.
     below = next((each for each in figure_of(ax).axes if each.bbox.bounds == ax.bbox.bounds), ax)
+    gap = _add_panel_legend(ax, handles, _lower_edge(below)) if legend and handles else 0.0
     if note:
-        _add_note(below, note)
-    if legend and handles:
-        _add_panel_legend(ax, handles, _lower_edge(below, with_legend=below is not ax))
+        _add_note(below, note, gap)
     if note or (legend and handles):
-        _make_room(ax, min(_lower_edge(ax), _lower_edge(below)))
+        _make_room(ax, _lower_edge(below, *_notes(below), ax.get_legend()))
 
 
 def explain_lines(ax: Axes, labels: Iterable[str], looks: Looks, note: str, is_new: bool) -> None:
@@ -79,7 +78,7 @@ def add_legend(figure: Figure, handles: Sequence[Artist], title: str = "") -> No
     figure.set_size_inches(width, height + pixels / figure.dpi + 0.05)
     # tight_layout leaves no room for a figure's legend, but for this blank label. With y, our own layout ignores it.
     blank = figure.supxlabel("\n", y=0, fontsize=size, usetex=False)
-    blank.set_fontsize(size * pixels / blank.get_window_extent().height)
+    blank.set_fontsize(size * max(1, pixels / blank.get_window_extent().height))
 
 
 def add_group_legend(figure: Figure, labels: Iterable[str], title: str = "") -> None:
@@ -90,7 +89,8 @@ def add_group_legend(figure: Figure, labels: Iterable[str], title: str = "") -> 
     add_legend(figure, lines if len(lines) > 1 else [], title)
 
 
-def _add_panel_legend(ax: Axes, handles: Sequence[Artist], top: float) -> None:
+def _add_panel_legend(ax: Axes, handles: Sequence[Artist], top: float) -> float:
+    """Add a legend below the pixel ``top``, and return its height in points."""
     figure, size = figure_of(ax), font_size("legend.fontsize", FONT - 2)
     width, drop = ax.bbox.width / figure.dpi, (ax.bbox.y0 - top) / figure.dpi
     labels = _labels(handles, width - 0.3, size)
@@ -100,6 +100,7 @@ def _add_panel_legend(ax: Axes, handles: Sequence[Artist], top: float) -> None:
         fontsize=size, handlelength=1.2, **_COMPACT,
     )  # fmt: skip
     _set_labels(legend, labels)
+    return 72 * legend.get_window_extent().height / figure.dpi + 0.2 * size
 
 
 def _labels(handles: Sequence[Artist], inches: float, size: float) -> list[str]:
@@ -123,10 +124,9 @@ def _columns(labels: Sequence[str], width: float, size: float, handle: float) ->
     return 1
 
 
-def _lower_edge(ax: Axes, with_legend: bool = True) -> float:
-    """Return the lowest pixel of the frame, the x axis, the note and the legend of axes."""
-    parts = [ax.xaxis, *_notes(ax), ax.get_legend() if with_legend else None]
-    boxes = [ax.bbox, *(each.get_tightbbox() for each in parts if each is not None)]
+def _lower_edge(ax: Axes, *others: Artist | None) -> float:
+    """Return the lowest pixel of the frame, the x axis and other artists."""
+    boxes = [ax.bbox, *(each.get_tightbbox() for each in (ax.xaxis, *others) if each is not None)]
     return float(min(box.y0 for box in boxes if box is not None))
 
 
@@ -151,14 +151,14 @@ def _notes(ax: Axes) -> list[Text]:
     return [each for each in ax.texts if each.get_label() == _NOTE]
 
 
-def _add_note(ax: Axes, text: str) -> None:
-    """Add a text below the label of the x axis, with lines as wide as the panel."""
+def _add_note(ax: Axes, text: str, gap: float) -> None:
+    """Add a text ``gap`` points below the label of the x axis, with lines as wide as the panel."""
     for earlier in _notes(ax):  # of another call with the same axes
         earlier.remove()
         words = " ".join(earlier.get_text().split())
         text = words if text in words else f"{words}; then {text}"
     ax.annotate(
-        fitted(text, 0.9 * 72 * ax.bbox.width / figure_of(ax).dpi, note_size()), (0.5, 0), (0, -2),
+        fitted(text, 0.9 * 72 * ax.bbox.width / figure_of(ax).dpi, note_size()), (0.5, 0), (0, -2 - gap),
         xycoords=("axes fraction", ax.xaxis.label), textcoords="offset points", ha="center", va="top",
         size=note_size(), color=ink(), label=_NOTE,
     )  # fmt: skip

@@ -22,13 +22,14 @@ class CurveOptions(TypedDict, total=False):
     """Options of figures with curves; None means the default.
 
     Attributes:
-        band: ``range`` of the seeds (default), 95 % t-``interval``, ``stderr`` for one standard error, ``seeds`` for a
-            thin line per seed, or ``none``.
+        band: ``range`` of the seeds (default), 95 % t-``interval``, ``std`` for one sample standard deviation,
+            ``stderr`` for one standard error, ``seeds`` for a thin line per seed, or ``none``.
         xlim: limits of the x axis.
         ylim: limits of the y axis.
         xscale: default: ``linear``.
         yscale: default: ``log`` for metrics other than accuracies that change by more than a factor of 50.
         smooth: a share from 0 (default, none) to 1. With 0.2, the point at 50 s is the mean from 40 s to 50 s.
+        steps: True to hold each value until the next evaluation; default: straight lines between evaluations.
     """
 
     band: Band | None
@@ -37,6 +38,7 @@ class CurveOptions(TypedDict, total=False):
     xscale: Scale | None
     yscale: Scale | None
     smooth: float | None
+    steps: bool | None
 
 
 class StyleOptions(TypedDict, total=False):
@@ -51,6 +53,7 @@ class StyleOptions(TypedDict, total=False):
         linestyles: a mapping, a list, or one line style.
         markers: a mapping, a list, or one marker; False for none.
         labels: a mapping or a list of texts for matplotlib, which may have formulas such as ``$\eta = 0.1$``.
+            In the report of a study, a mapping may also name the setting of ``vary``.
         order: the methods that are drawn, in this order.
         legend: True for a legend also below the user's axes; False for no legend and no note.
     """
@@ -85,7 +88,8 @@ def figure_options(options: CommandOptions) -> FigureOptions:
     return cast("FigureOptions", given)
 
 
-_OTHER_NAMES = {"palette": "colors", "cmap": "colors", "dashes": "linestyles", "hue_order": "order", "ls": "linestyles"}
+_OTHER_NAMES = {"palette": "colors", "cmap": "colors", "dashes": "linestyles", "hue_order": "order", "ls": "linestyles",
+                "drawstyle": "steps", "errorbar": "band"}  # fmt: skip
 """The names that some options have in seaborn and matplotlib."""
 
 
@@ -128,6 +132,9 @@ def check_options(options: Mapping[str, Any]) -> None:
         elif name == "smooth":
             if not 0 <= check_number(name, value) <= 1:
                 raise ConfigError(f"smooth={value}: must be a share from 0 to 1, such as 0.2 for the last fifth")
+        elif name == "steps":
+            if value not in (True, False):
+                raise ConfigError(f"steps={value}: must be True or False")
         else:
             check_choice(name, value, get_args(Band if name == "band" else Scale))
 

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from matplotlib.artist import Artist
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from fedsim.plots.choices import own_labels
 from fedsim.plots.curves import MAXIMUM_LEGEND, XAxis, draw_curves, mark_targets
 from fedsim.plots.legends import explain
 from fedsim.plots.lines import Looks
-from fedsim.plots.options import CurveOptions
+from fedsim.plots.options import CurveOptions, StyleOptions
 from fedsim.plots.style import COLUMN, OwnAxes, figure_of, label_size, new_figure, own_panels, title_size
 from fedsim.plots.text import literal, wrapped
 from fedsim.plots.theme import magnification
@@ -38,7 +39,7 @@ def panel_grid(
     """Return a figure with a panel for each title, and the panels.
 
     Args:
-        titles: may be empty texts.
+        titles: texts for matplotlib, which may be empty.
         width: of the figure in inches; default: a column for one panel, and a page for more.
         narrowest: least width of a panel in inches.
         height: of a panel without its title.
@@ -50,7 +51,7 @@ def panel_grid(
         panels = own_panels(ax, len(titles))
         for panel, title in zip(panels, titles, strict=True):
             if title:
-                panel.set_title(literal(title), fontsize=title_size())
+                panel.set_title(title, fontsize=title_size())
         return figure_of(panels[0]), panels
     width = width / magnification() if width else COLUMN if len(titles) == 1 else PAGE
     most = max(1, int(width / narrowest))
@@ -63,7 +64,7 @@ def panel_grid(
     figure = new_figure(width, rows * (height + 0.14 * lines))
     panels = [figure.add_subplot(rows, columns, number + 1) for number in range(len(titles))]
     for panel, title in zip(panels, titles, strict=True):
-        panel.set_title(literal(title), fontsize=title_size(), y=1)  # with y, matplotlib does not search for a place
+        panel.set_title(title, fontsize=title_size(), y=1)  # with y, matplotlib does not search for a place
     return figure, panels
 
 
@@ -79,9 +80,11 @@ def label_edges(panels: Sequence[Axes]) -> None:
             panel.set_xlabel("")
 
 
-def case_title(case: Case) -> str:
+def case_title(case: Case, looks: Looks) -> str:
     """Return the label of a case with the scenario and the value on separate lines."""
-    return "\n".join(filter(None, (case.scenario, case.setting and f"{case.setting} = {case.value}")))
+    return "\n".join(
+        filter(None, (literal(case.scenario), case.setting and f"{looks.setting} = {literal(case.value)}"))
+    )
 
 
 def all_methods(cases: Sequence[Case]) -> Groups:
@@ -90,6 +93,17 @@ def all_methods(cases: Sequence[Case]) -> Groups:
     for case in cases:
         methods |= {label: runs for label, runs in case.groups.items() if label not in methods}
     return methods
+
+
+def case_looks(cases: Sequence[Case], style: StyleOptions | None, ax: Axes | None = None) -> Looks:
+    """Return the looks of the methods of all cases. The option ``labels`` may also name the varied setting."""
+    style, key, text = style or {}, cases[0].setting, literal(cases[0].setting_label or cases[0].setting)
+    if isinstance(labels := style.get("labels"), Mapping) and key in labels:
+        text = own_labels(labels, {key: [key]})[key]
+        style = {**style, "labels": {name: each for name, each in labels.items() if name != key}}
+    looks = Looks(all_methods(cases), style, ax)
+    looks.setting = text
+    return looks
 
 
 def case_curves(
@@ -107,7 +121,7 @@ def case_curves(
     """
     places = [(case, axis) for axis in x for case in cases]
     values = len({case.value for case in cases})
-    figure, panels = panel_grid([case_title(case) for case, _ in places], width, 1.65, 1.85, values, ax=ax)
+    figure, panels = panel_grid([case_title(case, looks) for case, _ in places], width, 1.65, 1.85, values, ax=ax)
     methods, name, target = looks.select(all_methods(cases)), "", list[Artist]()
     for panel, (case, axis) in zip(panels, places, strict=True):
         if not (groups := prefer_evaluated(looks.select(case.groups), lambda _: None, case.metric)):

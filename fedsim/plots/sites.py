@@ -106,7 +106,7 @@ def _draw_rows(
     ax.grid(False, axis="y")
     ax.grid(axis="y", which="minor", color="#DDDDDD", linewidth=0.5)
     ax.tick_params(axis="y", which="both", length=0)
-    ax.set_ylim(len(names) - 0.5, -0.5)
+    ax.set_ylim(len(names) - 0.5, -0.5, auto=None)
 
 
 def _draw_distribution(
@@ -118,4 +118,4 @@ def _draw_distribution(
             (line,) = ax.plot([values[0], *values], np.linspace(0, 1, len(values) + 1))
             line.update_from(lines[label])
             line.set(transform=ax.transData, drawstyle="steps-post", markevery=0.15)
-    ax.set_ylim(0, 1.02)
+    ax.set_ylim(0, 1.02, auto=None)

@@ -276,4 +276,4 @@ def _mark_versions(ax: Axes, times: Floats, first: float, last: float, rows: int
             last_numbered = time
             ax.vlines(time, marks_bottom, rows - 0.5, color=ink(), linewidth=0.4, linestyle=(0, (2, 2)), zorder=3)
             ax.annotate(f"{index + 1}", (time, numbers_bottom), size=note_size(), color=ink(), ha="center", va="bottom")
-    ax.set_ylim(rows - 0.4, numbers_top)
+    ax.set_ylim(rows - 0.4, numbers_top, auto=None)

@@ -16,7 +16,7 @@ from matplotlib.figure import Figure
 
 from fedsim.core.errors import one_line
 from fedsim.core.outputs import check_outputs, is_output, output
-from fedsim.plots.options import FigureOptions, StyleOptions, check_options, style_of
+from fedsim.plots.options import FigureOptions, StyleOptions, check_options
 from fedsim.plots.style import OwnAxes, title_size
 from fedsim.plots.text import fitted, literal
 from fedsim.report.brief import Brief
@@ -222,7 +222,7 @@ class BaseReport(ABC):
         x, options = self._panels_and_options(x, None, options)
         curves = self.figure(**options) if x is None else self.figure(x, **options)
         save_both(curves, folder, "report", " | ".join(f"Warning: {one_line(line)}" for line in self.warnings))
-        others = self._write_figures(folder, latex, style_of(options))
+        others = self._write_figures(folder, latex, options)
         markdown = markdown_lists(claim_paragraphs(self.claims)) + self._markdown()
         texts = {"report.csv": self.text("csv"), "report.md": markdown, RANKING_FILE: self._ranking_csv()}
         if self.claims:

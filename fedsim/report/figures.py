@@ -3,30 +3,31 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, cast
 
 import matplotlib
+import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.outputs import is_output
+from fedsim.plots.bands import mean_and_band
 from fedsim.plots.curves import MAXIMUM_LEGEND, XAxis, draw_overview, overview_figure
 from fedsim.plots.estimates import Point, draw_points, draw_ratios, place_values, point_legend, ratio_rows, row_label
 from fedsim.plots.legends import explain, note_size
 from fedsim.plots.lines import Looks
 from fedsim.plots.options import CurveOptions, FigureOptions, StyleOptions
-from fedsim.plots.panels import PAGE, all_methods, case_curves, case_title, label_edges, panel_grid
+from fedsim.plots.panels import PAGE, case_curves, case_looks, case_title, label_edges, panel_grid
 from fedsim.plots.style import MEGABYTE, OwnAxes, figure_of, first_panel, ink, label_size, new_figure, own_panels, save
 from fedsim.plots.text import literal, wrapped
 from fedsim.report.measures import COSTS, WORDS
 from fedsim.report.overview import LAST_FIFTH
 from fedsim.report.paper import Outcome, _over_seeds, _period
-from fedsim.runs.grouping.groups import prefer_evaluated
-from fedsim.runs.grouping.paired import Estimate
+from fedsim.runs.grouping.groups import prefer_evaluated, without_references
 from fedsim.runs.reference import is_reference
 
 __all__: list[str] = []
@@ -46,8 +47,23 @@ def has_ratios(outcome: Outcome) -> bool:
 def main_axis(outcomes: Sequence[Outcome], options: CurveOptions) -> XAxis:
     """Return the default x axis of a study's curves. Its ``xlim`` is in seconds unless the study names an axis."""
     axes: dict[str | None, XAxis] = {"bytes": "bytes", "rounds": "round"}
-    found = {axes.get(each.measure, "time") for each in outcomes}
+    found = {axes.get(each.measure, "time") if each.measure in COSTS else _budget_axis(each) for each in outcomes}
     return found.pop() if len(found) == 1 and not options.get("xlim") else "time"
+
+
+def _budget_axis(outcome: Outcome) -> XAxis:
+    """Return the axis of the limit that has ended the runs. Only along it do curves reach their final values."""
+    axes: dict[object, XAxis] = {"rounds": "round", "updates": "updates", "bytes": "bytes", "time_limit": "time"}
+    stops = [
+        run.summary.get("stopped") for runs in without_references(outcome.comparison.groups).values() for run in runs
+    ]
+    found = [axis for stop, axis in axes.items() if stop in stops]
+    return found[0] if len(found) == 1 else "time"
+
+
+def _levels(outcome: Outcome) -> list[float]:
+    """Return the targets that get a line. A level that was chosen from the results is no target."""
+    return [each.level for each in outcome.comparison.targets if each.level is not None and not each.is_automatic]
 
 
 def comparison_figure(outcome: Outcome, x: Sequence[Panel], options: FigureOptions, ax: OwnAxes) -> Figure:
@@ -61,8 +77,7 @@ def comparison_figure(outcome: Outcome, x: Sequence[Panel], options: FigureOptio
         return ratio_figure([outcome], style=options, ax=ax)
     looks = Looks(comparison.groups, options, first_panel(ax), dict.fromkeys(comparison.diverged, " (diverged)"))
     groups = prefer_evaluated(looks.select(comparison.groups), lambda _: None, target.metric)
-    levels = [each.level for each in comparison.targets if each.level is not None]
-    curves = groups, target.metric, levels, target.selection_column, axes, options, looks
+    curves = groups, target.metric, _levels(outcome), target.selection_column, axes, options, looks
     if not with_ratios:
         return overview_figure(*curves, ax)
     if ax is None:
@@ -87,9 +102,8 @@ def curve_panels(outcomes: Sequence[Outcome], x: Sequence[Panel] | None, options
     """Return a panel of curves for each case and each of ``x``."""
     cases = []
     for each in outcomes:
-        levels = [target.level for target in each.comparison.targets if target.level is not None]
         groups = prefer_evaluated(each.comparison.groups, lambda _: None, each.comparison.target.metric)
-        cases.append(replace(each.case, groups=groups, metric=each.comparison.target.metric, targets=levels))
+        cases.append(replace(each.case, groups=groups, metric=each.comparison.target.metric, targets=_levels(each)))
     if isinstance(x, str):
         raise ConfigError(f"x={x}: must be a list of axes, such as ['time']")
     axes = [each for each in x or () if each != RATIOS] or [main_axis(outcomes, options)]
@@ -98,7 +112,7 @@ def curve_panels(outcomes: Sequence[Outcome], x: Sequence[Panel] | None, options
 
 def looks_of(outcomes: Sequence[Outcome], style: StyleOptions | None, ax: OwnAxes = None) -> Looks:
     """Return the looks of the methods of all cases, so that each figure of a report has the same."""
-    return Looks(all_methods([each.case for each in outcomes]), style, first_panel(ax))
+    return case_looks([each.case for each in outcomes], style, first_panel(ax))
 
 
 def _divergences(outcomes: Sequence[Outcome]) -> str:
@@ -118,7 +132,7 @@ def ratio_figure(
     looks, outcomes = looks_of(outcomes, style, ax), [each for each in outcomes if has_ratios(each)]
     if not outcomes:
         raise ConfigError(f"ratios: needs 2 to {2 * MAXIMUM_LEGEND} groups with a metric, other than references")
-    titles = [case_title(each.case) for each in outcomes]
+    titles = [case_title(each.case, looks) for each in outcomes]
     figure, panels = panel_grid(titles, width, 3.0, _ratios_height(outcomes, looks), margin=1.1, ax=ax)
     for panel, outcome in zip(panels, outcomes, strict=True):
         _ratio_panel(panel, outcome, looks, 2.2)
@@ -183,7 +197,8 @@ def vary_figure(outcomes: Sequence[Outcome], width: float | None = None, style: 
 
     def draw(ax: Axes, row: Sequence[Outcome], looks: Looks) -> bool:
         places, is_ordered = place_values(ax, values)
-        points = _points(sorted(row, key=lambda each: places[each.case.value]), lambda each, _: places[each.case.value])
+        row = sorted(row, key=lambda each: places[each.case.value])
+        points = _points(row, lambda each, _: places[each.case.value], style)
         if not is_ordered:  # without lines, points can stand side by side
             methods = looks.select(looks.groups)
             shifts = {label: 0.5 * ((number + 0.5) / len(methods) - 0.5) for number, label in enumerate(methods)}
@@ -196,7 +211,7 @@ def vary_figure(outcomes: Sequence[Outcome], width: float | None = None, style: 
         texts = [literal(wrapped("∞" if each == "inf" else each, 1.0)) for each in places]
         ax.set_xticks(list(places.values()), texts, **turned)
         ax.set_xticks([], minor=True)
-        ax.set_xlabel(literal(outcomes[0].case.setting), fontsize=label_size())
+        ax.set_xlabel(looks.setting, fontsize=label_size())
         return is_ordered
 
     return _metric_figure(outcomes, draw, width, style)
@@ -218,7 +233,7 @@ def cost_figure(outcomes: Sequence[Outcome], width: float | None = None, style: 
 
     def draw(ax: Axes, row: Sequence[Outcome], looks: Looks) -> bool:
         methods = looks.groups
-        points = looks.select(_points(row, cost))
+        points = looks.select(_points(row, cost, style))
         # A reference has no cost, so there is no place for one that changes with the setting.
         references = {label: own for label, own in points.items() if is_reference(methods[label][0])}
         points = {label: sorted(own) for label, own in points.items() if label not in references}
@@ -230,23 +245,33 @@ def cost_figure(outcomes: Sequence[Outcome], width: float | None = None, style: 
         # The values are written beside the first method that they change.
         varied = next((label for label, own in points.items() if len({(x, y.value) for x, y in own}) > 1), None)
         for each in row if varied else ():
-            for x, y in _points([each], cost).get(str(varied), ()):
+            for x, y in _points([each], cost, style).get(str(varied), ()):
                 text = literal(wrapped(each.case.value, 1.0))
                 ax.annotate(text, (x, y.value), (4, -8), textcoords="offset points", fontsize=note_size(), color=ink())
         name = f"time ({row[0].comparison.time_unit})" if is_time else "traffic, up + down (MB)"
         ax.set_xlabel(f"total {name}", fontsize=label_size())
         return len(row) > 1
 
-    setting = outcomes[0].case.setting
+    setting = looks_of(outcomes, style).setting
     return _metric_figure(outcomes, draw, width, style, f"; a point for each value of {setting}" if setting else "")
 
 
-def _points(outcomes: Sequence[Outcome], x_of: Callable[[Outcome, str], float]) -> dict[str, list[Point]]:
+def _shows_deviation(options: Mapping[str, Any] | None) -> bool:
+    return (options or {}).get("band") == "std"
+
+
+def _points(
+    outcomes: Sequence[Outcome], x_of: Callable[[Outcome, str], float], style: StyleOptions | None
+) -> dict[str, list[Point]]:
     points: dict[str, list[Point]] = {}
     for each in outcomes:
-        estimates: dict[str, Estimate] = each.rankings[each.metric_key].estimates
-        for label in (label for label in estimates if each.shows(label)):
-            own = estimates[label]
+        ranking = each.rankings[each.metric_key]
+        for label in filter(each.shows, ranking.estimates):
+            own = ranking.estimates[label]
+            if _shows_deviation(style):
+                values = np.array([[one.value] for one in ranking.samples[label].values()])
+                _, low, high = mean_and_band(values, "std", ranking.relative)
+                own = own._replace(low=low.item(), high=high.item())
             if each.in_per_cent and not math.isnan(own.low):  # the intervals of few seeds reach beyond what is possible
                 own = own._replace(low=max(0.0, own.low), high=min(1.0, own.high))
             points.setdefault(label, []).append((x_of(each, label), own))
@@ -269,16 +294,17 @@ def _metric_figure(
     if not outcomes:
         raise ConfigError("metric: the runs have no metric with finite values")
     scenarios = list(dict.fromkeys(each.case.scenario for each in outcomes))
-    figure, panels = panel_grid(scenarios, width, 2.2, 2.2)
+    figure, panels = panel_grid(list(map(literal, scenarios)), width, 2.2, 2.2)
     is_joined = False
     for panel, scenario in zip(panels, scenarios, strict=True):
         row = [each for each in outcomes if each.case.scenario == scenario]
         is_joined |= draw(panel, row, looks)
         panel.set_ylabel(literal(wrapped(row[0].metric_name, 1.7)), fontsize=label_size())
     label_edges(panels)
-    over = _over_seeds(outcomes, "mean and 95 % confidence interval of")
+    bars = "± standard deviation" if _shows_deviation(style) else "and 95 % confidence interval"
+    over = _over_seeds(outcomes, f"mean {bars} of")
     key = f"{_period(outcomes, f'averaged {LAST_FIFTH}')}; {over}"
-    key = literal(key + remark) + _divergences(outcomes)
+    key = literal(key) + remark + _divergences(outcomes)
     lines = point_legend(looks, is_joined)
     explain(panels[0], lines if len(lines) <= MAXIMUM_LEGEND else [], key, True, looks.legend)
     return figure

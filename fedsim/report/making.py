@@ -184,7 +184,7 @@ def report_of_cases(
             own = {}  # the study's target is a level of its own metric
         own |= {"baseline": baseline, "in_a_row": case.in_a_row, "failed": case.failed}
         made = _report_of_groups(case.groups, rank_by=case.rank_by, **own | given, **more)
-        return replace(made, caveats=[*made.caveats, *caveats])
+        return replace(made, is_study=True, caveats=[*made.caveats, *caveats])
 
     def claims(reports: Mapping[str, Report]) -> list[ClaimResult]:
         is_as_stated = not given.keys() & {"target", "metric", "better", "in_a_row"}

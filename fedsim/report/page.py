@@ -97,7 +97,7 @@ def as_page(
     if answers_sites:
         body, warnings = [*body, *_html_warnings(warnings)], ()
     body += [*_html_tables(short_tables), *([*shown, curves] if answers_sites else [curves, *shown])]
-    others = ["<h2>Figures</h2>", *_other_figures(comparison, options or {})]
+    others = ["<h2>Figures</h2>", *_other_figures(comparison, options or {}, overview)]
     return _document(title, [*body, *_sections(groups, warnings, tables, notes, others)])
 
 
@@ -183,23 +183,22 @@ def _html_tables(tables: Sequence[TextTable]) -> list[str]:
     return parts
 
 
-def _other_figures(comparison: Comparison, options: plots.FigureOptions) -> list[str]:
+def _other_figures(comparison: Comparison, options: plots.FigureOptions, overview: Figure) -> list[str]:
     """Return all figures of ``fedsim plot`` in HTML, except for those in the overview and those without data."""
     looks = Looks(comparison.groups, options)
     groups, style, figures = looks.select(comparison.groups), looks.options, []
     for name, kind in plots.FIGURES.items():
-        if name in ("time", "bytes"):  # part of the overview
-            continue
         shown = dict(islice(groups.items(), MAXIMUM_PANELS if kind.one_group else MAXIMUM_LEGEND))
-        metric = comparison.target.metric if name in ("rounds", "updates") else None
+        metric = comparison.target.metric if kind.x and kind.takes_metric else None
         own: dict[str, Any] = {"labels": looks.texts} if kind.one_group else dict(style)
         if kind.x:
-            own |= {
-                key: options.get(key) for key in ("band", "smooth", *(("ylim", "xscale", "yscale") if metric else ()))
-            }
+            keys = ("band", "smooth", "steps", *(("ylim", "xscale", "yscale") if metric else ()))
+            own |= {key: options.get(key) for key in keys}
         try:
             figure = plots.draw(name, shown, metric=metric, width=5.5, **own)
         except FedsimError:  # the runs have no data for this figure, such as peers or classes
+            continue
+        if metric and figure.axes[0].get_xlabel() in [each.get_xlabel() for each in overview.axes]:
             continue
         remark = f" (the first {len(shown)} groups)" if len(shown) < len(groups) else ""
         figures.append(_html_figure(figure, f"{name}: {kind.about}{remark}"))

@@ -41,6 +41,8 @@ def main(
     if name in FIGURES:
         limit = "xlim" if name == RATIOS else "ylim"
         unused |= {key: str(value) for key, value in given.items() if key not in (limit, *style)}
+        if name != RATIOS and "band" in unused:
+            check_choice("band", unused.pop("band"), ("interval", "std"))
     for key, value in unused.items():
         if value is not None:
             raise ConfigError(f"{key}={value}: has no effect on the figure {name}; leave it out")
@@ -56,7 +58,7 @@ def main(
 
     def draw() -> Figure:
         report = make_report(directories, target=levels, metric=metric, baseline=baseline, labels=labels)
-        figure = FIGURES[name](report._outcomes, width, style)
+        figure = FIGURES[name](report._outcomes, width, report._panels_and_options(None, None, given)[1])
         for ax in figure.axes:
             set_limits(ax, options)
         return figure

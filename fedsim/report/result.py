@@ -23,7 +23,7 @@ from fedsim.report.caveats import data_findings
 from fedsim.report.claim_texts import brief_claims, claim_tables
 from fedsim.report.claims import ClaimResult
 from fedsim.report.comparison import Comparison
-from fedsim.report.figures import Panel, comparison_figure, looks_of
+from fedsim.report.figures import Panel, comparison_figure, looks_of, main_axis
 from fedsim.report.formats import TEXT_COLUMNS, as_csv, as_markdown, ranking_csv
 from fedsim.report.latex import as_latex, as_paper_latex
 from fedsim.report.measures import OWN, WORDS, deciding_measure, rankings
@@ -70,6 +70,8 @@ class Report(BaseReport):
     """What the study states under ``figure``."""
     caveats: Sequence[str] = ()
     """The warnings that the verdict repeats, because they may explain it."""
+    is_study: bool = False
+    """Whether the runs are those of a study."""
 
     @cached_property
     def rankings(self) -> dict[str, Ranking]:
@@ -195,7 +197,10 @@ class Report(BaseReport):
         Defaults are those of the study, or else time and bytes.
         """
         x, options = self._panels_and_options(x, ax, options)
-        return self._titled(comparison_figure(self._outcome, ("time", "bytes") if x is None else x, options, ax), ax)
+        if x is None:
+            first = main_axis(self._outcomes, options) if self.is_study else "time"
+            x = ("time" if first == "bytes" else first, "bytes")
+        return self._titled(comparison_figure(self._outcome, x, options, ax), ax)
 
     def text(self, format: str = "rich") -> str:
         """Return tables and warnings as ``rich`` for a terminal, ``markdown``, ``csv`` or ``latex``."""

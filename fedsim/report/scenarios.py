@@ -167,7 +167,7 @@ class ScenarioReport(BaseReport):
     def figure(
         self, x: Sequence[Panel] | None = None, *, ax: OwnAxes = None, **options: Unpack[FigureOptions]
     ) -> Figure:
-        """Return a panel of curves for each case and each of ``x``; default: time, or traffic if that is the budget."""
+        """Return a panel of curves for each case and each of ``x``; default: the cost that ranks, or the budget."""
         x, options = self._panels_and_options(x, ax, options)
         return self._titled(curve_panels(self._outcomes, x, options, ax), ax)
 

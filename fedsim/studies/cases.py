@@ -29,7 +29,9 @@ def cases_of(study: Study) -> list[tuple[Case, Study]]:
         setting, _, value = values_text(point).partition("=")
         targets = study.targets if scenario.targets is None else scenario.targets
         case = Case(name, setting.lstrip("+"), value, targets, study.metric, study.better, study.baseline)
-        case = replace(case, in_a_row=study.in_a_row, figure=dict(study.figure), rank_by=study.rank_by)
+        figure = dict(study.figure)
+        text = figure.pop("labels", {}).get(case.setting, "")
+        case = replace(case, in_a_row=study.in_a_row, figure=figure, rank_by=study.rank_by, setting_label=text)
         is_budget = setting in LIMITS
         alone = replace(
             study,

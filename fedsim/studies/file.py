@@ -24,6 +24,7 @@ from fedsim.plots.options import CurveOptions, check_options
 from fedsim.report.choice import CRITERIA
 from fedsim.report.figures import RATIOS
 from fedsim.report.measures import COSTS
+from fedsim.runs.grouping.cases import check_setting_label
 from fedsim.runs.limits import BUDGETS
 from fedsim.studies.claims import read_claims, with_fitting_claims
 from fedsim.studies.study import STUDY_KEYS, Method, Scenario, Study
@@ -73,6 +74,7 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
     content = _on_base(dict(content))
     changes = {_full_override(key): each for key, each in changes.items()}
     whole = ("scenarios", "vary", "in_a_row", "rank_by", "title", "claims")
+    keeps_vary = not changes.keys() & {"vary", "~vary"}
     for key in (*whole, "target"):
         if changes.pop(f"~{key}", ...) is not ...:
             content.pop(key, None)
@@ -113,7 +115,7 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         metric=None if metric is None else str(metric),
         better=None if better is None else check_choice("better", better, DIRECTIONS),
         baseline=next((each.label for each in methods if not each.epochs), None),
-        figure=_figure(content.get("figure")),
+        figure=_figure(content.get("figure"), vary, keeps_vary),
         scenarios=scenarios,
         vary=vary,
         chosen=_chosen(content.get("chosen"), [each.label for each in methods]),
@@ -306,9 +308,15 @@ def _budget(value: Any) -> dict[str, float]:
     }
 
 
-def _figure(value: Any) -> dict[str, Any]:
-    figure = _mapping("figure", value, ("x", *CurveOptions.__annotations__))
-    check_options({key: each for key, each in figure.items() if key != "x"})
+def _figure(value: Any, varied: Collection[str], keeps_vary: bool) -> dict[str, Any]:
+    """Return the options of the figure. If the command line replaces ``vary``, the label of its setting goes, too."""
+    figure = _mapping("figure", value, ("x", "labels", *CurveOptions.__annotations__))
+    check_options({key: each for key, each in figure.items() if key not in ("x", "labels")})
+    if "labels" in figure:
+        labels = _mapping("figure.labels", figure["labels"])
+        for key in labels.keys() - set(varied) if keeps_vary else ():
+            raise ConfigError(f"figure.labels: {key} is not the setting of vary; correct it, or leave it out")
+        figure["labels"] = {key: check_setting_label(key, text) for key, text in labels.items() if key in varied}
     if "x" in figure:
         axes = figure["x"] if isinstance(figure["x"], list) and figure["x"] else [figure["x"]]
         figure["x"] = [check_choice("figure.x", each, (*get_args(XAxis), RATIOS)) for each in axes]

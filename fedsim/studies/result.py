@@ -14,6 +14,7 @@ from matplotlib.figure import Figure
 from fedsim.core.errors import ConfigError
 from fedsim.core.files import yaml_text
 from fedsim.core.outputs import check_outputs, is_output, output
+from fedsim.plots.options import FigureOptions
 from fedsim.report import Report, as_markdown
 from fedsim.report.base import file_names
 from fedsim.report.choice import Choice, choice_table
@@ -110,7 +111,7 @@ class StudyResult:
         return self.report.figure(**self._figure_options(options))
 
     def _figure_options(self, changes: Mapping[str, Any]) -> dict[str, Any]:
-        return study_figure(self.report, {**self.study.figure, **changes})
+        return study_figure(self.report, {**self.report.figure_options, **changes})
 
     def write(self, html: bool = False, overwrite: bool = False) -> None:
         """Write all files but those of the runs. None that an earlier study has written stays as it is."""
@@ -136,7 +137,8 @@ class StudyResult:
         options = self._figure_options({})
         self.report.write(self.path, html=html, latex=True, overwrite=overwrite, **options)
         if isinstance(self.report, Report):
-            write_figures([self.report._outcome], self.path, with_ratios=RATIOS not in options.get("x", ()))
+            style: FigureOptions = {"band": options.get("band")}
+            write_figures([self.report._outcome], self.path, RATIOS not in options.get("x", ()), style)
 
     def __str__(self) -> str:
         return str(self.report)

@@ -1,4 +1,4 @@
-"""The metrics of a group's runs at common positions, as figures draw them."""
+"""The metrics of a group's runs at common positions, as figures with steps draw them."""
 
 from __future__ import annotations
 

@@ -71,11 +71,11 @@ class RunList(list[Run]):
     def curves(
         self, x: str = "time", metric: str | None = None, points: int | Sequence[float] | None = None
     ) -> pd.DataFrame:
-        """Return the metrics of the complete runs on a grid that all runs with one ``label`` share, as in figures.
+        """Return the metrics of the complete runs on a grid that all runs with one ``label`` share.
 
-        A value holds until the next evaluation. The grid has the evaluations of all these runs, up to the end of the
-        shortest. Where one of them has no finite value, all are missing. A ``reference``, such as centralized
-        training, has its final value at both ends of the other curves.
+        A value holds until the next evaluation, as in figures with ``steps=True``. The grid has the evaluations of all
+        these runs, up to the end of the shortest. Where one of them has no finite value, all are missing. A
+        ``reference``, such as centralized training, has its final value at both ends of the other curves.
 
         Args:
             x: ``time`` (s), ``round`` (or ``rounds``), ``updates``, or ``bytes`` (in both directions).

@@ -55,12 +55,13 @@ def legend_of(figure):
     ("band", "name", "ends"),
     [
         (None, "mean and range of 3 seeds", (BY_SEED.min(0), BY_SEED.max(0))),
+        ("std", "standard deviation", (BY_SEED.mean(0) - stats.tstd(BY_SEED), BY_SEED.mean(0) + stats.tstd(BY_SEED))),
         ("stderr", "standard error", (BY_SEED.mean(0) - stats.sem(BY_SEED), BY_SEED.mean(0) + stats.sem(BY_SEED))),
         ("interval", "95 % confidence interval", stats.t.interval(0.95, 2, BY_SEED.mean(0), stats.sem(BY_SEED))),
     ],
 )
 def test_a_curve_is_the_mean_of_steps_with_the_band_that_it_names(seeds, band, name, ends):
-    ax = plots.metric_against_time(seeds, band=band)
+    ax = plots.metric_against_time(seeds, band=band, steps=True)
     (line,) = ax.lines
     assert line.get_drawstyle() == "steps-post"
     np.testing.assert_allclose(line.get_data(), [[0, 2, 3, 4], BY_SEED.mean(0)])
@@ -72,8 +73,21 @@ def test_a_curve_is_the_mean_of_steps_with_the_band_that_it_names(seeds, band, n
     assert name in ax.figure.legends[0].get_title().get_text()
 
 
+def test_straight_lines_join_the_evaluations_of_each_seed(seeds):
+    lines = plots.metric_against_time(seeds, band="seeds").lines
+    by_seed = [[0.0, 0.4, 0.6, 0.8], [0.1, 0.3, 0.4, 0.9], [0.2, 0.3, 0.35, 0.4]]
+    assert {line.get_drawstyle() for line in lines} == {"default"}
+    np.testing.assert_allclose([line.get_ydata() for line in lines], [np.mean(by_seed, axis=0), *by_seed])
+
+
+def test_a_long_run_shows_every_evaluation(tmp_path):
+    values = np.random.default_rng(0).random(1000)
+    (line,) = plots.metric_against_rounds(write_run(tmp_path / "a", table={"accuracy": values})).lines
+    np.testing.assert_array_equal(line.get_ydata(), values)
+
+
 def test_single_seeds_are_lines_and_the_band_is_named_on_the_axes_of_the_user(seeds):
-    ax = plots.metric_against_time(seeds, Figure().subplots(), band="seeds")
+    ax = plots.metric_against_time(seeds, Figure().subplots(), band="seeds", steps=True)
     np.testing.assert_allclose([line.get_ydata() for line in ax.lines[1:]], BY_SEED)
     assert not ax.collections
     assert [text.get_text() for text in ax.texts] == ["mean of 3 seeds; thin lines: single seeds"]

@@ -89,7 +89,7 @@ def test_seaborn_draws_our_mean_and_band(folder, x):
 
     runs = fedsim.load(folder).filter({"strategy.buffer_size": 2})
     ours, theirs = Figure().subplots(2)
-    fedsim.plots.metric_against(runs, x, "distance", ours, yscale="linear")
+    fedsim.plots.metric_against(runs, x, "distance", ours, yscale="linear", steps=True)
     seaborn.lineplot(runs.curves(x), x=x, y="distance", errorbar=("pi", 100), ax=theirs)
     unit = [1e6 if x == "bytes" else 1, 1]
     np.testing.assert_allclose(theirs.lines[0].get_xydata(), ours.lines[0].get_xydata() * unit)

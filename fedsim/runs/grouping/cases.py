@@ -22,7 +22,7 @@ from fedsim.runs.results import read_mapping
 CASE_LIST = "cases.json"
 """Name of the file in which a study lists its cases. Their runs are in ``GROUP_LIST``."""
 
-_LATER_TEXTS = ("tuned_by", "title", "name", "rank_by")
+_LATER_TEXTS = ("tuned_by", "title", "name", "rank_by", "setting_label")
 """Keys of a case that the lists of earlier releases lack."""
 
 CLAIM_COSTS = {cost.ranked.key if cost.ranked else name: cost.column for name, cost in limited_costs().items()}
@@ -65,6 +65,7 @@ class Case:
         tuned_by: the criterion of the tuning and its column, such as ``final val_accuracy``; empty without tuning.
         claims: those of the whole study.
         name: the name of the study, by its file.
+        setting_label: the user's text for the varied setting in figures; empty for its key.
     """
 
     scenario: str = ""
@@ -83,6 +84,7 @@ class Case:
     title: str = ""
     name: str = ""
     rank_by: str = ""
+    setting_label: str = ""
 
     @property
     def label(self) -> str:
@@ -159,7 +161,16 @@ def methods_by_label(folder: Path) -> dict[str, tuple[str, str]]:
 def relabelled_cases(
     cases: Sequence[Case], labels: Labels | None, baseline: str | None = None
 ) -> tuple[list[Case], str | None]:
-    """Return the cases with new labels of methods, and the new label of ``baseline`` if it is an old one."""
+    """Return the cases with new labels of methods and of the varied setting, and the new label of ``baseline``."""
+    if labels and cases and (key := cases[0].setting):
+        if isinstance(labels, Mapping):
+            text, labels = labels.get(key), {name: each for name, each in labels.items() if name != key}
+        else:
+            words = [labels] if isinstance(labels, str) else labels
+            labels = [word for word in words if not word.startswith(f"{key}=")]
+            text = next((word.partition("=")[2] for word in reversed(words) if word not in labels), None)
+        if text is not None:
+            cases = [replace(each, setting_label=check_setting_label(key, text)) for each in cases]
     methods = {name: runs for case in cases for name, runs in case.groups.items()}
     names = dict(zip(methods, relabelled(methods, labels), strict=True)) if methods else {}
     renamed = [
@@ -172,6 +183,13 @@ def relabelled_cases(
         for each in cases
     ]
     return renamed, baseline if baseline in names.values() else names.get(baseline or "", baseline)
+
+
+def check_setting_label(key: str, text: object) -> str:
+    """Return the user's label for a setting, which must be a text."""
+    if not isinstance(text, str) or not text.strip():
+        raise ConfigError(f"label {key}={text}: needs a text, such as 'learning rate'")
+    return text
 
 
 def _relabelled_claim(claim: Claim, names: Mapping[str, str]) -> Claim:
