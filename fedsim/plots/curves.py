@@ -14,6 +14,7 @@ from matplotlib.artist import Artist
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
+from matplotlib.ticker import MaxNLocator
 
 from fedsim.core.checks import check_choice, suggest
 from fedsim.core.errors import ConfigError
@@ -24,6 +25,7 @@ from fedsim.plots.options import CurveOptions, FigureOptions, check_figure_optio
 from fedsim.plots.style import (
     COLUMN,
     MEGABYTE,
+    ROUND_STEPS,
     OwnAxes,
     axes_for,
     figure_of,
@@ -171,7 +173,7 @@ def _label_axes(ax: Axes, x: XAxis, metric: str, runs: Sequence[Run], geometric:
     title = metric_title(metric, runs, metric.replace("_", " ") + " (geometric mean)" * geometric)
     ax.set_ylabel(literal(title.replace(" on ", "\non ", 1) if len(title) > 30 else title), fontsize=label_size())
     if x in ("round", "updates") and ax.get_xscale() == "linear":
-        ax.locator_params(axis="x", integer=True, min_n_ticks=2)
+        ax.xaxis.set_major_locator(MaxNLocator("auto", steps=ROUND_STEPS, integer=True))
 
 
 def _used_y_limits(ax: Axes) -> tuple[float, ...]:

@@ -196,7 +196,7 @@ def format_logarithmic_ticks(ax: Axes) -> None:
     for axis in (ax.xaxis, ax.yaxis):
         low, high = sorted(axis.get_view_interval())
         if axis.get_scale() == "log" and high < 200 * low:
-            axis.set_major_locator(LogLocator(subs=(1, 2, 5), numticks=99))
+            axis.set_major_locator(LogLocator(subs=(1, 2, 5) if high > 6 * low else (1, 2, 3, 5, 7), numticks=99))
             axis.set_major_formatter("{x:g}")
             axis.set_minor_formatter(NullFormatter())
 
