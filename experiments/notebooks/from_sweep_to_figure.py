@@ -9,10 +9,10 @@
 # ---
 
 # %% [markdown]
-# # From a sweep to a paper's figure
+# # From sweeps to a paper's figures and tables
 #
-# Which method learns fastest if some clients are much slower than others? We run three methods with three seeds, and
-# draw a figure for two columns, first with fedsim's plots and then with seaborn.
+# Most papers show learning curves, a table of methods by non-IID levels, the sensitivity to a hyperparameter, and an
+# ablation. Each takes a sweep and a few lines. The runs here are short and untuned, so they do not rank the methods.
 
 # %%
 import tempfile
@@ -24,69 +24,71 @@ import fedsim
 from fedsim import plots
 from fedsim.report import make_report
 
-folder = f"{tempfile.mkdtemp()}/stragglers"
-runs = fedsim.sweep(
-    {"compute.sigma": 1.2, "model": "logistic", "local.lr": 0.01, "strategy.weighting": "uniform"},
-    strategy=["fedavg", "fedasync", "fedbuff"],
-    seed=range(3),
-    rounds=30,
-    out=folder,
-)
-runs
+plt.rcParams.update({"font.size": 8, "figure.dpi": 150})
+folder = tempfile.mkdtemp()
+shared = {"model": "logistic", "clients": 20, "local.steps": 5, "local.lr": 0.01, "strategy.weighting": "uniform"}
+shared |= {"rounds": 20, "seed": range(3)}
+methods = ["fedavg", "fedbuff"]
+fedsim.sweep(shared | {"partition.alpha": [0.1, 1]}, strategy=methods, out=f"{folder}/main")
+runs = fedsim.load(f"{folder}/main")  # also reads a sweep or a study from the command line
 
 # %% [markdown]
-# `fedsim.load` gives the same object for a sweep or a study from the command line. Its `table` has a row per run.
+# ## Accuracy against rounds and time
 
 # %%
-runs = fedsim.load(folder)
-means = runs.table.groupby("method")[["final_accuracy", "virtual_seconds"]].mean()
-assert means["virtual_seconds"].idxmax() == "FedAvg"  # it waits for the slowest client of each round
-means.round(3)
+figure, (left, right) = plt.subplots(1, 2, figsize=(6.75, 2.6), sharey=True, layout="constrained")
+plots.metric_against_rounds(runs.filter({"partition.alpha": 1}), left, band="std")
+plots.metric_against_time(runs.filter({"partition.alpha": 1}), right, band="std")
+right.legend()
+figure.savefig(f"{folder}/curves.pdf")
 
 # %% [markdown]
-# The asynchronous methods do not wait, so their updates are stale. `events` has a row per task.
+# FedAvg needs more time for its rounds, because it waits for stragglers. `runs.table` has a row per run.
 
 # %%
-runs.filter(strategy=["fedasync", "fedbuff"]).events.groupby("method")["staleness"].mean().round(1)
+seconds = runs.table.groupby("method")["virtual_seconds"].mean()
+assert seconds["FedAvg"] > seconds["FedBuff"]
 
 # %% [markdown]
-# ## With fedsim's plots
-
-# %%
-colors = {"FedAvg": "#444444", "FedAsync": "#1b9e77", "FedBuff": "#d95f02"}
-style = {"colors": colors, "order": list(colors), "markers": False, "legend": False, "ylim": (0, 0.85)}
-plt.rcParams["font.size"] = 8
-
-figure, (left, right) = plt.subplots(1, 2, figsize=(7, 2.6), sharey=True, layout="constrained")
-plots.metric_against_time(runs, left, **style)
-plots.metric_against_rounds(runs, right, **style)
-right.set_ylabel("")
-right.legend(title="mean and range of 3 seeds", frameon=False)
-figure.savefig(f"{folder}/figure.pdf")
-plt.show()
-
-# %% [markdown]
-# ## With seaborn
+# ## Methods by non-IID level
 #
-# Each seed is evaluated at other times, so seaborn cannot average `runs.metrics` over seeds. `curves` puts the seeds of
-# a method on a common grid, by the rule of the figure above. If a method has several settings, take `hue="label"`.
+# `write` saves the table as LaTeX, Markdown and CSV, and `table.frame` is a data frame.
 
 # %%
-style = {"hue": "method", "palette": colors, "hue_order": list(colors), "errorbar": ("pi", 100)}
-steps = {"drawstyle": "steps-post", "err_kws": {"step": "post"}}
-
-figure, (left, right) = plt.subplots(1, 2, figsize=(7, 2.6), sharey=True, layout="constrained")
-sns.lineplot(runs.curves("time"), x="time", y="accuracy", ax=left, legend=False, **style, **steps)
-sns.lineplot(runs.curves("round"), x="round", y="accuracy", ax=right, **style)
-left.set(xlabel="virtual time (s)", ylabel="accuracy on the test set", ylim=(0, 0.85))
-sns.move_legend(right, "lower right", title="mean and range of 3 seeds", frameon=False)
-sns.despine(figure)
-plt.show()
+table = make_report(runs).table("partition.alpha", headings={"partition.alpha": "Dirichlet alpha"})
+table.write(folder)
+table
 
 # %% [markdown]
-# ## Is the difference significant?
+# ## Sensitivity to the learning rate
 #
-# A report compares the times to a target, paired by seed.
+# seaborn reads the table of runs directly. The bands show one standard deviation over the seeds.
 
 # %%
-make_report(runs, target=0.6)
+rates = fedsim.sweep(shared | {"local.lr": [0.001, 0.01, 0.1]}, strategy=methods, out=f"{folder}/rates")
+
+# %%
+figure, ax = plt.subplots(figsize=(3.3, 2.4), layout="constrained")
+sns.lineplot(rates.table, x="local.lr", y="final_accuracy", hue="method", errorbar="sd", marker="o", ax=ax)
+ax.set(xscale="log", xlabel=r"client learning rate $\eta$", ylabel="final test accuracy")
+figure.savefig(f"{folder}/sensitivity.pdf")
+
+# %% [markdown]
+# ## An ablation
+#
+# Our method adds two parts to FedAvg: a proximal term, and momentum on the clients. We leave out each, and both.
+
+# %%
+parts = fedsim.sweep(shared | {"local.prox": [0, 1], "local.momentum": [0, 0.5]}, out=f"{folder}/parts")
+
+# %%
+variants = {"Ours": (1, 0.5), "without proximal term": (0, 0.5), "without momentum": (1, 0), "without both": (0, 0)}
+groups = {name: parts.filter({"local.prox": mu, "local.momentum": beta}) for name, (mu, beta) in variants.items()}
+report = make_report(groups, baseline="Ours")
+report.table()
+
+# %% [markdown]
+# A standard deviation does not say whether a gap is significant. The verdict tests this, paired by seed.
+
+# %%
+print(*report.verdict, sep="\n")
