@@ -165,7 +165,7 @@ def format_axes(ax: Axes, *, from_zero: bool = True) -> None:
     format_frame(ax)
     ax.tick_params(which="minor", labelsize=tick_size() - 1)
     if not has_own_frame():
-        is_twin = ax.yaxis.get_label_position() == "right"
+        is_twin = str(ax.yaxis.get_label_position()) == "right"
         ax.spines[["top", "left" if is_twin else "right"]].set_visible(False)
         ax.tick_params(which="minor", length=1.5, width=0.4, color=GREY)
         if not is_twin:  # its grid would cover the lines of the original

@@ -198,8 +198,8 @@ class Report(BaseReport):
         """
         x, options = self._panels_and_options(x, ax, options)
         if x is None:
-            first = main_axis(self._outcomes, options) if self.is_study else "time"
-            x = ("time" if first == "bytes" else first, "bytes")
+            first: Panel = main_axis(self._outcomes, options) if self.is_study else "time"
+            x = list[Panel](["time" if first == "bytes" else first, "bytes"])
         return self._titled(comparison_figure(self._outcome, x, options, ax), ax)
 
     def text(self, format: str = "rich") -> str:
