@@ -16,6 +16,7 @@ from hypothesis import HealthCheck, settings
 
 from fedsim.core.process.memory import RARE_COLLECTION, return_freed_memory
 from fedsim.core.process.signals import SIGNALS
+from fedsim.core.repeats import shown_texts
 
 if TYPE_CHECKING:
     from fedsim import LocalSGD
@@ -190,6 +191,7 @@ def each_test_is_a_program() -> None:
 
     defaults._old_modules.clear()
     defaults._calls.clear()
+    shown_texts().clear()
 
 
 # ---- Ray, which takes a second to import -------------------------------------------------------------

@@ -23,6 +23,7 @@ from fedsim.core import __version__
 from fedsim.core.checks import check_path
 from fedsim.core.errors import ConfigError, FedsimError, Interrupted, one_line, user_frames, user_traceback
 from fedsim.core.process.memory import lasting_objects
+from fedsim.core.repeats import is_new, shown_texts
 from fedsim.legacy.table import FedsimDeprecationWarning
 
 MAIN_EPILOG = """\
@@ -134,6 +135,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     os.environ["PYTHONSAFEPATH"] = "1"
     if sys.platform not in SYSTEMS:
         print(f"fedsim: made for Linux and macOS, not tested on {sys.platform}; on Windows, use WSL 2", file=sys.stderr)
+    shown_texts().clear()
     try:
         with _old_names_as_lines():
             return _run_subcommand(given)
@@ -171,14 +173,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
 @contextlib.contextmanager
 def _old_names_as_lines() -> Iterator[None]:
     """Within the block, the warning about each old name is printed once, as one line. Python would hide it."""
-    printed: set[str] = set()
     show_others = warnings.showwarning
 
     def show(message: Warning | str, category: type[Warning], *place: Any) -> None:
         if category is not FedsimDeprecationWarning:
             show_others(message, category, *place)
-        elif str(message) not in printed:
-            printed.add(str(message))
+        elif is_new(str(message)):
             print(f"fedsim: DeprecationWarning: {one_line(str(message))}", file=sys.stderr)
 
     if not sys.warnoptions:  # -W and PYTHONWARNINGS take precedence

@@ -18,6 +18,7 @@ from fedsim.configuration.compose import compose_command, initialized_hydra
 from fedsim.configuration.stored import completed, reject_foreign_code
 from fedsim.core.checks import check_int, parse_scalar, suggest
 from fedsim.core.errors import ConfigError, FedsimError, error_text
+from fedsim.core.repeats import run_warnings
 from fedsim.pool.job import job_address
 from fedsim.runs import Run, check_format, find_setting, is_complete, load, print_warning
 from fedsim.runs.limits import LIMITS, check_new_limits, load_continuable
@@ -75,9 +76,10 @@ def main(options: argparse.Namespace, words: Sequence[str]) -> int:
         print(yaml.safe_dump(config, sort_keys=False), end="")
         return 0
     if job_address() is not None and choices["pool"] == "inline":
-        print_warning("pool=inline: trains on this node only; pool=ray uses the cluster of this Ray job")
+        print_warning("pool=inline: trains on this node only; add pool=ray to use the cluster of this Ray job")
     # No variable here may hold the run: OmegaConf's exceptions leave a reference cycle that keeps this frame.
-    return _run(Assembly(config, choices))
+    with run_warnings():
+        return _run(Assembly(config, choices))
 
 
 def _run(assembly: Assembly) -> int:

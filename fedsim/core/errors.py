@@ -139,7 +139,20 @@ def with_place(text: str, error: BaseException) -> str:
     return text
 
 
-@cache
+COLLECTED: list[dict[str, None]] = []
+"""The warnings of the present run, if there is one; see :mod:`fedsim.core.repeats`."""
+
+
 def warn_once(text: str) -> None:
-    """Log a warning, unless this process has logged the same text before."""
+    """Log a warning, unless this process has logged the same text before. ``run.log`` gets it in any case."""
+    for texts in COLLECTED:
+        texts[text] = None
+    _log_once(text)
+
+
+@cache
+def _log_once(text: str) -> None:
     logging.getLogger("fedsim").warning("%s", text)
+
+
+vars(warn_once)["cache_clear"] = _log_once.cache_clear

@@ -23,6 +23,7 @@ from fedsim.core.checks import check_int, check_path, without_omegaconf
 from fedsim.core.descriptions import ordinary
 from fedsim.core.errors import ConfigError, Interrupted, PoolLostError, SimulationError
 from fedsim.core.process import SignalHandler
+from fedsim.core.repeats import run_warnings
 from fedsim.devices import System
 from fedsim.pool import InlinePool, Pool
 from fedsim.problems import Problem
@@ -65,6 +66,7 @@ __all__ = ["Run", "simulate"]
 MAXIMUM_CLIENTS = 10**8
 
 
+@run_warnings()
 def simulate(
     strategy: Strategy,
     problem: Problem | None = None,
@@ -190,7 +192,7 @@ def simulate(
     record = RecordMaker(setup, config)
     with one_thread(), stored_kernel(pool, setup.resumed), record.running():
         sim = prepare(setup)
-        warning = check_memory(sim, _budget_bytes(checkpoint))
+        check_memory(sim, _budget_bytes(checkpoint))
 
         settings = {**config_of(sim, seed), "initial": initial and str(initial)} if config is None else config
         settings = ordinary({**settings, "group": setup.group} if setup.group else dict(settings))
@@ -213,7 +215,7 @@ def simulate(
         with contextlib.closing(pool):
             sim.tasks.preparation.note_rules()
             directory = open_directory(out, overwrite, resume)
-            recorder = Recorder(directory, settings, identity, checkpoint, record.with_state, warning)
+            recorder = Recorder(directory, settings, identity, checkpoint, record.with_state)
             display = with_progress(sim, observer, progress, announces=config is None)
             with _limited_memory(sim, _budget_bytes(checkpoint), directory), display as watch:
                 return run_recorded(sim, recorder, tracker, watch, resume)

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import logging
 import math
 import os
 import re
@@ -25,6 +26,7 @@ import signal
 import sys
 import time
 import traceback
+import warnings
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -51,6 +53,7 @@ from fedsim.core.errors import ConfigError, FedsimError, Interrupted, user_trace
 from fedsim.core.files import write
 from fedsim.core.process import cores, ending_signals, print_signal_help, release_terminal
 from fedsim.core.process.threads import limit_threads
+from fedsim.core.repeats import TERMINAL, is_new, print_for_a_run
 from fedsim.core.shell import override as shell_word
 from fedsim.pool.job import job_address, warn_if_temporary
 from fedsim.problems.data_use import opening_lines
@@ -242,7 +245,7 @@ class ProcessLauncher(Launcher):
         check_folder(self.folder)
         overrides = [each.overrides for each in members]
         about_data: dict[str, None] = {}  # only members that have loaded data have these lines
-        warnings: list[str] = []
+        doubts: list[str] = []
         self.runner.readings.find(self.folder, [each.values for each in members])
         by_data: dict[str, list[Member]] = {}  # members with the same data follow each other, which loads them once
         for member in members:
@@ -253,13 +256,13 @@ class ProcessLauncher(Launcher):
                     assembly = Assembly({**member.values, "out": None}, member.choices)
                     path = self.folder / member.name
                     # A search was checked before its first trial, and goes on if a later one is rejected.
-                    action = self._checks.action_for(assembly, path, self.runner, warnings.append, not self.is_search)
+                    action = self._checks.action_for(assembly, path, self.runner, doubts.append, not self.is_search)
                 member.complete = action is Action.SKIP
                 member.objective = Objective.of(assembly) if self.is_search else None
                 about_data |= dict.fromkeys(opening_lines(assembly.problem))
         self._checks.forget_data()
-        _print_alike_once(warnings)
-        for line in about_data:
+        _print_alike_once(doubts)
+        for line in about_data if is_new("\n".join(about_data)) else ():  # studies and searches launch repeatedly
             progress.print(line)
 
     def _write_multirun(self) -> None:
@@ -281,7 +284,9 @@ class ProcessLauncher(Launcher):
         hooks = {"callbacks": self.config.hydra.callbacks, "job.env_set": self.config.hydra.job.env_set}
         hooks["job.chdir"] = self.config.hydra.job.chdir
         if key := next((key for key, value in hooks.items() if value), None):
-            warn_once(f"hydra.{key}: needs a job of Hydra, so all runs stay on this node; pool=ray uses the cluster")
+            warn_once(
+                f"hydra.{key}: needs a job of Hydra, so all runs stay on this node; for the cluster, add pool=ray"
+            )
             return
         members = {
             each.name: each
@@ -361,7 +366,12 @@ class ProcessLauncher(Launcher):
         """Show the progress of a member, or print a line that it has written."""
         if kind == "progress":
             self.progress.update(member.name, *content)
-        elif self.runner.verbose or not content[0].startswith("the run diverges"):  # a study's tables mark such runs
+        elif kind == "warning":
+            if self.runner.verbose or not content[0].startswith("the run diverges"):  # a study's tables mark such runs
+                print_for_a_run(*content)
+        elif kind == "python warning":
+            sys.stderr.write(content[1] if is_new(content[0]) else "")
+        elif not content[0].startswith("fedsim: ") or is_new(content[0]):
             print(*content, file=sys.stdout if kind == "stdout" else sys.stderr, flush=True)
 
     def _handle_exit(self, member: Member, exit_status: int) -> None:
@@ -433,7 +443,7 @@ class ProcessLauncher(Launcher):
             elif number == signal.SIGINT:
                 process.kill()
         if is_first:
-            print_signal_help("saving the running members")
+            print_signal_help("Saving a checkpoint of each run")
 
 
 # ---- in the process of a member ------------------------------------------------------------------
@@ -445,8 +455,8 @@ def _run_member(
 ) -> None:  # fmt: skip
     """Run one member and exit. This is the main function of the member's process.
 
-    It sends messages to the launcher, which are tuples: ``("progress", share, status)``, ``("stdout", line)`` or
-    ``("stderr", line)``.
+    It sends messages to the launcher, which are tuples: ``("progress", share, status)``, ``("stdout", line)``,
+    ``("stderr", line)``, and those of :func:`_send_warnings`.
     """
     for number in ALL_SIGNALS - {signal.SIGTERM}:  # the launcher also receives these signals, and then sends SIGTERM
         signal.signal(number, signal.SIG_IGN)
@@ -478,6 +488,7 @@ def _run_member(
         return 1
 
     sys.stdout, sys.stderr = streams = _PipeStream(pipe, "stdout"), _PipeStream(pipe, "stderr")
+    _send_warnings(pipe)
     setup_globals()
     try:
         job = run_job(run, config, "hydra.sweep.dir", "hydra.sweep.subdir", hydra_context)  # as Hydra's launchers do
@@ -487,6 +498,22 @@ def _run_member(
     for stream in streams:
         stream.close()
     sys.exit(status)
+
+
+def _send_warnings(pipe: Connection) -> None:
+    """From now on, send ``("warning", text)`` and ``("python warning", text, lines)`` instead of printing them."""
+
+    def is_printed_here(record: logging.LogRecord) -> bool:
+        if record.name != "fedsim":
+            return True
+        _send(pipe, "warning", record.getMessage())
+        return False
+
+    def show(message: Warning | str, category: type[Warning], file: str, line: int, *_: Any) -> None:
+        _send(pipe, "python warning", str(message), warnings.formatwarning(message, category, file, line))
+
+    TERMINAL.addFilter(is_printed_here)
+    warnings.showwarning = show  # type: ignore[assignment]
 
 
 def _stop_with_launcher() -> None:
@@ -524,10 +551,10 @@ def _send(pipe: Connection, *message: Any) -> None:
         pipe.send(message)
 
 
-def _print_alike_once(warnings: Sequence[str]) -> None:
+def _print_alike_once(lines: Sequence[str]) -> None:
     """Print warnings of the form ``path: text``, with one line for all that have the same text."""
     by_text: dict[str, list[str]] = {}
-    for each in warnings:
+    for each in lines:
         by_text.setdefault(each.partition(": ")[2], []).append(each)
     for first, *others in by_text.values():
         print_warning(f"{first}; {len(others)} more like this" if others else first)

@@ -28,6 +28,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import choice_names, resolved
 from fedsim.core.errors import ConfigError
 from fedsim.core.process.settings import adopt_settings, process_settings
+from fedsim.core.repeats import is_new, run_warnings, shown_texts
 from fedsim.legacy.old_runs.sweeps import Readings
 from fedsim.problems import LabelledProblem
 from fedsim.runs import Run, check_format, is_complete, load, load_unfinished, print_warning
@@ -183,7 +184,7 @@ def _action_for(
     own = old_manifest.get("own_code")
     is_edited = isinstance(own, Mapping) and any(identity["own_code"].get(key, own[key]) != own[key] for key in own)
     is_edited |= bool(rewritten_files(old_manifest, identity))
-    redo = "; in a sweep, --redo repeats all runs whose files you have edited" * is_edited
+    redo = "; in a sweep, add --redo to repeat all runs whose files you have edited" * is_edited
     if complete and not settings:
         if changed:
             warn(f"{path}: is complete, but was made with other code or versions ({changed}){redo}")
@@ -246,6 +247,7 @@ class MemberRunner:
         redo: make runs again for which the user's files have changed.
         outdated: the changed files of such runs, by folder. They are set aside after all members have been checked.
         final_runs: while a study tunes, the number of runs that follow, for the estimate of its time.
+        shown: the warnings that the command has printed.
     """
 
     allow_changes: bool = False
@@ -261,7 +263,9 @@ class MemberRunner:
     redo: bool = False
     outdated: dict[Path, list[str]] = field(default_factory=dict)
     final_runs: int = 0
+    shown: Collection[str] = field(default_factory=shown_texts)
 
+    @run_warnings()
     def __call__(self, config: DictConfig, observer: Observer | None = None) -> float | None:
         """Execute the actions that :func:`next_action` returns, until the member is complete.
 
@@ -274,6 +278,7 @@ class MemberRunner:
         """
         adopt_settings(self.settings)
         receive(self.code)
+        shown_texts().update(self.shown)
         hydra = HydraConfig.get()
         path = Path(hydra.sweep.dir, hydra.sweep.subdir)
         choices = choice_names(hydra)
@@ -305,7 +310,7 @@ class MemberRunner:
                 continue
             finally:
                 logging.getLogger("fedsim").removeFilter(_is_not_about_files)
-            if warning := lost_value(self.values):
+            if (warning := lost_value(self.values)) and is_new(warning):
                 print_warning(warning)
             if self.verbose:
                 print(run.describe())

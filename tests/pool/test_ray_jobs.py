@@ -59,7 +59,7 @@ def test_a_run_in_a_job_says_where_it_trains_and_that_its_folder_is_temporary(
     monkeypatch.setenv(JOB_VARIABLE, "{}")
     for out, is_temporary in ((tmp_path / "lasting", False), ("here", True)):
         assert main(["run", "problem=quadratic", "rounds=1", f"out={out}"]) == 0
-        assert "pool=ray uses the cluster" in capsys.readouterr().err
+        assert "add pool=ray to use the cluster" in capsys.readouterr().err
         assert ("Ray may delete" in caplog.text) == is_temporary
 
 

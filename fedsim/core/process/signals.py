@@ -75,7 +75,7 @@ class SignalHandler:
             self._received = number
             if signal.SIGINT in self._before:  # the next Ctrl-C has its earlier effect, which ends the program
                 signal.signal(signal.SIGINT, self._before[signal.SIGINT])
-                print_signal_help("saving the run at the end of this instant")
+                print_signal_help("Saving a checkpoint")
 
 
 def interruptible() -> SignalHandler:
@@ -90,7 +90,7 @@ def interruptible() -> SignalHandler:
 def print_signal_help(action: str) -> None:
     """Print the ``action`` after the first signal, and how to stop at once."""
     with contextlib.suppress(OSError):  # os.write, because print() may fail in a signal handler
-        os.write(2, f"fedsim: {action}; press Ctrl-C again to stop immediately\n".encode())
+        os.write(2, f"fedsim: {action}. Press Ctrl-C again to stop immediately.\n".encode())
 
 
 def release_terminal() -> None:

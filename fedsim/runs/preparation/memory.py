@@ -72,15 +72,12 @@ def estimated_bytes(sim: Simulation, budget: float | None = None) -> float:
     return sum(each.bytes for each in _needs(sim, _kept(sim, budget)))
 
 
-def check_memory(sim: Simulation, budget: float | None = None) -> str | None:
+def check_memory(sim: Simulation, budget: float | None = None) -> None:
     """Warn if a run will probably not fit into memory, or if the vectors that it keeps for its clients take much of it.
 
     Args:
         sim: the run, before its start.
         budget: bytes of the clients' state in memory; None for no limit.
-
-    Returns:
-        The warning, if there is one.
 
     Raises:
         ConfigError: if the vectors of the first round's clients alone need more memory than this machine has.
@@ -106,9 +103,8 @@ def check_memory(sim: Simulation, budget: float | None = None) -> str | None:
     elif lasting > LARGE_MEMORY and (budget is None or at_server > LARGE_MEMORY):
         warning = f"{text}; if memory is short, {remedy}"
     else:
-        return None
+        return
     warn_once(warning)
-    return warning
 
 
 def _needs(sim: Simulation, kept: Kept) -> list[Need]:

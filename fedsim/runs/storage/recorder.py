@@ -31,6 +31,8 @@ from fedsim.core.files import (
 )
 from fedsim.core.introspection import is_fedsim
 from fedsim.core.process import peak_memory
+from fedsim.core.repeats import TERMINAL, warnings_so_far
+from fedsim.data.summary import WARNING
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH
 from fedsim.runs.limits import FINAL_STATE, LIMITS, cut_short
 from fedsim.runs.loading import IDENTITY_FILE, load
@@ -56,9 +58,6 @@ from fedsim.runs.trust import SIGNATURE_FILE, foreign_code, is_trusted, settings
 from fedsim.simulation.engine import Simulation
 
 logger = logging.getLogger("fedsim")
-
-TERMINAL = logging.lastResort or logging.NullHandler()
-"""Prints warnings on the standard error stream."""
 
 STARTED_IN = "started_in"
 """Key of an identity: the folder from which the run imports code and reads files, relative to the run directory."""
@@ -97,16 +96,13 @@ class Recorder:
         identity: Mapping[str, Any],
         schedule: CheckpointSchedule,
         with_state: Callable[[Mapping[str, Any]], dict[str, Any]] = dict,
-        warning: str | None = None,
     ) -> None:
         self.directory, self._with_state = directory, with_state
-        self._warning = warning
-        """A warning for ``run.log`` that was shown before this file was open."""
         self.config, self.identity = dict(config), dict(identity)
         self.schedule = schedule
         self._started = self._last_write = time.monotonic()  # resume() sets an earlier start
         self._next_checkpoint = schedule.after(self._started, 0)
-        self._log_file: logging.Handler | None = None
+        self._log_file: _LogFile | None = None
         self._checkpoints: CheckpointFolder
         self._checked_state = False
         """Whether :meth:`_check_state` was called, which happens after the first instant."""
@@ -145,7 +141,7 @@ class Recorder:
                     "config.yaml": config,  # last, because a run with this file can be resumed
                 }
             )
-            self._open_log(self.directory.path / "run.log")
+            self._open_log(self.directory.path / "run.log", sim)
             logger.info("run begins: fedsim %s, seed %s", __version__, self.config.get("seed"))
             for line in lost_shortcuts(sim):
                 logger.info("%s", line)
@@ -178,7 +174,7 @@ class Recorder:
             except OSError:
                 _free_reserve(self.directory)
                 write(log, open_plain(log))
-        self._open_log(log)
+        self._open_log(log, sim)
         self._show_warnings()
         self._checkpoints = checkpoint_folder(self.directory.path, sim)
         self._prepare_models(sim)
@@ -244,12 +240,13 @@ class Recorder:
             logger.addHandler(TERMINAL)
         logger.addHandler(self._log_file)
 
-    def _open_log(self, path: Path) -> None:
+    def _open_log(self, path: Path, sim: Simulation) -> None:
         self._log_file = _LogFile(path)
         self._log_file.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
         logger.addHandler(self._log_file)
-        if self._warning:
-            self._log_file.handle(logging.makeLogRecord({"levelname": "WARNING", "msg": self._warning}))
+        remarks = tuple(filter(None, (each.strip().removeprefix(WARNING) for each in sim.problem.remarks)))
+        self._log_file.known.update(each for each in warnings_so_far() if each.endswith(remarks))  # the run logs these
+        self._log_file.add_missing_warnings()
         if logger.level == logging.NOTSET:
             logger.setLevel(logging.INFO)
 
@@ -538,6 +535,24 @@ class Recorder:
 
 class _LogFile(logging.FileHandler):
     """Writes ``run.log``. Errors of the disk are ignored, because they are reported for the other files of the run."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        self.known: set[str] = set()
+
+    def add_missing_warnings(self) -> None:
+        """Write the run's warnings from before the file was open, and those that were logged for an earlier run."""
+        for text in warnings_so_far():
+            if text not in self.known:
+                self.known.add(text)
+                super().emit(logging.makeLogRecord({"levelname": "WARNING", "msg": text}))
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if record.levelno == logging.WARNING:
+            self.known.add(record.getMessage())
+        else:  # such as the last line of a run
+            self.add_missing_warnings()
+        super().emit(record)
 
     def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802
         pass
