@@ -40,14 +40,21 @@ _UNREAD = (sys.stdlib_module_names - {"argparse", "types", "collections"}) | {"f
 """Packages whose objects have data or a state, and no options of the user."""
 
 
-def evidence_in(roots: Mapping[str, Any], skipped: Iterable[Any] = ()) -> dict[str, Any]:
-    """Return the plain values in and below ``roots`` by dotted key, the nearest first. Each object is read once."""
+def evidence_in(
+    roots: Mapping[str, Any], skipped: Iterable[Any] = (), sizes: dict[str, int] | None = None
+) -> dict[str, Any]:
+    """Return the plain values in and below ``roots`` by dotted key, the nearest first. Each object is read once.
+
+    ``sizes`` gets the length of each dictionary and list.
+    """
     found: dict[str, Any] = {}
     seen = {id(each): each for each in skipped}
     waiting, room = deque((key, each, 0) for key, each in roots.items()), MOST
     while waiting:
         key, value, depth = waiting.popleft()
         with contextlib.suppress(Exception):  # a user's object may raise anything, and must still be usable
+            if sizes is not None and isinstance(value, (dict, list)):
+                sizes[key] = len(value)
             if isinstance(value, (*SCALARS, PurePath, *DTYPES)):
                 found[key] = shortened(scalar(value))
             elif is_list(value) and len(value) <= MOST and all(isinstance(each, SCALARS) for each in value):

@@ -40,16 +40,19 @@ class Record(NamedTuple):
     """The keys of the evidence that the run has changed."""
     filled: set[str]
     """The keys of the lists that the run has filled. They are its state, and no settings."""
+    grown: set[str]
+    """The keys of the dictionaries and lists within which the run has added entries. Other runs may add theirs."""
 
 
 def record_of(manifest: Mapping[str, Any]) -> Record | None:
     """Return the record in a manifest or an identity; None if it has none."""
     settings, about = _section(manifest, SETTINGS), _section(manifest, ABOUT)
     called, implied, evidence = (_section(about, name) for name in ("called", "implied", "evidence"))
-    changed, filled = (
-        set(map(str, keys)) if isinstance(keys := about.get(name), list) else set() for name in ("changed", "filled")
+    changed, filled, grown = (
+        set(map(str, keys)) if isinstance(keys := about.get(name), list) else set()
+        for name in ("changed", "filled", "grown")
     )
-    return Record(settings, settings | called, implied, evidence, changed, filled) if settings else None
+    return Record(settings, settings | called, implied, evidence, changed, filled, grown) if settings else None
 
 
 def is_command(config: Mapping[str, Any]) -> bool:

@@ -168,6 +168,10 @@ def _holds_objects(rule: LocalSGD) -> bool:
 def _evidence(rule: LocalSGD) -> dict[str, Any]:
     """Return what can be read of all that the clients use of a rule, besides its numbers."""
     skipped = {*_numbers(rule), *PLANNED, "schedule", "_private"}
+    own = [each for each in type(rule).__mro__ if needs_seeding(each)]
+    methods = {name for each in own for name, x in vars(each).items() if hasattr(x, "__get__") and name[:2] != "__"}
+    if methods and methods <= {*PLANNING_METHODS} and type(rule).__mro__[len(own)] is LocalSGD:
+        skipped |= vars(rule).keys() - {*dir(LocalSGD), "optimizer"}  # only the server reads the user's attributes
     may_cache = rule.redefines(LocalSGD, *PLANNING_METHODS)  # the server calls these
     held = {
         name: each

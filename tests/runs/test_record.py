@@ -158,7 +158,7 @@ def test_a_resume_warns_of_other_evidence_and_needs_leave_for_other_arguments(tm
     first = simulate(Keeping(Namespace(mu=1)), out=tmp_path, **KEPT)
     resume = functools.partial(simulate, out=tmp_path, resume=True, **KEPT)
     resumed = resume(Keeping(Namespace(mu=2)), rounds=2)
-    assert caplog.text.count("strategy.args.mu=1, not 2") == 1
+    assert caplog.text.count("Resuming. strategy.args.mu has changed from 1 to 2.") == 1
     assert resumed.manifest["about_settings"]["evidence"] == first.manifest["about_settings"]["evidence"]
     with pytest.raises(fedsim.ConfigError, match=r"strategy\.rate=0\.1, not 0\.2.*allow_changes"):
         resume(Keeping(Namespace(mu=1), 0.2), rounds=3)

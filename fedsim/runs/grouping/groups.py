@@ -190,6 +190,8 @@ def _averaged_differences(groups: Groups, compared: Mapping[Run, tuple[ComparedS
     for label, runs in sorted(groups.items()):
         is_named = bool(group_name(runs[0]))
         columns = differing([Evidence(run, compared[run][not is_named].values) for run in runs])
+        folders = [Path(str(run.config.get("out"))) for run in runs]  # a script keeps `out` among its flags
+        columns = {key: each for key, each in columns.items() if [Path(str(x)[1:-1]) for x in each] != folders}
         if keys := without_copies(columns):
             more = f" and {len(keys) - MOST_KEYS} more" if len(keys) > MOST_KEYS else ""
             labels[", ".join(keys[:MOST_KEYS]) + more, is_named].append(label)

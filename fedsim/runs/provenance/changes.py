@@ -61,6 +61,8 @@ def changes(stored: Run, config: Mapping[str, Any], identity: Mapping[str, Any])
         old, new = (each.evidence.get(key, "unset") for each in (before, now))
         if old == "unset" and isinstance(vars(torch).get(str(new).removeprefix("torch.")), torch.dtype):
             continue  # releases up to 0.6.0 have not recorded dtypes
+        if is_within(key, before.grown) and any(each in ("unset", []) for each in (old, new)):
+            continue  # the results of the script's other runs
         if old != new and not is_within(key, {*texts, *before.filled, *before.changed}):
             found.evidence.append(f"{key}={old}, not {new}")
     return found
@@ -90,4 +92,5 @@ def continued_identity(stored: Run, identity: Mapping[str, Any]) -> dict[str, An
 
         return {key: each for key, each in identity.items() if key not in (SETTINGS, ABOUT)} | old_entries(stored)
     kept = {"evidence": first.evidence, "changed": sorted(first.changed), "filled": sorted(first.filled)}
+    kept |= {"grown": sorted(first.grown)} if first.grown else {}
     return {**identity, ABOUT: identity[ABOUT] | kept}

@@ -24,7 +24,7 @@ from fedsim.legacy.names import find_stored
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, find, owned_by
 from fedsim.runs.provenance.added_settings import implied_settings, with_present_names
 from fedsim.runs.provenance.identity import PREPARED
-from fedsim.runs.settings import ABOUT, SETTINGS, command_line_key, find_setting, is_command
+from fedsim.runs.settings import ABOUT, SETTINGS, command_line_key, find_setting, is_command, is_within
 from fedsim.simulation.selection import Selection
 from fedsim.strategy import Round
 
@@ -61,7 +61,8 @@ class RecordMaker:
         self._places = self._find_places()
         self._attributes.pop("strategy", None)  # its first list of replies would keep their updates for the whole run
         self._lists = {key: (each, len(each)) for key, each in self._roots().items() if isinstance(each, list)}
-        self._evidence = self._read_evidence()
+        self._sizes: dict[str, int] = {}
+        self._evidence = self._read_evidence(self._sizes)
 
     def entries(self, config: Mapping[str, Any], **more: Any) -> dict[str, Any]:
         """Return the entries of the run's identity, given its ``config.yaml`` and further sections of settings."""
@@ -84,10 +85,13 @@ class RecordMaker:
         """Return an identity that also names the lists which the run has filled, and the evidence that it changed."""
         if not isinstance(about := identity.get(ABOUT), Mapping):  # an earlier release has begun the run
             return dict(identity)
-        now = self._read_evidence()
+        sizes: dict[str, int] = {}
+        now = self._read_evidence(sizes)
+        longer = [key for key, size in self._sizes.items() if sizes.get(key, 0) > size]
         state = {
             "changed": [key for key, each in self._evidence.items() if now.get(key) != each],
             "filled": [key for key, (items, count) in self._lists.items() if len(items) > count],
+            "grown": [key for key in self._sizes if any(is_within(each, {key}) for each in longer)],
         }
         state = {name: sorted({*about.get(name, ()), *keys}) for name, keys in state.items() if keys}
         return {**identity, ABOUT: {**about, **state}}
@@ -177,11 +181,12 @@ class RecordMaker:
         attributes = {key: {"": part, **own_attributes(part)} for key, part in self._parts.items()}
         return {key: attributes[part].get(name) for key, (part, name) in self._places.items()}
 
-    def _read_evidence(self) -> dict[str, Any]:
+    def _read_evidence(self, sizes: dict[str, int]) -> dict[str, Any]:
         roots, parts = self._roots(), [each for each in self._parts.values() if isinstance(each, Recorded)]
         found: dict[str, Any] = {}
         for part in dict.fromkeys(key.partition(".")[0] for key in roots):
-            found |= evidence_in({key: each for key, each in roots.items() if key.partition(".")[0] == part}, parts)
+            own = {key: each for key, each in roots.items() if key.partition(".")[0] == part}
+            found |= evidence_in(own, parts, sizes)
         return evidence_in({str(key): each for key, each in self._own_config.items()}) | found
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,9 @@ from fedsim.runs.storage.recorder import CONTINUED, STARTED_IN
 
 MOST_NAMED = 8
 """The number of changed values that a warning names."""
+
+OF_A_RESUME = ("resume", "allow_changes", "overwrite")
+"""The arguments of ``simulate`` that differ between a start and a resume. Scripts keep them among their flags."""
 
 
 def check_resumable(
@@ -60,12 +64,7 @@ def check_resumable(
     if stopped.finished and not settings:
         raise ConfigError(f"{out}: this run is complete; to continue it, give it a larger budget")
     changed = _changes(stopped, identity, allow_changes) + arguments
-    if values := arguments + evidence:
-        more = f"; and {len(values) - MOST_NAMED} more" if len(values) > MOST_NAMED else ""
-        warn_once(
-            f"{out}: was started with other values in your objects ({'; '.join(values[:MOST_NAMED])}{more}); it goes "
-            "on, so start it again if they affect the training"
-        )
+    _warn_of_values([*arguments, *evidence])
     identity = continued_identity(stopped, identity)
     kept = {key: old_identity[key] for key in (STARTED_IN, CONTINUED) if key in old_identity}
     if settings:
@@ -75,6 +74,19 @@ def check_resumable(
     else:  # config.yaml and its signature stay as they are, even if classes have gained settings
         kept["config_sha256"] = stored_sha256(stopped)
     return {**identity, **kept, "changed_on_resume": [*old_identity.get("changed_on_resume", []), *changed]}
+
+
+def _warn_of_values(changed: Sequence[str]) -> None:
+    """Name the values in the user's objects that have changed, given texts such as ``args.mu=1, not 2``."""
+    lines = []
+    for text in changed:
+        key, _, values = text.partition("=")
+        if key.rpartition(".")[2] not in OF_A_RESUME:
+            lines.append(f"{key} has changed from {values.replace(', not ', ' to ', 1)}.")
+    if lines:
+        more = [f"{len(lines) - MOST_NAMED} more have changed."] * (len(lines) > MOST_NAMED)
+        advice = "If this affects the training, start the run again."
+        logging.getLogger("fedsim").warning("%s", " ".join(["Resuming.", *lines[:MOST_NAMED], *more, advice]))
 
 
 @contextlib.contextmanager
