@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import copy
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any
 
 from fedsim.communication.privacy import Accountant
+from fedsim.core.introspection import is_fedsim
 from fedsim.legacy.old_runs import checkpoints, clock
 from fedsim.runs import Run
-from fedsim.runs.grouping.corrections import PARAMETERS, began_in, corrections_since
+from fedsim.runs.grouping.corrections import PARAMETERS, RULED_OUT, began_in, corrections_since
 from fedsim.runs.preparation.flops import prepare_flops
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.state import logger
+from fedsim.strategy import Peers
+from fedsim.topology import Topology
 
 
 class OldRun:
@@ -38,11 +42,39 @@ class OldRun:
         self._accountant = checkpoints.outdated_accountant(sim, state)
         return checkpoints.restoring(sim, state)
 
-    def announce(self, sim: Simulation) -> None:
-        """Correct the epsilon of the restored ``sim``, and warn of each result that was corrected since it began."""
+    def announce(self, sim: Simulation) -> dict[str, Any]:
+        """Correct the epsilon of the restored ``sim``, and warn of each result that was corrected since it began.
+
+        Returns:
+            Entries for the run's identity, by which reports come to the same warnings.
+        """
         if self._accountant is not None:
             checkpoints.correct(sim, self._accountant)
         sharing = sim.problem.sharing
         size = sim.layout.size if sharing is None else sharing.parameter_count
-        for each in corrections_since(replace(self._run, in_memory={PARAMETERS: size})):
+        entries = {RULED_OUT: absent} if (absent := _absent_from_graphs(sim)) else {}
+        run = replace(self._run, manifest={**self._run.manifest, **entries}, in_memory={PARAMETERS: size})
+        for each in corrections_since(run):
             logger.warning("this run %s", each.mark)
+        return entries
+
+
+def _absent_from_graphs(sim: Simulation) -> list[str]:
+    """Return which of self-loops and edge weights no gossip step has had, if the topology is the user's."""
+    strategy = sim.strategy
+    if not isinstance(strategy, Peers) or is_fedsim(type(strategy.topology).__module__):
+        return []
+    if type(strategy.topology).mixing_matrix is not Topology.mixing_matrix:  # it may call `metropolis` with any graph
+        return []
+    from scipy.sparse import coo_array
+
+    has_loops = has_weights = False
+    try:
+        topology = copy.deepcopy(strategy.topology)  # a call may change it
+        for step in range(max(strategy.gossip_steps, strategy.finished, 1)):
+            graph = coo_array(topology.adjacency(sim.clients, sim.rng("topology", step)))
+            has_loops |= bool(graph.diagonal().any())
+            has_weights |= not set(graph.data.tolist()) <= {0, 1}
+    except Exception:  # the user's code may raise anything
+        return []
+    return ["self-loops"] * (not has_loops) + ["edge weights"] * (not has_weights)

@@ -25,6 +25,9 @@ from fedsim.runs.settings import find_setting, is_from_python
 PARAMETERS = "parameters"
 """Key in ``Run.in_memory`` with the size of the model, for a resume: a stopped run has no file of its model."""
 
+RULED_OUT = "ruled_out"
+"""Key of a manifest: the causes of wrong results that a resume has looked for in the user's objects, and not found."""
+
 
 class CorrectedResult(NamedTuple):
     """A change of results: its release, whether it applies to a run of an earlier release, and what was wrong."""
@@ -58,7 +61,9 @@ def _has_own_code(run: Run) -> bool:
     return any(not str(each).startswith("fedsim.") for each in _values(run, "_target_"))
 
 
-def _has_own_topology(run: Run) -> bool:
+def _has_own_topology(run: Run, fault: str) -> bool:
+    if fault in run.manifest.get(RULED_OUT, ()):
+        return False
     graphs = [str(each.get("_target_")) for each in _values(run, "topology") if isinstance(each, Mapping)]
     return any(not each.startswith("fedsim.") for each in graphs)
 
@@ -379,7 +384,11 @@ CORRECTIONS = (
         and _had_data_at_nodes(run),
         "the metrics of a deployment's clients were measured on the server's examples",
     ),
-    CorrectedResult("0.6.0", _has_own_topology, "self-loops, if a topology has any, shrank the models of the peers"),
+    CorrectedResult(
+        "0.6.0",
+        lambda run: _has_own_topology(run, "self-loops"),
+        "self-loops, if a topology has any, shrank the models of the peers",
+    ),
     CorrectedResult(
         "0.7.0",
         _had_long_norms,
@@ -397,7 +406,11 @@ CORRECTIONS = (
         _resumed_with_module,
         "a resume thawed the layers of a strategy's module, if the run had frozen any, and lost their gradients",
     ),
-    CorrectedResult("0.7.0", _has_own_topology, "weights in an adjacency matrix, if it has any, counted as neighbours"),
+    CorrectedResult(
+        "0.7.0",
+        lambda run: _has_own_topology(run, "edge weights"),
+        "weights in an adjacency matrix, if it has any, counted as neighbours",
+    ),
     CorrectedResult(
         "0.7.0",
         _may_have_mixed_names,

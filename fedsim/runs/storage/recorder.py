@@ -217,7 +217,7 @@ class Recorder:
                 self._replace_config(self.directory, stored)
         self.directory.write_json(IDENTITY_FILE, self.identity)  # code and versions may have changed since the start
         if old:
-            old.announce(sim)
+            self.identity |= old.announce(sim)
 
     def _replace_config(self, directory: RunDirectory, stored: Run) -> None:
         """Write the configuration with the new limits. The run can be resumed after each of these steps."""
