@@ -32,6 +32,9 @@ JACKKNIFE_PARTS, JACKKNIFE_SITES = 20, 20
 RARE = 0.8
 """A class is rare if it has less than this part of an equal share of the test set."""
 
+IMBALANCE = 2
+"""Class weights are advised if the largest class has at least this many times the training examples of a missed one."""
+
 SETTLED_ROUNDS = 50
 """From this round on, every class that is never predicted is announced."""
 
@@ -184,10 +187,13 @@ def class_summary(sim: Simulation) -> dict[str, Any]:
     entries["calibration"] = {name: np.bincount(bins, each, minlength=10).tolist() for name, each in weights.items()}
     entries["calibration"]["of"] = None if positive is None else names[positive]
     missed, accuracy = np.setdiff1d(true, predicted), float((predicted == true).mean())
+    counts = np.bincount(problem.train_y.numpy(), minlength=len(names))  # the shares in a small test set are noisy
+    is_imbalanced = (is_rare[missed] & (IMBALANCE * counts[missed] <= counts.max())).any()
     # Early models often miss a class, which only misleads if their accuracy looks good.
-    if sim.version and len(missed) and ((is_rare[missed].any() and accuracy >= 0.5) or sim.round >= SETTLED_ROUNDS):
+    if sim.version and len(missed) and ((is_imbalanced and accuracy >= 0.5) or sim.round >= SETTLED_ROUNDS):
         entries |= {"never_predicted": [names[each] for each in missed], "majority_share": float(shares.max())}
         remedy = "train longer" if problem.class_weights else "try problem.class_weights=balanced"
+        remedy = remedy if is_imbalanced else "train longer or tune local.lr"
         sim.announce(
             f"the model never predicts the class {listed(entries['never_predicted'])} on the test set: its accuracy is "
             f"{accuracy:.3f}, and the majority, {listed([names[shares.argmax()]])}, has a share of {shares.max():.3f}; "
