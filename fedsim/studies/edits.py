@@ -1,4 +1,4 @@
-"""Marks the claims and targets of a study that were edited after its folder had final results."""
+"""Keeps the first plan of a study, and marks claims and targets that were edited after it had final results."""
 
 from __future__ import annotations
 
@@ -14,10 +14,24 @@ from fedsim.runs.grouping.cases import CLAIM_COSTS, Case, Claim, listed_cases
 from fedsim.runs.grouping.study_record import StudyRecord
 from fedsim.studies.cases import cases_of
 from fedsim.studies.claims import claim_conditions
-from fedsim.studies.result import FINAL
+from fedsim.studies.result import FINAL, TUNING
 from fedsim.studies.study import Study
 
 EDITED = "claims edited after the results"
+
+
+def default_criterion(study: Study, folder: Path, rerun: bool) -> str:
+    """Return the default of ``tuning.by``: ``late`` if that ranks the methods. A folder keeps its first default."""
+    if not rerun and (folder / TUNING).exists():
+        return "late" if StudyRecord.read(folder).default_by == "late" else "final"
+    has_target = any(case.targets for case, _ in cases_of(study))
+    return "final" if has_target and study.rank_by != "late" else "late"
+
+
+def with_criterion(study: Study, by: str) -> Study:
+    """Return a study that is tuned ``by`` this criterion, unless it states how it is tuned."""
+    stated = study.stated and with_criterion(study.stated, by)
+    return replace(study, by=by if study.has_default_tuning else study.by, stated=stated)
 
 
 def first_plan(study: Study, folder: Path, rerun: bool) -> StudyRecord:

@@ -111,6 +111,7 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         seeds=seeds,
         tuning_seeds=_seeds("tuning.seeds", tuning.get("seeds", [max(FIRST_TUNING_SEED, max(seeds) + 1)])),
         by=check_choice("tuning.by", tuning.get("by", "final"), CRITERIA),
+        has_default_tuning="by" not in tuning and tuning.get("metric") is None,
         targets=_targets(content.get("target")),
         metric=None if metric is None else str(metric),
         better=None if better is None else check_choice("better", better, DIRECTIONS),

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.errors import FedsimError
-from fedsim.report.choice import AT_THE_EDGE, Candidate, Choice, Criterion, choose, criterion_for, values_text
+from fedsim.report.choice import AT_THE_EDGE, CRITERIA, Candidate, Choice, Criterion, choose, criterion_for, values_text
 from fedsim.report.making import report_of_cases
 from fedsim.runs import Run, print_warning
 from fedsim.studies.cases import cases_of
-from fedsim.studies.edits import first_plan, with_marks
+from fedsim.studies.edits import default_criterion, first_plan, with_criterion, with_marks
 from fedsim.studies.file import LIMITS
 from fedsim.studies.launch import complete_runs, folders_of
 from fedsim.studies.outdated import has_other_fedsim, outdated_runs
@@ -56,7 +56,12 @@ class Stages:
         Raises:
             FedsimError: if no method has a complete run.
         """
+        by = default_criterion(self.study, self.folder, self.plan.rerun)
+        self.study = with_criterion(self.study, by)
         record = first_plan(self.study, self.folder, self.plan.rerun)
+        if any(len(each.points) > 1 for each in self.plan.methods):
+            record = record._replace(default_by=by)
+            record.write(self.folder)  # the tuning may be stopped
         study, caveats = with_marks(self.study, record)
         for line in (*self.plan.warnings, *caveats):
             self._warn(line)
@@ -148,9 +153,15 @@ class Stages:
                 level = case.targets[0] if case.targets and study.tuning_metric is None else None
                 metric = (study.metric, study.better) if study.tuning_metric is None else (study.tuning_metric, None)
                 criterion = criterion_for(results, study.by, *metric, level, self._warn, study.in_a_row)
-                self.tuned_by[case.label] = f"{criterion.by} {criterion.column}"
                 for method in (each for each in methods if each.case == case.label):
                     choices |= self._choose(method, tried, criterion)
+                # A report notes that tuning and ranking differ. That is needless if both choose the same values.
+                ranking = replace(criterion, by=(study.rank_by or "time") if level is not None else "late")
+                agrees = ranking.by in CRITERIA and all(
+                    choose(name, tried[name], ranking, lambda _: None).best is choices[name].best for name in tried
+                )
+                by = ranking.by if agrees and study.has_default_tuning else criterion.by
+                self.tuned_by[case.label] = f"{by} {criterion.column}"
         return choices
 
     def _choose(
@@ -188,7 +199,8 @@ class Stages:
             unknown = any("own_code" not in run.manifest for run in older)
             self._warn(
                 f"{stage}: {len(older)} of {len(complete)} runs were made with other code of fedsim ({versions})"
-                f"{', and changes to your files cannot be detected' if unknown else ''}; overwrite=true makes all again"
+                f"{', and changes to your files cannot be detected' if unknown else ''}; "
+                "to repeat all runs, add overwrite=true"
             )
         return complete
 
@@ -196,7 +208,7 @@ class Stages:
         """Set aside the runs of a stage whose files have changed, or with ``allow_changes`` warn and return them."""
         outdated = outdated_runs([each for each in runs if not each.config["overwrite"]], self.folder / stage)
         if outdated and self.allow_changes:
-            self._warn(f"{stage}: {describe(outdated)}; without --allow-changes, the study uses the present files")
+            self._warn(f"{stage}: {describe(outdated)}; to use the present files, leave out --allow-changes")
             return outdated
         set_aside(outdated, self.folder / stage, self.folder)
         return ()

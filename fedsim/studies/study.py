@@ -107,6 +107,8 @@ class Study:
     """The shared settings of the base, of the file and of the command line."""
     method_layers: Mapping[str, Sequence[Mapping[str, Any]]] = field(default_factory=dict, compare=False, repr=False)
     """For each method of the base, its settings there and in the file."""
+    has_default_tuning: bool = field(default=False, compare=False, repr=False)
+    """Whether neither the criterion nor the metric of the tuning is given. ``by`` is then set when the study starts."""
 
     def with_values(self, chosen: Mapping[str, Mapping[str, Any]], cases: Sequence[str] = ("",)) -> dict[str, Any]:
         """Return the content of a file for this study, with ``chosen`` values in place of grids.

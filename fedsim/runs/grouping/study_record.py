@@ -23,6 +23,7 @@ class StudyRecord(NamedTuple):
         failed: the name of each failed final run, its label, its method and its scenario.
         targets: the target of each scenario as a text, from before the first final result.
         claims: the conditions of each claim from that time.
+        default_by: the default of ``tuning.by`` in this folder; empty before its first tuning, and before 0.7.0.
     """
 
     warnings: Sequence[str] = ()
@@ -31,6 +32,7 @@ class StudyRecord(NamedTuple):
     failed: Sequence[Sequence[str]] = ()
     targets: Mapping[str, str] = {}
     claims: Mapping[str, Mapping[str, str]] = {}
+    default_by: str = ""
 
     @classmethod
     def read(cls, folder: Path) -> StudyRecord:
