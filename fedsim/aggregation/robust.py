@@ -101,7 +101,9 @@ class RuleWithAttackers(RobustRule):
         """Return f. If ``updates`` are too few for it, return the largest number that the rule tolerates."""
         maximum = max(0, (updates - self.other_updates) // self.updates_per_attacker)
         if maximum < self.attackers:
-            warn_once(f"aggregator.attackers={self.attackers}: only {maximum} with the {updates} updates of this round")
+            warn_once(
+                f"aggregator.attackers={self.attackers}: is lowered to {maximum} in rounds with {updates} updates"
+            )
         return min(self.attackers, maximum)
 
 

@@ -337,7 +337,7 @@ class Composer:
                     config[group][names[0]] = own[names[0]]
                 elif names[0] in config[group].keys():  # noqa: SIM118  `in` is false for "???"
                     del config[group][names[0]]
-        return config, parsed, [left_out_line(words, choice) for choice, words in by_choice.items()]
+        return config, parsed, [left_out_line(words, [choice]) for choice, words in by_choice.items()]
 
     def _with_removals(self, given: Sequence[Override], layers: Sequence[Layer]) -> tuple[DictConfig, list[Override]]:
         """Return :meth:`_chosen`, where the ``~key`` of an experiment's setting has the default of the chosen parts."""

@@ -35,6 +35,9 @@ from fedsim.runs.parts import owned_by, with_owners
 
 Layer = Mapping[str, Any]
 
+SET_BY_THE_METHOD = "; leave it null"
+"""The end of the error of a strategy that sets a value itself, as FedCompass does the steps."""
+
 
 class ChosenParts(NamedTuple):
     """The name of each group's choice, and the dotted name of its class."""
@@ -133,10 +136,14 @@ def left_out(
     return found
 
 
-def left_out_line(overrides: Sequence[str], who: str) -> str:
-    """Return the warning that names the settings which some runs do not get."""
-    verb, reason = ("is", "it has no effect") if len(overrides) == 1 else ("are", "they do not apply")
-    return f"{' '.join(overrides)}: {verb} left out for {who}, where {reason}"
+def left_out_line(overrides: Sequence[str], who: Collection[str], errors: Collection[Exception] = ()) -> str:
+    """Return the warning that some methods or choices do not get settings. Single runs would raise the ``errors``."""
+    *others, last = who
+    subject = f"{', '.join(others)} and {last} ignore" if others else f"{last} ignores"
+    if errors and all(str(each).endswith(SET_BY_THE_METHOD) for each in errors):
+        key = overrides[0].partition("=")[0]
+        return f"{subject} {key}; {'each' if others else 'it'} chooses its {key.rpartition('.')[2]} itself."
+    return f"{subject} {', '.join(overrides)}."
 
 
 def choice_settings(group: str, name: str) -> dict[Any, Any]:

@@ -140,10 +140,10 @@ class InlinePool(Pool):
             if isinstance(self._trainer, ThreadedTrainer):
                 reason = f", because {self._trainer.why_one_thread}"
                 if self._trainer.needs_statement:
-                    statement = ", as would pool.thread_safe=true if your module, loss and rule are safe for threads"
+                    statement = ", or pool.thread_safe=true if your module, loss and rule are safe for threads"
             logger.warning(
-                "this model or local rule is trained on one of %d cores%s; pool=ray would give the same results, by "
-                "estimate up to %.1f times as fast%s", cores, reason, gain, statement,
+                "this model or local rule is trained on one of %d cores%s; for the same results, by estimate up to "
+                "%.1f times as fast, set pool=ray%s", cores, reason, gain, statement,
             )  # fmt: skip
 
     @override

@@ -321,11 +321,11 @@ class Run:
     def describe(self) -> str:
         """Return one line with the reason why the run ended, its time, updates and bytes, and one metric."""
         summary, manifest = self.summary, self.manifest
-        ending = f"stopped by {summary['stopped']}" if self.finished else "unfinished"
+        ending = _ending(summary) if self.finished else "unfinished at"
         parts = [
-            f"{ending} at {format_seconds(summary['time'])} of {self.clock} time",
+            f"{ending} {format_seconds(summary['time'])} of {self.clock} time",
             f"{summary['updates']} updates",
-            _megabytes(summary["down_bytes"] + summary["up_bytes"]),
+            f"{_megabytes(summary['down_bytes'] + summary['up_bytes'])} of traffic",
         ]
         for cost in reversed(optional_costs().values()):  # so that the backhaul follows the other bytes
             if cost.column in summary:
@@ -393,6 +393,19 @@ def _site_parts(sites: list[SiteRecord]) -> Iterator[str]:
         yield from (f"client {each.client} absent for {format_seconds(each.absent_seconds)}" for each in absent)
     if doubtful := [each.client for each in sites if each.findings]:
         yield f"FINDINGS IN THE DATA of {named_clients(doubtful)}, see run.log"
+
+
+def _ending(summary: Mapping[str, Any]) -> str:
+    """Return why a run has ended, as the words before its time."""
+    why, count = str(summary["stopped"]), summary["round"]
+    rounds = f"{count} round{'s' * (count != 1)}"
+    if why in ("rounds", "app"):
+        return f"finished {rounds} in"
+    reached = {
+        "target": "the target", "time_limit": "the time limit", "updates": "the limit of updates",
+        "bytes": "the traffic limit", "joules": "the energy limit", "privacy budget": "the privacy budget",
+    }  # fmt: skip
+    return f"reached {reached[why]} after {rounds} and" if why in reached else f"stopped ({why}) after {rounds} and"
 
 
 def preset_values(choices: Any) -> dict[str, str]:

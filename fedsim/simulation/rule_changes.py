@@ -90,7 +90,7 @@ class RuleChanges:
         for name, value in (each for numbers in self.numbers.values() for each in unplanned(numbers)):
             sim.announce(
                 f"local.{name}={value}: before fedsim 0.7.0, the clients did not get this change of the local rule; "
-                "they do from now on, so make the run again for a result without this fault",
+                "they do from now on, so repeat the run for a correct result",
                 "changes of a local rule before a resume",
             )
 

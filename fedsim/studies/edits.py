@@ -14,7 +14,7 @@ from fedsim.runs.grouping.cases import CLAIM_COSTS, Case, Claim, listed_cases
 from fedsim.runs.grouping.study_record import StudyRecord
 from fedsim.studies.cases import cases_of
 from fedsim.studies.claims import claim_conditions
-from fedsim.studies.result import FINAL, TUNING
+from fedsim.studies.result import FINAL, TUNING, TUNING_FILE
 from fedsim.studies.study import Study
 
 EDITED = "claims edited after the results"
@@ -22,7 +22,7 @@ EDITED = "claims edited after the results"
 
 def default_criterion(study: Study, folder: Path, rerun: bool) -> str:
     """Return the default of ``tuning.by``: ``late`` if that ranks the methods. A folder keeps its first default."""
-    if not rerun and (folder / TUNING).exists():
+    if not rerun and any((folder / each).exists() for each in (TUNING, TUNING_FILE)):
         return "late" if StudyRecord.read(folder).default_by == "late" else "final"
     has_target = any(case.targets for case, _ in cases_of(study))
     return "final" if has_target and study.rank_by != "late" else "late"

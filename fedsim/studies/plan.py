@@ -192,10 +192,10 @@ class Plan:
             gone -= self._kept(methods)
             return {key: value for key, value in settings.items() if f"{key}={value_text(value)}" not in gone}
 
-        lines: dict[str, list[str]] = {}
+        lines: dict[tuple[str, ...], list[str]] = {}
         study, kept = self.study, self._kept(self.methods)
         for override, choices in self._replaced.items():
-            who = self._who(choices, self.methods) if override in kept else ", ".join(dict.fromkeys(choices.values()))
+            who = self._who(choices, self.methods) if override in kept else tuple(dict.fromkeys(choices.values()))
             lines.setdefault(who, []).append(override)
         for who, overrides in lines.items():
             self._warn_now(left_out_line(overrides, who))
@@ -226,7 +226,7 @@ class Plan:
         if is_replaced or key.startswith("~") or override in self._kept(methods):
             if errors:
                 who = self._who(errors, methods)
-                self._warn_now(where + left_out_line([override], who))
+                self._warn_now(where + left_out_line([override], who, errors.values()))
         elif errors:
             base, _, typed = self.study.layers
             is_inherited = not where and key not in typed and (key in base or typed.keys() & GROUPS)
@@ -252,9 +252,9 @@ class Plan:
                 )
             unused |= errors.keys()
         if unused:
-            self._warn_now(f"vary: {key}: is left out for {self._who(unused, self.methods)}, where it has no effect")
+            self._warn_now(f"vary: {left_out_line([key], self._who(unused, self.methods))}")
         if who := self._who({each.name for each in fixed if not each.epochs}, self.methods):
-            self._warn_now(f"vary: {key}: is not varied for {who}, whose own value takes precedence")
+            self._warn_now(f"vary: {key}: is not varied for {', '.join(who)}, whose own value takes precedence")
 
     def _fitted_of(self, method: Method) -> list[Fitted]:
         return [self._fitted[method.name, repr(point)] for point in method.points]
@@ -264,8 +264,8 @@ class Plan:
         found = ((each.name, fitted.dropped.get(override)) for each in methods for fitted in self._fitted_of(each))
         return {name: error for name, error in found if error is not None}
 
-    def _who(self, names: Collection[str], methods: Sequence[Method]) -> str:
-        """Return a short text for those ``methods`` that have one of the names: whole methods, scenarios or cases."""
+    def _who(self, names: Collection[str], methods: Sequence[Method]) -> tuple[str, ...]:
+        """Return short texts for those ``methods`` that have one of the names: whole methods, scenarios or cases."""
         scenarios = {case.label: case.scenario for case, _ in self.cases}
         others = [each for each in methods if each.name not in names and not each.epochs]
         texts = []
@@ -277,7 +277,7 @@ class Plan:
             else:
                 is_whole = all(each.case != method.case for each in others)
                 texts.append(method.case if is_whole else f"{method.label} ({method.case})")
-        return ", ".join(dict.fromkeys(texts))
+        return tuple(dict.fromkeys(texts))
 
     def _warn_now(self, line: str) -> None:
         self.printed.append(line)

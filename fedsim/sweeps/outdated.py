@@ -35,4 +35,4 @@ def set_aside(outdated: Mapping[Path, Sequence[str]], folder: Path, home: Path |
             path.rename(moved)
     except OSError as error:
         raise FedsimError(f"{place}: outdated runs cannot be moved here: {error.strerror or error}") from None
-    print_warning(f"{folder.name}: {describe(outdated)}; moved to {place}, and made again with the present files")
+    print_warning(f"{folder.name}: {describe(outdated)}; moved to {place}, and repeated with the present files")

@@ -14,6 +14,7 @@ from omegaconf import DictConfig
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import GROUPS
 from fedsim.configuration.compose import Composer, choice_names, resolved
+from fedsim.configuration.inheritance import SET_BY_THE_METHOD, left_out_line
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.runs.preparation.unused import UnusedSettingError
@@ -64,14 +65,14 @@ def without_unused(
     with LiveProgress(f"sweep of {len(members)}") as progress:
         fitted = {each: fit(each, composer, may_drop) for each in progress.show_each(distinct, "composing")}
     used = {override for each in fitted.values() for override in each.kept}
-    left_out: dict[str, dict[str, None]] = {}
+    left_out: dict[str, dict[str, ConfigError]] = {}
     for variant, each in fitted.items():
         for override, error in each.dropped.items():
             if override not in used:
                 raise error
-            left_out.setdefault(override, {})[_choices(variant, distinct, override) or "some runs"] = None
+            left_out.setdefault(override, {})[_choices(variant, distinct, override) or "a part of the sweep"] = error
     for override, who in left_out.items():
-        warn_once(f"{override}: is left out for {' and '.join(who)}, where it has no effect")
+        warn_once(left_out_line([override], who, who.values()))
     # With topology=ring,grid a server method keeps the default `ring`, and would otherwise run twice.
     shortened = [each for each in fitted.values() if each.dropped and each.settings is not None]
     kept = {}
@@ -88,7 +89,7 @@ def optional_keys(probes: Sequence[Member], composer: Compose) -> set[str]:
     used = {override for each in fitted for override in each.kept}
     keys = {key_of(override) for each in fitted for override in each.dropped if override in used}
     for key in sorted(keys):
-        warn_once(f"{key}: is left out for the runs in which it has no effect")
+        warn_once(f"Some runs ignore {key}, because it does not apply to them.")
     return keys
 
 
@@ -140,5 +141,5 @@ def _is_named(override: str, error: ConfigError) -> bool:
     key = key_of(override)
     if isinstance(error, UnusedSettingError):
         return f"{key}.".startswith(f"{error.key}.")
-    text = str(error)  # a strategy that sets a value itself, as FedCompass does the steps, requires null
-    return text.startswith(f"{key}=") and (": unknown key" in text or text.endswith("; leave it null"))
+    text = str(error)
+    return text.startswith(f"{key}=") and (": unknown key" in text or text.endswith(SET_BY_THE_METHOD))

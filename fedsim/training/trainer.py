@@ -277,7 +277,7 @@ class GroupTrainer(Trainer):
             if len(tasks) == 1:
                 return [self._failed_result(tasks[0], context.step + 1, error)]
             if is_memory_error(error) and not self._exact:
-                warn_once(f"{out_of_memory_message(len(tasks))}; they are trained one by one, with other last bits")
+                warn_once(f"{out_of_memory_message(len(tasks))}; they are trained one by one, which rounds differently")
         del context  # its vectors may be what has filled the memory
         return [result for task in tasks for result in self._train_compatible([task])]
 

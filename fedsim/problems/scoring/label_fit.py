@@ -192,7 +192,7 @@ def _positive(given: Any, names: list[str], counts: list[int], is_used: bool) ->
         return int(np.argmax(scores))
     rarer = int(counts[1] <= counts[0])
     if is_used:
-        warn_once(f"problem.metrics: the rarer class, {names[rarer]}, counts as positive; problem.positive names one")
+        warn_once(f"problem.metrics: the rarer class, {names[rarer]}, counts as positive; or set problem.positive")
     return rarer
 
 

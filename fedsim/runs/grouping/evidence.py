@@ -9,11 +9,12 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedsim.runs.grouping.folds import run_key
 from fedsim.runs.results import Run
-from fedsim.runs.settings import SETTINGS
+from fedsim.runs.settings import SETTINGS, is_within, record_of
 
 
 class Evidence(NamedTuple):
@@ -59,6 +60,18 @@ def without_copies(columns: dict[str, list[str | None]]) -> list[str]:
     for key, column in columns.items():
         first.setdefault(tuple(column), key)
     return list(first.values())
+
+
+def without_outputs(columns: dict[str, list[str | None]], runs: Sequence[Run]) -> dict[str, list[str | None]]:
+    """Return the columns without each run's own folder, and without the results that earlier runs had stored."""
+    folders = [Path(str(run.config.get("out"))) for run in runs]
+    grown = {key for run in runs if (record := record_of(run.manifest)) for key in record.grown}
+    return {
+        key: column
+        for key, column in columns.items()
+        if [Path(str(each).strip("'\"")) for each in column] != folders
+        and not (is_within(key, grown) and {None, "[]"} & {*column})
+    }
 
 
 def _divided(runs: Sequence[Evidence], keys: list[str]) -> Iterator[tuple[Sequence[Evidence], list[str]]]:

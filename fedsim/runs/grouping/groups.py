@@ -21,7 +21,7 @@ from scipy.special import stdtrit
 
 from fedsim.core.errors import ConfigError
 from fedsim.runs.grouping.compared_settings import comparable_settings, settings_and_evidence
-from fedsim.runs.grouping.evidence import Evidence, differing, without_copies
+from fedsim.runs.grouping.evidence import Evidence, differing, without_copies, without_outputs
 from fedsim.runs.grouping.folds import run_key
 from fedsim.runs.grouping.group_list import ListedRun, listed_groups
 from fedsim.runs.grouping.labels import (
@@ -190,9 +190,7 @@ def _averaged_differences(groups: Groups, compared: Mapping[Run, tuple[ComparedS
     for label, runs in sorted(groups.items()):
         is_named = bool(group_name(runs[0]))
         columns = differing([Evidence(run, compared[run][not is_named].values) for run in runs])
-        folders = [Path(str(run.config.get("out"))) for run in runs]  # a script keeps `out` among its flags
-        columns = {key: each for key, each in columns.items() if [Path(str(x)[1:-1]) for x in each] != folders}
-        if keys := without_copies(columns):
+        if keys := without_copies(without_outputs(columns, runs)):
             more = f" and {len(keys) - MOST_KEYS} more" if len(keys) > MOST_KEYS else ""
             labels[", ".join(keys[:MOST_KEYS]) + more, is_named].append(label)
     return [

@@ -94,7 +94,7 @@ def prepare_examples(sim: Simulation, privacy: ExampleNoise, resumed: Any = None
     if count := int(accountant.retired.sum()):
         warn_once(
             f"privacy.budget={privacy.budget}: {count} of {sim.clients} clients never take part, because one task "
-            "would exceed it; privacy.epsilon gives each client the noise that it needs"
+            "would exceed it; set privacy.epsilon to give each client the noise that it needs"
         )
 
 

@@ -55,6 +55,7 @@ methods:
     strategy.server_lr: 1  # ours: it does not decay; FedAvg's step corresponds to 5 at first, and to 0.7 at the end
   FedCompass:
     strategy: fedcompass
+    local.steps: null  # it chooses its steps itself
     strategy.min_steps: 10  # ours
     strategy.max_steps: 50  # ours: the steps of the other methods
     strategy.server_lr: 10  # ours: an update has the weight 1 / 100, and a round has ten
