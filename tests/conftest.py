@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from hypothesis import HealthCheck, settings
 
+from fedsim.core.errors import warn_once
 from fedsim.core.process.memory import RARE_COLLECTION, return_freed_memory
 from fedsim.core.process.signals import SIGNALS
 from fedsim.core.repeats import shown_texts
@@ -192,6 +193,7 @@ def each_test_is_a_program() -> None:
     defaults._old_modules.clear()
     defaults._calls.clear()
     shown_texts().clear()
+    warn_once.cache_clear()
 
 
 # ---- Ray, which takes a second to import -------------------------------------------------------------

@@ -46,7 +46,7 @@ def write_npz(path: str, spoil: str = "") -> None:
 
 def test_run_writes_a_run_where_it_was_told(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", *QUICK, "out=here", "strategy=fedbuff", "seed=7"]) == 0
-    assert "here: stopped by rounds" in capsys.readouterr().out
+    assert "here: finished " in capsys.readouterr().out
     manifest = json.loads((folder / "here/manifest.json").read_text())
     assert (manifest["strategy"], manifest["problem"], manifest["seed"]) == ("fedbuff", "quadratic", 7)
     config = yaml.safe_load((folder / "here/config.yaml").read_text())

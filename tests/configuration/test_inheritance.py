@@ -59,7 +59,7 @@ def test_the_result_is_that_of_the_plain_command(text, words, same):
 
 def test_one_line_names_what_is_left_out(caplog):
     composed("experiment=lm model=mlp")
-    assert caplog.messages == ["model.every=True model.width=32: are left out for model=mlp, where they do not apply"]
+    assert caplog.messages == ["model=mlp ignores model.every=True, model.width=32."]
 
 
 def test_a_setting_of_another_part_that_has_no_effect_names_the_tilde():

@@ -132,7 +132,9 @@ def test_a_run_ends_with_its_summary_and_what_it_warned_of(
 ) -> None:
     assert deploy(monkeypatch, "record()", "out=here") == 0
     shown = capsys.readouterr()
-    assert shown.out.startswith("here: stopped by rounds at 30.0 s of wall time, 4 updates, 3.0 MB, accuracy 0.5")
+    assert shown.out.startswith(
+        "here: finished 2 rounds in 30.0 s of wall time, 4 updates, 3.0 MB of traffic, accuracy 0.5"
+    )
     said = shown.err.splitlines()
     processes = ["superlink", "supernode 0", "supernode 1"]
     assert [line.partition(" (")[0] for line in said] == [*processes, "fedsim: client 1 has disconnected"]
@@ -274,6 +276,6 @@ def test_a_killed_deployment_is_resumed_with_new_processes_and_keeps_its_logs(
     run = "assert held['resume'] and os.environ['FEDSIM_NODE_STATE'] == str(out / 'checkpoint'); "
     install_programs(monkeypatch, run + "pathlib.Path('started').touch(); record()", GO_ON, GO_ON)
     assert main(["resume", "out"]) == 0
-    assert "out: stopped by rounds" in capsys.readouterr().out
+    assert "out: finished " in capsys.readouterr().out
     assert (folder / "out/logs/run.log").read_text() == "before"
     assert "Successfully started" in (folder / "out/logs/run.2.log").read_text()

@@ -93,7 +93,7 @@ def test_a_run_survives_lost_answers_a_killed_node_and_restarts_of_server_app_an
         last = machines.on_server("fedsim", "resume", "out")
         machines.succeeds(last)
 
-    assert "out: stopped by rounds at " in last.log.read_text()
+    assert "out: finished " in last.log.read_text()
     run, log = fedsim.load(out), (out / "run.log").read_text()
     outcomes = run.events.groupby("client")["outcome"].agg(list).to_dict()
     assert outcomes == {0: ["applied", "applied", "applied", "pending"], 1: ["applied", "interrupted"]}

@@ -128,3 +128,11 @@ def test_standardised_targets_are_reported_in_their_unit(tmp_path) -> None:
 def test_wrong_settings_are_named(settings) -> None:
     with pytest.raises(ConfigError, match=f"{next(iter(settings))}="):
         problem_of(**settings).prepare(2, Randomness(0))
+
+
+@pytest.mark.parametrize(("share", "warns"), [(0.38, False), (0.3, True)])
+def test_class_weights_are_advised_only_for_imbalanced_data(share: float, warns: bool, caplog) -> None:
+    x, y = np.zeros((400, 2)), (np.arange(400) < 400 * share).astype(int)
+    run = run_of(fedsim.Classification(fedsim.Dataset.from_arrays(x, y, x, y), Logistic(), Iid()), rounds=20)
+    assert run.summary["metrics"]["accuracy"] == pytest.approx(1 - share)
+    assert ("class_weights" in caplog.text) == warns

@@ -12,6 +12,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+from support.quiet import check_quiet
 
 import fedsim
 from fedsim.report import make_report
@@ -62,7 +63,7 @@ def check(start):
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in SCRIPTS.glob("*.py") if path.stem not in MODULES))
-def test_a_script(name, tmp_path, monkeypatch):
+def test_a_script(name, tmp_path, monkeypatch, capfd, caplog):
     if name == "installed_project":
         (packages := tmp_path / "site-packages").mkdir()
         shutil.move("methods.py", packages)
@@ -75,9 +76,10 @@ def test_a_script(name, tmp_path, monkeypatch):
         return runpy.run_path(os.path.abspath(f"{name}.py"), run_name="__main__").get("results")
 
     check(start)
+    check_quiet(name, capfd.readouterr().err, caplog)
 
 
-def test_a_notebook_with_autoreload(tmp_path, monkeypatch):
+def test_a_notebook_with_autoreload(tmp_path, monkeypatch, capfd, caplog):
     from IPython.core.interactiveshell import InteractiveShell
     from traitlets.config import Config
 
@@ -98,3 +100,4 @@ def test_a_notebook_with_autoreload(tmp_path, monkeypatch):
         cell(f"assert Damped(None).jobs['train'].steps == {steps}")
     call = "fedsim.simulate(Damped(Decay({})), fedsim.Quadratic(), **utils.SIZE, **{});"
     check(lambda strength, **flags: cell(call.format(strength, flags)))
+    check_quiet("notebook", capfd.readouterr().err, caplog)

@@ -19,6 +19,7 @@ from PIL import Image
 from support import ROOT, grids, manual, pretrained, text_tasks
 from support.manual import Block
 from support.own_data import HuggingFace, leaf
+from support.quiet import check_quiet
 
 import fedsim
 from fedsim.cli.main import main
@@ -214,6 +215,7 @@ class Reader:
 
     def __init__(self, request: pytest.FixtureRequest) -> None:
         self.fixture = request.getfixturevalue
+        self.stderr = ""
 
     def follow(self, block: Block) -> None:
         if block.file:
@@ -242,12 +244,13 @@ class Reader:
         words = shortened(re.sub(address, lambda found: found[1] + self.fixture("running_cluster"), command))
         if words[0] == "resume" and len(words) == 2:
             stop_a_run(words[1])
-        self.fixture("capsys").readouterr()
+        self.stderr += self.fixture("capsys").readouterr().err
         try:
             status = main(words)
         except SystemExit as ended:  # of --help
             status = ended.code  # type: ignore[assignment]
         output = self.fixture("capsys").readouterr()
+        self.stderr += output.err
         assert status == 0, f"fedsim {shlex.join(words)}\n{output.out[-2000:]}\n{output.err[-2000:]}"
         assert output.out.strip(), command
 
@@ -264,5 +267,10 @@ def test_a_page_runs(
         write_inputs(text)
         if "load_dataset" in text:
             monkeypatch.setitem(sys.modules, "datasets", SimpleNamespace(load_dataset=load_dataset))
+        reader = Reader(request)
         for block in manual.blocks(page):
-            Reader(request).follow(block)
+            reader.follow(block)
+    if page in ("README.md", "docs/tutorial.md"):
+        check_quiet(
+            page, reader.stderr + reader.fixture("capsys").readouterr().err, reader.fixture("caplog"), short=True
+        )

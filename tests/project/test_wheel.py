@@ -20,6 +20,7 @@ import yaml
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from support import ROOT, manual
+from support.quiet import check_quiet
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("wheel")]
 
@@ -87,6 +88,8 @@ def call(*command: str | Path, cwd: Path, **variables: str) -> str:
     environment = {key: value for key, value in os.environ.items() if not key.startswith(ours)} | variables
     done = subprocess.run([*map(str, command)], cwd=cwd, capture_output=True, text=True, env=environment, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
+    if command[1] == "compare":
+        check_quiet(str(command[2]), done.stderr, short=True)
     return done.stdout
 
 
@@ -173,7 +176,7 @@ def test_wheel_runs_the_comparison_and_a_strategy_of_ones_own(wheel: Path, tmp_p
     (folder / "halfway.py").write_text(STRATEGY)
     (folder / "halfway.yaml").write_text("# Mine\n_target_: halfway.Halfway\n")
     printed = call(programs / "fedsim", "run", "strategy=halfway", "rounds=2", "out=mine", cwd=folder)
-    assert "mine: stopped by rounds" in printed
+    assert "mine: finished " in printed
     check_the_advice_for_an_extra(programs, folder)
 
 

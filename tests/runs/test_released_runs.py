@@ -219,7 +219,7 @@ def test_all_runs_open_whole(release: Path) -> None:
         assert run.manifest["fedsim"] == release.name
         assert sum(run.outcomes.values()) == len(run.events) > len(stopped.events) > 0
         assert run.model
-        assert "stopped by rounds" in run.describe()
+        assert ": finished " in run.describe()
         assert "unfinished" in stopped.describe()
 
 

@@ -349,7 +349,7 @@ def test_resume_on_the_command_line(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         assert main(wrong) == 2
         assert expected in capsys.readouterr().err
     assert main(["resume", "run", "pool.group=3"]) == 0
-    assert "stopped by rounds" in capsys.readouterr().out
+    assert ": finished " in capsys.readouterr().out
     manifests = [json.loads((tmp_path / name / "manifest.json").read_text()) for name in ("run", "whole")]
     for key in ("model_sha256", "events_sha256", "config_sha256", "strategy", "problem"):
         assert manifests[0][key] == manifests[1][key]

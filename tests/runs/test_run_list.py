@@ -78,7 +78,7 @@ def test_a_sweep_in_a_notebook_names_only_the_runs_that_diverged(tmp_path, monke
     assert runs.table[["local.lr", "diverged"]].to_numpy().tolist() == [[0.1, False], [50, True]]
     pd.testing.assert_frame_equal(runs.metrics, fedsim.load(tmp_path / "rates").metrics)
     printed = capfd.readouterr()
-    assert "stopped by" not in printed.out
+    assert ": finished " not in printed.out
     assert "1 of 2 runs diverged: lr50" in printed.err
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.quiet import check_quiet
 
 import fedsim
 from fedsim.studies.file import read_study
@@ -29,10 +30,11 @@ def stand_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-def test_the_study_allows_all_methods_the_same_clients() -> None:
+def test_the_study_allows_all_methods_the_same_clients(capsys, caplog) -> None:
     plan = Plan(read_study({"base": "cifar10"}, {}), [], True, False)
     assert len(plan.methods) == 7
-    assert not [line for line in (*plan.warnings, *plan.printed) if "at once" in line]
+    assert not plan.warnings
+    check_quiet("cifar10", capsys.readouterr().err, caplog)
 
 
 @pytest.mark.slow

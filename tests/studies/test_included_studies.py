@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+from support.quiet import check_quiet
 
 import fedsim
 from fedsim.cli.main import main
@@ -17,6 +18,7 @@ from fedsim.report import make_report
 from fedsim.studies.cases import cases_of
 from fedsim.studies.command import INCLUDED, SITES, _study_file
 from fedsim.studies.file import read_study
+from fedsim.studies.plan import Plan
 from fedsim.studies.site_study import for_the_data
 from fedsim.studies.splits import brought_splits
 
@@ -155,9 +157,10 @@ def test_wrong_data_get_one_line(clinics: pd.DataFrame, words: str, message: str
 
 @pytest.mark.slow
 @pytest.mark.long
-def test_the_study_of_sites_tunes_each_fold_and_tests_each_row(clinics: pd.DataFrame) -> None:
+def test_the_study_of_sites_tunes_each_fold_and_tests_each_row(clinics: pd.DataFrame, capsys, caplog) -> None:
     clinics[::3].assign(b=0).to_csv("clinics/site0.csv", index=False)
     result = fedsim.compare("sites", "data.path=clinics", "data.label=ill", "data.folds=2")
+    check_quiet("sites", capsys.readouterr().err, caplog)
     for label, runs in result.groups.items():
         for fold, run in enumerate(runs):
             choice = result.choices[f"{label}, fold {fold}"]
@@ -192,3 +195,11 @@ def test_a_study_may_tune_with_a_final_seed_of_its_base() -> None:
         "methods": {"FedAvg": {"grid": {"local.lr": [1, 2]}}},
     }
     assert read_study(content, {}).seeds == others
+
+
+@pytest.mark.slow
+def test_a_method_that_ignores_a_shared_setting_is_named() -> None:
+    methods = {"FedAvg": {}, "FedCompass": {"strategy": "fedcompass"}}
+    content = {"settings": {"problem": "quadratic", "local.steps": 5}, "budget": {"rounds": 1}, "methods": methods}
+    plan = Plan(read_study(content, {}), [], True, False)
+    assert plan.printed == ["FedCompass ignores local.steps; it chooses its steps itself."]

@@ -70,7 +70,7 @@ def test_the_study_of_sites_takes_other_parts():
 )
 def test_each_place_replaces_a_part(more, changes):
     plan = planned(study(SKEWED, **more), changes)
-    assert plan.printed == ["partition.alpha=3: is left out for partition=iid, where it has no effect"]
+    assert plan.printed == ["partition=iid ignores partition.alpha=3."]
     assert configs(plan) == configs(planned(study(IID))) == configs(read_again(plan))
 
 

@@ -182,3 +182,16 @@ def test_the_panel_of_a_scenario_follows_the_labels_of_the_study() -> None:
     assert drawn(runs.filter(scenario="Hard"), colors=colours) == colours
     assert drawn(runs, colors=colours)["Ours, Mild"] == "red"
     assert drawn(runs.filter(scenario="Hard"))["FedBuff"] == drawn(runs.filter(method="FedBuff")[:1])["FedBuff"]
+
+
+@pytest.mark.slow
+def test_tuning_follows_the_ranking_unless_the_folder_was_tuned_otherwise() -> None:
+    methods = METHODS | {"A": {"grid": {"local.lr": [0.01, 0.1]}}}
+    result = compare(methods=methods)
+    assert result.choices["A"].criterion.by == result.report.measure == "late"
+    assert compare(methods=methods, target=3).choices["A"].criterion.by == "late"
+    Path("study", STUDY_RECORD).unlink()  # as an earlier release has left the folder
+    for _ in range(2):
+        result = compare(methods=methods)
+        assert result.choices["A"].criterion.by == "final"
+        assert not result.report.remarks  # both criteria choose the same rate

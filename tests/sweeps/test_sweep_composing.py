@@ -232,7 +232,7 @@ def test_members_run_are_resumed_and_left_alone_under_other_launchers(
     names = [f"{strategy}_seed{seed}" for strategy in ("fedavg", "fedbuff") for seed in (0, 1)]
     assert [path.parent.name for path in manifests] == names
     before = [path.stat().st_mtime_ns for path in manifests]
-    assert capsys.readouterr().out.count("stopped by rounds") == 4
+    assert capsys.readouterr().out.count(": finished ") == 4
     assert main(sweep) == 0
     assert [path.stat().st_mtime_ns for path in manifests] == before
     assert main([*sweep[:-2], "seed=0,-1", "out=other"]) == 2  # found before the first begins

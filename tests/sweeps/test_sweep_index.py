@@ -217,4 +217,4 @@ def test_a_sweep_on_a_terminal_shows_all_of_it_and_lines_of_members_whole(folder
     assert "round " in shown  # where a member is
     assert "left" in shown
     for seed in (0, 1, 2):
-        assert f"sweep/seed{seed}: stopped by rounds" in shown
+        assert f"sweep/seed{seed}: finished " in shown

@@ -331,7 +331,7 @@ def test_members_of_another_process_are_waited_for_and_taken_over_if_it_stops(
     other.start()
     assert main(sweep) == 0
     other.join()
-    assert capsys.readouterr().out.count("stopped by rounds") == 3  # the single run, seed1 and seed2
+    assert capsys.readouterr().out.count(": finished ") == 3  # the single run, seed1 and seed2
     assert (folder / "sweep/seed0/run.log").read_text() == (folder / "whole/run.log").read_text()
     assert pd.read_csv("sweep/index.csv")["status"].tolist() == ["complete"] * 3
 
@@ -358,7 +358,7 @@ def test_a_sweep_that_is_started_twice_runs_every_member_once(folder: Path) -> N
     both = [subprocess.Popen(sweep, stdout=subprocess.PIPE, text=True) for _ in range(2)]
     said = [each.communicate()[0] for each in both]
     assert [each.returncode for each in both] == [0, 0]
-    assert sum(text.count("stopped by rounds") for text in said) == 6
+    assert sum(text.count(": finished ") for text in said) == 6
     logs = [path.read_text() for path in (folder / "sweep").glob("*/run.log")]
     assert [text.count("run begins") for text in logs] == [1] * 6
     assert pd.read_csv("sweep/index.csv")["status"].tolist() == ["complete"] * 6

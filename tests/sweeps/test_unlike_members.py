@@ -48,7 +48,7 @@ def test_a_sweep_runs_each_distinct_member_once(command: list[str], caplog: pyte
     size = len(command[2]) // 3  # a warning is given once per process
     assert main([*command, "strategy=fedavg,fedbuff", f"strategy.buffer_size={size},9"]) == 0
     assert sorted(strategies()) == ["fedavg", f"fedbuff_buffer_size{size}", "fedbuff_buffer_size9"]
-    assert f"strategy.buffer_size={size}: is left out for strategy=fedavg" in caplog.text
+    assert f"strategy=fedavg ignores strategy.buffer_size={size}." in caplog.text
 
 
 @pytest.mark.sample(1)
