@@ -76,7 +76,7 @@ if words[0] == "run":
         print("INFO :      begins\\nfedsim: client 1 has disconnected", flush=True)
         (out / "config.yaml").write_text("seed: 0")
         outcomes, metrics = {"applied": 4}, {"accuracy": 0.5}
-        summary = {"stopped": "rounds", "time": 30, "updates": 4, "down_bytes": 2e6, "up_bytes": 1e6}
+        summary = {"stopped": "rounds", "round": 2, "time": 30, "updates": 4, "down_bytes": 2e6, "up_bytes": 1e6}
         (out / "summary.json").write_text(json.dumps({**summary, "outcomes": outcomes, "metrics": metrics}))
         manifest = {"clock": "wall", "tasks_per_second": 0.1, "peak_memory_bytes": 5e8, "wall_seconds": 31}
         manifest["model_sha256"] = ""
