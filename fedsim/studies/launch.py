@@ -23,7 +23,7 @@ from fedsim.runs import Run, is_complete, load, print_warning
 from fedsim.studies.longer import continue_shorter
 from fedsim.studies.plan import PlannedRun
 from fedsim.studies.result import TUNING
-from fedsim.sweeps.checks import MemberChecks
+from fedsim.sweeps.checks import MemberChecks, print_alike_once
 from fedsim.sweeps.command import _compose_sweep, _plugin_settings
 from fedsim.sweeps.internals import Callbacks
 from fedsim.sweeps.loader import MemberLoader
@@ -63,9 +63,11 @@ class Launch:
         runs = continue_shorter(runs, paths, folder)
         runner, checks = MemberRunner(self._allow_changes, verbose=self._verbose), MemberChecks()
         runner.final_runs = self.final_runs if folder.name == TUNING else 0
+        doubts: list[str] = []
         for each in runs if plugin_choice(config, "launcher") != "fedsim" else ():  # fedsim's launcher does the same
             assembly = Assembly({**each.config, "out": None}, each.choices)
-            checks.action_for(assembly, paths[each.name], runner, print_warning, whole=False)
+            checks.action_for(assembly, paths[each.name], runner, doubts.append, whole=False)
+        print_alike_once(doubts)
         checks.forget_data()
         members = [
             [*each.overrides, f"hydra.sweep.subdir={quoted(paths[each.name].name, literally=True)}"] for each in runs

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +12,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.core.concurrency import Allowance
 from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.problems import Problem
-from fedsim.runs import is_complete, load
+from fedsim.runs import is_complete, load, print_warning
 from fedsim.runs.parts import objects_of
 from fedsim.runs.preparation.memory import check_memory
 from fedsim.runs.preparation.prepare import prepare
@@ -149,3 +149,12 @@ def edited_since(config: Mapping[str, Any], choices: Mapping[str, str], path: Pa
         return []
     files = changed_files(config, choices, manifest)
     return files if files and (is_complete(path) or not in_use(path)) else []
+
+
+def print_alike_once(lines: Sequence[str]) -> None:
+    """Print warnings of the form ``path: text``, with one line for all that have the same text."""
+    by_text: dict[str, list[str]] = {}
+    for each in lines:
+        by_text.setdefault(each.partition(": ")[2], []).append(each)
+    for first, *others in by_text.values():
+        print_warning(f"{first}; {len(others)} more like this" if others else first)

@@ -62,7 +62,7 @@ from fedsim.runs.loading import MARKER
 from fedsim.runs.monitoring.progress import LiveProgress, SweepProgress, completed_share, status_line
 from fedsim.runs.storage.directory import InUseError
 from fedsim.runs.storage.recompute import home
-from fedsim.sweeps.checks import MemberChecks
+from fedsim.sweeps.checks import MemberChecks, print_alike_once
 from fedsim.sweeps.cluster import ClusterRun, Inputs, join, run_on_cluster
 from fedsim.sweeps.gpus import GpuShares, use_gpu
 from fedsim.sweeps.grids import grid_words, own_grids
@@ -261,7 +261,7 @@ class ProcessLauncher(Launcher):
                 member.objective = Objective.of(assembly) if self.is_search else None
                 about_data |= dict.fromkeys(opening_lines(assembly.problem))
         self._checks.forget_data()
-        _print_alike_once(doubts)
+        print_alike_once(doubts)
         for line in about_data if is_new("\n".join(about_data)) else ():  # studies and searches launch repeatedly
             progress.print(line)
 
@@ -549,12 +549,3 @@ class _PipeStream(io.TextIOBase):
 def _send(pipe: Connection, *message: Any) -> None:
     with contextlib.suppress(OSError):  # the launcher may have exited
         pipe.send(message)
-
-
-def _print_alike_once(lines: Sequence[str]) -> None:
-    """Print warnings of the form ``path: text``, with one line for all that have the same text."""
-    by_text: dict[str, list[str]] = {}
-    for each in lines:
-        by_text.setdefault(each.partition(": ")[2], []).append(each)
-    for first, *others in by_text.values():
-        print_warning(f"{first}; {len(others)} more like this" if others else first)

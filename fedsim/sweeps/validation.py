@@ -23,8 +23,7 @@ from fedsim.configuration.own_defaults import own_default_overrides
 from fedsim.core.checks import check_int
 from fedsim.core.directions import assume_direction
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.runs import print_warning
-from fedsim.sweeps.checks import MemberChecks
+from fedsim.sweeps.checks import MemberChecks, print_alike_once
 from fedsim.sweeps.grids import members_of
 from fedsim.sweeps.members import GRID_SWEEPERS, MemberRunner, Objective
 from fedsim.sweeps.naming import existing_names, has_default_name, member_key, method_prefix, prefixed, subdir
@@ -95,8 +94,7 @@ def check_members(
     if not is_search and launcher != "fedsim":  # fedsim's launcher gives each member a different name
         new = [each for each, values, choices in composed if member_key(values, choices) not in runner.names]
         _check_names(new, launcher)
-    # fedsim's launcher prints the warnings itself.
-    warn = print_warning if launcher != "fedsim" and not is_search else lambda _: None
+    doubts: list[str] = []
     objective: Objective | None = None
     for member, (each, values, choices) in zip(members, composed, strict=True):
         with naming_the_method(member, members):
@@ -106,7 +104,7 @@ def check_members(
                 name = subdir(each)
                 if has_default_name(each.hydra) and not values["overwrite"]:
                     name = prefixed(method_prefix(folder, name, choices), name)
-            checks.action_for(assembly, folder / name if folder and name else None, runner, warn)
+            checks.action_for(assembly, folder / name if folder and name else None, runner, doubts.append)
         if is_search:
             earlier, objective = objective, Objective.of(assembly)
             assume_direction(objective.column, assembly.problem.metric_directions, warn_once)
@@ -115,6 +113,8 @@ def check_members(
                     f"hydra/sweeper: cannot compare the {earlier} of some runs with the {objective} of others; choose "
                     "among values with the same validation metric"
                 )
+    if launcher != "fedsim" and not is_search:  # fedsim's launcher prints the warnings itself
+        print_alike_once(doubts)
     return objective, optional
 
 
