@@ -19,7 +19,6 @@ ALLOWED = {
 OF_SHORT_RUNS = {
     r"the model has not changed: no server step in 0 rounds.*": "the first round outlasts a budget of seconds",
     r".*differ in local work.*": "in two rounds, only the updates of small clients reach an asynchronous server",
-    r".*wait for its next evaluation.*": "there are only two evaluations",
 }
 """Warnings that are only due to the small budgets with which the tests run the manual and the studies."""
 
