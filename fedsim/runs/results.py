@@ -401,6 +401,8 @@ def _ending(summary: Mapping[str, Any]) -> str:
     rounds = f"{count} round{'s' * (count != 1)}"
     if why in ("rounds", "app"):
         return f"finished {rounds} in"
+    if why == "evaluate_only":
+        return "evaluated without training, at"
     reached = {
         "target": "the target", "time_limit": "the time limit", "updates": "the limit of updates",
         "bytes": "the traffic limit", "joules": "the energy limit", "privacy budget": "the privacy budget",
