@@ -84,8 +84,7 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         if key in changes:
             value = changes.pop(key)
             content[name] = value if value is None or isinstance(value, list) else [value]
-    limits = {key: changes.pop(key) for key in LIMITS if key in changes}
-    limits = {key: value for key, value in limits.items() if value is not None}
+    limits = {key: value for key in LIMITS if (value := changes.pop(key, None)) is not None}
     methods = [_method(label, each) for label, each in _mapping("methods", content.get("methods")).items()]
     if not methods:
         raise ConfigError("methods: must be given, such as methods: {FedAvg: {strategy: fedavg}}")
