@@ -14,6 +14,7 @@ from fedsim.data.summary import shown
 MISFITS = {
     "range": "values in {} are far outside the range of the server's data; check the unit",
     "category": "values in {} are none of the server's categories; check their spelling",
+    "blank": "all values in {} are missing, and are filled in",
     "empty": "some rows have no value in any feature; check for a row of units or totals",
     "lacking": "there is no {}",
     "class": "values in {} are none of the server's classes",

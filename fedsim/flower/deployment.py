@@ -259,6 +259,7 @@ class Deployment(RemoteRun):
             self._wait_for_clients(set(np.flatnonzero(self.connections.connected).tolist()))
             self._is_restored = False
         elif self.attendance.required > 1:
+            self._add_nodes(self.pool.poll())
             self._wait_for_required()
 
     @override
@@ -305,6 +306,8 @@ class Deployment(RemoteRun):
         while self.attendance.has_outage:
             self.attendance.check_duration(self.pool.nodes, self._rejections())
             self._await_nodes()
+            if self._started:
+                self.attendance.count(self.pool.nodes)
             self.attendance.require(self.pool.nodes)
 
     def _await_nodes(self) -> None:

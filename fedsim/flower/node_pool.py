@@ -558,7 +558,8 @@ class NodePool(Pool):
             if isinstance(error, TooLargeError):
                 self._banned.add(node_id)
             if self.rejected.get(node_id) != str(error):
-                logger.warning("node %d is rejected: %s", node_id, error)
+                site = _client_of_key(connected[node_id])
+                logger.warning("%snode %d is rejected: %s", "" if site is None else f"client {site}: ", node_id, error)
             self.rejected[node_id], self._retry_at[node_id] = str(error), self._read_clock() + RETRY_SECONDS
             return None
         self.rejected.pop(node_id, None)

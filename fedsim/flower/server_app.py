@@ -6,6 +6,7 @@ Flower starts this code in a process on the server's machine. :mod:`fedsim.flowe
 from __future__ import annotations
 
 import logging
+import sys
 import time
 from collections.abc import Callable
 from importlib import metadata
@@ -15,6 +16,7 @@ from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
 from fedsim.configuration.assemble import Assembly, new_folder
+from fedsim.core.errors import PoolLostError, SimulationError
 from fedsim.flower.app_files import use_named_code
 from fedsim.flower.deployable import check_deployable, check_settings
 from fedsim.flower.deployment import Deployment
@@ -59,7 +61,12 @@ def main(grid: Grid, context: Context) -> None:
     print(f"fedsim: the run's number for flwr stop is {context.run_id}", flush=True)  # each resume has a new one
     if config.loader or config.settings.node_data:
         print("The nodes have their own data. A summary of data below describes only the server's.", flush=True)
-    run = deploy(grid, config, LiveProgress("fedsim"))
+    try:
+        run = deploy(grid, config, LiveProgress("fedsim"))
+    except SimulationError as error:
+        if isinstance(error.__context__, PoolLostError):  # a planned stop, which Flower must not record as a success
+            sys.tracebacklimit = 0
+        raise
     print(run.describe(), flush=True)
 
 

@@ -17,8 +17,9 @@ from flwr.app import Message, RecordDict
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.errors import one_line
+from fedsim.core.errors import PoolLostError, one_line
 from fedsim.core.log import PERSONAL
+from fedsim.flower.failures import FIRST_FAILURES
 from fedsim.flower.messages import HELD_OUT, MessageError
 from fedsim.flower.pulls import Pulls
 from fedsim.flower.remote_tasks import RemoteRun
@@ -105,10 +106,22 @@ class SiteEvaluation(Evaluation):
     @override
     def evaluate_end(self) -> None:
         if self.is_at_sites:
-            self.sim.reconnect()
+            self._ask_required()
+        super().evaluate_end()
+
+    def _ask_required(self) -> None:
+        """Let the nodes evaluate the final model. If required sites fail, wait for them as in an outage."""
+        sim, required = self.sim, self.sim.attendance.required
+        for _ in range(FIRST_FAILURES):
+            sim.reconnect()
             logger.info("the nodes evaluate the final model")
             self._ask_all()
-        super().evaluate_end()
+            failed = (self.query.asked - self.query.replied) & sim.pool.nodes.keys()
+            if required == 1 or len(sim.pool.nodes) - len(failed) >= required:
+                return
+            self.query.asked -= failed
+            sim.pool.failing |= failed
+        raise PoolLostError(f"the final evaluation keeps failing at {named_clients(sorted(failed))}")
 
     def _ask_if_due(self, round: int) -> None:
         sim = self.sim

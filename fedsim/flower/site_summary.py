@@ -38,7 +38,7 @@ class SiteSummary(Account):
         for line in findings:
             logger.warning("client %d: %s", client, line)
         if unchecked and unchecked != site.unchecked:
-            log = logger.warning if unchecked == UNCHECKED["older"] else logger.info
+            log = logger.info if unchecked == UNCHECKED["loader"] else logger.warning
             log("the data of client %d are unchecked: %s", client, unchecked)
         earlier = site.findings if site.updates else []  # a mended file does not mend the model
         site.findings, site.unchecked = list(dict.fromkeys([*earlier, *findings])), unchecked

@@ -60,6 +60,8 @@ def _of_test_rows_and_sites(run: Run) -> Iterator[str]:
         yield (
             f"no site has evaluated, and the server's metrics are {IF_NOT_TRAINED}" if asks_sites else NO_SITE_EVALUATES
         )
+    elif may_train_on_test_set(run) and not run.finished:  # it has no table by site yet
+        yield f"the metrics on the server's test set are {IF_NOT_TRAINED}"
 
 
 def within_sites(runs: Sequence[Run], metric: str) -> float | None:

@@ -235,6 +235,9 @@ def site_results(comparison: Comparison, order: Sequence[str]) -> SiteResults | 
                 _add_results(trained, own, metric, *place)
             if metric in (sites := run.sites):
                 _add_results(others, sites[(sites["client"] < 0) & (sites["test_samples"] > 0)], metric, *place)
+    for site in trained.values() if any(map(is_evaluated_at_sites, all_runs)) else ():  # an absent site has counted 0
+        site.samples = list(filter(None, site.samples)) or site.samples
+        site.sizes = {fold: [each for each in sizes if each[0]] or sizes for fold, sizes in site.sizes.items()}
     held_out = [site for name, site in others.items() if name not in trained]
     labels = [label for label in complete if any(label in site.scores for site in (*trained.values(), *held_out))]
     if not labels:

@@ -145,7 +145,8 @@ def _like_a_constant(results: SiteResults, labels: Sequence[str]) -> Iterator[st
     everywhere, places = [], []
     for label in labels:
         mean, sites = results.over_constant(label)
-        if mean.value <= 0 or mean.low <= 0:
+        # Real sites send no jackknife, so their interval is too wide to say anything.
+        if mean.value <= 0 or (mean.low <= 0 and label not in results.deployed):
             everywhere.append(label)
         if sites and mean.value > 0:
             places.append(f"{_name(label)} at {_sites(sites)}")

@@ -387,6 +387,9 @@ def _site_parts(sites: list[SiteRecord]) -> Iterator[str]:
     if any(updates):
         is_short = len(sites) <= MOST_SITES
         yield f"updates by site {'/'.join(map(str, updates)) if is_short else f'{min(updates)} to {max(updates)}'}"
+    if never := [each.client for each in absent if not (each.updates or each.evaluated)]:
+        yield f"{named_clients(never)} did not take part"
+        absent = [each for each in absent if each.client not in never]
     if len(absent) > MOST_SITES:
         yield f"{len(absent)} sites absent for up to {format_seconds(max(each.absent_seconds for each in absent))}"
     else:

@@ -126,10 +126,15 @@ def test_a_run_does_not_start_without_the_required_sites(tmp_path):
     assert deployed(grid).clients.applied.tolist() == [2, 2, 2]
 
 
-def test_the_final_evaluation_waits_for_the_required_sites(tmp_path):
+@pytest.mark.parametrize(("how", "back"), [("node", 50), ("file", 50), ("file", 600)])
+def test_the_final_evaluation_waits_for_the_required_sites(tmp_path, how, back):
     words = "rounds=1", "local.steps=1", "problem.client_test=0.3"
     grid = sites_grid(tmp_path, *words, speeds=(1, 1, 9), min_sites=3, **PATIENT)
-    away(grid, [0], 5, 50)
+    away(grid, [0], 5, back, how)
+    if back > PATIENT["outage_seconds"]:
+        with pytest.raises(fedsim.SimulationError, match="saved"):
+            deployed(grid)
+        prepare_resume(grid)
     assert deployed(grid).summary["metrics"]["evaluated_sites"] == 3
 
 

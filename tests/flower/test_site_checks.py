@@ -121,3 +121,8 @@ def test_the_clinics_of_the_hospital_guide_have_no_finding_and_a_table_by_site(t
     assert sites.frame.value.tolist() == run.clients["auc" if part == "test" else "val_auc"].tolist()
     assert f"own {part} rows" in sites.tables[0].heading
     assert "fold" not in str(sites.tables[0])
+
+
+def test_an_empty_column_is_a_finding(tmp_path):
+    run = deployed(grid_with(tmp_path, table_of(2).assign(u=np.nan), "rounds=1"))
+    assert run.summary["sites"][2]["findings"] == ["all values in column u are missing, and are filled in"]

@@ -14,6 +14,7 @@ from torch import Tensor
 from fedsim.core.checks import check_choice, plain_name
 from fedsim.core.errors import ConfigError
 from fedsim.data.encoding import SCALINGS, Encoding, fit_and_scale, fit_moments, shaped_inputs
+from fedsim.data.findings import Misfit
 from fedsim.data.summary import counted, listed, shown
 from fedsim.data.tables.codes import unify_codes
 from fedsim.data.tables.features import (
@@ -242,6 +243,8 @@ class Conversion:
             for each in (each for each in features if each.fill is not None):
                 is_gap = np.isnan(numbers_with_gaps(table, each, markers))
                 filled[each.name] = filled.get(each.name, 0) + int(is_gap.sum())
+                if is_gap.all():
+                    table.misfits.append(Misfit("blank", each.name, f"column {shown(each.name)} has no value"))
         if names := [f"{shown(name)} ({count:,})" for name, count in filled.items() if count]:
             value = "0" if self.roles.fill == "zero" else f"the {self.roles.fill or 'saved value'} of the training rows"
             tables[0].notes.append(f"missing values filled with {value}: {listed(names, 20)}")
