@@ -177,7 +177,9 @@ def main(
                 replace(each, metric=metric or each.metric, targets=()) for each in listed_cases(directories, labels)
             ]
             if cases:
-                return case_curves(cases, [kind.x], given, case_looks(cases, given), width)
+                stated: Any = {key: each for key, each in cases[0].figure.items() if key == "band"} | dict(given)
+                _check_options(name, stated)
+                return case_curves(cases, [kind.x], stated, case_looks(cases, given), width)
         groups = relabelled(as_groups(directories, unfinished=not kind.needs_clients), labels)
         return draw(name, groups, metric=metric, width=width, **given)
 

@@ -150,6 +150,9 @@ def draw_curves(
             line.set_transform(ax.get_yaxis_transform())  # x is a share of the width of the axes
             positions.append(np.full(2, math.nan))
         means.append(_draw_group(ax, line, points, by_run, band, geometric, opacity))
+        if band == "std" and len(by_run) > 1 and "accuracy" in metric:  # the axis of an accuracy has little margin
+            means.append(np.minimum(mean_and_band(by_run, band, geometric)[2], max(1.0, by_run.max())))
+            positions.append(positions[-1])
     ax.margins(x=0.01)
     ax.autoscale_view()
     is_linear = scale == ax.get_xscale() == "linear" and not options.get("xlim") and not options.get("ylim")
@@ -235,6 +238,7 @@ def _draw_group(
         line.set_marker("o")
     ax.add_line(line)
     shared: dict[str, Any] = {"color": line.get_color(), "transform": line.get_transform()}
+    shared["label"] = "_nolegend_"  # so that ax.legend(["A", "B"]) names the means
     step: Literal["post"] | None = "post" if line.get_drawstyle() == "steps-post" else None
     if len(by_run) > 1 and band == "seeds":
         for values in by_run:

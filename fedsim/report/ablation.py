@@ -107,7 +107,7 @@ def brief_ablation(found: Sequence[Ablation]) -> Wordings:
     if affected:
         short = f"{setting} has a significant effect for {_names(list(dict.fromkeys(affected)))}{where}."
     elif any(each.ranking.is_tested for each in own):
-        short = f"{setting} has no significant effect."
+        short = f"With these seeds, the effect of {setting} is not significant."
     else:
         short = f"The effect of {setting} could not be tested."
     return [" ".join(ablation_verdict(own)), short] if affected else [short]

@@ -121,7 +121,7 @@ def main(
         if is_study and not best:
             drawn = study_figure(report, report._with_stated(drawn))
         message = _write(report, folder, html, format == "latex" and not usual, overwrite, drawn)
-        message = table_files(folder) if usual else message
+        message = table_files(folder) if usual else message + older_table(folder)
     # With the formats for other programs, standard output contains only the tables.
     print(printable(message), file=sys.stdout if format in (None, "rich") else sys.stderr)
     return 0
@@ -147,6 +147,11 @@ def show_table(table: ResultsTable, format: str | None, folder: Path | None, ove
 def table_files(folder: Path) -> str:
     """Return the line that names the files of :func:`show_table`."""
     return f"table: {folder / STD_FILES['latex']} (also .md, .csv)"
+
+
+def older_table(folder: Path) -> str:
+    """Return the end of the line of files, if the folder has a table of :func:`show_table` from an earlier command."""
+    return f"; add --table to update {STD_FILES['latex']}" * is_output(folder, STD_FILES["latex"])
 
 
 def _write(report: Report, folder: Path, html: bool, latex: bool, overwrite: bool, drawn: dict[str, Any]) -> str:

@@ -473,7 +473,18 @@ def unequal_conditions(groups: Groups) -> list[str]:
     sizes = {str(rule["batch_size"] or "all examples") for rule in rules if "batch_size" in rule}
     if len(sizes) > 1 and not _is_swept(groups, "local.batch_size"):
         lines.append(f"groups differ in batch size ({', '.join(sorted(sizes))}); give all the same local.batch_size")
-    examples_per_update = {}
+    # Methods are compared within the columns of a table.
+    keys = ["data._target_", *(key for key in ("local.steps", "local.epochs") if _is_swept(groups, key))]
+    keys = keys if len(set(map(strategy_name, firsts))) > 1 else keys[:1]  # one method is ranked by these settings
+    columns: dict[str, dict[str, Sequence[Run]]] = defaultdict(dict)
+    for label, runs in groups.items():
+        columns[str([runs[0].setting(key) for key in keys])][label] = runs
+    return lines + next(filter(None, map(_unequal_work, columns.values())), [])
+
+
+def _unequal_work(groups: Groups) -> list[str]:
+    """Return a warning if groups differ in local work that their budget does not charge for."""
+    examples_per_update, lines = {}, []
     for label, runs in groups.items():
         samples, updates = (sum(run.totals.get(name, 0) for run in runs) for name in ("samples", "updates"))
         examples_per_update[label] = samples / updates if updates else 0.0

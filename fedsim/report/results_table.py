@@ -144,7 +144,9 @@ def results_table(
     rows = [[Cell(method), *(cells.get((method, title), Cell(NONE)) for title in titles)] for method in methods]
     caption = _caption(outcomes, value, counts) + f" {_BOLD} method." * any(each.cell.mark for each in entries)
     caption += f" The cells also differ in {', '.join(hidden)}." * bool(hidden)
-    table = PaperTable("std", caption, ["Method", *titles], {"": rows}, headings.get(setting, setting))
+    case = outcomes[0].case
+    stated = setting.removesuffix(case.setting) + (case.setting_label or case.setting)
+    table = PaperTable("std", caption, ["Method", *titles], {"": rows}, headings.get(setting, stated))
     return ResultsTable(entries, table, warnings, study_name(each.comparison.groups for each in outcomes))
 
 

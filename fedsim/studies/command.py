@@ -26,7 +26,7 @@ from fedsim.core.shell import override
 from fedsim.pool.job import planning_for_cluster
 from fedsim.report import printable
 from fedsim.report.base import FORMATS, TABLE_FILE
-from fedsim.report.command import show_table, table_files
+from fedsim.report.command import older_table, show_table, table_files
 from fedsim.studies.classes import with_classes
 from fedsim.studies.cluster import ClusterLaunch
 from fedsim.studies.file import read_study
@@ -155,6 +155,7 @@ def main(study: str, overrides: Sequence[str], format: str | None = None, table:
     result.report.print(format)
     figure = "report_sites.png" if study == "sites" and result.report.sites else "report.png"
     files = f"report: {result.path / 'report.md'} (also {figure}, {TABLE_FILE}, {CHOSEN_FILE})"
+    files += older_table(result.path)
     page = [f"page: {result.path / 'report.html'}"] if options.get("html") else []
     notes = result.report.notes if format or options.get("verbose") else ()
     print(printable("\n".join([*notes, *page, files])), file=messages)

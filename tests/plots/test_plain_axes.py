@@ -7,6 +7,7 @@ import io
 import numpy as np
 import pytest
 from matplotlib.figure import Figure
+from support.sites import site_table
 from support.written_runs import write_run
 
 import fedsim
@@ -14,6 +15,7 @@ from fedsim import plots
 from fedsim.data import Dataset
 from fedsim.problems.models import Logistic
 from fedsim.report import make_report
+from fedsim.report.figures import cost_figure, vary_figure
 from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
@@ -48,7 +50,31 @@ def drawn(name, groups, ax):
 @pytest.mark.parametrize("is_own", [True, False])
 @pytest.mark.parametrize("name", [*plots.FIGURES, "ratios", "report"])
 def test_the_next_calls_work_on_every_figure(groups, name, is_own):
-    ax = drawn(name, groups, Figure().subplots() if is_own else None)
+    check_next_calls(drawn(name, groups, Figure().subplots() if is_own else None), name)
+
+
+@pytest.mark.slow
+def test_the_next_calls_work_on_the_figures_of_an_ablation_and_of_sites(tmp_path):
+    for site in range(3):
+        site_table(site).to_csv(tmp_path / f"{site}.csv", index=False)
+    settings = {"data": "table", "data.path": f"{tmp_path}/*.csv", "data.client": "file", "partition": "natural"}
+    settings |= {"model": "logistic", "clients": 3, "cohort": 3}
+    study = {"settings": settings, "budget": {"rounds": 2}, "seeds": [0, 1], "vary": {"local.lr": [0.01, 0.1]}}
+    report = fedsim.compare(study | {"methods": {"A": {"strategy": "fedavg"}}}, out=tmp_path / "out", jobs=1).report
+    of_sites = next(iter(report.reports.values())).sites.figure()
+    for figure in (vary_figure(report._outcomes), cost_figure(report._outcomes), of_sites):
+        check_next_calls(figure.axes[0], "")
+        assert figure.axes[0].get_legend()
+
+
+def test_a_list_of_labels_names_the_means_and_a_deviation_is_in_view(tmp_path):
+    runs = [write_run(tmp_path / str(seed), seed=seed, table={"accuracy": [0.1, 0.3 + seed / 5]}) for seed in range(2)]
+    ax = plots.metric_against_time({"a": runs, "b": runs}, Figure().subplots(), band="std")
+    assert [each.get_color() for each in ax.legend(["A", "B"]).get_lines()] == [each.get_color() for each in ax.lines]
+    assert ax.get_ylim()[1] > 0.4 + np.std([0.3, 0.5], ddof=1)
+
+
+def check_next_calls(ax, name):
     figure = ax.figure
     parts = [*figure.findobj(include_self=False), ax.xaxis.get_major_locator(), ax.yaxis.get_major_locator()]
     assert all(type(each).__module__.startswith("matplotlib.") for each in parts)

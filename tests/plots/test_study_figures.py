@@ -35,6 +35,7 @@ def test_a_varied_setting_has_the_users_label_and_deviations(tmp_path):
     report = make_report(tmp_path)
     assert result.figure().axes[0].get_title() == report.figure().axes[0].get_title() == r"\$1 or \$2 = 0.01"
     assert report.figure(labels={"local.lr": r"$\eta$"}).axes[0].get_title() == r"$\eta$ = 0.01"
+    assert report.table().frame.columns.names[1] == "$1 or $2"
     bars = vary_figure(report._outcomes, None, {"band": "std"}).axes[0].collections[0].get_segments()
     deviations = fedsim.load(tmp_path).table.groupby("local.lr")["late_accuracy"].std()
     assert [(high - low) / 2 for (_, low), (_, high) in bars] == pytest.approx(list(deviations))

@@ -15,6 +15,8 @@ from fedsim.runs.results import Run
 MAXIMUM_NAMED = 3
 """Maximum number of groups that a warning names."""
 
+_EVEN_IF_MISSING = ("fedsim", "python", "machine", "code", *GPU_KEYS, "fused_attention")
+
 
 def named_groups(labels: Sequence[str]) -> str:
     """Return the beginning of a warning about some groups, such as ``groups fedavg; fedbuff``."""
@@ -116,7 +118,8 @@ def _differences(origins: Sequence[Mapping[str, Any]]) -> dict[str, str]:
     """Return a text such as ``torch (2.12.0, 2.13.0)`` for each entry that has several values, by name."""
     texts = {}
     for name in dict.fromkeys(name for origin in origins for name in origin):
-        values = sorted({str(origin.get(name)) for origin in origins})
+        # A run records only the libraries that it has used, but the lack of a GPU is a difference.
+        values = sorted({str(each.get(name)) for each in origins if name in each or name in _EVEN_IF_MISSING})
         if len(values) > 1:
             texts[name] = f"{name} ({', '.join(values)})"
     return texts
