@@ -81,3 +81,12 @@ def test_a_sweep_of_the_weighting_is_no_unfair_comparison(tmp_path, other):
     for weighting, strategy in (("samples", FEDAVG), ("uniform", other)):
         _runs(tmp_path / weighting, [0.8], strategy=strategy | {"weighting": weighting})
     assert any("weight clients" in line for line in make_report(tmp_path).warnings) == (other is FEDBUFF)
+
+
+def test_a_library_that_only_some_runs_have_used_is_no_difference(tmp_path):
+    def warnings(name, *versions):
+        runs = [write_run(tmp_path / f"{name}{at}", seed=at, manifest={"versions": x}) for at, x in enumerate(versions)]
+        return str(make_report(runs).warnings)
+
+    assert "scikit-learn" not in warnings("a", {"scikit-learn": "1.9"}, {})
+    assert "scikit-learn (1.8, 1.9)" in warnings("b", {"scikit-learn": "1.9"}, {}, {"scikit-learn": "1.8"})
