@@ -149,7 +149,7 @@ def test_apps_that_evaluate_only_at_the_clients_are_compared_by_that_metric(tmp_
 def test_the_example_in_the_manual_shows_that_fedbuff_is_faster(capsys) -> None:
     code, _ = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/flower-strategies.md").read_text(), re.S)
     exec(compile(code, "flower-strategies", "exec"), {"__name__": "docs"})
-    found = re.findall(r"at ([\d.]+) s of virtual time.* loss ([\d.]+)", capsys.readouterr().out)
+    found = re.findall(r" ([\d.]+) s of virtual time.* loss ([\d.]+)", capsys.readouterr().out)
     synchronous, buffered = np.array(found, dtype=float)
     assert synchronous[1] == pytest.approx(0.8**5, abs=1e-4)
     assert (buffered < synchronous).all()
