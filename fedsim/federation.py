@@ -418,7 +418,7 @@ class Federation(ABC):
 
     @property
     def _has_large_model(self) -> bool:
-        """Whether the three methods below may be used; see :mod:`fedsim.simulation.large_models`."""
+        """Whether the methods below may be used; see :mod:`fedsim.simulation.large_models`."""
         return False
 
     def _dispatch_without_copy(self, clients: NDArray[np.int64], models: Tensor) -> None:
@@ -431,6 +431,12 @@ class Federation(ABC):
 
     def _exchange_in_place(self, vectors: Tensor, mixing_matrix: Tensor, keep_variance: bool) -> None:
         """Start a gossip step as :meth:`exchange` does, whose result may overwrite ``vectors``."""
+        self.exchange(vectors, mixing_matrix, keep_variance=keep_variance)
+
+    def _fedsim_exchange_online(
+        self, vectors: Tensor, peers: NDArray[np.int64], mixing_matrix: Tensor, keep_variance: bool, in_place: bool
+    ) -> None:
+        """Start a gossip step that skips offline peers. Its vectors are those of ``peers``, and so are its results."""
         self.exchange(vectors, mixing_matrix, keep_variance=keep_variance)
 
     # ---- everything else ---------------------------------------------------------------------------

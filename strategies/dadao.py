@@ -98,8 +98,9 @@ class DADAO(Peers):
         communication: float = 1.0,
         interval: float = 1.0,
         weighting: str = "uniform",
+        eval_peers: str = "always",
     ) -> None:
-        super().__init__(Gradient(), topology, weighting)
+        super().__init__(Gradient(), topology, weighting, eval_peers=eval_peers)
         self.strong_convexity = check_number("strong_convexity", strong_convexity, above=0)
         self.smoothness = check_number("smoothness", smoothness, minimum=self.strong_convexity)
         self.communication = check_number("communication", communication, above=0)

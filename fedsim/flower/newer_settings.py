@@ -35,6 +35,8 @@ ADDED = {
     "partition.seed": AddedSetting("0.6.0", None),
     "problem.channels_last": AddedSetting("0.6.0", False),
     "schedule.milestones": AddedSetting("0.6.0", None),
+    "strategy.eval_peers": AddedSetting("0.7.0", "always"),
+    "strategy.mix_online_only": AddedSetting("0.7.0", False),
     "topology.rows": AddedSetting("0.6.0", None),
 }
 """The settings since 0.5.0, except in ``learner.SERVER_GROUPS``. ``test_older_nodes.py`` fails if one is missing."""

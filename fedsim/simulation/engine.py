@@ -426,6 +426,12 @@ class Simulation(AccountedRun):
         self.links.exchange(vectors, mixing_matrix, None, keep_variance, in_place=True)
 
     @override
+    def _fedsim_exchange_online(
+        self, vectors: Tensor, peers: NDArray[np.int64], mixing_matrix: Tensor, keep_variance: bool, in_place: bool
+    ) -> None:
+        self.links.exchange(vectors, mixing_matrix, None, keep_variance, in_place, peers)
+
+    @override
     def state(self, client: int, name: str) -> Tensor:
         return self.tasks.client_states.copy(client, name)
 

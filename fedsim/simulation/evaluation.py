@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 import math
 import reprlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from numbers import Real
@@ -28,7 +28,7 @@ from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import to_ns
 from fedsim.core.log import METRIC_COLUMNS, PERSONAL, Log
 from fedsim.core.randomness import needs_seeding, seeded
-from fedsim.core.vectors import column_blocks
+from fedsim.core.vectors import ALIGNED, column_blocks, same_bits
 from fedsim.problems import Problem
 from fedsim.problems.architectures import architectures_of, each_model
 from fedsim.simulation import divergence
@@ -162,13 +162,16 @@ class Evaluation:
             self._evaluate(include_clients)
             self.finish_deferred()
         metrics, columns = dict(self.latest), self._client_columns()
-        if not columns:
-            return
-        if include_clients and self._clients_evaluated_at != moment:
-            _add_metrics(metrics, client_summary(columns, self.sim.problem), "the clients")
-            self._clients_evaluated_at = moment
-        _add_new(metrics, personal_summary(columns, self.sim.problem))
-        if len(metrics) > len(self.latest):  # the last row lacks the held-out examples of clients
+        if at_end := self.sim.strategy._fedsim_views_at_end():
+            views = {name: view for name, view in self.sim.strategy.views(self.sim).items() if name in at_end}
+            with self._seeded():
+                _add_new(metrics, _view_metrics(self.sim, views, self._client_columns))
+        if columns:
+            if include_clients and self._clients_evaluated_at != moment:
+                _add_metrics(metrics, client_summary(columns, self.sim.problem), "the clients")
+                self._clients_evaluated_at = moment
+            _add_new(metrics, personal_summary(columns, self.sim.problem))
+        if len(metrics) > len(self.latest):  # the last row lacks what is only measured at the end
             self.log.pop()
             self.add_row(self.progress(), metrics)
 
@@ -348,6 +351,7 @@ class Evaluation:
         ):
             name = type(sim.strategy).__name__
             raise SimulationError(f"{name}.views() must return a dict of models, tensors [{size}] or [k, {size}]")
+        views = {name: view for name, view in views.items() if name not in sim.strategy._fedsim_views_at_end()}
         self._evaluated_at, key = self._moment(), self._views_key(views)
         self._keep_global(views)
         other_metrics = sim.channel.metrics()
@@ -481,7 +485,7 @@ def _view_metrics(sim: RunState, views: Mapping[str, Tensor], of_clients: Callab
         elif architectures_of(problem):
             view_metrics = _own_architecture_metrics(sim, view, vectors)
         else:
-            rows = [_model_metrics(problem, each) for each in vectors]
+            rows = list(_metrics_of_rows(problem, vectors))
             view_metrics = column_summary({name: np.array([row[name] for row in rows]) for name in rows[0]}, problem)
         if view != "global":
             view_metrics = {f"{view}_{name}": value for name, value in view_metrics.items()}
@@ -489,6 +493,16 @@ def _view_metrics(sim: RunState, views: Mapping[str, Tensor], of_clients: Callab
             view_metrics["consensus" if view == "nodes" else f"{view}_consensus"] = _consensus_of(sim, vectors)
         _add_metrics(metrics, view_metrics, f"the view '{view}'")
     return metrics
+
+
+def _metrics_of_rows(problem: Problem, vectors: Tensor) -> Iterator[dict[str, float]]:
+    """Yield the metrics of each row. Equal rows, as at the start, share them unless an evaluation may draw numbers."""
+    may_draw, latest = needs_seeding(*problem.computing_objects()), dict[int, tuple[Tensor, dict[str, float]]]()
+    for row in vectors:
+        alignment = row.data_ptr() % ALIGNED  # it can change the last bits
+        if may_draw or alignment not in latest or not same_bits(row, latest[alignment][0]):
+            latest[alignment] = row, _model_metrics(problem, row)
+        yield latest[alignment][1]
 
 
 def _rows_of_clients(sim: RunState, vectors: Tensor) -> NDArray[np.int64]:

@@ -14,6 +14,7 @@ The strategy does not get them. The downloads and uploads of tasks are handled i
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -122,15 +123,18 @@ class Links:
         return not self.sim.channel.compression.active and rounds_all_columns_alike(ring, self.sim.layout.dtype)
 
     def exchange(
-        self, vectors: Tensor, mixing_matrix: Tensor, tag: Any, keep_variance: bool, in_place: bool = False
-    ) -> None:
+        self, vectors: Tensor, mixing_matrix: Tensor, tag: Any, keep_variance: bool, in_place: bool = False,
+        peers: NDArray[np.int64] | None = None,
+    ) -> None:  # fmt: skip
         """Start a gossip step; see :meth:`fedsim.Federation.exchange`. Clients that are offline keep their vectors.
 
-        With ``in_place``, the result may overwrite ``vectors``.
+        With ``in_place``, the result may overwrite ``vectors``. With ``peers``, which are sorted and include all that
+        are online, vectors and result have only their rows, and only the rows of online peers are computed.
         """
         sim = self.sim
         count, size, mixing_matrix = sim.clients, sim.layout.size, torch.as_tensor(mixing_matrix)
-        if tuple(vectors.shape) != (count, size) or tuple(mixing_matrix.shape) != (count, count):
+        given = count if peers is None else len(peers)
+        if tuple(vectors.shape) != (given, size) or tuple(mixing_matrix.shape) != (count, count):
             raise ValueError(
                 f"exchange needs vectors [{count}, {size}] and a mixing matrix [{count}, {count}], "
                 f"got {tuple(vectors.shape)} and {tuple(mixing_matrix.shape)}"
@@ -145,11 +149,13 @@ class Links:
         # The channel compresses the vectors if compression is on, and then mixes them. Its random numbers depend on the
         # last argument, so they differ between gossip steps.
         vectors = vectors.detach().to(sim.layout.dtype)
-        mixing = partial(mix_with_variance, layout=sim.layout) if keep_variance else mix
+        mixing: Callable[..., Tensor] = partial(mix_with_variance, layout=sim.layout) if keep_variance else mix
+        if peers is not None:
+            mixing = partial(_mix_online, mixing, peers, sim.system.availability.online)
         in_place = in_place and not sim.channel.compression.active  # which mixes copies that it keeps
         mixed = sim.channel.gossip(vectors, partial(mixing, weights, in_place=in_place), sim.queue.now)
         tensors, rows = {"mixed": mixed}, torch.from_numpy(np.unique(sparse.indices()[0].numpy()))
-        if len(rows) < count and not sim.channel.compression.active:
+        if len(rows) < count == given and not sim.channel.compression.active:
             # The other rows are 0. With them, many exchanges between pairs of peers would fill the memory.
             tensors = {"mixed": mixed[rows], "rows": rows}
         nbytes = sim.channel.vector_bytes
@@ -386,6 +392,20 @@ def _add_bytes(total: tuple[int, int], transfer: Transfer, arrived_bytes: NDArra
 
 def _server_bytes(transfer: Transfer, arrived_bytes: NDArray[np.int64]) -> int:
     return int(arrived_bytes.sum()) if SERVER in transfer.src[:1] or SERVER in transfer.dst[:1] else 0
+
+
+def _mix_online(
+    mixing: Callable[..., Tensor], peers: NDArray[np.int64], online: NDArray[np.bool_], weights: Tensor, models: Tensor,
+    in_place: bool,
+) -> Tensor:  # fmt: skip
+    """Return the models of ``peers``, of which ``mixing`` has mixed those that are online among themselves."""
+    ids, rows = (torch.from_numpy(np.flatnonzero(each)) for each in (online, online[peers]))
+    weights = weights.index_select(0, ids).index_select(1, ids)
+    weights = weights.coalesce() if weights.is_sparse else weights
+    if len(rows) == len(models):
+        return mixing(weights, models, in_place=in_place)
+    result = models if in_place else models.clone()
+    return result.index_copy_(0, rows, mixing(weights, models[rows], in_place=in_place)) if len(rows) else result
 
 
 def _without_offline(mixing_matrix: Tensor, online: NDArray[np.bool_]) -> Tensor:

@@ -317,6 +317,10 @@ class Strategy(Overridable, Recorded):
         """
         return fed.updates // fed.cohort
 
+    def _fedsim_views_at_end(self) -> tuple[str, ...]:
+        """Return the names of the :meth:`views` that only the last evaluation includes."""
+        return ()
+
     def views(self, fed: Federation) -> Mapping[str, Tensor]:
         """Return the models to evaluate, by name: vectors ``[d]`` or stacks of vectors ``[k, d]``.
 

@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
 
 from fedsim.aggregation import only_uniform
 from fedsim.client import LocalSGD
-from fedsim.core.checks import check_bool
+from fedsim.core.checks import check_bool, check_choice
 from fedsim.core.errors import ConfigError
 from fedsim.core.shortcuts import Override, ending_override
 from fedsim.federation import Federation, Reply
@@ -42,6 +44,10 @@ class Peers(Strategy):
             so that other values are rejected with this reason.
         keep_variance: scale the weight matrices after each gossip step to the mean variance of those that were mixed.
         own_start: shuffle the numbers in each tensor of the initial model for each peer, so that all start differently.
+        mix_online_only: compute gossip steps only for the peers that are online, which is faster and rounds
+            differently. With a large model, ``models`` then changes in place at the end of a round.
+        eval_peers: when each peer's own model is evaluated: ``always``, together with the mean model, or at the
+            ``end`` of the run.
 
     Attributes:
         models: the clients' models, ``[clients, d]``.
@@ -58,6 +64,9 @@ class Peers(Strategy):
     _fedsim_state = "models replies in_round mixing gossip_steps finished"
     _fedsim_trained: Tensor | None = None
     """``models`` with the updates that have arrived; None if the replies have these, and during the gossip steps."""
+    __members: NDArray[np.int64] | None = None
+    """The peers that have taken part in this round, if the trained and the mixed models have only their rows."""
+    mix_online_only, eval_peers = False, "always"
 
     def __init__(
         self,
@@ -66,6 +75,8 @@ class Peers(Strategy):
         weighting: str = "uniform",
         keep_variance: bool = False,
         own_start: bool = False,
+        mix_online_only: bool = False,
+        eval_peers: str = "always",
     ) -> None:
         super().__init__((local if local is not None else LocalSGD()).replace(uploads="model"))
         self.weighting = only_uniform(weighting, "peers agree on the plain mean of their models")
@@ -74,6 +85,8 @@ class Peers(Strategy):
         self.topology: Topology = Ring() if topology is None else as_topology(topology)
         self.keep_variance = check_bool("keep_variance", keep_variance)
         self.own_start = check_bool("own_start", own_start)
+        self.mix_online_only = check_bool("mix_online_only", mix_online_only)
+        self.eval_peers = check_choice("eval_peers", eval_peers, ("always", "end"))
         self.models: Tensor
         self.replies: list[Reply] = []
         self.in_round = self.mixing = False
@@ -119,7 +132,9 @@ class Peers(Strategy):
     def vectors_per_client(self, fed: Federation) -> float:
         if not _avoids_copies(self, fed):
             return 4  # its model, the trained one, the reply, and the result of a gossip step
-        return 2 if fed._exchanges_in_place() else 3  # the reply is the trained model, and the result may be
+        in_round = 1 if fed._exchanges_in_place() else 2  # the reply is the trained model, and the result may be
+        shares = fed.online_share if _copies_only_members(self, fed) else None
+        return 1 + in_round * (1 if shares is None else float(shares.mean()))
 
     @override
     def start(self, fed: Federation) -> None:
@@ -152,7 +167,8 @@ class Peers(Strategy):
     def on_reply(self, fed: Federation, reply: Reply) -> None:
         self.replies.append(reply)
         if self._fedsim_trained is not None:
-            self._fedsim_trained[reply.client] = reply.payload.pop("model")
+            row = reply.client if self.__members is None else int(self.__members.searchsorted(reply.client))
+            self._fedsim_trained[row] = reply.payload.pop("model")
 
     @override
     def on_exchange(self, fed: Federation, vectors: Tensor, tag: Any) -> None:
@@ -170,7 +186,10 @@ class Peers(Strategy):
             fed.dispatch(clients, start=self.models[clients], transfer=False)
             return
         fed._dispatch_without_copy(clients, self.models)
-        if not self.redefines(Peers, "schedule"):  # another schedule reads the replies
+        if _copies_only_members(self, fed) and not fed.online.all():
+            self.__members = np.flatnonzero(fed.online)
+            self._fedsim_trained = self.models.index_select(0, torch.from_numpy(self.__members))
+        elif not self.redefines(Peers, "schedule"):  # another schedule reads the replies
             self._fedsim_trained = self.models.clone()
 
     def mix(self, fed: Federation, models: Tensor) -> None:
@@ -192,14 +211,29 @@ class Peers(Strategy):
 
     def exchange(self, fed: Federation, models: Tensor, mixing_matrix: Tensor) -> None:
         """Start a gossip step with a mixing matrix ``[clients, clients]``."""
-        if _avoids_copies(self, fed) and models is not self.models:  # evaluations read these during the round
+        in_place = _avoids_copies(self, fed) and models is not self.models  # evaluations read these during the round
+        if self.mix_online_only:
+            models = self.__with_online_peers(fed, models)
+            peers = np.arange(fed.clients) if self.__members is None else self.__members
+            fed._fedsim_exchange_online(models, peers, mixing_matrix, self.keep_variance, in_place)
+        elif in_place:
             fed._exchange_in_place(models, mixing_matrix, self.keep_variance)
         else:
             fed.exchange(models, mixing_matrix, keep_variance=self.keep_variance)
         self.mixing = True
 
+    def __with_online_peers(self, fed: Federation, models: Tensor) -> Tensor:
+        """Return the models of this round's members, after the peers that have come online have joined them."""
+        if self.__members is None or fed.online[self.__members].sum() == fed.online.sum():
+            return models
+        rows = dict(zip(self.__members.tolist(), models, strict=True))
+        self.__members = np.union1d(self.__members, np.flatnonzero(fed.online))
+        return torch.stack([rows.get(peer, self.models[peer]) for peer in self.__members.tolist()])
+
     def complete(self, fed: Federation, models: Tensor) -> None:
         """End the round. ``models [clients, d]`` become the clients' models; an override may pass other ones."""
+        if self.__members is not None:
+            models, self.__members = self.models.index_copy_(0, torch.from_numpy(self.__members), models), None
         self.models = models
         self.in_round = False
         self.finished += 1
@@ -214,6 +248,10 @@ class Peers(Strategy):
     def views(self, fed: Federation) -> Mapping[str, Tensor]:
         return {"global": fed.model, "nodes": self.models}
 
+    @override
+    def _fedsim_views_at_end(self) -> tuple[str, ...]:
+        return ("nodes",) if self.eval_peers == "end" else ()
+
 
 def override_in_round(strategy: Peers) -> Override | None:
     """Return a user's method that is called during a round; None without any."""
@@ -222,3 +260,8 @@ def override_in_round(strategy: Peers) -> Override | None:
 
 def _avoids_copies(strategy: Peers, fed: Federation) -> bool:
     return fed._has_large_model and override_in_round(strategy) is None
+
+
+def _copies_only_members(strategy: Peers, fed: Federation) -> bool:
+    """Return whether a round needs no copy of the offline peers' models."""
+    return strategy.mix_online_only and not strategy.redefines(Peers, "schedule") and _avoids_copies(strategy, fed)

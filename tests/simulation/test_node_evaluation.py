@@ -123,3 +123,29 @@ def test_a_client_whose_model_has_diverged_is_not_left_out_of_the_mean():
     assert last.client_loss == pytest.approx(run.clients.loss.mean(), rel=1e-12)
     counted = run.clients.accuracy.where(run.clients.index != 2, run.clients.own_accuracy).dropna()
     assert last.own_client_accuracy == pytest.approx(counted.mean(), rel=1e-12)
+
+
+def peers(eval_peers, rounds=3, **more):
+    method = DFedAvg(fedsim.LocalSGD(steps=2), eval_peers=eval_peers)
+    return fedsim.simulate(method, fedsim.Quadratic(), clients=40, stop=fedsim.Stop(rounds=rounds), **more)
+
+
+@pytest.mark.parametrize("spacing", [{}, {"eval_every": 2}, {"eval_seconds": 0.5}])
+def test_peers_may_be_evaluated_only_at_the_end(spacing):
+    always, at_end = peers("always", **spacing).metrics, peers("end", **spacing).metrics
+    of_peers = [name for name in always if name.startswith("nodes_") or name == "consensus"]
+    always.loc[always.index[:-1], of_peers] = float("nan")
+    assert len(of_peers) > 1
+    assert at_end[list(always)].equals(always)
+
+
+def test_a_longer_run_evaluates_the_peers_at_its_new_end(tmp_path):
+    peers("end", rounds=2, out=tmp_path / "run", checkpoint=fedsim.CheckpointSchedule(keep_final=True))
+    assert peers("end", out=tmp_path / "run", resume=True).metrics.equals(peers("end").metrics)
+
+
+def test_equal_peers_are_not_all_evaluated(monkeypatch):
+    calls, evaluate = [], fedsim.Quadratic.evaluate
+    monkeypatch.setattr(fedsim.Quadratic, "evaluate", lambda self, x: calls.append(x) or evaluate(self, x))
+    peers("always", rounds=1)
+    assert 40 < len(calls) < 60

@@ -242,3 +242,62 @@ def test_blocks_of_columns_have_the_bits_of_the_whole_stack(peers: int, size: in
         assert topology.mix(matrix, models.clone(), in_place=True).equal(topology.mix(matrix, models))
     mean = models.double().mean(dim=0)
     assert consensus(models) == float(sum((each - mean).square().sum() for each in models) / peers)
+
+
+# ---- rounds that skip offline peers --------------------------------------------------------------------
+
+PARTIAL = {
+    "full": lambda **own: (DFedAvg(LOCAL, topology.Full(), gossip=3, **own), {}),
+    "pull": lambda **own: (DFedAvg(LOCAL, topology.Pull(2), **own), {}),
+    "merge": lambda **own: (DFedAvg(LOCAL, merge_from=2, **own), {"buffers": "local"}),
+    "variance": lambda **own: (DFedAvg(LOCAL, gossip=2, keep_variance=True, own_start=True, **own), {}),
+    "dpsgd": lambda **own: (DPSGD(LOCAL, **own), {"buffers": "local"}),
+    "subclass": lambda **own: (KeepsTrained(LOCAL, **own), {}),
+}
+
+
+def partial_run(name, mix_online_only=True, **more):
+    """Peers come and go between the gossip steps of a round, and evaluations fall into rounds."""
+    strategy, own = PARTIAL[name](mix_online_only=mix_online_only)
+    system = fedsim.System(availability=Bernoulli(0.6, slot=0.1), network=LognormalNetwork())
+    return simulate(strategy, system=system, eval_seconds=0.3, stop=fedsim.Stop(rounds=5), **own, **more)
+
+
+@pytest.mark.parametrize("name", PARTIAL)
+def test_skipping_offline_peers_changes_only_the_rounding(name, enlarge):
+    whole, skipping = partial_run(name, False), partial_run(name)
+    assert skipping.links.equals(whole.links)
+    assert skipping.metrics["consensus"].max() > 0
+    for metric in ("loss", "nodes_loss", "consensus"):
+        assert list(skipping.metrics[metric]) == pytest.approx(list(whole.metrics[metric]), rel=1e-4)
+    enlarge()
+    assert outcome(partial_run(name)) == outcome(skipping)
+
+
+def test_skipping_changes_no_bit_if_all_peers_are_online(enlarge):
+    enlarge()
+    assert outcome(simulate(DFedAvg(LOCAL, gossip=3, mix_online_only=True))) == outcome(RUNS["ring"]())
+    compressed = simulate(DFedAvg(LOCAL, gossip=2, mix_online_only=True), "local", compression=TopK(share=0.3))
+    assert outcome(compressed) == outcome(RUNS["compressed"]())
+
+
+@pytest.mark.parametrize("mixing", [False, True])
+def test_a_round_that_skips_offline_peers_resumes(mixing, enlarge, tmp_path):
+    def is_due(sim):
+        return sim.round >= 1 and (sim.strategy.mixing if mixing else bool(sim.strategy.replies and sim.in_flight))
+
+    expected = outcome(partial_run("full"))
+    enlarge()
+    assert outcome(interrupted(lambda **more: partial_run("full", **more), tmp_path / "run", is_due)) == expected
+
+
+def test_offline_peers_are_not_copied(enlarge):
+    enlarge()
+    system, estimates = fedsim.System(availability=Bernoulli(0.1, slot="round")), []
+    with PeakBytes() as memory:
+        fedsim.simulate(
+            DFedAvg(LOCAL, topology.Full(), mix_online_only=True), Flat(), system=system, stop=fedsim.Stop(rounds=2),
+            clients=100, eval_every=0, observer=lambda sim: estimates.append(sim.strategy.vectors_per_client(sim)),
+        )  # fmt: skip
+    assert estimates[0] == pytest.approx(memory.peak / (100 * 16_000 * 4), rel=0.25)
+    assert estimates[0] < 1.4

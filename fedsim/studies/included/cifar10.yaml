@@ -50,6 +50,8 @@ methods:
   DFedSAM-MGS:
     strategy: dfedsam_mgs
     topology: full  # ours: in a sparse graph, few of the drawn peers would be neighbours
+    strategy.mix_online_only: true  # ours: faster, and only the rounding differs
+    strategy.eval_peers: end  # ours: the curve is that of the mean model
   AFA-CD:
     strategy: afa_cd
     strategy.server_lr: 1  # ours: it does not decay; FedAvg's step corresponds to 5 at first, and to 0.7 at the end
