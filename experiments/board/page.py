@@ -9,12 +9,22 @@ from pathlib import Path
 
 import yaml
 
-from experiments.board.results import BoardStudy
-from experiments.board.verdicts import Claim, verdict
+from experiments.board.results import BoardStudy, TimedStudy
+from experiments.board.verdicts import Claim, ratio_verdict, time_ratio, verdict
 from experiments.summaries import interval_text, table
 from fedsim.runs.grouping.groups import Interval, over_seeds
 
 HEAD = ("row", "source", "setting", "published", "ours (seeds)", "verdict", "what explains a difference")
+
+
+def _ratio_cells(claim: Claim, study: TimedStudy) -> list[str]:
+    """Return our ratio of times, the verdict and the explanation."""
+    seconds, baseline = study.seconds(claim.method), study.seconds(study.content["baseline"])
+    if not seconds or not baseline:
+        return ["-", "not run", ""]
+    ours = time_ratio(seconds, baseline, study.content["budget"]["time_limit"])
+    result = f"{ours.bound} {ours.mean:.2f} [{ours.low:.2f}, {ours.high:.2f}] ({len(seconds)})"
+    return [result.strip(), ratio_verdict(claim, ours), claim.explanation]
 
 
 class Board:
@@ -24,13 +34,16 @@ class Board:
         self.page = folder / "README.md"
         published = yaml.safe_load((folder / "published.yaml").read_text(encoding="utf-8"))
         self.claims = {name: Claim(**each) for name, each in published.items()}
-        names = dict.fromkeys(each.study for each in self.claims.values())
-        self.studies = {name: BoardStudy(folder / f"{name}.yaml") for name in names}
+        kinds = {each.study: TimedStudy if each.measure == "time" else BoardStudy for each in self.claims.values()}
+        self.studies = {name: kind(folder / f"{name}.yaml") for name, kind in kinds.items()}
 
     def _ours(self, claim: Claim) -> Interval:
         return over_seeds([claim.value(each) for each in self.studies[claim.study].curves(claim.method)])
 
     def _cells(self, claim: Claim) -> list[str]:
+        study = self.studies[claim.study]
+        if isinstance(study, TimedStudy):
+            return [claim.source, claim.setting, f"{claim.published:.2f}", *_ratio_cells(claim, study)]
         ours, digits = self._ours(claim), 0 if claim.measure == "rounds" else 2
         other = None if claim.against is None else self.claims[claim.against]
         outcome = verdict(claim, ours, None if other is None else (other, self._ours(other)))
@@ -41,7 +54,6 @@ class Board:
             published = f"{claim.published:g}, unverified: {claim.unverified}"
         result = f"{interval_text(ours, digits)} ({ours.n})" if ours.n else "-"
         if math.isinf(ours.mean):
-            study = self.studies[claim.study]
             values = [claim.value(each) for each in study.curves(claim.method)]
             missed = f"over {study.content['budget']['rounds']}"
             result = ", ".join(missed if math.isinf(each) else f"{each:.0f}" for each in values)

@@ -244,3 +244,25 @@
   spread: 1.7
   explanation: Four seeds end between 83.3 and 85.1, and one at 54.1. Age is not scaled, so C swings by up to 37 points
     from round to round, and the initial weight of age decides whether round 5 is a good one.
+18a:
+  study: '18'
+  method: FedAvg
+  source: FedCompass
+  setting: time of FedAvg to 90 % on MNIST, as a multiple of FedCompass's; CNN, 5 clients with 5 or 6 classes and
+    normally distributed speeds
+  published: 2.82
+  measure: time
+18b:
+  study: '18'
+  method: FedBuff
+  source: FedCompass
+  setting: as 18a, FedBuff
+  published: 1.57
+  measure: time
+18c:
+  study: '18'
+  method: FedAsync
+  source: FedCompass
+  setting: as 18a, FedAsync
+  published: 2.34
+  measure: time

@@ -1,16 +1,19 @@
-"""Runs the studies of the board, and keeps the test accuracies of their runs in small files."""
+"""Runs the studies of the board, and keeps the test accuracies or the times of their runs in small files."""
 
 from __future__ import annotations
 
 import hashlib
 import json
+import math
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import yaml
+from typing_extensions import override
 
 import fedsim
+from fedsim.runs import Run
 
 Curve = Mapping[int, float]
 """The test accuracy of one run, or its study's ``metric``, in percent, by round."""
@@ -61,7 +64,46 @@ class BoardStudy:
                         run.seed: [round(100 * each, 2) for each in run.metrics[self.metric].tolist()] for run in runs
                     },
                 }
+        self._store()
+        return not result.failed
+
+    def _store(self) -> None:
         self.results_file.parent.mkdir(exist_ok=True)
         text = yaml.safe_dump(self._results, default_flow_style=None, sort_keys=False, width=112)
         self.results_file.write_text(text, encoding="utf-8", newline="\n")
-        return not result.failed
+
+
+def seconds_to(target: float, run: Run) -> float:
+    """Return when the last update arrived for the first model that met the target; infinite if none did.
+
+    The time of the evaluation would add half its interval to all methods, and so move their ratios towards 1.
+    """
+    versions = run.metrics["version"][run.metrics["val_accuracy"] >= target]
+    if versions.empty:
+        return math.inf
+    return round(float(run.events["arrived"][run.events["applied_version"] < versions.min()].max()), 2)
+
+
+class TimedStudy(BoardStudy):
+    """A study of which only the times to its ``target`` count. It runs as sweeps, which can stop at the target."""
+
+    def seconds(self, label: str) -> list[float]:
+        """Return the time of each seed of a method; none if it has not been run with its present settings."""
+        return list(self._results.get(label, {}).get("seconds_by_seed", {}).values())
+
+    @override
+    def run(self, labels: list[str], out: Path, jobs: int | None) -> bool:
+        target, seeds = self.content["target"], self.content["seeds"]
+        is_complete = True
+        for label in labels:
+            settings = {**self.content["settings"], **self.content["methods"][label], **self.content["budget"]}
+            runs = fedsim.sweep(settings, rounds=None, target=target, seed=seeds, out=str(out / label), jobs=jobs)
+            if len(runs) < len(seeds):
+                is_complete = False
+                continue
+            self._results[label] = {
+                "settings_sha256": self._digest(label),
+                "seconds_by_seed": dict(sorted((run.seed, seconds_to(target, run)) for run in runs)),
+            }
+            self._store()
+        return is_complete

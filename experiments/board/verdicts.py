@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import fmean
 
 from experiments.board.results import Curve
-from fedsim.runs.grouping.groups import Interval
+from fedsim.runs.grouping.groups import Interval, over_seeds
 
 TARGET = 97.0
 """The accuracy in percent to which the measure ``rounds`` counts."""
@@ -16,7 +17,7 @@ POINTS = (0.5, 5.0)
 """The smallest and the largest margin of an accuracy, in percentage points."""
 
 SHARES = (0.1, 0.25)
-"""The smallest and the largest margin of a number of rounds, as shares of the published number."""
+"""The smallest and the largest margin of rounds or of a ratio of times, as shares of the published number."""
 
 
 @dataclass(frozen=True)
@@ -31,7 +32,7 @@ class Claim:
         published: the number.
         spread: what the source gives after ``±``; 0 for nothing.
         measure: ``final``, ``best``, ``late`` (the mean of the last fifth of the rounds), ``rounds`` (to ``TARGET``),
-            or a round for the accuracy after it.
+            ``time`` (to the study's target, as a multiple of its baseline's), or a round for the accuracy after it.
         unverified: why the number is no reference; empty if it is one.
         against: name of the claim with which the direction is compared; None for none.
         explanation: what explains a difference.
@@ -56,7 +57,8 @@ class Claim:
     @property
     def margins(self) -> tuple[float, float]:
         """The smallest and the largest difference from the published number that can count as agreement."""
-        return (SHARES[0] * self.published, SHARES[1] * self.published) if self.measure == "rounds" else POINTS
+        is_cost = self.measure in ("rounds", "time")
+        return (SHARES[0] * self.published, SHARES[1] * self.published) if is_cost else POINTS
 
     def value(self, curve: Curve) -> float:
         """Return the measure of one run; infinite for a run that misses the target."""
@@ -89,3 +91,32 @@ def verdict(claim: Claim, ours: Interval, other: tuple[Claim, Interval] | None =
         if theirs * own > 0 and min(abs(theirs), abs(own)) > smallest and abs(own) > _half(ours) + _half(other[1]):
             return "direction only"
     return "not reproduced"
+
+
+@dataclass(frozen=True)
+class Ratio:
+    """A geometric mean of ratios of times, with its 95 % confidence interval.
+
+    ``bound`` is ``>`` if the method has missed the target with a seed, ``<`` if the baseline has, and ``~`` if both.
+    """
+
+    mean: float
+    low: float
+    high: float
+    bound: str = ""
+
+
+def time_ratio(seconds: Sequence[float], baseline: Sequence[float], budget: float) -> Ratio:
+    """Return the ratio of times that are paired by seed. A miss is infinite, and counts with the budget."""
+    logs = over_seeds([math.log(min(a, budget) / min(b, budget)) for a, b in zip(seconds, baseline, strict=True)])
+    bound = (("", "<"), (">", "~"))[math.inf in seconds][math.inf in baseline]
+    return Ratio(math.exp(logs.mean), math.exp(logs.mean - logs.half), math.exp(logs.mean + logs.half), bound)
+
+
+def ratio_verdict(claim: Claim, ours: Ratio) -> str:
+    """Return the verdict on a ratio of times. A bound can show a direction, but no agreement."""
+    half = ours.high - ours.mean if claim.published > ours.mean else ours.mean - ours.low
+    if not ours.bound and verdict(claim, Interval(ours.mean, half, 1)) == "reproduced":
+        return "reproduced"
+    is_slower, is_faster = ours.low > 1 and ours.bound in ("", ">"), ours.high < 1 and ours.bound in ("", "<")
+    return "direction only" if (is_slower if claim.published > 1 else is_faster) else "not reproduced"
