@@ -60,13 +60,13 @@ def gpu_identity(device: torch.device | str) -> dict[str, str]:
 
 
 @contextmanager
-def reproducible(device: torch.device, fused_attention: bool = False) -> Iterator[None]:
+def reproducible(device: torch.device, fused_attention: bool = False, deterministic: bool = True) -> Iterator[None]:
     """Within the block, let operations of torch on a GPU compute the same bits each time.
 
-    Torch logs a warning for operations that cannot do this. On a CPU, the block changes nothing.
+    Torch logs a warning for operations that cannot do this. On a CPU, or unless ``deterministic``, nothing changes.
     ``fused_attention`` allows the fused kernels of attention in training, whose gradients do not repeat.
     """
-    if device.type == "cpu":
+    if device.type == "cpu" or not deterministic:
         yield
         return
     # Without this setting, cuBLAS may add in a different order each time.

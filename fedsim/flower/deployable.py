@@ -17,7 +17,7 @@ from fedsim.simulation.compatibility import check
 
 def is_pool_of_nodes(settings: Mapping[str, Any]) -> bool:
     """Return whether the settings of the group ``pool`` differ from the defaults only in those that nodes use."""
-    used = dict.fromkeys(("device", "fused_attention"))
+    used = dict.fromkeys(("device", "fused_attention", "deterministic"))
     return {**settings, **used} == {**default_settings("pool"), **used}
 
 

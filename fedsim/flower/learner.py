@@ -90,6 +90,8 @@ class Learner:
     """The version of fedsim that the node reports."""
     kernel: str = "auto"
     """The trainer's code for linear layers and convolutions."""
+    deterministic: bool = True
+    """The run's ``pool.deterministic``."""
 
     def initial_state(self) -> dict[str, Tensor]:
         """Return the client's state before its first task."""
@@ -209,11 +211,10 @@ def _build_learner(
         channel.accountant.neighbours = channel.accountant.privacy.neighbours_if(absence_leaves_gap=False)
         choose_noise(channel.accountant, assembly.strategy, assembly.stop)
     fused_attention = config.config["pool"].get("fused_attention") is True
-    trainer, sends_losses = (
-        trainer_for(problem, jobs, randomness, device, kernel, fused_attention=fused_attention),
-        not hides_losses(channel.privacy, assembly.strategy),
-    )
-    return Learner(problem, jobs, trainer, randomness, channel, device, sends_losses, version, kernel)
+    deterministic = config.config["pool"].get("deterministic") is not False
+    trainer = trainer_for(problem, jobs, randomness, device, kernel, fused_attention, deterministic)
+    sends_losses = not hides_losses(channel.privacy, assembly.strategy)
+    return Learner(problem, jobs, trainer, randomness, channel, device, sends_losses, version, kernel, deterministic)
 
 
 def _with_own_file(
@@ -272,7 +273,9 @@ def _parse_json(text: str) -> dict[str, Any]:
 def seconds_per_gradient(learner: Learner, client: int) -> float:
     """Return how long one gradient takes on this node, measured on three steps of plain SGD."""
     jobs = {"probe": LocalSGD(batch_size=next(iter(learner.jobs.values())).batch_size)}
-    trainer = trainer_for(learner.problem, jobs, learner.randomness, learner.device, learner.kernel)
+    trainer = trainer_for(
+        learner.problem, jobs, learner.randomness, learner.device, learner.kernel, deterministic=learner.deterministic
+    )
     start = learner.problem.initial()
 
     def train(steps: int) -> None:

@@ -256,7 +256,8 @@ class NodePool(Pool):
 
     @override
     def identity(self) -> dict[str, Any]:
-        return {}  # Other pools return the kernel, the code for linear layers. Here each node chooses a kernel.
+        # Other pools return the kernel, the code for linear layers. Here each node chooses a kernel.
+        return {} if self.deterministic else {"deterministic": False}
 
     @override
     def open(self, problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness) -> None:

@@ -60,7 +60,9 @@ def time_terms(learner: Learner, client: int) -> dict[str, float]:
     if not 0 < learner.problem.layout.size <= MOST_PARAMETERS:
         return {}
     rules, start = timed_rules(), learner.problem.initial()
-    trainer = trainer_for(learner.problem, rules, learner.randomness, learner.device, learner.kernel)
+    trainer = trainer_for(
+        learner.problem, rules, learner.randomness, learner.device, learner.kernel, deterministic=learner.deterministic
+    )
 
     def seconds(job: str, steps: int) -> float:
         task = TaskInput(0, client, 0, job, start, {}, {}, lr=0.0, steps=steps)

@@ -47,6 +47,7 @@ class Pool(ABC):
         kernel: the code for linear layers on a CPU: ``native``, ``torch``, or ``auto`` for native where it is built.
         fused_attention: whether a GPU may train attention by fused kernels. They need far less memory for long texts,
             but the run is then not deterministic.
+        deterministic: False leaves torch's flags for a GPU as they are, such as TF32 and cuDNN's autotuning.
 
     Raises:
         ConfigError: if a setting is wrong, or the kernel is not built.
@@ -63,12 +64,14 @@ class Pool(ABC):
     device: str = "cpu"
     kernel: str = "auto"
     fused_attention: bool = False
+    deterministic: bool = True
     why_no_workers: str = ""
     """Why all workers were lost, so that the process of the simulation trains the tasks; empty if it does not."""
 
     def __init__(
-        self, group: int | str = "auto", device: str = "cpu", kernel: str = "auto", fused_attention: bool = False
-    ) -> None:
+        self, group: int | str = "auto", device: str = "cpu", kernel: str = "auto", fused_attention: bool = False,
+        deterministic: bool = True,
+    ) -> None:  # fmt: skip
         try:
             self.group = "auto" if group == "auto" else check_int("group", group, minimum=1)
         except ConfigError:
@@ -76,6 +79,7 @@ class Pool(ABC):
         self.device = check_device("device", device)
         _kernel_for(kernel)  # raises ConfigError if the kernel is unknown or not built
         self.kernel = kernel
+        self.deterministic = check_bool("deterministic", deterministic)
         self.fused_attention = check_bool("fused_attention", fused_attention)
         if self.fused_attention and self.device == "cpu":
             raise ConfigError("fused_attention=true: has no effect with device=cpu; leave it out, or use device=cuda")
@@ -85,6 +89,7 @@ class Pool(ABC):
         if self.device == "cpu":
             return {"kernel": _kernel_for(self.kernel)}
         settings = {"pool": self.name, "device": torch.device(self.device).type, "group": self.group}
+        settings |= {} if self.deterministic else {"deterministic": False}
         return settings | gpu_identity(self.device) | ({"fused_attention": True} if self.fused_attention else {})
 
     def description(self) -> dict[str, Any]:
@@ -97,7 +102,7 @@ class Pool(ABC):
         from fedsim.training.native import NativeConvolution
 
         if self.device != "cpu":
-            return Assistance(device=torch.device(self.device))
+            return Assistance(device=torch.device(self.device), deterministic=self.deterministic)
         # Linear layers stay with torch, which is as fast as C for the batches of an evaluation.
         return Assistance(NativeConvolution.put_into) if _kernel_for(self.kernel) == "native" else Assistance()
 

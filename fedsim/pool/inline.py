@@ -48,6 +48,7 @@ class InlinePool(Pool):
             but the run is then not deterministic.
         thread_safe: states that several threads may run your module, loss and local rule at once, each with a copy of
             the module and the rule. Without it, your code runs in threads only if a check finds no side effects.
+        deterministic: False leaves torch's flags for a GPU as they are, such as TF32 and cuDNN's autotuning.
 
     Raises:
         ConfigError: if a setting is wrong, the kernel is not built, or there is no GPU.
@@ -57,9 +58,9 @@ class InlinePool(Pool):
 
     def __init__(
         self, group: int | str = "auto", device: str = "cpu", kernel: str = "auto", threads: int | None = None,
-        fused_attention: bool = False, thread_safe: bool = False,
+        fused_attention: bool = False, thread_safe: bool = False, deterministic: bool = True,
     ) -> None:  # fmt: skip
-        super().__init__(group, device, kernel, fused_attention)
+        super().__init__(group, device, kernel, fused_attention, deterministic)
         self.threads = check_optional_int("threads", threads, minimum=1, maximum=4096)
         if self.device != "cpu" and (self.threads or 1) > 1:
             raise ConfigError(f"threads={threads}: has no effect with device={self.device}; leave it out")
@@ -90,8 +91,9 @@ class InlinePool(Pool):
         except TypeError as error:  # a rule contains a lock or an open file, for example
             raise ConfigError(f"a local rule must be plain settings: {error}") from None
         self._threads.count = (self.threads or free_cores()) if self.device == "cpu" else 1
+        settings = self.device, self.kernel, self.fused_attention, self.deterministic
         self._trainer = threaded_trainer(
-            lambda each, rules: trainer_for(each, rules, randomness, self.device, self.kernel, self.fused_attention),
+            lambda each, rules: trainer_for(each, rules, randomness, *settings),
             problem, copied_jobs, self._threads, self.thread_safe,
         )  # fmt: skip
         self._opened, self._spared_seconds = time.monotonic(), 0.0

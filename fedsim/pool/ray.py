@@ -71,6 +71,7 @@ class RayPool(Pool):
             The manifest lists all kinds of workers.
         fused_attention: whether a GPU may train attention by fused kernels. They need far less memory for long texts,
             but the run is then not deterministic.
+        deterministic: False leaves torch's flags for a GPU as they are, such as TF32 and cuDNN's autotuning.
 
     Raises:
         ConfigError: if a setting is wrong, or the kernel is not built.
@@ -89,8 +90,9 @@ class RayPool(Pool):
         kernel: str = "auto",
         mixed: bool = False,
         fused_attention: bool = False,
+        deterministic: bool = True,
     ) -> None:
-        super().__init__(group, device, kernel, fused_attention)
+        super().__init__(group, device, kernel, fused_attention, deterministic)
         self.mixed = check_bool("mixed", mixed)
         self.workers = check_optional_int("workers", workers, minimum=1, maximum=4096)
         self.address = address

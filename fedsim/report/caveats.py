@@ -35,7 +35,7 @@ def run_warnings(groups: Groups) -> list[str]:
                 affected[line][label] = None
             if isinstance(caveat := run.manifest.get("compute_caveat"), str):
                 affected[caveat][label] = None
-            for line in _of_test_rows_and_sites(run):
+            for line in (*_of_test_rows_and_sites(run), *_of_determinism(run)):
                 affected[line][label] = None
             if (fold := fold_of(run)) and run.clock != "wall" and run.guarantee is not None:
                 affected[_spent_by_folds(fold[1])][label] = None
@@ -49,6 +49,14 @@ def run_warnings(groups: Groups) -> list[str]:
     lines = [f"{named_groups(list(labels))}: {line}" for line, labels in affected.items()]
     lines += [*_pooled_warnings(groups), *data_use_warnings(groups)]
     return [*data_findings(groups), *lines, *unpriced_work(list(groups.values())), *correction_warnings(groups)]
+
+
+def _of_determinism(run: Run) -> Iterator[str]:
+    """Yield a line for each setting with which a run, or its part before a resume, cannot be repeated exactly."""
+    execution, changes = run.manifest.get("execution"), str(run.manifest.get("changed_on_resume"))
+    for key, value in (("deterministic", False), ("fused_attention", True)):
+        if (isinstance(execution, dict) and execution.get(key) is value) or f"'{key} {value} -> " in changes:
+            yield f"not deterministic (pool.{key}={str(value).lower()}), so the same seed may give other results"
 
 
 def _of_test_rows_and_sites(run: Run) -> Iterator[str]:

@@ -35,6 +35,7 @@ from fedsim.runs.monitoring.tracking import Tracker, TrackerObserver
 from fedsim.runs.parts import objects_of
 from fedsim.runs.preparation.client_numbers import check_file_numbers
 from fedsim.runs.preparation.flops import device_traits
+from fedsim.runs.preparation.gpu import note_unused_gpu
 from fedsim.runs.preparation.memory import check_memory
 from fedsim.runs.preparation.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
 from fedsim.runs.preparation.prepare import Setup, check_spacing, prepare
@@ -211,6 +212,7 @@ def simulate(
         if not resume and isinstance(out, Path):
             check_free(out, overwrite)
 
+        note_unused_gpu(sim)
         pool.open(prepare_training(sim), strategy.jobs, sim.randomness)  # may fail, so before any file is written
         with contextlib.closing(pool):
             sim.tasks.preparation.note_rules()

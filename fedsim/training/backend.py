@@ -28,7 +28,7 @@ from fedsim.training.trainer import GroupTrainer
 
 def trainer_for(
     problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness, device: torch.device | str = "cpu",
-    kernel: str = "auto", fused_attention: bool = False,
+    kernel: str = "auto", fused_attention: bool = False, deterministic: bool = True,
 ) -> Trainer:  # fmt: skip
     """Return the fastest trainer for a problem.
 
@@ -60,6 +60,7 @@ def trainer_for(
         device: where tasks are trained.
         kernel: ``native`` for C where the table says so, ``torch`` for torch instead, ``auto`` for C if it is built.
         fused_attention: whether a GPU may use the fused kernels of attention, whose gradients do not repeat.
+        deterministic: False leaves torch's flags for a GPU as they are, such as TF32 and cuDNN's autotuning.
 
     Raises:
         ConfigError: if the problem cannot be trained on the device; or if ``kernel`` is ``native``, the model has
@@ -71,13 +72,14 @@ def trainer_for(
         return problem.trainer(randomness, device)
     if any(map(trains_part, jobs.values())):
         for_job = partial(
-            trainer_for, randomness=randomness, device=device, kernel=kernel, fused_attention=fused_attention
-        )
+            trainer_for, randomness=randomness, device=device, kernel=kernel, fused_attention=fused_attention,
+            deterministic=deterministic,
+        )  # fmt: skip
         return TrainerByJob(problem, jobs, for_job)
     if device.type != "cpu" and (fault := fault_of_copies(problem)):
         raise ConfigError(f"pool.device={device}: {fault}, and a GPU trains a copy; {REMEDY}")
     if any(rule._private is not None for rule in jobs.values()):
-        return PrivateTrainer(problem, jobs, randomness, device, fused_attention)
+        return PrivateTrainer(problem, jobs, randomness, device, fused_attention, deterministic)
     engines: list[Engine] = []  # if it stays empty, the problem itself computes the gradients, task by task
     computed_by = problem.computed_by
     chain = problem.chain() if problem.trains else None
@@ -105,7 +107,7 @@ def trainer_for(
         engines = _vmapped(problem, device)
         if not engines:
             problem = problem.to_device(device)
-    trainer = GroupTrainer(problem, jobs, randomness, device, engines, fused_attention)
+    trainer = GroupTrainer(problem, jobs, randomness, device, engines, fused_attention, deterministic)
     trainer.steps_in_c = kernel != "torch" and bool(instruction_sets())
     trainer.how_trained = _how_trained(problem, jobs, engines, computed_by)
     return trainer

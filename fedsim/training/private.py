@@ -309,7 +309,7 @@ class PrivateTrainer(GroupTrainer):
 
     def __init__(
         self, problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness, device: torch.device,
-        fused_attention: bool = False,
+        fused_attention: bool = False, deterministic: bool = True,
     ) -> None:  # fmt: skip
         self._private: PrivateSteps = next(iter(jobs.values()))._private
         # A rule with its own origin may train other numbers than the model's, whose gradients are clipped instead.
@@ -318,7 +318,7 @@ class PrivateTrainer(GroupTrainer):
         engines = [] if chain is None else [ClippedClosedForm(chain, device, self._private.privacy.clip)]
         if not engines and device.type != "cpu":
             problem = problem.to_device(device)
-        super().__init__(problem, jobs, randomness, device, engines, fused_attention)
+        super().__init__(problem, jobs, randomness, device, engines, fused_attention, deterministic)
         self._penalty = engines[0].penalty if engines else 0.0
         module = None if engines else problem.stackable_module()
         self._vectorised = None if module is None else _Vectorised(module)

@@ -93,7 +93,7 @@ class GroupTrainer(Trainer):
         device: where tasks are trained. Their inputs and results are in main memory.
         engines: engines for this problem; for each batch size, the first one that suits it is used. If there are none,
             the problem itself computes the gradients.
-        fused_attention: as for :func:`~fedsim.core.gpu.reproducible`.
+        fused_attention, deterministic: as for :func:`~fedsim.core.gpu.reproducible`.
 
     Raises:
         ConfigError: if an optimizer needs the inputs of linear layers, and the model has other layers.
@@ -105,9 +105,10 @@ class GroupTrainer(Trainer):
     def __init__(
         self, problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness,
         device: torch.device | str = "cpu", engines: Sequence[Engine] = (), fused_attention: bool = False,
+        deterministic: bool = True,
     ) -> None:  # fmt: skip
         self.problem, self.randomness = problem, randomness
-        self.device, self._fused_attention = torch.device(device), fused_attention
+        self.device, self._gpu_settings = torch.device(device), (fused_attention, deterministic)
         vector_bytes = problem.layout.size * problem.layout.dtype.itemsize
         if any(map(_gains_from_reuse, jobs.values())):
             keep_freed_vectors(vector_bytes)
@@ -149,7 +150,7 @@ class GroupTrainer(Trainer):
         for task in group:
             tasks_by_key.setdefault(self._stack_key(task), []).append(task)
         results: dict[int, TaskResult] = {}
-        with reproducible(self.device, self._fused_attention):
+        with reproducible(self.device, *self._gpu_settings):
             for tasks in tasks_by_key.values():
                 # Tasks with more steps come first, so that the tasks that still train are always the first rows.
                 tasks.sort(key=lambda task: -task.steps if self.problem.samples[task.client] else 0)

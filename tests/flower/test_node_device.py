@@ -14,7 +14,11 @@ def test_nodes_train_on_the_device_of_the_run_or_their_own(tmp_path, monkeypatch
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     asked, trainer_for = set(), learner.trainer_for
-    monkeypatch.setattr(learner, "trainer_for", lambda *given, **_: asked.add(given[3]) or trainer_for(*given[:3]))
+    monkeypatch.setattr(
+        learner,
+        "trainer_for",
+        lambda *given, **more: asked.add((given[3], *given[6:], *more.values())) or trainer_for(*given[:3]),
+    )
     settings = (
         "problem=classification",
         "data=digits",
@@ -25,9 +29,12 @@ def test_nodes_train_on_the_device_of_the_run_or_their_own(tmp_path, monkeypatch
         "rounds=1",
         "eval_every=0",
         "pool.device=cuda",
+        "pool.deterministic=false",
     )
     grid = grid_of(tmp_path, *settings, speeds=())
     grid.add(1000, 0.0, partition_id=0)
     grid.add(1001, 0.0, partition_id=1, device="cuda:1")
-    assert list(deployed(grid).events.outcome).count("applied") == 2
-    assert asked == {"cuda", "cuda:1"}
+    run = deployed(grid)
+    assert run.manifest["execution"] == {"deterministic": False}
+    assert list(run.events.outcome).count("applied") == 2
+    assert asked == {("cuda", False), ("cuda:1", False)}

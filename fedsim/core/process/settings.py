@@ -10,7 +10,8 @@ from typing import Any
 _FLAGS = (
     "fp32_precision", "mkldnn.matmul.fp32_precision", "mkldnn.conv.fp32_precision", "mkldnn.rnn.fp32_precision",
     "cuda.matmul.fp32_precision", "mkldnn.enabled", "mkldnn.deterministic", "cudnn.enabled", "opt_einsum.enabled",
-    "opt_einsum.strategy",
+    "opt_einsum.strategy", "cudnn.benchmark", "cudnn.deterministic", "cudnn.fp32_precision",
+    "cudnn.conv.fp32_precision", "cudnn.rnn.fp32_precision",
 )  # fmt: skip
 """Attributes below ``torch.backends``. The first five also hold what ``set_float32_matmul_precision`` has set."""
 
@@ -28,8 +29,15 @@ def process_settings() -> dict[str, Any]:
 def adopt_settings(settings: Mapping[str, Any]) -> None:
     """Give this process the :func:`process_settings` of another."""
     for name, (get, assign) in _accessors().items():
-        if name in settings and get() != settings[name]:  # some assignments import large parts of torch
+        if settings.get(name) is not None and get() != settings[name]:  # some assignments import large parts of torch
             assign(settings[name])
+
+
+def _allows_tf32(cudnn: Any) -> bool | None:
+    try:
+        return bool(cudnn.allow_tf32)
+    except RuntimeError:  # torch rejects this older flag once a program has set `fp32_precision`
+        return None
 
 
 def _accessors() -> dict[str, tuple[Callable[[], Any], Callable[[Any], Any]]]:
@@ -44,6 +52,7 @@ def _accessors() -> dict[str, tuple[Callable[[], Any], Callable[[Any], Any]]]:
         "denormals": (flushes_denormals, torch.set_flush_denormal),
         "fast attention": (backends.mha.get_fastpath_enabled, backends.mha.set_fastpath_enabled),
         "errors of NumPy": (np.geterr, lambda errors: np.seterr(**errors)),
+        "TF32 of cuDNN": (partial(_allows_tf32, backends.cudnn), partial(setattr, backends.cudnn, "allow_tf32")),
     }
     for kind in ("flash", "mem_efficient", "math", "cudnn"):  # a CPU follows them, too
         found[kind] = getattr(backends.cuda, f"{kind}_sdp_enabled"), getattr(backends.cuda, f"enable_{kind}_sdp")

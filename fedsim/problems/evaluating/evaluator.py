@@ -47,6 +47,7 @@ class Assistance:
         on_gpu: the problem's module on this GPU, from its first use.
         is_thread_safe: whether the user has stated that her module is safe for threads.
         copies: for a module, its copies for other threads; None if it must stay on one thread.
+        deterministic: the pool's setting.
     """
 
     kernel: Callable[[list[ManualLayer]], list[ManualLayer]] = list
@@ -56,6 +57,7 @@ class Assistance:
     on_gpu: list[Any] = field(default_factory=list)
     is_thread_safe: bool = False
     copies: dict[Any, list[Any] | None] = field(default_factory=dict)
+    deterministic: bool = True
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Assistance, (self.kernel,)  # threads, workers and devices belong to one process

@@ -127,7 +127,10 @@ class Evaluator:
         if flat is not self.gradients.flat:
             flat.values.copy_(self.gradients.flat.values)
             flat.bind(flat.values)
-        with evaluation_mode(flat.module), reproducible(flat.values.device):
+        with (
+            evaluation_mode(flat.module),
+            reproducible(flat.values.device, deterministic=self.assistance.deterministic),
+        ):
             yield
 
     @contextmanager
