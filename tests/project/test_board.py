@@ -9,9 +9,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 import yaml
+from scipy import stats
 from support import ROOT
 
 import fedsim
@@ -26,7 +28,9 @@ sys.path.insert(0, str(ROOT))  # experiments/ is not installed
 from experiments.board.__main__ import main
 from experiments.board.compressed_models import QuantisedModels, SparseModels
 from experiments.board.page import Board
-from experiments.board.verdicts import Claim, verdict
+from experiments.board.results import TimedStudy
+from experiments.board.unpadded import UnpaddedCnn
+from experiments.board.verdicts import Claim, Ratio, ratio_verdict, time_ratio, verdict
 
 FOLDER = ROOT / "experiments/board"
 STUDIES = sorted(set(FOLDER.glob("*.yaml")) - {FOLDER / "published.yaml"})
@@ -37,7 +41,7 @@ def test_the_table_is_the_generated_one_and_has_every_method() -> None:
     board = Board()
     assert f"\n\n{board.table()}\n" in board.page.read_text(encoding="utf-8")
     methods = {(name, label) for name, study in board.studies.items() for label in study.content["methods"]}
-    assert methods == {(each.study, each.method) for each in board.claims.values()}
+    assert methods - {("18", "FedCompass")} == {(each.study, each.method) for each in board.claims.values()}
     assert {*board.studies, "rates", "rates-full"} == {path.stem for path in STUDIES}
     for study in (board.studies[path.stem] for path in FOLDER.glob("results/*.yaml")):
         assert not set(study.missing) & set(yaml.safe_load(study.results_file.read_text())), "results are outdated"
@@ -75,7 +79,7 @@ def test_the_settings_of_a_study_are_valid(path: Path, monkeypatch: pytest.Monke
     plan = Plan(study, [], trust=True, rerun=False)
     for method in study.methods:
         (run,) = plan.runs(method, {}, study.seeds[:1])
-        assert Assembly({**run.config, "out": None}, run.choices).stop.rounds == study.budget["rounds"]
+        assert Assembly({**run.config, "out": None}, run.choices).stop.rounds == study.budget.get("rounds")
     assert len(study.seeds) >= 3 or path.stem in ("10", "rates", "rates-full")
 
 
@@ -136,3 +140,39 @@ def test_a_row_is_computed_once_and_not_shown_for_other_settings(tmp_path: Path)
     assert (tmp_path / "README.md").read_text(encoding="utf-8") == f"Before\n\n{table}\nAfter\n"
     (tmp_path / "1.yaml").write_text(yaml.safe_dump({**study, "budget": {"rounds": 3}}))
     assert "| not run |" in Board(tmp_path).table()
+
+
+def test_a_ratio_of_times_has_the_interval_of_a_paired_test() -> None:
+    ours = time_ratio([200, 310, math.inf], [100, 120, 250], budget=800)
+    expected = stats.ttest_rel(np.log([200, 310, 800]), np.log([100, 120, 250])).confidence_interval()
+    assert (ours.low, ours.high) == pytest.approx(np.exp(expected))
+    assert (ours.mean, ours.bound) == (pytest.approx(stats.gmean([2, 310 / 120, 3.2])), ">")
+
+
+@pytest.mark.parametrize(
+    ("ours", "expected"),
+    [
+        (Ratio(1.6, 1.25, 2.05), "reproduced"),
+        (Ratio(1.6, 1.25, 2.05, ">"), "direction only"),
+        (Ratio(1.6, 1.25, 2.05, "<"), "not reproduced"),
+        (Ratio(1.6, 1.4, 1.83), "direction only"),
+        (Ratio(1.4, 0.9, 2.18), "not reproduced"),
+    ],
+)
+def test_the_verdict_on_a_ratio(ours: Ratio, expected: str) -> None:
+    assert ratio_verdict(replace(CLAIM, measure="time", published=2), ours) == expected
+
+
+def test_the_model_of_row_18_has_the_size_of_the_papers() -> None:
+    assert sum(each.numel() for each in UnpaddedCnn().build((1, 28, 28), 10).parameters()) == 582_026
+
+
+@pytest.mark.slow
+def test_a_time_is_that_of_the_round_and_not_of_the_evaluation(tmp_path: Path) -> None:
+    settings = {"data": "digits", "model": "logistic", "clients": 2, "cohort": 2, "partition": "iid"}
+    settings |= {"compute": "constant", "compute.mean": 0.1, "network": "none", "local.steps": 70, "eval_seconds": 10}
+    methods = {"learns": {}, "misses": {"local.lr": 1e-9}}
+    study = {"settings": settings, "budget": {"time_limit": 20}, "target": 0.5, "seeds": [0], "methods": methods}
+    (path := tmp_path / "1.yaml").write_text(yaml.safe_dump(study))
+    assert TimedStudy(path).run(list(methods), tmp_path / "runs", 1)
+    assert [TimedStudy(path).seconds(label) for label in methods] == [[7], [math.inf]]
