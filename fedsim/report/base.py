@@ -36,6 +36,8 @@ from fedsim.runs.grouping.cases import study_name
 
 RANKING_FILE, TABLE_FILE = "report_ranking.csv", "report_table.tex"
 
+LIMITATIONS = "Limitations of this study:"
+
 
 class BaseReport(ABC):
     """What :class:`~fedsim.report.Report` and :class:`~fedsim.report.ScenarioReport` have in common."""
@@ -44,6 +46,7 @@ class BaseReport(ABC):
     notes: Sequence[str]
     remarks: Sequence[str]
     claims: Sequence[ClaimResult]
+    limitations: Sequence[str]
     title: str
     name: str
     figure_options: Mapping[str, Any]
@@ -107,7 +110,12 @@ class BaseReport(ABC):
 
     @property
     def _head(self) -> Head:
-        return Head(self.title or self.name or self._study, claim_paragraphs(self.claims))
+        return Head(self.title or self.name or self._study, self._preface)
+
+    @property
+    def _preface(self) -> list[Sequence[str]]:
+        """The paragraphs before the verdict or the tables."""
+        return [*claim_paragraphs(self.claims), *[[LIMITATIONS, *self.limitations]] * bool(self.limitations)]
 
     @property
     def _claim_lines(self) -> list[str]:
@@ -138,7 +146,7 @@ class BaseReport(ABC):
 
     def _plain_text(self, format: str) -> str:
         """Return the claims and all tables as ``rich`` or ``markdown``."""
-        paragraphs, tables = claim_paragraphs(self.claims), self.tables_with_warnings
+        paragraphs, tables = self._preface, self.tables_with_warnings
         if format == "rich":
             return paragraphs_text(paragraphs) + as_text(tables)
         return markdown_lists(paragraphs) + as_markdown(tables)
@@ -189,9 +197,9 @@ class BaseReport(ABC):
     def print(self, format: str | None = None) -> None:
         """Print the verdict and one table; or all tables, in one of the formats of :meth:`text`."""
         if format is None:
-            self._brief.print(sys.stdout, self._warning_lines if _prints_to_own_file() else ())
+            self._brief.print(sys.stdout, self._warning_lines if _prints_to_own_file() else (), self.limitations)
         elif format == "rich":
-            sys.stdout.write(paragraphs_text(claim_paragraphs(self.claims), bold=sys.stdout.isatty()))
+            sys.stdout.write(paragraphs_text(self._preface, bold=sys.stdout.isatty()))
             print_rich(self.tables_with_warnings if _prints_to_own_file() else self.tables)
         else:
             sys.stdout.write(printable(self.text(format)))
@@ -223,7 +231,7 @@ class BaseReport(ABC):
         curves = self.figure(**options) if x is None else self.figure(x, **options)
         save_both(curves, folder, "report", " | ".join(f"Warning: {one_line(line)}" for line in self.warnings))
         others = self._write_figures(folder, latex, options)
-        markdown = markdown_lists(claim_paragraphs(self.claims)) + self._markdown()
+        markdown = markdown_lists(self._preface) + self._markdown()
         texts = {"report.csv": self.text("csv"), "report.md": markdown, RANKING_FILE: self._ranking_csv()}
         if self.claims:
             texts[CLAIMS_FILE] = claims_csv(self.claims)
@@ -240,11 +248,11 @@ class BaseReport(ABC):
 
     def __str__(self) -> str:
         """Return the verdict, the table and its legend. The warnings were printed when the report was made."""
-        self._brief.print(stream := io.StringIO())
+        self._brief.print(stream := io.StringIO(), limitations=self.limitations)
         return stream.getvalue().rstrip()
 
     def __repr__(self) -> str:
-        self._brief.print(stream := io.StringIO(), [*self.remarks, *self._warning_lines])
+        self._brief.print(stream := io.StringIO(), [*self.remarks, *self._warning_lines], self.limitations)
         return "\n".join([stream.getvalue().rstrip(), *self.notes])
 
 

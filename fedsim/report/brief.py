@@ -26,10 +26,11 @@ class Brief(NamedTuple):
     tables: Sequence[TextTable]
     legend: Sequence[Wordings]
 
-    def print(self, file: TextIO, more: Sequence[str] = ()) -> None:
-        """Print all parts, and then ``more`` lines."""
+    def print(self, file: TextIO, more: Sequence[str] = (), limitations: Sequence[str] = ()) -> None:
+        """Print all parts, and then ``more`` lines. A study's ``limitations`` follow the verdict in full."""
+        verdict = [*_within(self.verdict, VERDICT_LINES), *(f"Limitation: {each}" for each in limitations)]
         for number, table in enumerate(self.tables, 1):
-            above = _within(self.verdict, VERDICT_LINES) if number == 1 else []
+            above = verdict if number == 1 else []
             below = [*_within(self.legend, LEGEND_LINES), *more] if number == len(self.tables) else []
             print_verdict(above, replace(table, heading="", notes=below), file, all_columns=table.columns[0] != "group")
 

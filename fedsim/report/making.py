@@ -195,7 +195,7 @@ def report_of_cases(
         }
         return [with_disagreements(each, deciding) for each in claim_results(cases)]
 
-    of_study: dict[str, Any] = {"title": cases[0].title, "name": cases[0].name}
+    of_study: dict[str, Any] = {"title": cases[0].title, "name": cases[0].name, "limitations": _limitations(cases)}
     # The limits and the scale of the y axis belong to the study's metric.
     stated = cases[0].figure.items()
     of_study["figure_options"] = {key: each for key, each in stated if not ("metric" in given and key.startswith("y"))}
@@ -219,6 +219,15 @@ def report_of_cases(
     remarks = [line for case in cases for line in _tuning_remarks(case, reports[case.label])]
     of_study["claims"] = claims(reports)
     return ScenarioReport(cases, reports, [*warnings, *lines], notes, list(dict.fromkeys(remarks)), **of_study)
+
+
+def _limitations(cases: Sequence[Case]) -> list[str]:
+    """Return a line for each limitation, which names its cases unless it holds in all."""
+    lines = []
+    for text in dict.fromkeys(text for case in cases for text in case.limitations):
+        labels = [case.label for case in cases if text in case.limitations]
+        lines.append(text if len(labels) == len(cases) else f"{'; '.join(labels)}: {text}")
+    return lines
 
 
 def _tuning_remarks(case: Case, report: Report) -> list[str]:

@@ -72,6 +72,8 @@ class Report(BaseReport):
     """The warnings that the verdict repeats, because they may explain it."""
     is_study: bool = False
     """Whether the runs are those of a study."""
+    limitations: Sequence[str] = ()
+    """What the study says that it does not show. Each verdict has these lines beside it."""
 
     @cached_property
     def rankings(self) -> dict[str, Ranking]:

@@ -74,6 +74,8 @@ class ScenarioReport(BaseReport):
     """The name of the study's file."""
     figure_options: Mapping[str, Any] = field(default_factory=dict)
     """What the study states under ``figure``."""
+    limitations: Sequence[str] = ()
+    """What the study says that it does not show. Each verdict has these lines beside it."""
     _figure_files = FIGURE_FILES
 
     @property

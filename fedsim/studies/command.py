@@ -27,6 +27,7 @@ from fedsim.pool.job import planning_for_cluster
 from fedsim.report import printable
 from fedsim.report.base import FORMATS, TABLE_FILE
 from fedsim.report.command import older_table, show_table, table_files
+from fedsim.studies.begun import as_begun
 from fedsim.studies.classes import with_classes
 from fedsim.studies.cluster import ClusterLaunch
 from fedsim.studies.file import read_study
@@ -111,8 +112,9 @@ def compare(
         jobs = check_optional_int("jobs", jobs, minimum=1)
         launch = _launcher(hydra_overrides, jobs, address, allow_changes, verbose)
         described, remarks = for_the_data(described, changes, trust) if path == SITES else (described, [])
+        described, kept = as_begun(described, folder, is_included) if folder and not rerun else (described, [])
         plan = Plan(described, hydra_overrides, trust, check_bool("overwrite", rerun))
-        plan.warnings += remarks
+        plan.warnings += [*remarks, *kept]
         if isinstance(launch, Launch):
             launch.final_runs = len(plan.study.seeds) * sum(len(plan.folds[each.name]) for each in plan.methods)
         if address is not None and plan.has_workers:

@@ -27,6 +27,7 @@ from fedsim.report.measures import COSTS
 from fedsim.runs.grouping.cases import check_setting_label
 from fedsim.runs.limits import BUDGETS
 from fedsim.studies.claims import read_claims, with_fitting_claims
+from fedsim.studies.limitations import read_limitations
 from fedsim.studies.study import STUDY_KEYS, Method, Scenario, Study
 from fedsim.studies.values import plain
 
@@ -73,7 +74,7 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
     """Return :func:`read_study` without a check of whether the claims fit."""
     content = _on_base(dict(content))
     changes = {_full_override(key): each for key, each in changes.items()}
-    whole = ("scenarios", "vary", "in_a_row", "rank_by", "title", "claims")
+    whole = ("scenarios", "vary", "in_a_row", "rank_by", "title", "claims", "limitations")
     keeps_vary = not changes.keys() & {"vary", "~vary"}
     for key in (*whole, "target"):
         if changes.pop(f"~{key}", ...) is not ...:
@@ -124,10 +125,10 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         rank_by=check_choice("rank_by", content["rank_by"], (*COSTS, "late")) if content.get("rank_by") else "",
         title=_title(content.get("title")),
         claims=read_claims(content.get("claims")),
+        limitations=read_limitations(content.get("limitations")),
     )
-    if content.get("baseline") is not None:
-        labels = [each.label for each in methods]
-        study = replace(study, baseline=check_choice("baseline", str(content["baseline"]), labels))
+    if (baseline := content.get("baseline")) is not None:
+        study = replace(study, baseline=check_choice("baseline", str(baseline), [each.label for each in methods]))
     _check_size(study)
     _check_tuning(study)
     return study

@@ -14,7 +14,7 @@ from fedsim.runs.grouping.cases import Claim, label_in
 
 STUDY_KEYS = (
     "settings", "budget", "seeds", "tuning", "target", "metric", "better", "baseline", "figure", "methods", "scenarios",
-    "vary", "chosen", "in_a_row", "rank_by", "title", "claims",
+    "vary", "chosen", "in_a_row", "rank_by", "title", "claims", "limitations",
 )  # fmt: skip
 
 CLAIM_KEYS = ("text", "method", "against", "by", "scenario", "changed")
@@ -75,6 +75,14 @@ class Scenario:
 
 
 @dataclass(frozen=True)
+class Limitation:
+    """A text that stands beside the verdict ``when`` a method has these settings, which overrides may change."""
+
+    text: str
+    when: Mapping[str, Any]
+
+
+@dataclass(frozen=True)
 class Study:
     """The content of a study file; ``docs/reference/studies.md`` describes it."""
 
@@ -109,6 +117,7 @@ class Study:
     """For each method of the base, its settings there and in the file."""
     has_default_tuning: bool = field(default=False, compare=False, repr=False)
     """Whether neither the criterion nor the metric of the tuning is given. ``by`` is then set when the study starts."""
+    limitations: Sequence[Limitation] = field(default=(), compare=False)
 
     def with_values(self, chosen: Mapping[str, Mapping[str, Any]], cases: Sequence[str] = ("",)) -> dict[str, Any]:
         """Return the content of a file for this study, with ``chosen`` values in place of grids.
@@ -138,7 +147,8 @@ class Study:
         others = self.metric, self.better, baseline, dict(self.figure), methods
         rule = self.in_a_row if self.in_a_row > 1 else None
         claims = [_claim_content(each) for each in self.claims if {each.method, *each.against} <= methods.keys()]
-        entries = zip(STUDY_KEYS, (*values, *others, *of_cases, rule, self.rank_by, self.title, claims), strict=True)
+        texts = self.title, claims, [vars(each) if each.when else each.text for each in self.limitations]
+        entries = zip(STUDY_KEYS, (*values, *others, *of_cases, rule, self.rank_by, *texts), strict=True)
         return {key: value for key, value in entries if value}
 
 

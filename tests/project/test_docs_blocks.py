@@ -35,7 +35,7 @@ NOT_RUN = {
     r"make bench": "takes half an hour; CI runs bench-short",
     r"make board\b.*": "takes hours",
     r"fedsim data \w+ --download": "needs the internet",
-    r"fedsim compare cifar10\b.*": "needs CIFAR-10 and weeks; test_cifar10_study.py runs it briefly on a stand-in",
+    r"fedsim compare cifar10.*": "needs CIFAR-10 and weeks; test_cifar10_study.py runs it briefly on a stand-in",
 }
 """The commands that no test runs, with the reason."""
 

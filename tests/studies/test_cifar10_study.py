@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+import json
+import os
 import pickle
+import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
+import yaml
+from support import manual
 from support.quiet import check_quiet
+from support.releases import CODE, RELEASES, unpack
+from support.scripted import hashes
 
 import fedsim
+from fedsim.studies.begun import as_begun
 from fedsim.studies.file import read_study
 from fedsim.studies.plan import Plan
 
@@ -50,3 +60,74 @@ def test_all_methods_train_the_resnet() -> None:
     for run in runs:
         assert np.isfinite(run.metrics.loss).all()
         assert run.metrics.loss.iloc[-1] != run.metrics.loss.iloc[0]
+
+
+BRIEF = ["clients=30", "rounds=4", "local.steps=1", "local.batch_size=2"]
+OTHERS = dict.fromkeys(("FedAU", "SCAFFOLD-M", "FedADMM", "AFA-CD", "FedCompass"))
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_the_guide_lets_all_peers_train_and_the_report_follows() -> None:
+    (block,) = [each for each in manual.blocks("docs/how-to/cifar10.md") if each.file]
+    peers = yaml.safe_load(block.text)
+    before, after = (
+        fedsim.compare(each, *BRIEF, "model=lenet", "seed=0", out="study", jobs=1) for each in ("cifar10", peers)
+    )
+    assert len(before.report.limitations) == 4
+    assert after.report.limitations == [line for line in before.report.limitations if "DFedSAM" not in line]
+    assert after.groups["DFedSAM-MGS, Same rounds"][0].totals["updates"] == 4 * 30
+    assert len(list(Path("study/final").glob("*_seed0_*"))) == 8
+
+
+SMALL_NET = """
+from torch import nn
+from fedsim.problems.models import ResNet18Gn
+
+class Net(ResNet18Gn):
+    def build(self, shape, outputs):
+        return nn.Sequential(nn.Conv2d(3, 4, 8, 8), nn.GroupNorm(2, 4), nn.Flatten(), nn.Linear(64, outputs))
+"""
+
+STOPPED_STUDY = """
+import contextlib, json, shutil, sys
+import fedsim
+from fedsim.configuration.assemble import Assembly
+from fedsim.core.errors import Interrupted
+
+def interrupt(sim):
+    if sim.version == 2:
+        raise Interrupted("test", 2)
+
+assert fedsim.__version__ == "0.6.0"
+first, second = fedsim.compare(*json.loads(sys.argv[1]), out="study", jobs=1).groups["DFedSAM-MGS, Same rounds"]
+again = Assembly({**first.config, "out": str(first.path)}, first.manifest["choices"])
+for run in (first, second):
+    shutil.move(run.path, f"whole{run.seed}")
+with contextlib.suppress(Interrupted):
+    again.run(interrupt)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_a_stopped_study_of_0_6_goes_on_as_it_began(monkeypatch: pytest.MonkeyPatch) -> None:
+    unpack(RELEASES / "0.6.0" / CODE, Path("release"))
+    Path("small_resnet.py").write_text(SMALL_NET)
+    monkeypatch.syspath_prepend(Path.cwd())
+    study = {"base": "cifar10", "methods": OTHERS}
+    words = [*BRIEF, "model._target_=small_resnet.Net", "pool.kernel=torch", "seed=0,1"]
+    command = [sys.executable, "-c", STOPPED_STUDY, json.dumps([study, *words])]
+    subprocess.run(command, env=os.environ | {"PYTHONPATH": str(Path("release").absolute())}, check=True)
+    assert list(Path("study/final").glob("dfedsam*/checkpoint/checkpoint-*"))
+    groups = fedsim.compare("cifar10", *words, out="study", jobs=1, allow_changes=True, trust=True).groups
+    assert [run.manifest["fedsim"] for run in groups["FedAvg, Same rounds"]] == ["0.6.0"] * 2
+    runs = groups["DFedSAM-MGS, Same rounds"]
+    assert runs[0].manifest["changed_on_resume"]
+    assert list(map(hashes, runs)) == [hashes(fedsim.load(f"whole{seed}")) for seed in (0, 1)]
+    own = read_study({"base": "cifar10", "methods": {"DFedSAM-MGS": {"strategy.eval_peers": "end"}}}, {})
+    settings = as_begun(own, Path("study"), False)[0].methods[4].settings
+    assert (settings["strategy.eval_peers"], settings["strategy.mix_online_only"]) == ("end", False)
+    for run in runs:
+        shutil.rmtree(run.path)
+    assert as_begun(own, Path("study"), False) == (own, [])

@@ -66,6 +66,7 @@ class Case:
         claims: those of the whole study.
         name: the name of the study, by its file.
         setting_label: the user's text for the varied setting in figures; empty for its key.
+        limitations: the texts of those of the study that hold in this case.
     """
 
     scenario: str = ""
@@ -85,6 +86,7 @@ class Case:
     name: str = ""
     rank_by: str = ""
     setting_label: str = ""
+    limitations: Sequence[str] = ()
 
     @property
     def label(self) -> str:
@@ -220,9 +222,11 @@ def _is_case(entry: Any) -> bool:
     """Return whether an entry has the keys and types of a case. The file of another person may contain anything."""
     return (
         isinstance(entry, dict)
-        and entry.keys() | {"figure", "claims", *_LATER_TEXTS} == vars(Case()).keys()
+        and entry.keys() | {"figure", "claims", "limitations", *_LATER_TEXTS} == vars(Case()).keys()
         and isinstance(entry.get("figure", {}), dict)
         and all(isinstance(entry.get(key, ""), str) for key in _LATER_TEXTS)
+        and isinstance(entry.get("limitations", []), list)
+        and all(isinstance(each, str) for each in entry.get("limitations", ()))
         and isinstance(entry.get("claims", []), list)
         and all(map(_is_claim, entry.get("claims", ())))
         and all(isinstance(entry[key], str) for key in ("scenario", "setting", "value"))

@@ -35,6 +35,15 @@ budget: {rounds: 1000}  # train.py
 seeds: [0, 1, 2]  # ours
 scenarios: {Same rounds: {}}  # in a scenario without a target, the accuracy at the end decides
 figure: {x: [round]}
+limitations:
+  - text: No method is tuned, so other hyperparameters may change the ranking.
+    when: {problem.validation: 0}
+  - text: DFedSAM-MGS trains a tenth of its peers in a round. In its paper, all of them train.
+    when: {strategy: dfedsam_mgs, availability.p: 0.1}
+  - text: All clients are equally fast, but FedCompass and AFA are made for stragglers.
+    when: {compute: constant, network: none}
+  - text: All clients take part equally often, but FedAU is made for unequal participation.
+    when: {strategy: fedau, availability: bernoulli, availability.p: 0.1}
 # In all methods, every client that is drawn may work. Ten updates are a round of AFA-CD and FedCompass.
 methods:
   FedAvg: {strategy: fedavg, round.sampling: online}

@@ -1,0 +1,45 @@
+"""What a study says that it does not show stands beside its verdict."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+import fedsim
+from fedsim.cli.main import main
+from fedsim.core.errors import ConfigError
+from fedsim.studies.file import read_study
+
+TEXT = "<script>[bold]Few *digits*[/bold] ${seed}"
+STUDY = {
+    "settings": {"data": "digits", "model": "logistic", "clients": 2, "cohort": 2, "local.steps": 1},
+    "budget": {"rounds": 1},
+    "seeds": [0],
+    "methods": {"FedAvg": {"strategy": "fedavg"}, "FedProx": {"strategy": "fedprox"}},
+    "limitations": [TEXT, {"text": "No skew", "when": {"partition": "iid"}}, {"text": "Never", "when": {"clinets": 2}}],
+}
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.parametrize("scenarios", [{}, {"Even": {"partition": "iid"}, "Skewed": {}}])
+def test_all_formats_have_the_limitations_that_hold(scenarios: dict[str, Any], tmp_path: Path, capsys) -> None:
+    result = fedsim.compare({**STUDY, "scenarios": scenarios}, out=tmp_path, jobs=1, html=True)
+    assert result.report.limitations == [TEXT, *["Even: No skew"] * bool(scenarios)]
+    assert result.report.notes[-1].endswith("no method has clinets=2")
+    assert main(["report", str(tmp_path)]) == 0
+    for text in (str(result), repr(result), capsys.readouterr().out):
+        assert f"\nLimitation: {TEXT}\n" in text
+    for text in (*((tmp_path / f"report.{kind}").read_text() for kind in ("md", "html")), result._repr_html_()):
+        assert "&lt;script" in text
+        assert "<script>" not in text
+    assert yaml.safe_load((tmp_path / "chosen.yaml").read_text())["limitations"] == STUDY["limitations"]
+
+
+@pytest.mark.parametrize("entry", [{"Note": "a colon"}, " ", None, [], {"text": "a", "when": "b"}, {"when": {}}])
+def test_a_wrong_entry_is_named(entry: Any) -> None:
+    with pytest.raises(ConfigError, match=r"^limitations=.*: must be text, "):
+        read_study({**STUDY, "limitations": [entry]}, {})
