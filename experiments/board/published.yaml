@@ -252,6 +252,8 @@
     normally distributed speeds
   published: 2.82
   measure: time
+  explanation: FedAvg needs only 3 to 5 rounds, so a single round moves the ratio much. Two of its runs and one of
+    FedCompass's stopped with less than 90 % on the test images.
 18b:
   study: '18'
   method: FedBuff

@@ -1,0 +1,6 @@
+FedCompass:
+  settings_sha256: 6bd215eb005b24b8
+  seconds_by_seed: {0: 101.7, 1: 179.67, 2: 116.99, 3: 97.36, 4: 65.96}
+FedAvg:
+  settings_sha256: f19ccae185fd1294
+  seconds_by_seed: {0: 122.32, 1: 166.21, 2: 153.1, 3: 123.71, 4: 184.43}
