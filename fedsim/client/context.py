@@ -256,6 +256,16 @@ class Context(ABC):
         """
         return None
 
+    def _fedsim_large_steps(
+        self, x: Tensor, terms: StepTerms, declare: Callable[[], Correction | None], decay: float
+    ) -> Tensor | None:
+        """As :meth:`descend_corrected` for one large model, also with clipping, and with ``decay * x`` in ``g``."""
+        return None
+
+    def _fedsim_large_step(self, x: Tensor, g: Tensor, terms: StepTerms, memory: dict[str, Tensor]) -> Tensor | None:
+        """Return a step of SGD for one large model, without a temporary vector for each term; None for other models."""
+        return None
+
     def whole_update(self, terms: StepTerms) -> Tensor | None:
         """Make all steps of :class:`LocalSGD` from ``start`` on, and return the change of the parameters ``[n, d]``.
 

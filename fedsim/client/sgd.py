@@ -31,7 +31,7 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.introspection import Overridable, is_fedsim
 from fedsim.core.randomness import Draw
 from fedsim.core.shortcuts import Override, ending_override
-from fedsim.core.vectors import Layout, row_norms
+from fedsim.core.vectors import Layout, clipping_factors
 from fedsim.optimizers import Optimizer, Schedule
 from fedsim.optimizers.base import Memory
 
@@ -356,7 +356,7 @@ class LocalSGD(Overridable, Recorded):
         if self.uses_sgd and not self.redefines(LocalSGD, "one_step", "direction", "apply_gradient"):
             end = ctx.descend_all(x, self._terms())
         elif self.uses_sgd and not self._fedsim_follows_direction and override_of_steps(self) is None:
-            end = ctx.descend_corrected(x, self._terms(), partial(self.as_correction, ctx))
+            end = self._fedsim_corrected_steps(ctx, x)
         if end is not None:
             return end
         memory = self.optimizer.start(x)
@@ -371,6 +371,10 @@ class LocalSGD(Overridable, Recorded):
         if self.keep_optimizer:
             ctx.state.update({f"{OPTIMIZER_PREFIX}{name}": each for name, each in memory.items()})
         return x
+
+    def _fedsim_corrected_steps(self, ctx: Context, x: Tensor) -> Tensor | None:
+        """Make all steps along the declared correction, as :meth:`Context.descend_corrected` does."""
+        return ctx.descend_corrected(x, self._terms(), partial(self.as_correction, ctx))
 
     def one_step(self, ctx: Context, x: Tensor, batch: Any, memory: Memory) -> Tensor:
         """Return the parameters ``[n, d]`` after one step from ``x``; updates the ``memory`` of the optimizer."""
@@ -394,9 +398,10 @@ class LocalSGD(Overridable, Recorded):
 
         Applies clipping, weight decay, the proximal term and the optimizer, whose ``memory`` is updated.
         """
+        if self.uses_sgd and (new := ctx._fedsim_large_step(x, g, self._terms(), memory)) is not None:
+            return new
         if self.clip is not None:
-            norm = row_norms(g)
-            g = g * (self.clip / norm.clamp_min(torch.finfo(norm.dtype).tiny)).clamp_max(1.0)
+            g = g * clipping_factors(g, self.clip)
         if self.weight_decay and not self.direction_has_weight_decay:
             g = g + self.weight_decay * x
         if self.prox:

@@ -149,6 +149,13 @@ def row_norms(x: Tensor) -> Tensor:
     return norms
 
 
+def clipping_factors(x: Tensor, bound: float) -> Tensor:
+    """Return the factors ``[..., 1]`` that shorten vectors ``x [..., d]`` to a norm of at most ``bound``."""
+    norms = row_norms(x)
+    factors: Tensor = bound / norms.clamp_min(torch.finfo(norms.dtype).tiny)
+    return factors.clamp_max(1.0)
+
+
 class SummandError(SimulationError, AttributeError, ValueError):
     """A strategy needs more of its updates than the weighted sum that it has declared."""
 

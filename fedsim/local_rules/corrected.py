@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, ClassVar, Self, cast
 
 import torch
@@ -11,6 +12,7 @@ from typing_extensions import override
 from fedsim.client import Context, Correction, LocalSGD
 from fedsim.core.errors import ConfigError
 from fedsim.core.introspection import is_fedsim
+from fedsim.core.shortcuts import ending_override
 
 
 class CorrectedSGD(LocalSGD):
@@ -37,9 +39,15 @@ class CorrectedSGD(LocalSGD):
 
     @override
     def as_correction(self, ctx: Context) -> Correction | None:
-        watched = _WatchedContext(ctx)
-        correction = _checked(self.corrected_by(cast(Context, watched)))
-        return None if watched.has_read_step or len(_levels(self)) > 1 else correction
+        return None if _decay_in_gradient(self) else _constant_correction(self, ctx)
+
+    @override
+    def _fedsim_corrected_steps(self, ctx: Context, x: Tensor) -> Tensor | None:
+        end = None
+        if ending_override(self, ["as_correction"]) is None:  # a user's own may round otherwise than her `direction`
+            declare = partial(_constant_correction, self, ctx)
+            end = ctx._fedsim_large_steps(x, self._terms(), declare, _decay_in_gradient(self))
+        return super()._fedsim_corrected_steps(ctx, x) if end is None else end
 
     @classmethod
     @override
@@ -81,13 +89,24 @@ class TrackingSGD(CorrectedSGD):
 
     @override
     def as_correction(self, ctx: Context) -> Correction | None:
-        skips_private = ctx.private is not None and not self.corrects_private_parameters
-        if skips_private or (self.gradient_has_weight_decay and self.weight_decay):
-            return None
-        correction = super().as_correction(ctx)
-        if correction is None or not self.sums_gradients:
-            return correction
-        return correction._replace(total=self.gradient_sum) if correction.total is None else None
+        return super().as_correction(ctx)  # declares that it describes the two methods above
+
+
+def _decay_in_gradient(rule: CorrectedSGD) -> float:
+    return rule.weight_decay if isinstance(rule, TrackingSGD) and rule.gradient_has_weight_decay else 0.0
+
+
+def _constant_correction(rule: CorrectedSGD, ctx: Context) -> Correction | None:
+    """Return the correction of all steps of a task; None if they have no single one."""
+    if isinstance(rule, TrackingSGD) and ctx.private is not None and not rule.corrects_private_parameters:
+        return None
+    watched = _WatchedContext(ctx)
+    correction = _checked(rule.corrected_by(cast(Context, watched)))
+    if watched.has_read_step or len(_levels(rule)) > 1:
+        return None
+    if isinstance(rule, TrackingSGD) and rule.sums_gradients:
+        return correction._replace(total=rule.gradient_sum) if correction.total is None else None
+    return correction
 
 
 def with_decay(ctx: Context, gradient: Tensor, x: Tensor, weight_decay: float) -> Tensor:

@@ -6,6 +6,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from functools import cached_property, partial
+from numbers import Real
 from typing import Any
 from zlib import crc32
 
@@ -26,7 +27,7 @@ from fedsim.problems.client_loss import TaskLoss
 from fedsim.training.batches import Batch, Block, Integers, StackBatches
 from fedsim.training.engines import ClosedForm
 from fedsim.training.interfaces import Engine
-from fedsim.training.large_steps import StepsInC, StepsInPieces, is_dense
+from fedsim.training.large_steps import LargeSteps, StepsInC, StepsInPieces, is_dense
 from fedsim.training.native import NativeEngine
 from fedsim.training.stacks import on_device, stacked, start_vectors
 from fedsim.training.tasks import TaskInput
@@ -288,30 +289,60 @@ class ProblemContext(StackContext):
 
     @override
     def descend_all(self, x: Tensor, terms: StepTerms) -> Tensor | None:
-        if not self._is_large(x, terms) or (self.statistics is None and not terms):
+        if self._own_loss is not None or not self._is_large(x, *terms) or (self.statistics is None and not terms):
             return super().descend_all(x, terms)
         return self._descend_in_place(x, terms, Correction() if terms else None)
 
     @override
     def descend_corrected(self, x: Tensor, terms: StepTerms, declare: Callable[[], Correction | None]) -> Tensor | None:
-        correction = _declared(x, terms, declare) if self.steps_in_c and self._is_large(x, terms) else None
+        # A user's declaration may round otherwise than her `direction`, which runs with clipping or without C follow.
+        return self._fedsim_large_steps(x, terms, declare, 0.0) if self.steps_in_c and terms.clip is None else None
+
+    @override
+    def _fedsim_large_steps(
+        self, x: Tensor, terms: StepTerms, declare: Callable[[], Correction | None], decay: float
+    ) -> Tensor | None:
+        if self._own_loss is not None or not self._is_large(x, *terms, decay):
+            return None
+        correction = _declared(x, terms._replace(clip=None), declare)
         if correction is None or correction.uphill or not is_dense(correction):
             return None
-        return self._descend_in_place(x, terms, correction)
+        return self._descend_in_place(x, terms, correction, decay)
 
-    def _is_large(self, x: Tensor, terms: StepTerms) -> bool:
-        """Return whether :meth:`_descend_in_place` can make the steps, and is worth it."""
-        is_plain = self._own_loss is None and terms.clip is None
-        return is_plain and x.shape[1] > LARGE and x.is_cpu and x.dtype is self.lr.dtype is torch.float32
+    @override
+    def _fedsim_large_step(self, x: Tensor, g: Tensor, terms: StepTerms, memory: dict[str, Tensor]) -> Tensor | None:
+        if not (self._is_large(x, *terms) and terms and x.shape[1] == self._current_start().shape[-1]):
+            return None
+        if not all(each.shape == x.shape and each.dtype is x.dtype for each in (g, memory.get("v", g))):
+            return None
+        new = aligned_stack(1, x).copy_(x)  # the rule may have kept `x`, and also the velocity
+        steps = self._steps(new, terms, Correction())
+        if steps.velocity is not None:
+            memory["v"] = steps.velocity[None].copy_(memory["v"]) if "v" in memory else steps.velocity[None]
+        steps.make(g[0])
+        return new
 
-    def _descend_in_place(self, x: Tensor, terms: StepTerms, correction: Correction | None) -> Tensor:
+    def _is_large(self, x: Tensor, *factors: object) -> bool:
+        """Return whether :class:`LargeSteps` can make the steps, and are worth it. A rule's factors may be tensors."""
+        if x.shape[-1] <= LARGE or not x.is_cpu or not x.dtype is self.lr.dtype is torch.float32:
+            return False
+        return len(x) == self.lr.numel() == 1 and all(isinstance(each, Real | None) for each in factors)
+
+    def _steps(self, x: Tensor, terms: StepTerms, correction: Correction, decay: float = 0.0) -> LargeSteps:
+        kind = StepsInC if self.steps_in_c else StepsInPieces
+        return kind(x, self._current_start(), self.lr, terms, correction, decay)
+
+    def _descend_in_place(
+        self, x: Tensor, terms: StepTerms, correction: Correction | None, decay: float = 0.0
+    ) -> Tensor:
         """Make all steps in one new vector, and return it. ``correction`` is None for plain steps."""
         size = x.shape[1]
         whole = self._with_statistics(x, x[:, :0] if self.statistics is None else self.statistics)
         self._buffer, x = None, whole[:size].unsqueeze(0)  # the vector belongs to the rule from now on
-        given = x, self._current_start(), self.lr, terms
-        steps = StepsInC(*given, correction) if self.steps_in_c and correction is not None else StepsInPieces(*given)
+        steps = self._steps(x, terms, correction or Correction(), decay)
         for batch in self.batches():
+            if correction is not None and self.step >= self.steps[0]:
+                break  # the rule has lowered the number of steps
             if correction is None:
                 self._problem.descend(whole, self._task.client, batch, self._model_seed(), self.lr[0])
             else:

@@ -2,11 +2,13 @@
 
 That method makes a new vector for each term. If the model does not fit into the processor's cache, these passes over
 memory take as long as the gradient of a small batch. C makes one pass; without it, torch works on small pieces.
+Clipping needs the norm of the whole direction, which an earlier pass writes into a vector that all steps share.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
 
 import torch
@@ -14,6 +16,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.client import Correction, StepTerms
+from fedsim.core.vectors import clipping_factors
 from fedsim.training.native import compiled, instruction_sets
 
 __all__: list[str] = []
@@ -29,61 +32,131 @@ class LargeSteps(ABC):
         x: the parameters ``[1, p]``, which each step changes.
         start: the downloaded parameters, ``[1, p]`` or ``[p]``.
         lr: the learning rate, ``[1, 1]``.
-        terms: the terms of a step, without clipping.
+        terms: the terms of a step.
+        correction: it must have no step uphill, and :func:`is_dense` must be true for it.
+        decay: a weight decay that is part of the gradient, so that it is corrected and clipped, too.
     """
 
-    def __init__(self, x: Tensor, start: Tensor, lr: Tensor, terms: StepTerms) -> None:
+    def __init__(
+        self, x: Tensor, start: Tensor, lr: Tensor, terms: StepTerms, correction: Correction, decay: float = 0.0
+    ) -> None:
         self._x, self._start, self._lr, self._terms = x[0], start.reshape(-1), lr[0], terms
-        self._velocity = torch.zeros_like(self._x) if terms.momentum else None
+        self._correction, self._decay = correction, decay
+        self._corrects = bool(decay or correction.scale != 1) or any(each is not None for each in _vectors(correction))
+        self._direction: Tensor | None = None
+        self.velocity = torch.zeros_like(self._x) if terms.momentum else None
 
-    @abstractmethod
     def make(self, *parts: Tensor) -> None:
         """Make one step, given consecutive parts of its gradient ``[p]``. The last one may have further numbers."""
+        direction, clip = self._corrected(parts), self._terms.clip
+        self._descend(direction, 1.0 if clip is None else clipping_factors(direction[None], clip).item())
+
+    @abstractmethod
+    def _descend(self, direction: Tensor, factor: float) -> None:
+        """Make a step along ``factor * direction``, to which the other terms are added."""
+
+    def _corrected(self, parts: Sequence[Tensor]) -> Tensor:
+        """Return the corrected gradient ``[p]``, which the next call may overwrite."""
+        if len(parts) == 1 and not self._corrects:
+            return parts[0][: len(self._x)]
+        if self._direction is None:
+            self._direction = torch.empty_like(self._x)
+        for gradient, begin in self._placed(parts):
+            self._correct(gradient, begin, self._direction)
+        return self._direction
+
+    def _placed(self, parts: Sequence[Tensor]) -> Iterator[tuple[Tensor, int]]:
+        """Yield each part with its position. A user's problem may return them with another type or stride."""
+        edges = pairwise([0, *accumulate(map(len, parts[:-1])), len(self._x)])
+        for part, (begin, end) in zip(parts, edges, strict=True):
+            yield part[: end - begin].to(self._x).expand(end - begin).contiguous(), begin
+
+    @abstractmethod
+    def _correct(self, gradient: Tensor, begin: int, direction: Tensor) -> None:
+        """Write the corrected form of a part of the gradient into its place in ``direction [p]``."""
 
 
 class StepsInPieces(LargeSteps):
-    """Steps by torch, without a correction."""
+    """Steps by torch."""
 
     @override
-    def make(self, *parts: Tensor) -> None:
-        # Pieces with other ends might round differently.
-        terms, gradient = self._terms, (torch.cat(parts) if len(parts) > 1 else parts[0])[: len(self._x)]
-        for begin in range(0, len(self._x), PIECE):
+    def _correct(self, gradient: Tensor, begin: int, direction: Tensor) -> None:
+        minus, plus, total = (None if each is None else each.view(-1) for each in _vectors(self._correction))
+        for at in range(0, len(gradient), PIECE):
+            part = gradient[at : at + PIECE]
+            piece = slice(begin + at, begin + at + len(part))
+            g = direction[piece]
+            if self._decay:
+                torch.mul(self._x[piece], self._decay, out=g).add_(part)
+            else:
+                g.copy_(part)
+            if total is not None:
+                total[piece].add_(g)
+            if minus is not None:
+                g.sub_(minus[piece])
+            if self._correction.scale != 1:
+                g.mul_(self._correction.scale)
+            if plus is not None:
+                g.add_(plus[piece])
+
+    @override
+    def _descend(self, direction: Tensor, factor: float) -> None:
+        terms = self._terms
+        for begin in range(0, len(self._x), PIECE):  # pieces with other ends might round differently
             piece = slice(begin, begin + PIECE)
-            own, g = self._x[piece], gradient[piece]
+            own, g = self._x[piece], direction[piece]
+            if factor != 1:
+                g = g * factor
             if terms.weight_decay:
                 g = (terms.weight_decay * own).add_(g)
             if terms.prox:
                 g = (own - self._start[piece]).mul_(terms.prox).add_(g)
-            if self._velocity is not None:
-                g = self._velocity[piece].mul_(terms.momentum).add_(g)
+            if self.velocity is not None:
+                g = self.velocity[piece].mul_(terms.momentum).add_(g)
             own.addcmul_(self._lr, g, value=-1.0)
 
 
 class StepsInC(LargeSteps):
-    """Steps by C. A correction must have no step uphill, and :func:`is_dense` must be true for it."""
-
-    def __init__(self, x: Tensor, start: Tensor, lr: Tensor, terms: StepTerms, correction: Correction) -> None:
-        super().__init__(x, start, lr, terms)
-        self._correction = correction
+    """Steps by C."""
 
     @override
     def make(self, *parts: Tensor) -> None:
-        x, terms, correction, lr = self._x, self._terms, self._correction, self._lr.item()
-        # C does not check sizes and types. A user's problem returns the gradient, and a user's rule may set the start.
-        start = self._start.to(x).expand_as(x).contiguous()
-        vectors = x, start, self._velocity, correction.minus, correction.plus, correction.total
-        edges = pairwise([0, *accumulate(map(len, parts[:-1])), len(x)])
-        for part, (begin, end) in zip(parts, edges, strict=True):
-            gradient = part[: end - begin].to(x).expand(end - begin).contiguous()
-            own, *others = (0 if each is None else each.data_ptr() + begin * x.element_size() for each in vectors)
+        if self._terms.clip is None and not self._decay:
+            self._in_one_pass(parts, self._correction)
+        else:
+            super().make(*parts)
+
+    @override
+    def _correct(self, gradient: Tensor, begin: int, direction: Tensor) -> None:
+        out, own, *vectors = _addresses(begin, direction, self._x, *_vectors(self._correction))
+        compiled().correct(
+            instruction_sets()[0], len(gradient), (out, gradient.data_ptr(), own), self._decay,
+            (self._correction.scale, *vectors),
+        )  # fmt: skip
+
+    @override
+    def _descend(self, direction: Tensor, factor: float) -> None:
+        self._in_one_pass([direction], Correction(scale=factor))
+
+    def _in_one_pass(self, parts: Sequence[Tensor], correction: Correction) -> None:
+        x, terms, lr = self._x, self._terms, self._lr.item()
+        start = self._start.to(x).expand_as(x).contiguous()  # a user's rule may set it, and C does not check it
+        for gradient, begin in self._placed(parts):
+            own, *others = _addresses(begin, x, start, self.velocity, *_vectors(correction))
             compiled().step(
-                instruction_sets()[0], end - begin, (own, gradient.data_ptr(), *others[:2]), lr,
+                instruction_sets()[0], len(gradient), (own, gradient.data_ptr(), *others[:2]), lr,
                 (terms.weight_decay, terms.prox, terms.momentum), (correction.scale, *others[2:]),
             )  # fmt: skip
 
 
 def is_dense(correction: Correction) -> bool:
     """Return whether the vectors of one client's correction are contiguous in main memory."""
-    vectors = correction.minus, correction.plus, correction.total
-    return all(each is None or (each.is_cpu and each.is_contiguous()) for each in vectors)
+    return all(each is None or (each.is_cpu and each.is_contiguous()) for each in _vectors(correction))
+
+
+def _vectors(correction: Correction) -> tuple[Tensor | None, ...]:
+    return correction.minus, correction.plus, correction.total
+
+
+def _addresses(position: int, *vectors: Tensor | None) -> list[int]:
+    return [0 if each is None else each.data_ptr() + position * each.element_size() for each in vectors]

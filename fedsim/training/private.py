@@ -168,6 +168,10 @@ class _PrivateContext(StackContext):
         return Context.descend_all(self, x, terms)  # the steps of a large model would not call `grad`
 
     @override
+    def _fedsim_large_steps(self, *arguments: Any, **named: Any) -> None:
+        return None  # they would skip the clipping and the noise of `grad`, too
+
+    @override
     def grad_of_part(self, *arguments: Any, **named: Any) -> NoReturn:
         PrivateSteps.refuse("examples of other clients")
 
@@ -339,6 +343,10 @@ class PrivateTrainer(GroupTrainer):
             batches.padded_size = 4 * math.ceil((batches.padded_size + 3 * math.sqrt(batches.padded_size)) / 4)
         batches.examples_of = None  # so that no epochs are shuffled
         return batches
+
+    @override
+    def _largest_compiled_client(self, rule: LocalSGD) -> None:
+        return None  # private steps always follow `direction`
 
     @override
     def _context_for_engine(self, tasks: Sequence[TaskInput], batches: StackBatches) -> _PrivateContext:

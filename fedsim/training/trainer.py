@@ -47,7 +47,7 @@ from fedsim.problems.sharing import PRIVATE
 from fedsim.problems.supervised import Supervised
 from fedsim.problems.thread_use import thread_use_of
 from fedsim.training.batches import StackBatches, padded_size
-from fedsim.training.contexts import EngineContext, NativeContext, ProblemContext, StackContext
+from fedsim.training.contexts import LARGE, EngineContext, NativeContext, ProblemContext, StackContext
 from fedsim.training.engines import ClosedForm, SingleAsPair
 from fedsim.training.interfaces import Engine, EqualBits, Trainer
 from fedsim.training.native import NativeEngine
@@ -110,8 +110,7 @@ class GroupTrainer(Trainer):
         self.problem, self.randomness = problem, randomness
         self.device, self._gpu_settings = torch.device(device), (fused_attention, deterministic)
         vector_bytes = problem.layout.size * problem.layout.dtype.itemsize
-        if any(map(_gains_from_reuse, jobs.values())):
-            keep_freed_vectors(vector_bytes)
+        keep_freed_vectors(vector_bytes)
         self._gaps = HeapGaps(vector_bytes)
         self.engines = tuple(engines)
         self._has_losses = isinstance(problem, Supervised)
@@ -460,10 +459,10 @@ class GroupTrainer(Trainer):
             info.rule._fedsim_follows_direction = True
 
     def _largest_compiled_client(self, rule: LocalSGD) -> int | None:
-        """Return the largest client whose steps C may make; None if there is none."""
+        """Return the largest client whose steps may follow a declared correction; None if there is none."""
         samples = self.problem.samples
         if not self.engines:
-            return int(samples.argmax()) if self.steps_in_c else None
+            return int(samples.argmax()) if self.steps_in_c or self.problem.layout.size > LARGE else None
         for count in np.unique(samples[samples > 0])[::-1].tolist():
             if isinstance(self.engines[0], NativeEngine) and self.engines[0].suits(padded_size(rule.batch_size, count)):
                 return int((samples == count).argmax())
@@ -523,12 +522,6 @@ class GroupTrainer(Trainer):
         result = self._make_results(tasks, payload, context)[-1]
         change = [context.change(context.end)[-1]] if with_change else []
         return [*change, *result.payload.values(), *result.state.values()]
-
-
-def _gains_from_reuse(rule: LocalSGD) -> bool:
-    """Return whether the clients of a rule keep no vectors, which would fragment the heap."""
-    keeps_vectors = rule.keep_model or rule.keep_optimizer or rule.keeps_previous_model
-    return not (keeps_vectors or rule.redefines(LocalSGD, "initial_state"))
 
 
 def is_memory_error(error: BaseException) -> bool:

@@ -14,6 +14,7 @@ import fedsim
 from fedsim.client import Context, LocalSGD
 from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.core.vectors import Layout
+from fedsim.pool.inline import InlinePool
 from fedsim.problems.sharing import Sharing
 from fedsim.strategies.fedadmm import FedADMM
 from fedsim.strategies.fedavg import FedAvg
@@ -84,8 +85,60 @@ def test_so_do_steps_in_c(name, norm, monkeypatch):
     assert made
 
 
-@pytest.mark.sample(1)
-@pytest.mark.parametrize("name", ["fedprox", "feddyn"])
+class Extrapolating(LocalSGD):
+    """Keeps the tensors of the last step, which must not change."""
+
+    def direction(self, ctx, x, batch):
+        g = ctx.grad(x, batch)
+        (last_x, last_g), self.last = (self.last if ctx.step else (x, g)), (x, g)
+        return g + 0.1 * (g - last_g) + 0.1 * (x - last_x)
+
+
+class Adapting(LocalSGD):
+    def begin(self, ctx):
+        self.clip = ctx.start.abs() + 0.1  # one bound for each parameter
+
+
+class Shortened(LocalSGD):
+    def begin(self, ctx):
+        ctx.steps[:] = 2
+
+
+TERMS = {"batch_size": 4, "steps": 4, "clip": 1.5, "weight_decay": 0.01}
+METHODS_WITH_CLIPPING = {
+    "fedavg": lambda: FedAvg(LocalSGD(**TERMS, momentum=0.5, prox=0.1)),
+    "fedadmm": lambda: FedADMM(LocalSGD(**TERMS)),
+    "scaffold_m": lambda: ScaffoldMomentum(LocalSGD(**TERMS), beta=0.9),
+    "scaffold_m, decay alone": lambda: ScaffoldMomentum(LocalSGD(**TERMS).replace(clip=None)),
+    "shortened": lambda: FedAvg(Shortened(**TERMS)),
+    "sam": lambda: FedAvg(fedsim.SAM(**TERMS)),
+    "own direction": lambda: FedAvg(Extrapolating(**TERMS, momentum=0.5, prox=0.1)),
+}
+
+
+@pytest.mark.oracle
+@pytest.mark.parametrize("kernel", ["auto", "torch"])
+@pytest.mark.parametrize("name", METHODS_WITH_CLIPPING)
+def test_clipped_steps_have_the_bits_of_the_formulas(name, kernel, monkeypatch):
+    def model():
+        return trained(METHODS_WITH_CLIPPING[name](), nn.BatchNorm1d, pool=InlinePool(kernel=kernel))
+
+    expected, makers, make = model(), [], large_steps.LargeSteps.make
+    monkeypatch.setattr(contexts, "LARGE", 256)
+    monkeypatch.setattr(large_steps, "PIECE", 64)
+    monkeypatch.setattr(large_steps.LargeSteps, "make", lambda own, *parts: makers.append(own) or make(own, *parts))
+    torch.testing.assert_close(model(), expected, rtol=0, atol=0)
+    assert makers
+    assert (makers[-1] is makers[-2]) == (name not in ("sam", "own direction"))  # the steps share their vectors
+
+
+def test_a_tensor_as_a_factor_gets_the_steps_of_a_small_model(monkeypatch):
+    expected = trained(FedAvg(Adapting(**TERMS)), nn.LayerNorm)
+    monkeypatch.setattr(contexts, "LARGE", 256)
+    torch.testing.assert_close(trained(FedAvg(Adapting(**TERMS)), nn.LayerNorm), expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("name", ["fedprox", "feddyn", "scaffold_m"])
 def test_private_layers_and_private_examples_get_the_steps_of_a_small_model(name, monkeypatch):
     def both():
         privacy = ExampleNoise(noise_multiplier=1.0)

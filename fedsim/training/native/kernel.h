@@ -81,6 +81,7 @@ typedef struct {
                                scratch_t *);
     void (*corrected_step)(float *, const float *, const float *, float *, float, extras_t, correction_t, int64_t,
                            int64_t);
+    void (*correct)(float *, const float *, const float *, float, correction_t, int64_t);
 } variant_t;
 
 /* ---- memory ----------------------------------------------------------------------------------------- */
@@ -142,7 +143,8 @@ static int make_scratch(scratch_t *scratch, const chain_t *chain, int64_t size, 
 /* ---- instruction sets -------------------------------------------------------------------------------- */
 
 #define FUNCTIONS(set)                                                                                                 \
-    {#set, train_##set, forward_##set, input_gradient_##set, parameter_gradient_##set, corrected_step_##set}
+    {#set, train_##set, forward_##set, input_gradient_##set, parameter_gradient_##set, corrected_step_##set,           \
+     correct_##set}
 
 /* Returns the instruction sets that this machine has, the fastest first. The last entry has no name. */
 static const variant_t *supported_variants(void) {

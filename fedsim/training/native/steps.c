@@ -183,6 +183,26 @@ static PyObject *step(PyObject *module, PyObject *args) {
     Py_RETURN_NONE;
 }
 
+static PyObject *correct(PyObject *module, PyObject *args) {
+    const char *name;
+    unsigned long long direction, gradient, x, minus, plus, total;
+    long long length;
+    float decay, factor;
+    if (!PyArg_ParseTuple(args, "sL(KKK)f(fKKK)", &name, &length, &direction, &gradient, &x, &decay, &factor, &minus,
+                          &plus, &total))
+        return NULL;
+    const variant_t *found = variant(name);
+    if (!found)
+        return NULL;
+    const correction_t correction = {factor, (const float *)(uintptr_t)minus, (const float *)(uintptr_t)plus,
+                                     (float *)(uintptr_t)total, 0};
+    Py_BEGIN_ALLOW_THREADS;
+    found->correct((float *)(uintptr_t)direction, (const float *)(uintptr_t)gradient, (const float *)(uintptr_t)x,
+                   decay, correction, length);
+    Py_END_ALLOW_THREADS;
+    Py_RETURN_NONE;
+}
+
 /* ---- single layers ----------------------------------------------------------------------------------- */
 
 /* The arguments that forward() and backward() have in common. */
@@ -324,6 +344,9 @@ static PyMethodDef methods[] = {
     {"step", step, METH_VARARGS,
      "step(variant, length, (x, gradient, start, velocity), rate, (weight_decay, prox, momentum), "
      "(scale, minus, plus, total)): one step along a given gradient; see corrected_step()."},
+    {"correct", correct, METH_VARARGS,
+     "correct(variant, length, (direction, gradient, x), decay, (scale, minus, plus, total)): "
+     "direction = scale (gradient + decay x - minus) + plus."},
     {"forward", forward, METH_VARARGS,
      "forward((variant, (inputs, outputs, weight, bias), size, x, (a, stride)), out): out [size, padded outputs] = "
      "a W^T + b."},

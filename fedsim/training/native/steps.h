@@ -264,7 +264,17 @@ FOR_VARIANT static void VARIANT(step_with_extras)(float *x, const float *gradien
     }
 }
 
-/* The same after a correction of the gradient, for the client whose vectors begin at `first`. Products and sums are
+/* Add g to the total, and return scale (g - minus) + plus, for `some` numbers from the position `at` on. */
+INLINE LANES VARIANT(corrected)(LANES g, correction_t by, int64_t at, int some) {
+    if (by.total)
+        store_first(by.total + at, some, add(load_first(by.total + at, some), g));
+    if (by.minus)
+        g = subtract(g, load_first(by.minus + at, some));
+    g = multiply(broadcast(by.scale), g);
+    return by.plus ? add(g, load_first(by.plus + at, some)) : g;
+}
+
+/* A step after a correction of the gradient, for the client whose vectors begin at `first`. Products and sums are
  * rounded one by one, as by torch in the rule's direction() and in LocalSGD.apply_gradient(), which gives their bits. */
 FOR_VARIANT static void VARIANT(corrected_step)(float *x, const float *gradient, const float *start, float *velocity,
                                                 float rate, extras_t extras, correction_t by, int64_t first,
@@ -272,14 +282,7 @@ FOR_VARIANT static void VARIANT(corrected_step)(float *x, const float *gradient,
     for (int64_t i = 0; i < length; i += 16) {
         const int some = (int)VARIANT(lesser)(length - i, 16);
         const LANES here = load_first(x + i, some);
-        LANES g = load_first(gradient + i, some);
-        if (by.total)
-            store_first(by.total + first + i, some, add(load_first(by.total + first + i, some), g));
-        if (by.minus)
-            g = subtract(g, load_first(by.minus + first + i, some));
-        g = multiply(broadcast(by.scale), g);
-        if (by.plus)
-            g = add(g, load_first(by.plus + first + i, some));
+        LANES g = VARIANT(corrected)(load_first(gradient + i, some), by, first + i, some);
         if (extras.weight_decay)
             g = add(g, multiply(broadcast(extras.weight_decay), here));
         if (extras.prox)
@@ -289,6 +292,18 @@ FOR_VARIANT static void VARIANT(corrected_step)(float *x, const float *gradient,
             store_first(velocity + i, some, g);
         }
         store_first(x + i, some, multiply_add(broadcast(-rate), g, here));
+    }
+}
+
+/* Only the correction, of gradient + decay x, for steps that need the norm of the whole direction. */
+FOR_VARIANT static void VARIANT(correct)(float *direction, const float *gradient, const float *x, float decay,
+                                         correction_t by, int64_t length) {
+    for (int64_t i = 0; i < length; i += 16) {
+        const int some = (int)VARIANT(lesser)(length - i, 16);
+        LANES g = load_first(gradient + i, some);
+        if (decay)
+            g = add(g, multiply(broadcast(decay), load_first(x + i, some)));
+        store_first(direction + i, some, VARIANT(corrected)(g, by, i, some));
     }
 }
 
