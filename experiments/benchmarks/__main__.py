@@ -20,6 +20,8 @@ from pathlib import Path
 from experiments.benchmarks import (
     any_class,
     channels_last,
+    clipped_steps,
+    full_size,
     image_folders,
     language_model,
     large_model,
@@ -53,12 +55,15 @@ PARTS = (
     *channels_last.ROWS,
     "resnet",
     "methods",
+    "clipped",
+    "full_size",
     "distilgpt2",
     "folders",
 )
 
 LONG_ONLY = (
     "workers", "link", "machine", *any_class.ROWS, *channels_last.ROWS, "resnet", "methods", "distilgpt2", "folders",
+    "clipped", "full_size",
 )  # fmt: skip
 """Parts that the short form measures only if ``--only`` names them."""
 
@@ -292,15 +297,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if given.repeats is not None:
         effort = replace(effort, repeats=given.repeats)
     others = {"flwr": given.flwr_python, "pfl": given.pfl_python}
-    began, report = time.monotonic(), Report()
-    conditions = f"{tables.machine()}; medians of {effort.repeats} interleaved repeats."
-    report.add(f"# Benchmarks\n\n{conditions}")
+    began, report = time.monotonic(), Report(machine=tables.machine())
+    report.add("# Benchmarks")
     with tempfile.TemporaryDirectory() as folder:
         measure(report, given.only, effort, {name: path for name, path in others.items() if path}, Path(folder))
     report.add("## Targets", tables.target_table(report.results))
     if given.update is not None:
-        report.update(given.update, f"Measured separately, `--only {','.join(given.only)}`: {conditions}")
-    report.add(f"The whole benchmark took {time.monotonic() - began:.0f} s.")
+        report.update(given.update)
+    print(f"Measured on {report.machine}, in {time.monotonic() - began:.0f} s.")
     report.write(given.table)
     missed = [] if given.short else targets.missed(report.results)
     for line in missed:
@@ -338,6 +342,10 @@ def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mappin
         large_model.measure_large_model(report)
     if "methods" in parts:
         paper_size.measure_methods(report)
+    if "clipped" in parts:
+        clipped_steps.measure_clipped_steps(report)
+    if "full_size" in parts:
+        full_size.measure_full_size(report, folder / "full_size")
     if "distilgpt2" in parts:
         language_model.measure_language_model(report)
     if "folders" in parts:

@@ -23,10 +23,12 @@ class Report:
     Attributes:
         sections: paragraphs of Markdown.
         results: measured values by the keys of :data:`experiments.benchmarks.targets.TARGETS`.
+        machine: what the file names below each section as the machine of its measurements.
     """
 
     sections: list[str] = field(default_factory=list)
     results: dict[str, float] = field(default_factory=dict)
+    machine: str = ""
 
     def add(self, *paragraphs: str) -> None:
         """Print paragraphs, and add them to the report."""
@@ -37,20 +39,48 @@ class Report:
     def write(self, path: Path | None) -> None:
         """Write the report to a file, unless ``path`` is None."""
         if path is not None:
-            path.write_text("\n\n".join(self.sections) + "\n")
+            _write(path, self._with_machine())
 
-    def update(self, path: Path, note: str) -> None:
-        """Put the sections into the report in a file, which keeps its other sections and rows, and add a note to it."""
-        old, new = _sections(path.read_text()), _sections("\n\n".join(self.sections))
-        old[""] = [each for each in old[""] if not each.startswith(note.partition(": ")[0])] + [note]
-        for key, paragraphs in list(new.items())[1:]:
+    def update(self, path: Path) -> None:
+        """Put the sections into the report in a file, which keeps its other sections and rows."""
+        old = _sections(path.read_text())
+        for key, paragraphs in list(self._with_machine().items())[1:]:
             if key in old and key.startswith(
                 ("Speed per core", "People's own models", "Classes", "Channels", "Targets")
             ):
-                paragraphs = [paragraphs[0], _merged(old[key][1], paragraphs[1]), *old[key][2:]]
+                machines = _machines_of_rows(old[key]) | _machines_of_rows(paragraphs)
+                paragraphs = [paragraphs[0], _merged(old[key][1], paragraphs[1]), *_notes(list(machines.values()))]
             old[key] = paragraphs
-        ordered = sorted(old, key=lambda key: key == "Targets")
-        path.write_text("\n\n".join(each for key in ordered for each in old[key]) + "\n")
+        _write(path, old)
+
+    def _with_machine(self) -> dict[str, list[str]]:
+        sections, notes = _sections("\n\n".join(self.sections)), _notes([self.machine] if self.machine else [])
+        return {key: each if key in ("", "Targets") else each + notes for key, each in sections.items()}
+
+
+def _write(path: Path, sections: Mapping[str, list[str]]) -> None:
+    ordered = sorted(sections, key=lambda key: key == "Targets")
+    path.write_text("\n\n".join(each for key in ordered for each in sections[key]) + "\n")
+
+
+def _notes(machines: Sequence[str]) -> list[str]:
+    """Return the paragraphs below a table whose rows were measured on these machines."""
+    rows = {name: [str(row) for row, each in enumerate(machines, 1) if each == name] for name in machines}
+    if len(rows) == 1:
+        return [f"Machine: {machines[0]}."]
+    return [f"Machine of row{'s' * (len(own) > 1)} {', '.join(own)}: {name}." for name, own in rows.items()]
+
+
+def _machines_of_rows(section: Sequence[str]) -> dict[str, str]:
+    """Return the machine of each row by its first cell, given a heading, a table and its :func:`_notes`."""
+    names = [line.split("|")[1].strip() for line in section[1].splitlines()[2:]]
+    notes = re.findall(r"^Machine(?: of rows? ([\d, ]+))?: (.*)\.$", "\n".join(section[2:]), flags=re.MULTILINE)
+    return {
+        name: machine
+        for row, name in enumerate(names, 1)
+        for rows, machine in notes
+        if not rows or str(row) in rows.split(", ")
+    }
 
 
 def _sections(text: str) -> dict[str, list[str]]:

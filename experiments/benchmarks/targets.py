@@ -43,6 +43,9 @@ OWN_SPEEDS = {
 }  # fmt: skip
 """The same for people's own models, relative to a loop with ``torch.optim``."""
 
+CLIPPED_SPEEDS = {"FedAvg": 1.0, "FedSAM": 1.0, "SCAFFOLD-M": 1.1, "FedADMM": 1.1}
+"""The same for ResNet-18 with weight decay and clipping."""
+
 SERVER_METHODS = ("fedavg", "fedau", "fedbuff", "scaffold_m", "fedadmm", "afa_cd", "afa_cs", "fedcompass")
 """Methods whose memory with a large model is compared with what their algorithms need."""
 
@@ -79,6 +82,12 @@ TARGETS = (
     Target("gossip copies", "DFedSAM-MGS's gossip, 100 peers, peak memory", 230.0, "copies", maximum=True),
     Target("gossip passes", "the same, time outside the pool per update", 40.0, "passes", maximum=True),
     Target("estimate", "the estimate of memory against the peak, largest deviation", 25.0, "%", maximum=True),
+    *(Target(f"{x} clipped", f"CIFAR-10 study, steps of {x}", speed, "x plain") for x, speed in CLIPPED_SPEEDS.items()),
+    Target("SCAFFOLD-M task", "CIFAR-10 study, a tiny task of SCAFFOLD-M", 3.0, "x FedAvg", maximum=True),
+    Target("FedADMM task", "CIFAR-10 study, a tiny task of FedADMM", 3.0, "x FedAvg", maximum=True),
+    Target("online gossip", "CIFAR-10 study, the server in a round of DFedSAM-MGS", 6.7, "s", maximum=True),
+    Target("announced", "CIFAR-10 study, peak memory against the announcement", 25.0, "%", maximum=True),
+    Target("reserve", "CIFAR-10 study, the reserve on disk", 1.0, "GB", maximum=True),
     Target("distilgpt2 memory", "distilgpt2 with LoRA, growth of the peak", 500.0, "MB", maximum=True),
     Target("distilgpt2 file", "distilgpt2 with LoRA, size of the model file", 1.01, "x adapter", maximum=True),
     Target("image folder", "lazy folders, memory for 20,000 images against 2,000", 1.2, "x", maximum=True),

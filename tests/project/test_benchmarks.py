@@ -21,6 +21,7 @@ sys.path.insert(0, str(ROOT))  # experiments/ is not installed
 
 from experiments.benchmarks import (
     channels_last,
+    clipped_steps,
     ours,
     own_models,
     plain,
@@ -406,7 +407,28 @@ def test_an_update_keeps_the_other_rows_and_sections(monkeypatch: pytest.MonkeyP
     expected = [("W1a", "3"), ("W3", "2"), ("lenet", "3"), ("lstm", "2")]
     assert re.findall(r"## (\w+): measured\s+among (\d)", text) == expected
     assert re.findall(r"\| (\w+) inline.* (\d)0.00 ", text) == expected
-    assert text.count("Measured separately") == text.count("The whole benchmark took") == 1
+    assert text.count("Machine: ") == len(expected)
+
+
+def test_each_row_keeps_its_machine(tmp_path: Path) -> None:
+    def measured_on(machine, names):
+        report = tables.Report(machine=machine)
+        report.add("# Benchmarks", "## Classes", tables.markdown(["", "speed"], [[name, "1"] for name in names]))
+        (report.update if path.exists() else report.write)(path)
+        return re.findall("Machine.*", path.read_text())
+
+    path = tmp_path / "report.md"
+    assert measured_on("A", "xyz") == ["Machine: A."]
+    assert measured_on("B", "yw") == ["Machine of rows 1, 3: A.", "Machine of rows 2, 4: B."]
+    assert measured_on("C", "xyz") == ["Machine of rows 1, 2, 3: C.", "Machine of row 4: B."]
+    assert measured_on("C", "w") == ["Machine: C."]
+
+
+@pytest.mark.parametrize("method", clipped_steps.METHODS)
+def test_the_loop_with_clipping_trains_the_same_model(method: str) -> None:
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(3072, 10))
+    assert clipped_steps.measure_once(method, "auto", model)["difference"] < 1e-3
 
 
 def test_every_part_can_be_asked_for_and_no_other(capsys: pytest.CaptureFixture[str]) -> None:
