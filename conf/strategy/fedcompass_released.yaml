@@ -1,5 +1,5 @@
 # @package _global_
-# As APPFL/FedCompass af96db2: amplifies stale updates, which APPFL 1.12.0 discounts (Li et al. 2024, arXiv 2309.14675)
+# FedCompass as in its paper's code, which amplifies stale updates (Li et al. 2024, arXiv 2309.14675)
 defaults:
   - /strategy/fedcompass@strategy
 strategy:

@@ -88,10 +88,8 @@ class Deployment(RemoteRun):
         parts = connect(assembly.setup(system=system, is_loaded=True, nodes_have_data=local_data))
         parts["channel"].noise_source = Randomness(secrets.randbits(64))  # server and nodes know the run's seed
         pool = NodePool(grid, config.settings, local_data, parts["channel"], read_clock)
-        pool.device, pool.deterministic = (
-            assembly.pool.device,
-            assembly.pool.deterministic,
-        )  # of the server's evaluations
+        pool.device = assembly.pool.device  # of the server's evaluations
+        pool.deterministic = assembly.pool.deterministic
         pool.check_node = partial(Deployment._check_node, weakref.proxy(self))
         self._code = code_hashes(config.config)
         super().__init__(**parts | {"pool": pool})

@@ -4,7 +4,7 @@
 - ``state`` and ``stop``: the state and the limits of a run, which all other modules use
 - ``lifecycle``: all tasks, from dispatch to outcome
 - ``tasks`` and ``starting``: a single task, and its start
-- ``links`` and ``messages``: direct messages and gossip steps
+- ``links``, ``messages`` and ``gossip``: direct messages and gossip steps
 - ``picking`` and ``selection``: which idle clients get a task
 - ``statistics``: the running statistics of the server's model
 - ``evaluation``: the metrics

@@ -54,6 +54,7 @@ from fedsim.simulation.accounts import Account, AccountedRun, Accounts
 from fedsim.simulation.combination import Combination
 from fedsim.simulation.compatibility import check
 from fedsim.simulation.evaluation import Evaluation
+from fedsim.simulation.gossip import overwrites
 from fedsim.simulation.large_models import large_bytes, sums_on_arrival
 from fedsim.simulation.lifecycle import Lifecycle
 from fedsim.simulation.links import Links
@@ -419,7 +420,7 @@ class Simulation(AccountedRun):
 
     @override
     def _exchanges_in_place(self) -> bool:
-        return self.links.overwrites()
+        return overwrites(self)
 
     @override
     def _exchange_in_place(self, vectors: Tensor, mixing_matrix: Tensor, keep_variance: bool) -> None:

@@ -14,8 +14,6 @@ The strategy does not get them. The downloads and uploads of tasks are handled i
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -27,16 +25,15 @@ from fedsim.client import TensorSpec
 from fedsim.communication import message_bytes
 from fedsim.core.event_queue import LONGEST, NS, Phase, to_ns
 from fedsim.core.log import LINK_COLUMNS, Log
-from fedsim.core.randomness import Draw
 from fedsim.federation import SERVER
 from fedsim.simulation.accounts import AccountedRun
+from fedsim.simulation.gossip import mixed_vectors, without_offline
 from fedsim.simulation.messages import Transfer
 from fedsim.simulation.peer_links import PeerLinks
 from fedsim.simulation.shared_link import Flow, SharedLink
 from fedsim.simulation.state import weakly
 from fedsim.simulation.tasks import LiveTask
 from fedsim.simulation.transfers import Awaited, ServerLink
-from fedsim.topology import Ring, mix, mix_with_variance, rounds_all_columns_alike
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -117,11 +114,6 @@ class Links:
         """Return how long messages between clients wait, and how long they then take (ns)."""
         return self._peer_links.send(self.sim.system.network, src, dst, nbytes, self.sim.queue.now)
 
-    def overwrites(self) -> bool:
-        """Return whether :meth:`exchange` with ``in_place`` overwrites the vectors of this run on a ring."""
-        ring = Ring().mixing_matrix(self.sim.clients, Draw(0))
-        return not self.sim.channel.compression.active and rounds_all_columns_alike(ring, self.sim.layout.dtype)
-
     def exchange(
         self, vectors: Tensor, mixing_matrix: Tensor, tag: Any, keep_variance: bool, in_place: bool = False,
         peers: NDArray[np.int64] | None = None,
@@ -141,19 +133,12 @@ class Links:
             )
         # In bfloat16, three weights of 1/3 have the sum 1.002, and the models would grow in every step.
         weight_dtype = torch.promote_types(sim.layout.dtype, torch.float32)
-        weights = _without_offline(mixing_matrix.detach().to(weight_dtype), sim.system.availability.online)
+        weights = without_offline(mixing_matrix.detach().to(weight_dtype), sim.system.availability.online)
         # Each non-zero weight outside the diagonal is a message from the client of its column to the client of its row.
         sparse = weights.to_sparse().coalesce()
         dst, src = sparse.indices()[:, sparse.values() != 0].numpy()
         dst, src = dst[dst != src], src[dst != src]
-        # The channel compresses the vectors if compression is on, and then mixes them. Its random numbers depend on the
-        # last argument, so they differ between gossip steps.
-        vectors = vectors.detach().to(sim.layout.dtype)
-        mixing: Callable[..., Tensor] = partial(mix_with_variance, layout=sim.layout) if keep_variance else mix
-        if peers is not None:
-            mixing = partial(_mix_online, mixing, peers, sim.system.availability.online)
-        in_place = in_place and not sim.channel.compression.active  # which mixes copies that it keeps
-        mixed = sim.channel.gossip(vectors, partial(mixing, weights, in_place=in_place), sim.queue.now)
+        mixed = mixed_vectors(sim, vectors, weights, keep_variance, in_place, peers)
         tensors, rows = {"mixed": mixed}, torch.from_numpy(np.unique(sparse.indices()[0].numpy()))
         if len(rows) < count == given and not sim.channel.compression.active:
             # The other rows are 0. With them, many exchanges between pairs of peers would fill the memory.
@@ -392,37 +377,3 @@ def _add_bytes(total: tuple[int, int], transfer: Transfer, arrived_bytes: NDArra
 
 def _server_bytes(transfer: Transfer, arrived_bytes: NDArray[np.int64]) -> int:
     return int(arrived_bytes.sum()) if SERVER in transfer.src[:1] or SERVER in transfer.dst[:1] else 0
-
-
-def _mix_online(
-    mixing: Callable[..., Tensor], peers: NDArray[np.int64], online: NDArray[np.bool_], weights: Tensor, models: Tensor,
-    in_place: bool,
-) -> Tensor:  # fmt: skip
-    """Return the models of ``peers``, of which ``mixing`` has mixed those that are online among themselves."""
-    ids, rows = (torch.from_numpy(np.flatnonzero(each)) for each in (online, online[peers]))
-    weights = weights.index_select(0, ids).index_select(1, ids)
-    weights = weights.coalesce() if weights.is_sparse else weights
-    if len(rows) == len(models):
-        return mixing(weights, models, in_place=in_place)
-    result = models if in_place else models.clone()
-    return result.index_copy_(0, rows, mixing(weights, models[rows], in_place=in_place)) if len(rows) else result
-
-
-def _without_offline(mixing_matrix: Tensor, online: NDArray[np.bool_]) -> Tensor:
-    """Return the mixing matrix for a gossip step in which offline clients neither send nor receive.
-
-    The weights of offline neighbours are added to the diagonal. The sums of rows do not change, and for a symmetric
-    matrix the sums of columns do not change either, so that a gossip step keeps the mean of all vectors.
-    """
-    reachable = torch.from_numpy(online.copy())
-    if mixing_matrix.is_sparse:
-        (rows, columns), values = mixing_matrix.coalesce().indices(), mixing_matrix.coalesce().values()
-        usable = reachable[rows] & reachable[columns] | (rows == columns)
-        # Move each unusable weight to the diagonal of its row. The position on the diagonal then has several entries,
-        # which coalesce() adds.
-        indices = torch.stack([rows, torch.where(usable, columns, rows)])
-        return torch.sparse_coo_tensor(indices, values, mixing_matrix.shape, check_invariants=True).coalesce()
-    usable = reachable[:, None] & reachable[None, :] | torch.eye(len(reachable), dtype=torch.bool)
-    usable_weights = torch.where(usable, mixing_matrix, 0)
-    usable_weights.diagonal().add_((mixing_matrix - usable_weights).sum(dim=1))
-    return usable_weights

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from torch import Tensor
@@ -28,10 +28,12 @@ from fedsim.simulation.accounts import AccountedRun
 from fedsim.simulation.rule_changes import RuleChanges
 from fedsim.simulation.state import ClientStates, weakly
 from fedsim.simulation.submodels import Submodel
-from fedsim.simulation.task_flops import TaskFlops
 from fedsim.simulation.tasks import LiveTask, whole_numbers
 from fedsim.strategy import Strategy
 from fedsim.training import TaskInput, TaskResult
+
+if TYPE_CHECKING:
+    from fedsim.simulation.task_flops import TaskFlops
 
 MAXIMUM_CACHED = 10_000
 """Maximum number of entries in the cache of :class:`Preparation`."""
