@@ -14,12 +14,11 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import io
 import logging
 import math
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -35,15 +34,18 @@ from fedsim.core.introspection import attributes_of, is_fedsim, modules_of
 from fedsim.legacy.migrations import FORMAT, FormatError, format_of
 from fedsim.legacy.names import find_stored, stored_module
 from fedsim.runs.storage.given_objects import GivenObjects
-from fedsim.runs.storage.serialization import KIND, CheckpointError, Packer, Restorer
+from fedsim.runs.storage.serialization import KIND, CheckpointError, Packer, Restorer, empty_packed
 
 logger = logging.getLogger("fedsim")
 
 CHECKPOINTS_ON_DISK = 2
-"""Number of checkpoints that are kept. The older one is used if the newest cannot be read."""
+"""Number of checkpoints, including one that is being written. The older one is used if the newest cannot be read."""
 
 RESERVE = "reserve"
 """File of random bytes, which is deleted when the disk is full, to make room for a last checkpoint."""
+
+LARGEST_RESERVE = 10**9
+"""The most bytes in the reserve. A larger checkpoint has the space of the older one, which it replaces."""
 
 STATE_MODULES = re.compile(
     r"fedsim\.(aggregation|client|communication|core\.(checks|randomness|vectors)|federation|local_rules|optimizers"
@@ -69,7 +71,8 @@ class CheckpointSchedule:
     A run that is interrupted is always saved.
 
     Args:
-        seconds: real seconds between checkpoints; None for no limit.
+        seconds: real seconds between checkpoints, or 15 times as long as the last one took, if that is longer; None for
+            no limit.
         events: handled events (arrived updates, lost tasks, timers, ...) between checkpoints; None for no limit.
         own_models: whether to write the personalized model of each client to the folder ``own_models`` at the end.
         client_gigabytes: memory for the state of all clients, in GB; the rest is kept on the disk, with the same
@@ -123,6 +126,8 @@ class CheckpointFolder:
         """Classes that :meth:`find_class` has found, by name."""
         self._named: list[set[str]] = []
         """For each of the last checkpoints that were written or read, the files of tensors that it names."""
+        self._last: Path | None = None
+        """The checkpoint that was last written or read. Files with higher numbers are damaged."""
 
     def note_given(self, parts: Mapping[str, Any]) -> None:
         """Before the run starts, note which attributes of saved parts, by name, belong to the user's program.
@@ -157,6 +162,10 @@ class CheckpointFolder:
         """
         return memoryview(b"".join(self._serialize(state)[0]))
 
+    def size_of(self, state: Any) -> int:
+        """Return the length of :meth:`serialize` without copying the tensors; the errors are the same."""
+        return sum(map(len, self._serialize(state)[0]))
+
     def _serialize(self, state: Any) -> tuple[list[Any], list[KeptTensor]]:
         """Return the result of :meth:`serialize` in pieces, and the tensors whose files it names."""
         if not self._given.is_whole:
@@ -190,21 +199,21 @@ class CheckpointFolder:
         """Save ``state`` to a new file, and delete old files; errors are those of :meth:`serialize`."""
         content, kept = self._serialize(state)
         self.path.mkdir(exist_ok=True)
+        number = max(map(_number, self._files()), default=0) + 1
+        self._keep_only_last()
         for each in kept:
             each.keep_file()
         known = self._named[-1] if self._named else set()
         if new := [each.path for each in kept if each.name not in known]:
             for path in (*new, self.path):
                 sync(path)
-        number = max(map(_number, self._files()), default=0) + 1
         path = self.path / f"checkpoint-{number:06d}"
         digest = hashlib.sha256()
         for piece in content:
             digest.update(piece)
         write(path, [digest.digest(), *content], wait=True)
         sync(self.path)
-        for old in self._files()[:-CHECKPOINTS_ON_DISK]:
-            old.unlink()
+        self._last = path
         self._named = [*self._named, {each.name for each in kept}][-CHECKPOINTS_ON_DISK:]
         needed = set().union(*self._named)
         for path in self.path.glob("state-*"):  # also those that a killed run has left
@@ -230,12 +239,13 @@ class CheckpointFolder:
         return None
 
     def reserve(self, size: int) -> None:
-        """Reserve ``size`` bytes on the disk for the last rows and the last checkpoint, if there is enough space."""
+        """Reserve ``size`` bytes, at most ``LARGEST_RESERVE``, for the last rows and checkpoint, if there is space."""
         with contextlib.suppress(OSError):
-            write(self.path / RESERVE, _random_bytes(size))
+            write(self.path / RESERVE, _random_bytes(min(size, LARGEST_RESERVE)))
 
     def enlarge_reserve(self, size: int) -> None:
         """Let the reserve of :meth:`reserve` grow to ``size`` bytes, if it exists and there is enough space."""
+        size = min(size, LARGEST_RESERVE)
         with contextlib.suppress(OSError):
             descriptor = os.open(self.path / RESERVE, os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW | os.O_NONBLOCK)
             with open(descriptor, "wb", buffering=0) as file:
@@ -248,14 +258,21 @@ class CheckpointFolder:
 
     def make_room(self) -> bool:
         """Delete the reserve, or if there is none, the older of two checkpoints. Return whether a file was deleted."""
-        for path in (self.path / RESERVE, *self._files()[:-1]):
-            if path.exists():
-                path.unlink()
-                if path.name != RESERVE and len(self._named) > 1:
-                    for name in self._named.pop(0) - self._named[-1]:
-                        (self.path / name).unlink(missing_ok=True)
-                return True
-        return False
+        if (self.path / RESERVE).exists():
+            (self.path / RESERVE).unlink()
+            return True
+        return self._keep_only_last()
+
+    def _keep_only_last(self) -> bool:
+        """Delete all checkpoints but the one from which the run would resume. Return whether there were others."""
+        files = self._files()
+        others = [path for path in files if path != self._last] if self._last in files else files[:-1]
+        for path in others:
+            path.unlink()
+        if others and len(self._named) > 1:
+            for name in self._named.pop(0) - self._named[-1]:
+                (self.path / name).unlink(missing_ok=True)
+        return bool(others)
 
     def find_class(self, name: str) -> type:
         """Return the class with a stored name such as ``module:class``, without importing the module.
@@ -283,8 +300,8 @@ class CheckpointFolder:
         from fedsim.legacy.old_runs.given import doubt
 
         for path in reversed(self._files()) if self._given.named else ():
-            with contextlib.suppress(Exception):  # :meth:`newest` names a file that cannot be read
-                given = self._restorer().restore(_content(path).get("given"))
+            with contextlib.suppress(Exception), _content(path) as content:  # `newest` names a damaged file
+                given = self._restorer().restore(content.get("given"))
                 return doubt(given, self._given.named, is_script) if isinstance(given, dict) else None
         return None
 
@@ -293,20 +310,23 @@ class CheckpointFolder:
 
     def _read(self, path: Path) -> Any:
         try:
-            content, restorer = _content(path), self._restorer()
-            state = restorer.restore(content["state"])
+            restorer = self._restorer()
+            with _content(path) as content:
+                state, given, why = restorer.restore(
+                    (content["state"], content.get("given", []), content.get("copies"))
+                )
             for each in restorer.kept:  # one at a time; if one is damaged, the older checkpoint may not need it
                 each.load()
-            if isinstance(given := restorer.restore(content.get("given", [])), dict):
+            if isinstance(given, dict):
                 from fedsim.legacy.old_runs.given import converted, doubt
 
                 if lacking := doubt(given, self._given.named, False):  # a deployment, which cannot be computed again
                     logger.warning("its checkpoint of fedsim 0.6.0 does not say %s; the result may differ", lacking)
                 given = converted(given, self._given.named)
             self._given.apply(given)
-            if why := content.get("copies"):
+            if why:
                 logger.warning("the run goes on with copies in place of your objects, because its state %s", why)
-            self._named = [{each.name for each in restorer.kept}]
+            self._last, self._named = path, [{each.name for each in restorer.kept}]
             return state
         except (CheckpointError, FormatError):
             raise
@@ -331,22 +351,31 @@ class _Pieces:
         pass
 
 
-def _content(path: Path) -> dict[str, Any]:
-    """Return the packed entries of a checkpoint file."""
+@contextlib.contextmanager
+def _content(path: Path) -> Iterator[dict[str, Any]]:
+    """Context with the packed entries of a checkpoint file, which is read twice so that it need not be in memory."""
     with open_plain(path) as file:
-        digest, content = file.read(32), file.read()
-    if hashlib.sha256(content).digest() != digest:  # torch.load would accept a file with changed numbers
-        raise CheckpointError("is damaged")
-    packed = torch.load(io.BytesIO(content), weights_only=True)
+        digest = file.read(32)
+        if hashlib.file_digest(file, "sha256").digest() != digest:  # torch.load would accept changed numbers
+            raise CheckpointError("is damaged")
+        file.seek(len(digest))
+        packed = torch.load(file, weights_only=True)
     if not isinstance(packed, dict) or KIND in packed:
-        return {"state": packed}
-    format_of(packed, path)
-    return packed
+        packed = {"state": packed}
+    else:
+        format_of(packed, path)
+    try:
+        yield packed
+    finally:
+        empty_packed(packed)
 
 
 def _random_bytes(size: int) -> Iterable[bytes]:
     """Return so many bytes in pieces. They are random, because some file systems use no space for zeros."""
-    return (os.urandom(min(size - at, 2**20)) for at in range(0, size, 2**20))
+    # Drawing all of them would take longer than writing them. With an odd period, the blocks of the file still differ.
+    period = 2**20 + 1
+    piece = os.urandom(max(0, min(size, period)))
+    return (piece[: size - at] for at in range(0, size, period))
 
 
 def _number(path: Path) -> int:

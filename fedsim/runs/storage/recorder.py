@@ -68,6 +68,10 @@ CONTINUED = "continued"
 RESERVED_FOR_ROWS = 2**18
 """Number of bytes on the disk that are reserved for the last rows of a run, see :meth:`CheckpointFolder.reserve`."""
 
+PAUSE_FACTOR = 15
+"""After a checkpoint, a run works at least this many times as long as the checkpoint took. So checkpoints take less
+than a tenth of its time, also while the state grows."""
+
 
 class Recorder:
     """Writes the tables and checkpoints of one run while it runs, and returns its results at the end.
@@ -102,6 +106,10 @@ class Recorder:
         self.schedule = schedule
         self._started = self._last_write = time.monotonic()  # resume() sets an earlier start
         self._next_checkpoint = schedule.after(self._started, 0)
+        self._pause_ends, self._has_logged_pause = self._started, False
+        """Until when ``schedule.seconds`` makes no checkpoint due, and whether the log says that this delays them."""
+        self._saved_at: float | None = None
+        """The time of the run at its newest checkpoint; None without any."""
         self._log_file: _LogFile | None = None
         self._checkpoints: CheckpointFolder
         self._checked_state = False
@@ -208,7 +216,7 @@ class Recorder:
             except (LookupError, TypeError, AttributeError, ValueError) as error:
                 why = f"the checkpoint belongs to another run ({error_text(error)})"
                 raise FedsimError(f"{self._checkpoints.path}: {why}") from error
-            self._has_final_state = self.schedule.keep_final and sim.stopped is not None
+            self._has_final_state, self._saved_at = self.schedule.keep_final and sim.stopped is not None, sim.now
             logger.info("run resumed at %.6g s of %s time, %d updates", sim.now, sim.clock, sim.updates)
         self._next_checkpoint = self.schedule.after(time.monotonic(), sim.queue.handled)
         _free_reserve(self.directory)
@@ -261,20 +269,34 @@ class Recorder:
                 raise self._full_disk
         if (budget := sim.tasks.client_states.budget) is not None and budget.added != self._state_added:
             self._reserve_for_state(budget)
-        now = time.monotonic()
-        is_due = now >= self._next_checkpoint.seconds or sim.queue.handled >= self._next_checkpoint.events
+        now, due = time.monotonic(), self._next_checkpoint
+        is_due = (now >= due.seconds and now >= self._pause_ends) or sim.queue.handled >= due.events
         is_final = sim.stopped is not None and self.schedule.keep_final  # the end of the run closes the open tasks
         if self._can_resume and (is_due or is_final):
-            self._has_final_state = self.save(sim) and is_final
+            with self._pause_afterwards(sim):
+                self._has_final_state = self.save(sim) and is_final
             return
         # If there are no checkpoints, the first new model is saved at once, because its training may have taken hours.
         if not self._can_resume and (is_due or (not self._models.written and sim.version > 0)):
-            with self._disk_errors(sim):
+            with self._pause_afterwards(sim), self._disk_errors(sim):
                 self._models.write_current()
-            self._next_checkpoint = self.schedule.after(time.monotonic(), sim.queue.handled)
+                self._next_checkpoint = self.schedule.after(time.monotonic(), sim.queue.handled)
         if now - self._last_write > self.FLUSH_SECONDS:
             with self._disk_errors(sim):
                 self._write_records(self.directory, sim)
+
+    @contextlib.contextmanager
+    def _pause_afterwards(self, sim: Simulation) -> Iterator[None]:
+        """Context for writing a checkpoint, whose duration may delay the next one."""
+        sim.evaluation.finish_deferred()  # its time is not the checkpoint's
+        began = time.monotonic()
+        yield
+        seconds = time.monotonic() - began
+        pause = PAUSE_FACTOR * seconds
+        self._pause_ends = began + seconds + pause
+        if self._pause_ends > self._next_checkpoint.seconds and sim.stopped is None and not self._has_logged_pause:
+            self._has_logged_pause = True
+            logger.info("a checkpoint took %.3g s, so checkpoint.seconds is extended to %.4g s", seconds, pause)
 
     def _check_state(self, sim: Simulation) -> None:
         """Check whether the state can be saved. If so, reserve space for a last checkpoint, otherwise log a warning."""
@@ -284,7 +306,7 @@ class Recorder:
             return
         try:
             with sim.stopwatch.part("checkpoints"):
-                size = len(self._checkpoints.serialize(sim.snapshot()))
+                size = self._checkpoints.size_of(sim.snapshot())
         except CheckpointError as error:
             self._disable_resume(f"its state {error}")
         else:
@@ -342,6 +364,7 @@ class Recorder:
             self._checkpoints.write(
                 {"parts": directory.part_counts, "wall_seconds": wall_seconds, "state": sim.snapshot()}
             )
+            self._saved_at = sim.now
         except CheckpointError as error:
             self._disable_resume(f"its state {error}")
         with contextlib.suppress(OSError):  # the checkpoint has this model, too, and may have taken the last space
@@ -375,7 +398,7 @@ class Recorder:
         """Context that converts errors of the disk to a :class:`SimulationError` with the command to continue.
 
         Its time counts as that of checkpoints. If the disk is full, the reserved space is freed, and the run is saved
-        again. If there is still not enough space, the older checkpoint is deleted, too.
+        again. If there is still not enough space, the newest checkpoint stays.
         """
         try:
             with sim.stopwatch.part("checkpoints"):
@@ -391,9 +414,11 @@ class Recorder:
                         self._try_to_save(self.directory, sim)
                         is_saved = True
             command = self._how_to_resume() if self._can_resume else "fedsim run ... overwrite=true"
+            kept = "; a checkpoint was saved nevertheless" if is_saved else ""
+            if not is_saved and self._can_resume and self._saved_at is not None:
+                kept = f"; its last checkpoint is from {self._saved_at:.6g} s of {sim.clock} time"
             raise SimulationError(
-                f"{shown(self.directory.path)}: cannot be written ({error.strerror or error_text(error)})"
-                f"{'; a checkpoint was saved nevertheless' if is_saved else ''}; "
+                f"{shown(self.directory.path)}: cannot be written ({error.strerror or error_text(error)}){kept}; "
                 f"once this is fixed, continue with: {command}"
             ) from error
 

@@ -7,6 +7,7 @@ dicts to the original values. An object is created without calling its class, an
 
 from __future__ import annotations
 
+import ctypes
 import enum
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
@@ -184,10 +185,13 @@ class Packer:
 
         The result keeps the storage alive. It is None for small buffers, and if there is no such storage.
         """
-        tensor = self._storages.get(np.frombuffer(buffer, np.uint8).ctypes.data) if len(buffer) >= 2**16 else None
+        tensor = self._storages.get(np.frombuffer(buffer, np.uint8).ctypes.data) if len(buffer) >= 2**12 else None
         if tensor is None or tensor.untyped_storage().nbytes() != len(buffer):
             return None
-        return torch.empty(0, dtype=torch.uint8).set_(tensor.untyped_storage()).numpy().data
+        # After `Tensor.numpy()`, the run could no longer resize the tensor.
+        memory: Any = (ctypes.c_ubyte * len(buffer)).from_address(tensor.untyped_storage().data_ptr())
+        memory.owner = tensor
+        return memoryview(memory).cast("B")
 
     def has_view_of(self, array: Any) -> bool:
         """Return whether a packed tensor has the memory of a tensor or an array."""
@@ -203,6 +207,19 @@ class Packer:
         spans = sorted((start, start + each.untyped_storage().nbytes()) for start, each in self._storages.items())
         if any(start < end for (_, end), (start, _) in pairwise(spans)):
             raise CheckpointError("contains arrays that overlap in memory without being views of one of them")
+
+
+def empty_packed(packed: Any) -> None:
+    """Empty the containers of a loaded state, whose cycles would keep tensors that the run has replaced."""
+    waiting, tuples = [packed], {}
+    while waiting:
+        value = waiting.pop()
+        if type(value) in (list, dict):
+            waiting += value.values() if type(value) is dict else value
+            value.clear()
+        elif type(value) is tuple and id(value) not in tuples:
+            tuples[id(value)] = value
+            waiting += value
 
 
 class Restorer:
