@@ -36,7 +36,7 @@ from fedsim.runs.parts import objects_of
 from fedsim.runs.preparation.client_numbers import check_file_numbers
 from fedsim.runs.preparation.flops import device_traits
 from fedsim.runs.preparation.gpu import note_unused_gpu
-from fedsim.runs.preparation.memory import check_memory
+from fedsim.runs.preparation.memory import check_disk, check_memory
 from fedsim.runs.preparation.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
 from fedsim.runs.preparation.prepare import Setup, check_spacing, prepare
 from fedsim.runs.preparation.privacy import announce_privacy
@@ -193,7 +193,7 @@ def simulate(
     record = RecordMaker(setup, config)
     with one_thread(), stored_kernel(pool, setup.resumed), record.running():
         sim = prepare(setup)
-        check_memory(sim, _budget_bytes(checkpoint))
+        check_memory(sim, _budget_bytes(checkpoint), has_folder=out is not None)
 
         settings = {**config_of(sim, seed), "initial": initial and str(initial)} if config is None else config
         settings = ordinary({**settings, "group": setup.group} if setup.group else dict(settings))
@@ -217,6 +217,7 @@ def simulate(
         with contextlib.closing(pool):
             sim.tasks.preparation.note_rules()
             directory = open_directory(out, overwrite, resume)
+            check_disk(sim, _budget_bytes(checkpoint), directory.path if directory else None)
             recorder = Recorder(directory, settings, identity, checkpoint, record.with_state)
             display = with_progress(sim, observer, progress, announces=config is None)
             with _limited_memory(sim, _budget_bytes(checkpoint), directory), display as watch:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -12,6 +13,7 @@ import torch
 
 import fedsim
 from fedsim.core import randomness
+from fedsim.devices.availability import Bernoulli
 from fedsim.runs.preparation import memory
 from fedsim.strategies import fzoos
 from fedsim.strategies.dadao import DADAO
@@ -56,6 +58,32 @@ def test_each_run_has_the_warning_in_its_log(tmp_path: Path, monkeypatch: pytest
     for name in ("first", "second"):  # the terminal shows it only once
         simulate(Scaffold(), out=tmp_path / name)
         assert (tmp_path / name / "run.log").read_text().count("WARNING this run will probably not fit") == 1
+
+
+@pytest.mark.parametrize(("p", "rounds"), [(0.1, 10), (0.1, 40), (1.0, 2)])
+def test_the_estimate_counts_the_states_of_clients_that_are_online(p: float, rounds: int) -> None:
+    counts, estimates = [], []
+
+    def observe(sim: Any) -> None:
+        counts.append(len(sim.tasks.client_states.stored) + len(sim.tasks.waiting()))
+        if not estimates:
+            estimates.append(memory._of_clients(sim, memory._kept(sim, None)).bytes / 1000)
+
+    strategy = Scaffold(fedsim.LocalSGD(lr=0.001, steps=1), round=fedsim.Round(sampling="online"))
+    system = fedsim.System(availability=Bernoulli(p, "round"))
+    fedsim.simulate(strategy, fedsim.Quadratic(125), system, stop=fedsim.Stop(rounds=rounds), observer=observe)
+    assert estimates[0] == pytest.approx(max(counts), rel=0.25)
+
+
+@pytest.mark.parametrize(("free", "gigabytes"), [(10**4, None), (10**6, None), (10**6, 0)])
+def test_the_disk_is_announced_and_compared_with_the_free_space(
+    free: int, gigabytes: float | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(memory, "LARGE_MEMORY", 15_000)
+    monkeypatch.setattr(memory.shutil, "disk_usage", lambda _: SimpleNamespace(free=free))
+    simulate(Scaffold(), out=tmp_path / "run", checkpoint=fedsim.CheckpointSchedule(client_gigabytes=gigabytes))
+    log = (tmp_path / "run/run.log").read_text()
+    assert (log.count("GB on disk"), log.count("this disk has room for")) == (1, free == 10**4)
 
 
 def test_an_exchange_of_two_peers_keeps_only_their_rows() -> None:

@@ -1,9 +1,11 @@
-"""Estimates before a run how much memory it will need for models, updates and the state of its clients."""
+"""Estimates before a run how much memory and disk it will need for models, updates and the state of its clients."""
 
 from __future__ import annotations
 
 import math
+import shutil
 from contextlib import suppress
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -12,13 +14,16 @@ import torch
 from fedsim.aggregation import expected_task_seconds
 from fedsim.aggregation.robust import RobustRule
 from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.files import shown
 from fedsim.core.process import cores, total_memory, usable_memory
 from fedsim.core.process.memory import TOLERATED_GROWTH
 from fedsim.core.randomness import seeded
 from fedsim.pool.base import BYTES_AT_ONCE
+from fedsim.runs.disk_space import CHECKPOINTS_ON_DISK, LARGEST_RESERVE
 from fedsim.simulation import ClientStates
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.large_models import large_bytes, sums_on_arrival
+from fedsim.simulation.selection import Selection
 from fedsim.strategy import Peers, Synchronous
 
 LARGE_MEMORY = 2e9
@@ -26,6 +31,9 @@ LARGE_MEMORY = 2e9
 
 USABLE_SHARE = 0.8
 """A run that will need more than this share of the memory gets a warning. Data and activations need the rest."""
+
+PROGRAM_BYTES = 5e8
+"""The memory of Python with torch and the other libraries."""
 
 SERVER_VECTORS, TRAINING_VECTORS = 5, 4
 """Vectors of the model's size that the server needs, and that a process needs to train a task with SGD."""
@@ -72,12 +80,13 @@ def estimated_bytes(sim: Simulation, budget: float | None = None) -> float:
     return sum(each.bytes for each in _needs(sim, _kept(sim, budget)))
 
 
-def check_memory(sim: Simulation, budget: float | None = None) -> None:
+def check_memory(sim: Simulation, budget: float | None = None, has_folder: bool = True) -> None:
     """Warn if a run will probably not fit into memory, or if the vectors that it keeps for its clients take much of it.
 
     Args:
         sim: the run, before its start.
         budget: bytes of the clients' state in memory; None for no limit.
+        has_folder: whether the run writes files, so that the warning has its need of disk space, too.
 
     Raises:
         ConfigError: if the vectors of the first round's clients alone need more memory than this machine has.
@@ -89,22 +98,61 @@ def check_memory(sim: Simulation, budget: float | None = None) -> None:
     text = (
         f"clients={sim.clients}: {type(sim.strategy).__name__} keeps "
         f"{(kept.at_server + kept.initial + kept.later) / 1e6:,.2f} MB for a client with this model of "
-        f"{sim.layout.size:,} parameters, up to {lasting / 1e9:,.1f} GB in memory"
+        f"{sim.layout.size:,} parameters"
     )
     first_round = sim.cohort * kept.at_server + min(sim.cohort * kept.initial, kept.budget)
     if lasting > LARGE_MEMORY and first_round > total_memory():
-        raise ConfigError(f"{text}, and this machine has {total_memory() / 1e9:.1f} GB; {remedy}")
+        raise ConfigError(
+            f"{text}, up to {lasting / 1e9:,.1f} GB in memory, and this machine has {total_memory() / 1e9:.1f} GB; "
+            f"{remedy}"
+        )
     total, largest = sum(each.bytes for each in needs), max(needs)
+    peak, disk = total + PROGRAM_BYTES + _data_bytes(sim), _disk_bytes(sim, kept) if has_folder else 0
+    on_disk = f" and {disk / 1e9:,.1f} GB on disk" if disk else ""
+    text += f"; the run needs about {peak / 1e9:,.1f} GB in memory{on_disk}"
     if total > USABLE_SHARE * usable_memory():
         warning = (
-            f"this run will probably not fit into memory: it needs about {total / 1e9:,.1f} GB of "
+            f"this run will probably not fit into memory: it needs about {peak / 1e9:,.1f} GB of "
             f"{usable_memory() / 1e9:,.1f} GB, {largest.bytes / 1e9:,.1f} GB for {largest.what}; {largest.remedy}"
         )
+        if disk > LARGE_MEMORY:
+            warning += f"; it also needs about {disk / 1e9:,.1f} GB on disk"
     elif lasting > LARGE_MEMORY and (budget is None or at_server > LARGE_MEMORY):
         warning = f"{text}; if memory is short, {remedy}"
+    elif disk and kept.clients * (kept.initial + kept.later) > LARGE_MEMORY:  # the budget moves it to the disk
+        warning = text
     else:
         return
     warn_once(warning)
+
+
+def check_disk(sim: Simulation, budget: float | None, folder: Path | None) -> None:
+    """Warn if large checkpoints may not fit into the run directory; other arguments as for :func:`check_memory`."""
+    if folder is not None and (needed := _disk_bytes(sim, _kept(sim, budget))) > LARGE_MEMORY:
+        with suppress(OSError):
+            replaced = sum(each.stat().st_size for each in folder.glob("checkpoint/*"))
+            if needed > (room := shutil.disk_usage(folder).free + replaced):
+                warn_once(
+                    f"out={shown(folder)}: checkpoints need about {needed / 1e9:,.1f} GB, and this disk has room for "
+                    f"{room / 1e9:,.1f} GB; make room, or choose a folder on another disk"
+                )
+
+
+def _disk_bytes(sim: Simulation, kept: Kept) -> float:
+    """Return the most disk space that the checkpoints and the reserve of a run will probably take."""
+    if sim.strategy.no_checkpoint_reason is not None:
+        return 0
+    of_clients = _of_clients(sim, kept._replace(budget=math.inf)).bytes
+    updates = _updates(sim).bytes / (ROBUST_COPIES if isinstance(sim.strategy.aggregator, RobustRule) else 1)
+    size = of_clients + updates + _versions(sim).bytes + SERVER_VECTORS * _vector_bytes(sim)
+    beyond_budget = of_clients - _of_clients(sim, kept).bytes  # files that are newer than both checkpoints
+    return CHECKPOINTS_ON_DISK * size + beyond_budget + min(2 * size, LARGEST_RESERVE)
+
+
+def _data_bytes(sim: Simulation) -> int:
+    """Return the bytes of a supervised problem's inputs, if these are in memory."""
+    inputs = (getattr(sim.problem, name, None) for name in ("train_x", "test_x"))
+    return sum(each.numel() * each.element_size() for each in inputs if isinstance(each, torch.Tensor))
 
 
 def _needs(sim: Simulation, kept: Kept) -> list[Need]:
@@ -129,12 +177,28 @@ def _vector_bytes(sim: Simulation) -> int:
 
 def _most_updates(sim: Simulation) -> int | None:
     """Return about how many updates the limits of a run allow; None if they only limit other things."""
-    limits = sim.limits.updates, sim.limits.rounds and sim.limits.rounds * sim.cohort
+    limits = sim.limits.updates, sim.limits.rounds and math.ceil(sim.limits.rounds * _round_size(sim)[0])
     return min((each for each in limits if each), default=None)
+
+
+def _sampling(sim: Simulation) -> str | None:
+    return getattr(sim.strategy, "sampling", None) if isinstance(sim.strategy, Synchronous) else None
+
+
+def _round_size(sim: Simulation) -> tuple[float, float]:
+    """Return the mean and the standard deviation of the number of updates in a round."""
+    if _sampling(sim) != "online":
+        return sim.cohort, 0.0
+    shares = sim.online_share
+    if shares is None:
+        return sim.clients, 0.0
+    return max(1.0, float(shares.sum())), math.sqrt(max(0.0, (shares * (1 - shares)).sum()))
 
 
 def _in_flight(sim: Simulation) -> int:
     """Return how many clients train at the same time."""
+    if _sampling(sim) == "online":
+        return _waiting(sim)
     allowed = sim.strategy._fedsim_allowed_clients(sim)
     return min(sim.clients, allowed[0] if allowed else getattr(sim.strategy, "concurrency", None) or sim.cohort)
 
@@ -144,18 +208,31 @@ def _waiting(sim: Simulation) -> int:
     strategy = sim.strategy
     if strategy._fedsim_publishes_each_update:
         return 1
+    if _sampling(sim) == "online":  # one of the larger rounds sets the peak
+        mean, deviation = _round_size(sim)
+        return min(strategy.updates_at_once(sim), max(math.ceil(mean + 2 * deviation), int(sim.online.sum())))
     return getattr(strategy, "buffer_size", None) or strategy.updates_at_once(sim)
 
 
 def _of_clients(sim: Simulation, kept: Kept) -> Need:
     """Return the memory for the clients' state, and for the vectors that the strategy has for each client."""
-    # The old state of a client stays until the server has used the update, which it may also reject.
-    states = min(kept.clients + _waiting(sim), _most_updates(sim) or math.inf)
-    state, remedy = kept.state(max(kept.clients, int(states))), "take a smaller model or fewer clients"
+    state, remedy = kept.state(_state_count(sim, kept)), "take a smaller model or fewer clients"
     if state > kept.clients * kept.at_server:
         gigabytes = min(1.0, state / 4e9)
         remedy = f"set checkpoint.client_gigabytes={gigabytes:.1g}, which moves the rest to the disk, or {remedy}"
     return Need(kept.clients * kept.at_server + state, "the vectors of clients", remedy)
+
+
+def _state_count(sim: Simulation, kept: Kept) -> int:
+    """Return how many states of clients a run will probably have at once."""
+    # The old state of a client stays until the server has used the update, which it may also reject.
+    updates, waiting = _most_updates(sim) or math.inf, _waiting(sim)
+    count = max(kept.clients, min(kept.clients + waiting, updates))
+    if _sampling(sim) and type(sim.selection) is Selection:  # some clients are drawn again
+        size = _round_size(sim)[0]
+        never_drawn = (1 - size / sim.clients) ** max(0, updates / size - 1)
+        count = min(count, sim.clients * (1 - never_drawn) + waiting)
+    return round(count)
 
 
 def _later_state(sim: Simulation) -> int:

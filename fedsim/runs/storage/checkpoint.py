@@ -33,19 +33,14 @@ from fedsim.core.files import open_plain, sync, write
 from fedsim.core.introspection import attributes_of, is_fedsim, modules_of
 from fedsim.legacy.migrations import FORMAT, FormatError, format_of
 from fedsim.legacy.names import find_stored, stored_module
+from fedsim.runs.disk_space import CHECKPOINTS_ON_DISK, LARGEST_RESERVE
 from fedsim.runs.storage.given_objects import GivenObjects
 from fedsim.runs.storage.serialization import KIND, CheckpointError, Packer, Restorer, empty_packed
 
 logger = logging.getLogger("fedsim")
 
-CHECKPOINTS_ON_DISK = 2
-"""Number of checkpoints, including one that is being written. The older one is used if the newest cannot be read."""
-
 RESERVE = "reserve"
 """File of random bytes, which is deleted when the disk is full, to make room for a last checkpoint."""
-
-LARGEST_RESERVE = 10**9
-"""The most bytes in the reserve. A larger checkpoint has the space of the older one, which it replaces."""
 
 STATE_MODULES = re.compile(
     r"fedsim\.(aggregation|client|communication|core\.(checks|randomness|vectors)|federation|local_rules|optimizers"
