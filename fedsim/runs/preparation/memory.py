@@ -143,7 +143,7 @@ def _disk_bytes(sim: Simulation, kept: Kept) -> float:
     if sim.strategy.no_checkpoint_reason is not None:
         return 0
     of_clients = _of_clients(sim, kept._replace(budget=math.inf)).bytes
-    updates = _updates(sim).bytes / (ROBUST_COPIES if isinstance(sim.strategy.aggregator, RobustRule) else 1)
+    updates = _updates(sim).bytes / _update_copies(sim)
     size = of_clients + updates + _versions(sim).bytes + SERVER_VECTORS * _vector_bytes(sim)
     beyond_budget = of_clients - _of_clients(sim, kept).bytes  # files that are newer than both checkpoints
     return CHECKPOINTS_ON_DISK * size + beyond_budget + min(2 * size, LARGEST_RESERVE)
@@ -258,17 +258,23 @@ def _optimizer_vectors(sim: Simulation, kept: bool = False) -> int:
 
 def _updates(sim: Simulation) -> Need:
     """Return the memory for updates that are trained and not yet used."""
-    strategy, update = sim.strategy, _update_bytes(sim)
+    strategy, update = sim.strategy, _update_copies(sim) * _update_bytes(sim)
     count = 1 if sums_on_arrival(strategy, sim.selection, sim.layout) else _waiting(sim)
     setting = "strategy.buffer_size" if getattr(strategy, "buffer_size", None) else "cohort"
     if isinstance(strategy, Peers):  # their vectors_per_client() includes the updates
         return Need(0, "no updates", "")
     if isinstance(strategy.aggregator, RobustRule):
         what = f"{count:,} updates in {type(strategy.aggregator).__name__}"
-        return Need(ROBUST_COPIES * count * update, what, f"lower {setting}, or set aggregator=mean")
+        return Need(count * update, what, f"lower {setting}, or set aggregator=mean")
     if not large_bytes(sim.layout) and _in_flight(sim) > count:  # all tasks in flight are trained together
         count, setting = _in_flight(sim), _concurrency_setting(sim)
     return Need(count * update, f"{count:,} updates", f"lower {setting}")
+
+
+def _update_copies(sim: Simulation) -> int:
+    """Return how many times the size of an update the server needs while it aggregates."""
+    is_robust = isinstance(sim.strategy.aggregator, RobustRule)
+    return ROBUST_COPIES if is_robust else getattr(sim.strategy, "_fedsim_update_copies", 1)
 
 
 def _update_bytes(sim: Simulation) -> int:
