@@ -216,10 +216,12 @@ COLLECTED = {
 @pytest.mark.parametrize("program", ["script", "notebook", "script with a file"])
 @pytest.mark.parametrize("name", COLLECTED)
 @pytest.mark.sample(6)
-def test_runs_that_share_their_results_have_each_row_once(name, program, order, tmp_path):
+def test_runs_that_share_their_results_have_each_row_once(name, program, order, tmp_path, monkeypatch):
     make, add = COLLECTED[name]
     results, done = make(), {}
     for rounds in (1, 3, 4):
+        if program != "notebook":  # a new process, whose list must not be taken for an earlier one at its address
+            monkeypatch.setattr("fedsim.runs.storage.given_lists._APPENDED", {})
         if program == "script":
             results, done = make(), {}
         elif program != "notebook":
