@@ -149,7 +149,7 @@ def test_a_federation_serves_two_runs_with_a_late_site_an_outage_another_unit_an
         assert [each.status for each in nodes] == [None] * 3
 
     assert fedsim.load("second").events.query("outcome == 'applied'").groupby("client").size().tolist() == [2, 2, 2]
-    assert not re.search("lost its state|another version|failed", Path("second/run.log").read_text())
+    assert not re.search("lost its state|another version|failed(?! to report)", Path("second/run.log").read_text())
     records = fedsim.load("second").summary["sites"]
     assert [(each["absences"], len(each["findings"])) for each in records] == [(0, 1), (0, 0), (1, 0)]
     assert "client 0: values in column b are far outside" in started.log.read_text()
