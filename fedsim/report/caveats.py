@@ -113,6 +113,14 @@ def data_findings(groups: Groups) -> list[str]:
 
 def spacing_warnings(comparison: Comparison, measure: str | None) -> list[str]:
     """Return a line if more evaluations could change the order by the deciding ``measure``, or much of a ratio."""
+    metric = comparison.target.metric
+    if measure and (metric.startswith("nodes_") or metric == "consensus"):
+        labels = [label for label, runs in comparison.groups.items() if runs[0].setting("strategy.eval_peers") == "end"]
+        if labels:
+            return [
+                f"{named_groups(labels)}: only the last evaluation has {metric}, so the late mean is that one value, "
+                "and a target is reached at the end; set strategy.eval_peers=always"
+            ]
     if measure not in COSTS:
         return []
     groups = without_references(comparison.groups)

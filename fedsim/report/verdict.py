@@ -87,7 +87,8 @@ class _Sentences:
         if not self.others:
             return f"{best} is the only method to rank, with {self._mean()} as its {self.criterion} ({self._seeds()})"
         if not ranking.is_tested:
-            return f"{best} is ahead in {self.criterion} ({self._mean()}), but no difference could be tested"
+            lead = f"{names(ranking.best)} are tied" if len(ranking.best) > 1 else f"{best} is ahead"
+            return f"{lead} in {self.criterion} ({self._mean()}), but no difference could be tested"
         rest, where = [each for each in self.undecided if each not in ranking.best], f"in {self.criterion}"
         where += f" ({self._mean()}, {self._seeds()})"
         if len(ranking.best) > 1:

@@ -31,5 +31,5 @@ def as_begun(study: Study, folder: Path, is_included: bool) -> tuple[Study, list
         }
         methods.append(replace(method, settings={**method.settings, **kept}))
         if new := " and ".join(f"{key}={value_text(method.settings[key])}" for key in kept):
-            lines.append(f"{method.label}: goes on as it began in this folder, without the study's newer {new}")
+            lines.append(f"{method.label}: keeps the settings of its earlier runs, without the study's newer {new}")
     return replace(study, methods=methods), lines

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.runs import Run
 from fedsim.studies.study import Limitation
@@ -30,9 +31,20 @@ def holding(limitations: Sequence[Limitation], groups: Mapping[str, Sequence[Run
     """Return the texts of the limitations for which some method has all settings of ``when``."""
 
     def has(run: Run, when: Mapping[str, Any]) -> bool:
-        return all(run.setting(key) == wanted for key, wanted in when.items())
+        return all(_matches(run.setting(key), wanted) for key, wanted in when.items())
 
     return [each.text for each in limitations if any(has(runs[0], each.when) for runs in groups.values())]
+
+
+def _matches(value: Any, wanted: Any) -> bool:
+    return bool(value == wanted) or (isinstance(wanted, list) and value in wanted)
+
+
+def unknown_key_warnings(limitations: Sequence[Limitation], groups: Mapping[str, Sequence[Run]]) -> list[str]:
+    """Return a line for each key of a ``when`` that is no setting. Those within a part depend on its choice."""
+    known = {str(key) for runs in groups.values() for key in runs[0].config}
+    given = dict.fromkeys(key.partition(".")[0] for each in limitations for key in each.when)
+    return [f"limitations: unknown key {key} in when, {suggest(key, known)}" for key in given if key not in known]
 
 
 def left_out_notes(limitations: Sequence[Limitation], groups: Mapping[str, Sequence[Run]]) -> list[str]:

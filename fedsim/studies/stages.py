@@ -15,7 +15,7 @@ from fedsim.studies.cases import cases_of
 from fedsim.studies.edits import default_criterion, first_plan, with_criterion, with_marks
 from fedsim.studies.file import LIMITS
 from fedsim.studies.launch import complete_runs, folders_of
-from fedsim.studies.limitations import holding, left_out_notes
+from fedsim.studies.limitations import holding, left_out_notes, unknown_key_warnings
 from fedsim.studies.outdated import has_other_fedsim, outdated_runs
 from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.result import FINAL, TUNING, StudyResult
@@ -95,6 +95,7 @@ class Stages:
             for label, each in choices.items()
             if label in chosen
         ]
+        self.warnings += unknown_key_warnings(study.limitations, groups)
         notes += left_out_notes(study.limitations, groups)
         report = report_of_cases(cases, self._print_unless_shown, self.warnings, notes, caveats=caveats)
         record._replace(warnings=self.warnings, notes=notes, caveats=caveats, failed=self._lost).write(self.folder)

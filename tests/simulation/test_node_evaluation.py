@@ -11,6 +11,7 @@ from support.examined import by_hand, prepared, problem
 
 import fedsim
 from fedsim.data import Dirichlet
+from fedsim.report import make_report
 from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.strategies.dpsgd import DPSGD
 from fedsim.strategies.fedavg import FedAvg
@@ -149,3 +150,11 @@ def test_equal_peers_are_not_all_evaluated(monkeypatch):
     monkeypatch.setattr(fedsim.Quadratic, "evaluate", lambda self, x: calls.append(x) or evaluate(self, x))
     peers("always", rounds=1)
     assert 40 < len(calls) < 60
+
+
+def test_a_report_warns_if_it_ranks_by_a_metric_of_the_last_evaluation():
+    runs = {name: [peers(name)] for name in ("always", "end")}
+    for metric, count in (("nodes_loss", 1), ("loss", 0)):
+        report = make_report(runs, metric=metric)
+        assert sum("group end: only the last evaluation" in line for line in report.warnings) == count
+    assert "are tied in" in str(report.verdict)

@@ -75,7 +75,9 @@ def test_the_guide_lets_all_peers_train_and_the_report_follows() -> None:
         fedsim.compare(each, *BRIEF, "model=lenet", "seed=0", out="study", jobs=1) for each in ("cifar10", peers)
     )
     assert len(before.report.limitations) == 4
-    assert after.report.limitations == [line for line in before.report.limitations if "DFedSAM" not in line]
+    (new,) = set(after.report.limitations) - set(before.report.limitations)
+    assert new.startswith("All peers of DFedSAM-MGS train")
+    assert len(after.report.limitations) == 4
     assert after.groups["DFedSAM-MGS, Same rounds"][0].totals["updates"] == 4 * 30
     assert len(list(Path("study/final").glob("*_seed0_*"))) == 8
 

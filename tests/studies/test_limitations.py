@@ -19,7 +19,11 @@ STUDY = {
     "budget": {"rounds": 1},
     "seeds": [0],
     "methods": {"FedAvg": {"strategy": "fedavg"}, "FedProx": {"strategy": "fedprox"}},
-    "limitations": [TEXT, {"text": "No skew", "when": {"partition": "iid"}}, {"text": "Never", "when": {"clinets": 2}}],
+    "limitations": [
+        TEXT,
+        {"text": "No skew", "when": {"partition": ["iid"]}},
+        {"text": "No", "when": {"clinets": 2}},
+    ],
 }
 
 
@@ -30,6 +34,7 @@ def test_all_formats_have_the_limitations_that_hold(scenarios: dict[str, Any], t
     result = fedsim.compare({**STUDY, "scenarios": scenarios}, out=tmp_path, jobs=1, html=True)
     assert result.report.limitations == [TEXT, *["Even: No skew"] * bool(scenarios)]
     assert result.report.notes[-1].endswith("no method has clinets=2")
+    assert any("unknown key clinets" in line for line in result.report.warnings)
     assert main(["report", str(tmp_path)]) == 0
     for text in (str(result), repr(result), capsys.readouterr().out):
         assert f"\nLimitation: {TEXT}\n" in text

@@ -38,12 +38,14 @@ figure: {x: [round]}
 limitations:
   - text: No method is tuned, so other hyperparameters may change the ranking.
     when: {problem.validation: 0}
-  - text: DFedSAM-MGS trains a tenth of its peers in a round. In its paper, all of them train.
-    when: {strategy: dfedsam_mgs, availability.p: 0.1}
+  - text: DFedSAM-MGS trains only the drawn peers, by default a tenth. In its paper, all of them train.
+    when: {strategy: dfedsam_mgs, availability: bernoulli}
+  - text: All peers of DFedSAM-MGS train in every round, which is more work than in methods that draw clients.
+    when: {strategy: dfedsam_mgs, availability: always}
   - text: All clients are equally fast, but FedCompass and AFA are made for stragglers.
     when: {compute: constant, network: none}
-  - text: All clients take part equally often, but FedAU is made for unequal participation.
-    when: {strategy: fedau, availability: bernoulli, availability.p: 0.1}
+  - text: By default, all clients take part equally often, but FedAU is made for unequal participation.
+    when: {strategy: fedau, availability: bernoulli}
 # In all methods, every client that is drawn may work. Ten updates are a round of AFA-CD and FedCompass.
 methods:
   FedAvg: {strategy: fedavg, round.sampling: online}
