@@ -16,7 +16,7 @@ from fedsim.aggregation.robust import RobustRule
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.files import shown
 from fedsim.core.process import cores, total_memory, usable_memory
-from fedsim.core.process.memory import MAXIMUM_HEAP_BLOCK, TASKS_BETWEEN_RETURNS, TOLERATED_GROWTH
+from fedsim.core.process.memory import TOLERATED_GROWTH
 from fedsim.core.randomness import seeded
 from fedsim.pool.base import BYTES_AT_ONCE
 from fedsim.runs.disk_space import CHECKPOINTS_ON_DISK, LARGEST_RESERVE
@@ -319,7 +319,6 @@ def _training(sim: Simulation, kept: Kept) -> Need:
     if large_bytes(sim.layout):
         ahead = min(BYTES_AT_ONCE // vector, _in_flight(sim))  # results that are not due yet
         of_worker += ahead * _update_bytes(sim) + GAP_BYTES
-        of_worker += TASKS_BETWEEN_RETURNS * state * (vector >= MAXIMUM_HEAP_BLOCK)  # each new state leaves a gap
     has_best = bool(sim.evaluation.every and sim.evaluation.best.metric)
     total = (SERVER_VECTORS + has_best) * vector + workers * of_worker
     remedy = "lower pool.workers" if workers > 1 else "train fewer parameters, or take a smaller model"
