@@ -261,6 +261,8 @@
   setting: as 18a, FedBuff
   published: 1.57
   measure: time
+  explanation: One seed misses 90 % within 800 s. Unlike in the paper, FedBuff is slower than FedAvg. We discount stale
+    updates, while the authors' code amplifies them.
 18c:
   study: '18'
   method: FedAsync
@@ -268,3 +270,4 @@
   setting: as 18a, FedAsync
   published: 2.34
   measure: time
+  explanation: Two seeds miss 90 % within 800 s, and FedAsync is slower than FedAvg, too.
