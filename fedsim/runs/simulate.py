@@ -187,7 +187,7 @@ def simulate(
         compression=compression, attack=attack, privacy=privacy, initial=initial, resumed=out if resume else None,
         eval_seconds=eval_seconds, group=check_group(group),
     )  # fmt: skip
-    tracker = tracker or Tracker()
+    tracker, checkpoint = tracker or Tracker(), checkpoint or CheckpointSchedule()
     tracker.check(out if isinstance(out, Path) else None)
 
     record = RecordMaker(setup, config)
@@ -198,7 +198,6 @@ def simulate(
         settings = {**config_of(sim, seed), "initial": initial and str(initial)} if config is None else config
         settings = ordinary({**settings, "group": setup.group} if setup.group else dict(settings))
         identity = identity_of(sim, settings, choices or {}, initial) | record.entries(settings)
-        checkpoint = checkpoint or CheckpointSchedule()
         check_own_models(strategy, problem, checkpoint, out)
         check_final_state(strategy, checkpoint, out)
         if resume and isinstance(out, Path) and must_recompute(out):
