@@ -476,6 +476,8 @@ _SEVENTH = (
     ("local_rules.curriculum", "local_rules.pacing", "PACING_CURVES Pacing"),
 )
 
+_EIGHTH: tuple[tuple[str, ...], ...] = ()
+
 
 class Row(NamedTuple):
     """A name or a module that has moved."""
@@ -508,6 +510,7 @@ ROWS = (
     *_rows("85a9794d", False, _FIFTH),
     *_rows("28fa2ce1", False, _SIXTH),
     *_rows("2d024e21", False, _SEVENTH),
+    *_rows("ad4efa57", False, _EIGHTH),
 )
 """The table, the oldest release first."""
 
