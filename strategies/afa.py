@@ -189,6 +189,10 @@ class AfaCs(AfaCd):
         old = self.G.get(reply.client)
         self.G_sum += new if old is None else new.to(torch.float64, copy=True).sub_(old)
         self.G[reply.client] = new
+        self._continue_as_afa_cd(fed, reply)
+
+    def _continue_as_afa_cd(self, fed: Federation, reply: Reply) -> None:
+        # Here, super() keeps its meaning if `on_reply` is pasted into a subclass.
         super().on_reply(fed, reply)
 
     def gradient(self, fed: Federation) -> Tensor:

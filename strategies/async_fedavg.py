@@ -73,13 +73,13 @@ class AsyncFedAvg(Strategy):
 
     def start(self, fed: Federation) -> None:
         """Set w_i = (sum_j 1 / tau_j) tau_i p_i, with the sum over the clients that have examples."""
-        self.__set_weights(fed)
+        self._set_weights_by_duration(fed)
 
     def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
         """Compute the w_i again."""
-        self.__set_weights(fed)
+        self._set_weights_by_duration(fed)
 
-    def __set_weights(self, fed: Federation) -> None:
+    def _set_weights_by_duration(self, fed: Federation) -> None:
         tau = expected_task_seconds(fed, self.jobs["train"])
         updates_per_second = (1 / tau[fed.samples > 0]).sum()
         self.w = (updates_per_second * tau * objective_weights(fed.samples, self.weighting)).tolist()

@@ -128,7 +128,11 @@ class DFedAvg(Peers):
             self.mix_again(fed, vectors)
         else:
             self.gossip_done = 0
-            super().on_exchange(fed, vectors, tag)  # ends the round
+            self._end_round_as_peers(fed, vectors, tag)
+
+    def _end_round_as_peers(self, fed: Federation, vectors: Tensor, tag: Any) -> None:
+        # Here, super() keeps its meaning if `on_exchange` is pasted into a subclass.
+        super().on_exchange(fed, vectors, tag)  # publishes the mean, and lets the next round begin
 
 
 def sparse_matrix(rows: NDArray[np.int64], columns: NDArray[np.int64], weights: NDArray[np.float64]) -> Tensor:

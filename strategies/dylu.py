@@ -60,13 +60,13 @@ class DyLU(Asynchronous):
 
     def start(self, fed: Federation) -> None:
         """Set v_i / max_j v_j, with j a client that has examples."""
-        self.__set_speeds(fed)
+        self._set_relative_speeds(fed)
 
     def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
         """Compare the speeds again."""
-        self.__set_speeds(fed)
+        self._set_relative_speeds(fed)
 
-    def __set_speeds(self, fed: Federation) -> None:
+    def _set_relative_speeds(self, fed: Federation) -> None:
         ids = np.arange(fed.clients)
         seconds = fed.expected_seconds(ids, 1) - fed.expected_seconds(ids, 0)  # for a step, without the transfers
         seconds = np.maximum(seconds, 1e-9)

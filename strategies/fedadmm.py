@@ -167,7 +167,7 @@ class FedADMM(Synchronous):
     _fedsim_state = "theta initial joined delta"
     no_server_reason = "keeps its model equal to the mean of the clients' augmented models"
     methods_with_replies = (*Synchronous.methods_with_replies, "delta")
-    __terms = ClientTerms()
+    terms_of_theta = ClientTerms()  # stores nothing, unless `start` replaces it
 
     def __init__(
         self,
@@ -226,7 +226,7 @@ class FedADMM(Synchronous):
         self.initial = self.theta = widened(fed.model)
         self.joined = np.zeros(fed.clients, dtype=np.bool_)
         self.quantise_theta(fed)  # for the first message
-        self.__terms = ClientTerms(fed, self.weighting)
+        self.terms_of_theta = ClientTerms(fed, self.weighting)
 
     def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
         """Set theta = sum_i p_i (w_i + y_i / rho) for the new p_i; it is published at the end of the round."""
@@ -238,7 +238,7 @@ class FedADMM(Synchronous):
                 "model stays biased; leave it out, or start a new deployment with initial=FILE"
             )
             return
-        change = self.__terms.reweighted(self.theta - self.initial, before, fed.samples, self.weighting)
+        change = self.terms_of_theta.reweighted(self.theta - self.initial, before, fed.samples, self.weighting)
         self.theta = self.initial + change
 
     @override
@@ -268,9 +268,9 @@ class FedADMM(Synchronous):
         if self.later_server_lr is not None and fed.round > self.switch_round:
             eta = self.later_server_lr
         p, a = objective_weights(fed.samples, self.weighting), np.array(reply_weights(replies, self.weighting))
-        deltas = [self.__delta_once(reply) for reply in replies]
+        deltas = [self._delta_unless_summed(reply) for reply in replies]
         self.theta = self.theta + weighted_sum(deltas, p[clients] if eta is None else eta * a)
-        self.__terms.add(replies, deltas)
+        self.terms_of_theta.add(replies, deltas)
         self.joined[clients] = True
         return self.quantise_theta(fed)
 
@@ -300,9 +300,9 @@ class FedADMM(Synchronous):
         """
         if self.server_lr is not None or self.later_server_lr is not None:
             return {}  # a_i is only known at the end of the round
-        reply.payload["delta"] = self.__delta_once(reply)
+        reply.payload["delta"] = self._delta_unless_summed(reply)
         return {"delta": objective_weights(fed.samples, self.weighting)[reply.client]}
 
-    def __delta_once(self, reply: Reply) -> Tensor:
+    def _delta_unless_summed(self, reply: Reply) -> Tensor:
         """Return :meth:`delta`, unless the update was converted on its arrival and is in a running sum."""
         return widened(self.delta(reply)) if isinstance(reply["delta"], Tensor) else reply["delta"]

@@ -96,16 +96,16 @@ class FedAT(Strategy):
 
     def start(self, fed: Federation) -> None:
         """Divide the clients into tiers."""
-        self.tiers = [Tier(each, fed.model, fed.model) for each in self.__divided(fed)]
+        self.tiers = [Tier(each, fed.model, fed.model) for each in self._tiers_by_duration(fed)]
 
     def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
         """Divide the clients again. An additional tier starts from w, with the T_m of the slowest one."""
-        for m, clients in enumerate(self.__divided(fed)):
+        for m, clients in enumerate(self._tiers_by_duration(fed)):
             if m == len(self.tiers):
                 self.tiers.append(Tier(clients, fed.model, fed.model, self.tiers[-1].rounds))
             self.tiers[m].clients = clients
 
-    def __divided(self, fed: Federation) -> list[NDArray[np.int64]]:
+    def _tiers_by_duration(self, fed: Federation) -> list[NDArray[np.int64]]:
         seconds = expected_task_seconds(fed, self.jobs["train"])
         clients = np.flatnonzero(fed.samples)
         tiers = min(self.M or TIERS, len(clients))

@@ -116,13 +116,13 @@ class FedBuff(Asynchronous):
     def start(self, fed: Federation) -> None:
         """Set K, and for unbiased weights w_i = p_i (sum_j 1 / tau_j) tau_i / K, over the clients with examples."""
         self.K = self.updates_at_once(fed)
-        self.__set_weights(fed)
+        self._set_unbiased_weights(fed)
 
     def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
         """Compute the unbiased weights again."""
-        self.__set_weights(fed)
+        self._set_unbiased_weights(fed)
 
-    def __set_weights(self, fed: Federation) -> None:
+    def _set_unbiased_weights(self, fed: Federation) -> None:
         if self.unbiased:
             tau = expected_task_seconds(fed, self.jobs["train"])
             updates_per_second = (1 / tau[fed.samples > 0]).sum()

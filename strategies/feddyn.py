@@ -90,7 +90,7 @@ class FedDyn(Synchronous):
     """
 
     no_server_reason = "adds the mean of its clients' past updates to each step"
-    __terms = ClientTerms()
+    terms_of_total = ClientTerms()  # stores nothing, unless `start` replaces it
 
     def __init__(
         self,
@@ -112,11 +112,11 @@ class FedDyn(Synchronous):
     def start(self, fed: Federation) -> None:
         """Set h = 0."""
         self.total = widened(fed.layout.zeros())
-        self.__terms = ClientTerms(fed, self.weighting)
+        self.terms_of_total = ClientTerms(fed, self.weighting)
 
     def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
         """Set h = sum_i p_i h_i for the new p_i."""
-        self.total = self.__terms.reweighted(self.total, before, fed.samples, self.weighting)
+        self.total = self.terms_of_total.reweighted(self.total, before, fed.samples, self.weighting)
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Set h <- h + sum_i p_i Delta_i, and return x^{t+1} = x^t + sum_i w_i Delta_i + h."""
@@ -124,7 +124,7 @@ class FedDyn(Synchronous):
             p = objective_weights(fed.samples, self.weighting)
             deltas = [reply["delta"] for reply in replies]
             self.total = self.total + weighted_sum(deltas, [p[reply.client] for reply in replies])
-            self.__terms.add(replies, deltas)
+            self.terms_of_total.add(replies, deltas)
         return (fed.model + mean_update(replies, self.weighting) + self.total).to(fed.layout.dtype)
 
     def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:

@@ -76,13 +76,13 @@ class FedFix(Strategy):
 
     def start(self, fed: Federation) -> None:
         """Set Dt, and w_i = ceil(tau_i / Dt) p_i."""
-        self.__set_weights(fed)
+        self._set_period_and_weights(fed)
 
     def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
         """Compute Dt and the w_i again."""
-        self.__set_weights(fed)
+        self._set_period_and_weights(fed)
 
-    def __set_weights(self, fed: Federation) -> None:
+    def _set_period_and_weights(self, fed: Federation) -> None:
         tau = expected_task_seconds(fed, self.jobs["train"])
         slowest = float(tau[fed.samples > 0].max(initial=0.0))
         self.Dt = max(round(self.period or slowest / 2, 9), 1e-9)  # whole nanoseconds, as the run's clock has
@@ -90,16 +90,16 @@ class FedFix(Strategy):
 
     def on_online(self, fed: Federation, client: int) -> None:
         """Give the client a task at the next server step."""
-        self.__plan_step(fed)
+        self._set_timer_of_next_step(fed)
 
     def on_lost(self, fed: Federation, task: Task, why: str) -> None:
         """Give the client a new task at the next server step."""
-        self.__plan_step(fed)
+        self._set_timer_of_next_step(fed)
 
     def on_reply(self, fed: Federation, reply: Reply) -> None:
         """Store the update for the next server step."""
         self.arrived.append(reply)
-        self.__plan_step(fed)
+        self._set_timer_of_next_step(fed)
 
     def on_timer(self, fed: Federation, timer: Timer) -> None:
         """Publish x <- x + eta_g sum_{i in A} w_i Delta_i, and give all idle clients a task with this model."""
@@ -112,7 +112,7 @@ class FedFix(Strategy):
             self.arrived = []
         fed.dispatch(fed.idle())
 
-    def __plan_step(self, fed: Federation) -> None:
+    def _set_timer_of_next_step(self, fed: Federation) -> None:
         """Set a timer for the next of the times 0, Dt, 2 Dt, ..., unless one is set already.
 
         This is called only if a client waits for the step, so no timers are set while all clients are offline.

@@ -57,7 +57,7 @@ class FedNova(FedAvg):
 
     calls_aggregator = False
     needs_local_steps = True
-    __of_round: tuple[float, float] | None = None
+    _momentum_and_prox_of_round: tuple[float, float] | None = None
 
     def __init__(self, local: LocalSGD | None = None, **settings: Any) -> None:
         super().__init__(local, **settings)
@@ -65,17 +65,17 @@ class FedNova(FedAvg):
 
     def dispatch(self, fed: Federation, clients: NDArray[np.int64]) -> list[int]:
         """Note the momentum and the proximal weight of this round, which a subclass may change before its end."""
-        self.__of_round = self.jobs["train"].momentum, self.jobs["train"].prox
+        self._momentum_and_prox_of_round = self.jobs["train"].momentum, self.jobs["train"].prox
         return super().dispatch(fed, clients)
 
-    def __taus(self, steps: int) -> list[float]:
-        momentum, prox = self.__of_round or (self.jobs["train"].momentum, self.jobs["train"].prox)
+    def _taus_of_round(self, steps: int) -> list[float]:
+        momentum, prox = self._momentum_and_prox_of_round or (self.jobs["train"].momentum, self.jobs["train"].prox)
         return gradient_weights(steps, momentum, prox * self.rate)
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Return x^{t+1} = x^t + eta_g tau sum_i w_i Delta_i / tau_i."""
         steps = [reply.task.steps for reply in replies]
-        taus = self.__taus(max(steps))
+        taus = self._taus_of_round(max(steps))
         w = reply_weights(replies, self.weighting)
         tau = sum(weight * taus[count] for weight, count in zip(w, steps, strict=True))
         # Clients without examples make no step, and have the weight 0.
@@ -88,5 +88,5 @@ class FedNova(FedAvg):
 
         Delete this method if you edit how :meth:`aggregate` uses the updates.
         """
-        tau_i = self.__taus(reply.task.steps)[-1]
+        tau_i = self._taus_of_round(reply.task.steps)[-1]
         return {"delta": self.expected_weight(fed, reply, self.weighting) / (tau_i or 1.0)}

@@ -192,7 +192,7 @@ class FedPE(Synchronous):
     """
 
     no_server_reason = "keeps its components equal to the mean of the clients' augmented components"
-    __terms = ClientTerms()
+    terms_of_total = ClientTerms()  # stores nothing, unless `start` replaces it
 
     def __init__(self, local: LocalSGD | None = None, rho: float = 0.5, round: Round | None = None) -> None:
         super().__init__(self.make_rule(local, check_number("rho", rho, above=0)), round)
@@ -218,18 +218,18 @@ class FedPE(Synchronous):
         """Begin with an empty mean."""
         self.total = fed.layout.zeros()
         self.joined = np.zeros(fed.clients, dtype=np.bool_)
-        self.__terms = ClientTerms(fed, "samples")
+        self.terms_of_total = ClientTerms(fed, "samples")
 
     def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
         """Give the V_i in the mean their new weights."""
-        self.total = self.__terms.reweighted(self.total, before, fed.samples, "samples")
+        self.total = self.terms_of_total.reweighted(self.total, before, fed.samples, "samples")
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Return Z, the mean of the last V_i of all clients that have taken part."""
         p, clients = objective_weights(fed.samples, "samples"), [each.client for each in replies]
         self.joined[clients] = True
         self.total = self.total + weighted_sum([each["delta"] for each in replies], p[clients].tolist())
-        self.__terms.add(replies, [each["delta"] for each in replies])
+        self.terms_of_total.add(replies, [each["delta"] for each in replies])
         return self.total / float(p[self.joined].sum())
 
 

@@ -116,7 +116,7 @@ class Scaffold(FedAvg):
 
     calls_aggregator = False  # a robust rule would not protect c
     _fedsim_state = "control"
-    __terms = ClientTerms()
+    terms_of_control = ClientTerms()  # stores nothing, unless `start` replaces it
 
     def __init__(
         self, local: LocalSGD | None = None, option: str = "II", weighting: str = "uniform", **settings: Any
@@ -126,11 +126,11 @@ class Scaffold(FedAvg):
     def start(self, fed: Federation) -> None:
         """Set c = 0."""
         self.control = widened(fed.layout.zeros())
-        self.__terms = ClientTerms(fed, self.weighting)
+        self.terms_of_control = ClientTerms(fed, self.weighting)
 
     def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
         """Set c = sum_i p_i c_i for the new p_i."""
-        self.control = self.__terms.reweighted(self.control, before, fed.samples, self.weighting)
+        self.control = self.terms_of_control.reweighted(self.control, before, fed.samples, self.weighting)
 
     def message(self, fed: Federation, task: Task) -> dict[str, Tensor]:
         """Send c."""
@@ -141,7 +141,11 @@ class Scaffold(FedAvg):
         p = objective_weights(fed.samples, self.weighting)
         changes = [reply["control_change"] for reply in replies]
         self.control = self.control + weighted_sum(changes, [p[reply.client] for reply in replies])
-        self.__terms.add(replies, changes)
+        self.terms_of_control.add(replies, changes)
+        return self._aggregate_as_fedavg(fed, replies)
+
+    def _aggregate_as_fedavg(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
+        # Here, super() keeps its meaning if `aggregate` is pasted into a subclass.
         return super().aggregate(fed, replies)
 
     def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:

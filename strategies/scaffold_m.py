@@ -112,6 +112,10 @@ class ScaffoldMomentum(Scaffold):
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Set g^{t+1}, and continue as SCAFFOLD."""
         self.momentum = mean_direction(replies, self.weighting, self.rate)  # self.rate is eta_l in this round
+        return self._aggregate_as_scaffold(fed, replies)
+
+    def _aggregate_as_scaffold(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
+        # Here, super() keeps its meaning if `aggregate` is pasted into a subclass.
         return super().aggregate(fed, replies)
 
 

@@ -64,7 +64,7 @@ class Peers(Strategy):
     _fedsim_state = "models replies in_round mixing gossip_steps finished"
     _fedsim_trained: Tensor | None = None
     """``models`` with the updates that have arrived; None if the replies have these, and during the gossip steps."""
-    __members: NDArray[np.int64] | None = None
+    _fedsim_members: NDArray[np.int64] | None = None
     """The peers that have taken part in this round, if the trained and the mixed models have only their rows."""
     mix_online_only, eval_peers = False, "always"
 
@@ -167,7 +167,7 @@ class Peers(Strategy):
     def on_reply(self, fed: Federation, reply: Reply) -> None:
         self.replies.append(reply)
         if self._fedsim_trained is not None:
-            row = reply.client if self.__members is None else int(self.__members.searchsorted(reply.client))
+            row = reply.client if self._fedsim_members is None else int(self._fedsim_members.searchsorted(reply.client))
             self._fedsim_trained[row] = reply.payload.pop("model")
 
     @override
@@ -187,8 +187,8 @@ class Peers(Strategy):
             return
         fed._dispatch_without_copy(clients, self.models)
         if _copies_only_members(self, fed) and not fed.online.all():
-            self.__members = np.flatnonzero(fed.online)
-            self._fedsim_trained = self.models.index_select(0, torch.from_numpy(self.__members))
+            self._fedsim_members = np.flatnonzero(fed.online)
+            self._fedsim_trained = self.models.index_select(0, torch.from_numpy(self._fedsim_members))
         elif not self.redefines(Peers, "schedule"):  # another schedule reads the replies
             self._fedsim_trained = self.models.clone()
 
@@ -213,8 +213,8 @@ class Peers(Strategy):
         """Start a gossip step with a mixing matrix ``[clients, clients]``."""
         in_place = _avoids_copies(self, fed) and models is not self.models  # evaluations read these during the round
         if self.mix_online_only:
-            models = self.__with_online_peers(fed, models)
-            peers = np.arange(fed.clients) if self.__members is None else self.__members
+            models = self._fedsim_with_online_peers(fed, models)
+            peers = np.arange(fed.clients) if self._fedsim_members is None else self._fedsim_members
             fed._fedsim_exchange_online(models, peers, mixing_matrix, self.keep_variance, in_place)
         elif in_place:
             fed._exchange_in_place(models, mixing_matrix, self.keep_variance)
@@ -222,18 +222,18 @@ class Peers(Strategy):
             fed.exchange(models, mixing_matrix, keep_variance=self.keep_variance)
         self.mixing = True
 
-    def __with_online_peers(self, fed: Federation, models: Tensor) -> Tensor:
+    def _fedsim_with_online_peers(self, fed: Federation, models: Tensor) -> Tensor:
         """Return the models of this round's members, after the peers that have come online have joined them."""
-        if self.__members is None or fed.online[self.__members].sum() == fed.online.sum():
+        if self._fedsim_members is None or fed.online[self._fedsim_members].sum() == fed.online.sum():
             return models
-        rows = dict(zip(self.__members.tolist(), models, strict=True))
-        self.__members = np.union1d(self.__members, np.flatnonzero(fed.online))
-        return torch.stack([rows.get(peer, self.models[peer]) for peer in self.__members.tolist()])
+        rows = dict(zip(self._fedsim_members.tolist(), models, strict=True))
+        self._fedsim_members = np.union1d(self._fedsim_members, np.flatnonzero(fed.online))
+        return torch.stack([rows.get(peer, self.models[peer]) for peer in self._fedsim_members.tolist()])
 
     def complete(self, fed: Federation, models: Tensor) -> None:
         """End the round. ``models [clients, d]`` become the clients' models; an override may pass other ones."""
-        if self.__members is not None:
-            models, self.__members = self.models.index_copy_(0, torch.from_numpy(self.__members), models), None
+        if self._fedsim_members is not None:
+            models, self._fedsim_members = self.models.index_copy_(0, torch.from_numpy(self._fedsim_members), models), None
         self.models = models
         self.in_round = False
         self.finished += 1

@@ -182,7 +182,8 @@ class Synchronous(Strategy, ABC):
     @override
     def planned_workload(self, rounds: int, cohort: int, clients: Integers, edge_of: Integers | None) -> Workload:
         asked = len(clients) if self.sampling == "online" else min(len(clients), self._over_selected(cohort))
-        workload = super().planned_workload(rounds, asked, clients, edge_of)
+        # With the class, so that this body does not over-select twice if it is pasted into a subclass.
+        workload = super(Synchronous, self).planned_workload(rounds, asked, clients, edge_of)  # noqa: UP008
         return workload._replace(steps_vary=_round_of(self).partial_work > 0)
 
     @override

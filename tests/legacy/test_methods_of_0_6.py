@@ -18,9 +18,9 @@ def test_the_terms_of_clients_get_their_present_name():
     seen = []
     fedsim.simulate(ScaffoldMomentum(), fedsim.Quadratic(), stop=fedsim.Stop(rounds=1), clients=2, observer=seen.append)
     state = seen[0].snapshot()
-    terms = state["strategy"]["_terms"] = state["strategy"].pop("_Scaffold__terms")
+    terms = state["strategy"]["_terms"] = state["strategy"].pop("terms_of_control")
     with restoring(seen[0], state):
-        assert state["strategy"]["_Scaffold__terms"] is terms
+        assert state["strategy"]["terms_of_control"] is terms
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,16 @@ from fedsim.simulation.links import Links
 from fedsim.simulation.privacy_accounts import exceeds_budget
 from fedsim.simulation.state import logger
 from fedsim.simulation.tasks import Status
-from fedsim.strategy import ClientTerms
+from fedsim.strategy import ClientTerms, Strategy
+
+_TERMS = {
+    "_FedADMM__terms": "terms_of_theta",
+    "_FedDyn__terms": "terms_of_total",
+    "_FedPE__terms": "terms_of_total",
+    "_Scaffold__terms": "terms_of_control",
+}
+_RENAMED = {**_TERMS, "_FedNova__of_round": "_momentum_and_prox_of_round", "_Peers__members": "_fedsim_members"}
+"""Today's names of the attributes that strategies had in 0.7.0."""
 
 
 class _UnsharedLinks(Links):
@@ -38,15 +47,25 @@ def restoring(sim: Simulation, state: dict[str, Any]) -> Iterator[None]:
     _add(tasks, untrained={}, sums=None, server_link={}, server_queue={}, waiting_states=new["tasks"]["waiting_states"])
     _add(state["links"], logged_backhaul=0, peer_links=None)
     _add(state["evaluation"], due_time=None, losses=(0.0, 0), best={})
-    if isinstance(state["strategy"].get("_terms"), ClientTerms):  # its name in 0.6.0
-        for name in (each for each in dir(type(sim.strategy)) if each.endswith("__terms")):
-            state["strategy"].setdefault(name, state["strategy"]["_terms"])
+    _rename_attributes(sim.strategy, state["strategy"])
     if state["links"]["peer_links"] is None:  # as in all later checkpoints of such a run
         sim.links.__class__ = _UnsharedLinks
     yield
     for task in tasks["open"] if lacks_waiting else ():  # no task began from the state of a waiting update
         if task.status == Status.ARRIVED:
             sim.tasks.client_states.add_waiting(task.client, task.id, task.result.state)
+
+
+def _rename_attributes(strategy: Strategy, saved: dict[str, Any]) -> None:
+    """Add the names that the strategy's class has today. The old ones stay, for users' copies of the old files."""
+    members = dir(type(strategy))
+    for old, new in _RENAMED.items():
+        if old in saved and new in members:
+            saved.setdefault(new, saved[old])
+    if isinstance(saved.get("_terms"), ClientTerms):  # its name in 0.6.0
+        for name in members:
+            if name in _TERMS.values() or name.endswith("__terms"):
+                saved.setdefault(name, saved["_terms"])
 
 
 def _declared_head(sim: Simulation) -> list[str]:
