@@ -74,6 +74,7 @@ from .runs.monitoring.tracking import Tracker as Tracker
 from .runs.simulate import simulate as simulate
 from .runs.storage.checkpoint import CheckpointSchedule as CheckpointSchedule
 from .simulation import Stop as Stop
+from .strategy import Allowance as Allowance
 from .strategy import Asynchronous as Asynchronous
 from .strategy import ClientTerms as ClientTerms
 from .strategy import Peers as Peers
@@ -82,6 +83,7 @@ from .strategy import Round as Round
 from .strategy import Strategy as Strategy
 from .strategy import Synchronous as Synchronous
 from .strategy import Workload as Workload
+from .strategy import suggested_time_limit as suggested_time_limit
 from .studies import compare as compare
 from .studies import sweep as sweep
 from .tables import RunList as RunList

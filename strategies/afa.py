@@ -43,6 +43,7 @@ from fedsim import (
     check_number,
     check_optional_int,
     mean_update,
+    suggested_time_limit,
     widened,
 )
 
@@ -63,10 +64,8 @@ class AfaCd(Strategy):
         weighting: weights of updates: samples or uniform.
     """
 
-    _fedsim_state = "tasks arrived gradient"
-    _trains_at_once = "all"
     clients_choose_steps = True  # in a deployment; in a simulation max_steps sets their number
-    _rate_times_staleness = 1.0  # of a good server_lr, measured with 50 and 100 clients on the default problem
+    good_rate_times_staleness = 1.0  # for the hint; measured with 50 and 100 clients on the default problem
 
     def __init__(
         self,
@@ -86,6 +85,10 @@ class AfaCd(Strategy):
         self.pause = check_number("pause", pause, minimum=0, maximum=1e9)
         self.arrived: list[Reply] = []
         """Updates since the last server step."""
+
+    @override
+    def allowed_concurrency(self, fed: Federation) -> int:
+        return fed.clients
 
     @override
     def unused_settings(self) -> dict[str, str]:
@@ -159,8 +162,8 @@ class AfaCd(Strategy):
         reasons, changes = [], []
         if staleness >= 5 and self.server_lr == SERVER_LR and type(self.server) is PlainStep:
             reasons.append(f"updates are about {staleness} versions old, too old for the default server learning rate")
-            changes.append(f"strategy.server_lr={self._rate_times_staleness / staleness:.1g}")
-        if budget := self._time_in_place_of_rounds(fed):
+            changes.append(f"strategy.server_lr={self.good_rate_times_staleness / staleness:.1g}")
+        if budget := suggested_time_limit(fed):
             reasons.append(f"{fed.updates} updates took only {fed.now:.2g} virtual seconds")
             changes.append(budget)
         return f"all clients train at once, so {', and '.join(reasons)}; try {' '.join(changes)}" if changes else None
@@ -169,8 +172,7 @@ class AfaCd(Strategy):
 class AfaCs(AfaCd):
     """AFA-CS: as AFA-CD, but the server descends along the mean of all clients' latest mean gradients."""
 
-    _fedsim_state = "G"
-    _rate_times_staleness = 0.5
+    good_rate_times_staleness = 0.5
 
     @override
     def vectors_per_client(self, fed: Federation) -> float:

@@ -46,8 +46,7 @@ class AsyncFedAvg(Strategy):
         server_lr: eta_g, the server learning rate on each weighted update.
     """
 
-    _trains_at_once = "all"
-    _fedsim_publishes_each_update = True
+    publishes_each_update = True
 
     def __init__(
         self,
@@ -60,6 +59,10 @@ class AsyncFedAvg(Strategy):
         self.jobs["train"].require_known_duration()
         self.weighting = check_choice("weighting", weighting, ("samples", "uniform"))
         self.server_lr = check_number("server_lr", server_lr, above=0)
+
+    @override
+    def allowed_concurrency(self, fed: Federation) -> int:
+        return fed.clients
 
     @classmethod
     @override

@@ -55,8 +55,6 @@ class DFedAvg(Peers):
         merge_until: last round that ends with the mean of all models; null for the last one of the run.
     """
 
-    _fedsim_state = "hub gossip_done"
-
     def __init__(
         self,
         local: LocalSGD | None = None,

@@ -37,7 +37,7 @@ class DyLU(Asynchronous):
         weighting: always uniform, because the server makes a step for one update at a time.
     """
 
-    _fedsim_publishes_each_update = True
+    publishes_each_update = True
 
     def __init__(
         self,

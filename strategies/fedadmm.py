@@ -159,12 +159,6 @@ class FedADMM(Synchronous):
         switch_round: last round in which eta is server_lr.
     """
 
-    _fedsim_acts_through = (
-        ("rho", "jobs.train.penalty"),
-        ("jobs.train.penalty", "jobs.train.prox"),
-        ("warm_start", "jobs.train.warm_start"),
-    )
-    _fedsim_state = "theta initial joined delta"
     no_server_reason = "keeps its model equal to the mean of the clients' augmented models"
     methods_with_replies = (*Synchronous.methods_with_replies, "delta")
     terms_of_theta = ClientTerms()  # stores nothing, unless `start` replaces it

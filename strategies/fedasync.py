@@ -49,7 +49,7 @@ class FedAsync(Asynchronous):
         weighting: always uniform, because the server mixes in one model at a time.
     """
 
-    _fedsim_publishes_each_update = True
+    publishes_each_update = True
     no_server_reason = "mixes models and adds no step"  # completes the message that rejects a server optimizer
 
     def __init__(

@@ -29,6 +29,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim import (
+    Allowance,
     ConfigError,
     Federation,
     LocalSGD,
@@ -143,5 +144,5 @@ class FedAT(Strategy):
         fed.publish(weighted_sum([each.model for each in self.tiers], weights), used=replies)
 
     @override
-    def _fedsim_allowed_clients(self, fed: Federation) -> tuple[int, str, float]:
-        return (self.M or TIERS) * fed.cohort, "cohort", self.M or TIERS
+    def allowed_concurrency(self, fed: Federation) -> int | Allowance:
+        return Allowance((self.M or TIERS) * fed.cohort, "cohort", factor=self.M or TIERS)

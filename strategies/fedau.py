@@ -99,8 +99,6 @@ class FedAU(FedAvg):
     """
 
     calls_aggregator = False
-    _fedsim_acts_through = (("cutoff", "estimates.cutoff"),)
-    _fedsim_state = "estimates"
     default_sampling = "online"
 
     def __init__(
@@ -179,8 +177,11 @@ class KnownProbability(FedAvg):
             )
 
     @override
-    def _lists_by_client(self) -> list[str]:
-        return super()._lists_by_client() + ["strategy.probability"] * (len(self.probability or ()) > 1)
+    def settings_listed_by_client(self) -> set[str]:
+        keys = super().settings_listed_by_client()
+        if self.probability is not None and len(self.probability) > 1:
+            keys.add("strategy.probability")
+        return keys
 
     @override
     def check_federation(self, fed: Federation) -> None:

@@ -90,8 +90,6 @@ class FedAvgMomentum(FedAvg):
     """
 
     calls_aggregator = False  # a robust rule would not protect g
-    _fedsim_acts_through = (("beta", "jobs.train.beta"),)
-    _fedsim_state = "momentum"
     local_rule: ClassVar[type[MomentumSteps]] = MomentumSteps
     """The rule that wraps the user's ``local``."""
     weights_on_arrival = FedAvg.weights_on_arrival  # delete this if `aggregate` needs more than the mean update
@@ -165,7 +163,6 @@ class FedAvgMomentumVR(FedAvgMomentum):
         beta: share of the gradient noise that remains, in (0, 1]; 1 uses the plain gradients.
     """
 
-    _fedsim_state = "gamma"
     no_server_reason = "computes the previous model from its own step"  # why a run with ``server`` is rejected
     local_rule = ReducedVarianceSteps
 

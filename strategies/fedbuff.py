@@ -28,6 +28,7 @@ from numpy.typing import NDArray
 from typing_extensions import override
 
 from fedsim import (
+    Allowance,
     Asynchronous,
     ConfigError,
     Federation,
@@ -113,6 +114,12 @@ class FedBuff(Asynchronous):
     def updates_at_once(self, fed: Federation) -> int:
         return self.buffer_size or fed.cohort
 
+    @override
+    def allowed_concurrency(self, fed: Federation) -> int | Allowance:
+        if self.unbiased:
+            return fed.clients
+        return super().allowed_concurrency(fed)
+
     def start(self, fed: Federation) -> None:
         """Set K, and for unbiased weights w_i = p_i (sum_j 1 / tau_j) tau_i / K, over the clients with examples."""
         self.K = self.updates_at_once(fed)
@@ -156,7 +163,3 @@ class FedBuff(Asynchronous):
             fed.dispatch(fed.idle())
         else:
             super().schedule(fed)
-
-    @override
-    def _fedsim_allowed_clients(self, fed: Federation) -> tuple[int, str, float]:
-        return (fed.clients, "", 1) if self.unbiased else super()._fedsim_allowed_clients(fed)

@@ -61,6 +61,7 @@ from fedsim import (
     check_int,
     check_number,
     objective_weights,
+    suggested_time_limit,
     weighted_sum,
 )
 
@@ -128,8 +129,6 @@ class Compass:
         groups: all groups by number, from 1, in order of creation.
         seconds_per_step: the measured duration of a local step by client, including the transfers.
     """
-
-    _first_steps = "min"  # checkpoints of earlier releases lack it
 
     def __init__(
         self,
@@ -302,15 +301,8 @@ class FedCompass(Strategy):
         late_updates: all count; or latest, as in APPFL: a client's next update replaces a late one that still waits.
     """
 
-    _fedsim_acts_through = (
-        ("server_lr", "alpha"),
-        *((each, f"compass.{each}") for each in ("min_steps", "max_steps", "latest_factor", "speed_momentum")),
-    )
-    _fedsim_state = "p late"
-    _trains_at_once = "all"
-    _fedsim_publishes_each_update = True  # at first; later, a client may have a waiting update instead
+    publishes_each_update = True  # at first; later, a client may have a waiting update instead
     needs_local_steps = True
-    staleness_at, late_updates = "arrival", "all"  # checkpoints of earlier releases lack them
 
     def __init__(
         self,
@@ -350,6 +342,10 @@ class FedCompass(Strategy):
         """The updates of B_g by group."""
         self.late: list[WeightedReply] = []
         """The updates of B."""
+
+    @override
+    def allowed_concurrency(self, fed: Federation) -> int:
+        return fed.clients
 
     @override
     def unused_settings(self) -> dict[str, str]:
@@ -416,7 +412,7 @@ class FedCompass(Strategy):
         is_default = (
             self.alpha == ALPHA and self.stale_updates == "discount" and self.staleness_weight.law != "constant"
         )
-        if not is_default or (budget := self._time_in_place_of_rounds(fed)) is None:
+        if not is_default or (budget := suggested_time_limit(fed)) is None:
             return None
         return (
             f"all clients train at once, so {fed.updates} updates took only {fed.now:.2g} virtual seconds, and "

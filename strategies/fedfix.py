@@ -50,8 +50,6 @@ class FedFix(Strategy):
         server_lr: eta_g, the server learning rate on the weighted sum.
     """
 
-    _trains_at_once = "all"
-
     def __init__(
         self,
         local: LocalSGD | None = None,
@@ -69,6 +67,10 @@ class FedFix(Strategy):
         """Updates since the last server step."""
         self.timer_is_set = False
         """Whether there is a timer for the next server step."""
+
+    @override
+    def allowed_concurrency(self, fed: Federation) -> int:
+        return fed.clients
 
     @override
     def unused_settings(self) -> dict[str, str]:

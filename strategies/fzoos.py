@@ -38,6 +38,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim import (
+    Allowance,
     Context,
     Draw,
     Federation,
@@ -264,8 +265,6 @@ class FZooS(Strategy):
         server_lr: eta_g, the server learning rate.
     """
 
-    _trains_at_once = "cohort"
-
     def __init__(
         self,
         local: LocalSGD | None = None,
@@ -301,6 +300,10 @@ class FZooS(Strategy):
         """Updates of the current exchange."""
         self.w: Tensor | None = None
         """w in the second exchange of a round, None in the first."""
+
+    @override
+    def allowed_concurrency(self, fed: Federation) -> Allowance:
+        return Allowance(fed.cohort, "cohort")
 
     @override
     def vectors_per_client(self, fed: Federation) -> float:

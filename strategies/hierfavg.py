@@ -33,6 +33,7 @@ from typing_extensions import override
 
 from fedsim import (
     SERVER,
+    Allowance,
     Federation,
     LocalSGD,
     PlainStep,
@@ -88,7 +89,6 @@ class HierFAVG(Strategy):
         server_lr: eta_g, the cloud's learning rate.
     """
 
-    _trains_at_once = "cohort"
     works_at_edges = True
     sends_other_models = True  # y
     no_aggregator_reason = "averages twice, and a few attackers can take over a robust rule of robust rules"
@@ -110,6 +110,10 @@ class HierFAVG(Strategy):
         self.weighting = check_choice("weighting", weighting, ("samples", "uniform"))
         self.server_lr = check_number("server_lr", server_lr, above=0)
         self._completed = 0
+
+    @override
+    def allowed_concurrency(self, fed: Federation) -> Allowance:
+        return Allowance(fed.cohort, "cohort")
 
     @override
     def unused_settings(self) -> dict[str, str]:

@@ -41,6 +41,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim import (
+    Allowance,
     ConfigError,
     Context,
     Federation,
@@ -209,7 +210,6 @@ class RERCE(Strategy):
         running: True if the current step has tasks.
     """
 
-    _trains_at_once = "cohort"
     no_server_reason = "takes the mean of models and adds no step"
     sends_other_models = True
     local_rule: ClassVar[type[ProximalStep]] = ProximalStep
@@ -248,6 +248,10 @@ class RERCE(Strategy):
         self.replies: list[Reply] = []
         self.finished = 0
         self.running = False
+
+    @override
+    def allowed_concurrency(self, fed: Federation) -> Allowance:
+        return Allowance(fed.cohort, "cohort")
 
     @override
     def check_federation(self, fed: Federation) -> None:

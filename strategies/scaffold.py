@@ -115,7 +115,6 @@ class Scaffold(FedAvg):
     """
 
     calls_aggregator = False  # a robust rule would not protect c
-    _fedsim_state = "control"
     terms_of_control = ClientTerms()  # stores nothing, unless `start` replaces it
 
     def __init__(

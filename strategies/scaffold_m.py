@@ -81,8 +81,6 @@ class ScaffoldMomentum(Scaffold):
         beta: weight of the client's own gradient, in (0, 1]; the mean direction of the last round has the rest.
     """
 
-    _fedsim_acts_through = (("beta", "jobs.train.beta"), ("jobs.train.beta", "beta"))
-    _fedsim_state = "momentum"
     local_rule: ClassVar[type[ScaffoldMomentumSteps]] = ScaffoldMomentumSteps
     """The rule that wraps the user's ``local``."""
     weights_on_arrival = Scaffold.weights_on_arrival  # delete this if `aggregate` needs more than sums of updates
@@ -171,7 +169,6 @@ class ScaffoldMomentumVR(ScaffoldMomentum):
         beta: share of the gradient noise that remains, in (0, 1]; 1 uses the plain gradients.
     """
 
-    _fedsim_state = "gamma"
     no_server_reason = "computes the previous model from its own step"
     local_rule = ScaffoldReducedVarianceSteps
 

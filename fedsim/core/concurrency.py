@@ -11,11 +11,14 @@ ALLOWANCE = "allowed_concurrency"
 
 
 class Allowance(NamedTuple):
-    """The number of clients that may train at once: a setting times a factor, or all clients without a setting."""
+    """The number of clients that may train at once, and the setting from which it follows."""
 
     clients: int
+    """The number of clients."""
     setting: str = ""
+    """The key of the setting, such as ``strategy.concurrency``; empty if no setting changes the number."""
     factor: float = 1.0
+    """The number of clients divided by the value of the setting."""
 
     def value_for(self, clients: int) -> int:
         """Return the smallest value of the setting that allows so many clients."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 from numbers import Real
 
 NAMES = {
-    "AfaCd": "_rate_times_staleness",
     "Asynchronous": "local_steps",
     "Attack": "add_metrics",
     "Availability": "long_run_share online_share unused_settings use_class_counts _flip",
@@ -59,7 +58,7 @@ NAMES = {
     "hint_after_run kept_units measures_statistics methods_with_replies metrics needs_local_steps no_aggregator_reason "
     "no_checkpoint_reason no_server_reason not_private own_defaults planned_workload schedule sends_other_models "
     "sends_to_peers takes_architectures updates_at_once uses_aggregator vectors_per_client weights_on_arrival "
-    "works_at_edges _lists_by_client _time_in_place_of_rounds",
+    "works_at_edges _time_in_place_of_rounds",
     "Supervised": "allowed_targets batch_of buffers call class_weights distributed_rows draws_random_numbers "
     "gradient_of interface intervals label_smoothing loss measures metrics micro_batch module_at monitor output "
     "positive private scale_targets server_examples targets with_data _architecture_of _architectures _assistance "

@@ -238,7 +238,14 @@ def _extend_labelled(cls: Any) -> None:
     cls.reads_as_0_2, cls.splits_as_0_3 = _reading_switch("TablesOf02"), _reading_switch("SplitsOf03")
 
 
+def _extend_fedcompass(cls: Any) -> None:
+    """Add the defaults that the class had up to 0.7.0. Old checkpoints get them from the constructor."""
+    cls.staleness_at = "arrival"
+    cls.late_updates = "all"
+
+
 SPECIAL: dict[str, Callable[[Any], None]] = {
+    "strategies.fedcompass.FedCompass": _extend_fedcompass,
     "client.LocalSGD": _extend_rules,
     "communication.privacy.Accountant": lambda cls: setattr(cls, "neighbours", "zero_out"),
     "flower.simulated.App": _extend_app,

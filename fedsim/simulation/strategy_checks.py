@@ -11,6 +11,7 @@ from fedsim.aggregation import Mean
 from fedsim.communication.privacy import PrivateMean
 from fedsim.core.errors import ConfigError
 from fedsim.core.vectors import same_values
+from fedsim.simulation.method_attributes import attributes_by_base
 from fedsim.simulation.state import RunState
 from fedsim.strategy import Strategy
 
@@ -19,7 +20,9 @@ class StrategyChecks:
     """The checks of one strategy, which has not started yet."""
 
     def __init__(self, strategy: Strategy) -> None:
-        self._first = {path: _number_at(strategy, path) for pair in strategy._fedsim_acts_through for path in pair}
+        self._attributes = attributes_by_base(strategy)
+        self._acts_through = [pair for each in self._attributes.values() for pair in each.acts_through]
+        self._first = {path: _number_at(strategy, path) for pair in self._acts_through for path in pair}
         self._round = -1
         self.aggregator: Mean | None = None
         """The strategy's aggregator after its start, or at its last model."""
@@ -27,11 +30,11 @@ class StrategyChecks:
     def before_start(self, sim: RunState) -> None:
         """Warn of a subclass's attributes whose names the method uses for something else."""
         strategy = sim.strategy
-        for path, other in strategy._fedsim_acts_through:
+        for path, other in self._acts_through:
             if "." not in path:  # two numbers of a rule may differ from the start, but change together
                 _compare(sim, path, other)
-        for owner in type(strategy).__mro__:
-            for name in vars(owner).get("_fedsim_state", "").split():
+        for owner, attributes in self._attributes.items():
+            for name in attributes.state:
                 if value := _number_at(strategy, name):
                     sim.announce(
                         f"{type(strategy).__name__}.{name}={value}: {owner.__name__} uses this name for something "
@@ -60,7 +63,7 @@ class StrategyChecks:
 
     def _compare_changed(self, sim: RunState) -> None:
         strategy = sim.strategy
-        for path, other in strategy._fedsim_acts_through:
+        for path, other in self._acts_through:
             has_changed = _number_at(strategy, path) != self._first[path]
             if has_changed and ("." not in path or _number_at(strategy, other) == self._first[other]):
                 _compare(sim, path, other)

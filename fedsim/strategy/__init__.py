@@ -26,11 +26,23 @@ module defines; threads, generators, functions and open files are not. Iterate o
 may have a different order after it was saved and loaded.
 """
 
+from fedsim.core.concurrency import Allowance
 from fedsim.strategy.asynchronous import Asynchronous
-from fedsim.strategy.base import Strategy, Workload
+from fedsim.strategy.base import Strategy, Workload, suggested_time_limit
 from fedsim.strategy.client_terms import ClientTerms
 from fedsim.strategy.peers import Peers
 from fedsim.strategy.reference import Reference
 from fedsim.strategy.synchronous import Round, Synchronous
 
-__all__ = ["Asynchronous", "ClientTerms", "Peers", "Reference", "Round", "Strategy", "Synchronous", "Workload"]
+__all__ = [
+    "Allowance",
+    "Asynchronous",
+    "ClientTerms",
+    "Peers",
+    "Reference",
+    "Round",
+    "Strategy",
+    "Synchronous",
+    "Workload",
+    "suggested_time_limit",
+]

@@ -7,6 +7,7 @@ from typing_extensions import override
 from fedsim.aggregation import Mean, PlainStep
 from fedsim.client import LocalSGD
 from fedsim.core.checks import check_optional_int
+from fedsim.core.concurrency import Allowance
 from fedsim.federation import Federation
 from fedsim.strategy.base import Integers, Strategy
 
@@ -42,8 +43,8 @@ class Asynchronous(Strategy):
                 fed.dispatch(clients, steps=self.local_steps(fed, clients))
 
     @override
-    def _fedsim_allowed_clients(self, fed: Federation) -> tuple[int, str, float]:
-        return self.concurrency or fed.cohort, "strategy.concurrency", 1
+    def allowed_concurrency(self, fed: Federation) -> int | Allowance:
+        return Allowance(self.concurrency or fed.cohort, "strategy.concurrency")
 
     def local_steps(self, fed: Federation, clients: Integers) -> Integers | None:
         """Return how many local steps the next tasks of clients have, ``[k]``; None if the local rule decides it."""

@@ -14,6 +14,8 @@ from typing_extensions import override
 from fedsim.aggregation import Mean, PlainStep
 from fedsim.client import LocalSGD
 from fedsim.core.arguments import Recorded
+from fedsim.core.checks import check_int
+from fedsim.core.concurrency import Allowance
 from fedsim.core.errors import ConfigError
 from fedsim.core.introspection import Overridable
 from fedsim.core.shortcuts import Override, ending_override
@@ -66,14 +68,8 @@ class Strategy(Overridable, Recorded):
     by the server, the subclass must also state this again."""
     all_clients_participate: ClassVar[bool] = False
     """True if every client takes part in every round, so that the run's ``cohort`` has no effect."""
-    _trains_at_once: ClassVar[str] = ""
-    """``all`` or ``cohort``: the clients that may have a task at the same time; empty if this is not stated."""
-    _fedsim_publishes_each_update: ClassVar[bool] = False
+    publishes_each_update: ClassVar[bool] = False
     """True if every task in flight may have another version of the model; for the estimate of a run's memory."""
-    _fedsim_state: ClassVar[str] = ""
-    """Attributes in which this class keeps its state; for a warning if a subclass puts a hyperparameter there."""
-    _fedsim_acts_through: ClassVar[tuple[tuple[str, str], ...]] = ()
-    """Settings, each with the dotted path of the number that the method computes with; for a warning if they differ."""
     clients_compute_model: ClassVar[bool] = False
     """True if clients do not download the model, but compute it from all earlier messages of the server. They cannot
     miss a round, so devices that go offline or drop out are rejected."""
@@ -168,10 +164,18 @@ class Strategy(Overridable, Recorded):
         for rule in self.jobs.values():
             rule.check(clients)
 
-    def _lists_by_client(self) -> list[str]:
-        """Return the keys of the settings that have an entry for each client."""
-        rules = self.jobs.values()
-        return [f"local.{key}" for key in ("epochs", "steps") if any(isinstance(getattr(x, key), list) for x in rules)]
+    def settings_listed_by_client(self) -> set[str]:
+        """Return the keys of the settings that are lists with an entry for each client, such as ``local.steps``.
+
+        The run warns about them if it numbers the clients differently from the data.
+        """
+        keys = set()
+        for rule in self.jobs.values():
+            if isinstance(rule.epochs, list):
+                keys.add("local.epochs")
+            if isinstance(rule.steps, list):
+                keys.add("local.steps")
+        return keys
 
     def check_federation(self, fed: Federation) -> None:
         """Reject a model or devices that the strategy cannot work with; called before the run writes any file.
@@ -185,11 +189,16 @@ class Strategy(Overridable, Recorded):
         """Return how many updates the strategy usually combines into one model."""
         return fed.cohort
 
-    def _fedsim_allowed_clients(self, fed: Federation) -> tuple[int, str, float] | None:
-        """Return the fields of :class:`~fedsim.core.concurrency.Allowance`; None if they are not stated."""
-        if self.all_clients_participate or self._trains_at_once == "all":
-            return fed.clients, "", 1
-        return (fed.cohort, "cohort", 1) if self._trains_at_once == "cohort" else None
+    def allowed_concurrency(self, fed: Federation) -> int | Allowance | None:
+        """Return how many clients may train at the same time; None if this is unknown.
+
+        The run estimates its memory from this number, which limits nothing and changes no result. An
+        :class:`Allowance` also names the setting that changes it, so that studies and reports can warn if other
+        methods may train more clients. They ignore it if a subclass overrides :meth:`schedule` but not this method.
+        """
+        if self.all_clients_participate:
+            return fed.clients
+        return None
 
     def _fedsim_cutoff(self) -> Cutoff | None:
         """Return when all running tasks will be cancelled, if that is known. It only spares the pool their training."""
@@ -347,12 +356,7 @@ class Strategy(Overridable, Recorded):
         return None
 
     def _time_in_place_of_rounds(self, fed: Federation) -> str | None:
-        """Return overrides for a budget of time, if a limit of rounds has left few updates to each of many clients."""
-        at_work = fed.in_flight
-        if fed.round != fed.round_limit or round(at_work / fed.cohort) < 5 or not 0 < fed.updates < 5 * at_work:
-            return None
-        seconds = fed.now * 10 * at_work / fed.updates  # for about ten updates of each client
-        return f"rounds=null time_limit={float(f'{seconds:.1g}'):g}"
+        return suggested_time_limit(fed)  # users' copies of AFA and FedCompass up to 0.7.0 call this
 
     def own_models(self, fed: Federation) -> Mapping[int, Tensor]:
         """Return the personal model ``[d]`` of each client that has one, by client id, for evaluations.
@@ -361,6 +365,31 @@ class Strategy(Overridable, Recorded):
         ``local.keep_model=true`` and with local rules such as ``local=ditto``.
         """
         return fed.client_states("own")
+
+
+def suggested_time_limit(fed: Federation) -> str | None:
+    """Return the settings for a budget of time, such as ``rounds=null time_limit=40``, for a strategy's hint.
+
+    The result is None unless the limit of rounds has ended the run after few updates from each of many busy clients.
+    """
+    at_work = fed.in_flight
+    has_many_at_work = round(at_work / fed.cohort) >= 5
+    has_few_updates = 0 < fed.updates < 5 * at_work
+    if fed.round != fed.round_limit or not has_many_at_work or not has_few_updates:
+        return None
+    seconds = fed.now * 10 * at_work / fed.updates  # for about ten updates of each client
+    rounded = float(f"{seconds:.1g}")
+    return f"rounds=null time_limit={rounded:g}"
+
+
+def stated_allowance(strategy: Strategy, fed: Federation) -> Allowance | None:
+    """Return the checked result of :meth:`Strategy.allowed_concurrency`, with a number as an :class:`Allowance`."""
+    allowed = strategy.allowed_concurrency(fed)
+    if allowed is None:
+        return None
+    if not isinstance(allowed, Allowance):
+        allowed = Allowance(allowed)
+    return allowed._replace(clients=check_int(f"{type(strategy).__name__}.allowed_concurrency()", allowed.clients))
 
 
 def undeclared_override(strategy: Strategy) -> Override | None:

@@ -61,7 +61,6 @@ class Peers(Strategy):
     all_clients_participate = True
     has_server = False
     no_server_reason = "has no server"
-    _fedsim_state = "models replies in_round mixing gossip_steps finished"
     _fedsim_trained: Tensor | None = None
     """``models`` with the updates that have arrived; None if the replies have these, and during the gossip steps."""
     _fedsim_members: NDArray[np.int64] | None = None
@@ -233,7 +232,10 @@ class Peers(Strategy):
     def complete(self, fed: Federation, models: Tensor) -> None:
         """End the round. ``models [clients, d]`` become the clients' models; an override may pass other ones."""
         if self._fedsim_members is not None:
-            models, self._fedsim_members = self.models.index_copy_(0, torch.from_numpy(self._fedsim_members), models), None
+            models, self._fedsim_members = (
+                self.models.index_copy_(0, torch.from_numpy(self._fedsim_members), models),
+                None,
+            )
         self.models = models
         self.in_round = False
         self.finished += 1

@@ -17,6 +17,7 @@ from fedsim.aggregation import Mean, PlainStep
 from fedsim.client import LocalSGD
 from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_choice, check_number, check_optional_seconds
+from fedsim.core.concurrency import Allowance
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.federation import Federation, Reply, Task, Timer
 from fedsim.strategy.base import Cutoff, Integers, Strategy, Workload
@@ -85,7 +86,6 @@ class Synchronous(Strategy, ABC):
     """False if clients do not need the model, because :meth:`message` contains all that they need."""
     start_model: Tensor | None = None
     """The model ``[d]`` from which clients start; None for the current one."""
-    _fedsim_state = "draws"
     _asked: Integers | None = None
     """The clients of this round, ``[k]``."""
 
@@ -187,10 +187,10 @@ class Synchronous(Strategy, ABC):
         return workload._replace(steps_vary=_round_of(self).partial_work > 0)
 
     @override
-    def _fedsim_allowed_clients(self, fed: Federation) -> tuple[int, str, float]:
+    def allowed_concurrency(self, fed: Federation) -> int | Allowance:
         if self.sampling == "online" or self.all_clients_participate:
-            return fed.clients, "", 1
-        return self._over_selected(fed.cohort), "cohort", _round_of(self).over_selection
+            return fed.clients
+        return Allowance(self._over_selected(fed.cohort), "cohort", factor=_round_of(self).over_selection)
 
     @override
     def _fedsim_cutoff(self) -> Cutoff | None:

@@ -66,7 +66,7 @@ def _ids(strategy: Strategy, attack: Attack) -> Iterator[str]:
 
 def _lists(problem: Problem, system: System, strategy: Strategy) -> Iterator[str]:
     """Yield the settings that have an entry for each client."""
-    yield from strategy._lists_by_client()
+    yield from sorted(strategy.settings_listed_by_client())
     if not isinstance(system.edges.by, str):
         yield "edges.by"
     model = getattr(problem, "model", None)

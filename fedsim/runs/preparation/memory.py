@@ -25,6 +25,7 @@ from fedsim.simulation.engine import Simulation
 from fedsim.simulation.large_models import large_bytes, sums_on_arrival
 from fedsim.simulation.selection import Selection
 from fedsim.strategy import Peers, Synchronous
+from fedsim.strategy.base import stated_allowance
 
 LARGE_MEMORY = 2e9
 """A run that will keep more bytes than this for its clients gets a warning."""
@@ -199,14 +200,14 @@ def _in_flight(sim: Simulation) -> int:
     """Return how many clients train at the same time."""
     if _sampling(sim) == "online":
         return _waiting(sim)
-    allowed = sim.strategy._fedsim_allowed_clients(sim)
-    return min(sim.clients, allowed[0] if allowed else getattr(sim.strategy, "concurrency", None) or sim.cohort)
+    allowed = stated_allowance(sim.strategy, sim)
+    return min(sim.clients, allowed.clients if allowed else getattr(sim.strategy, "concurrency", None) or sim.cohort)
 
 
 def _waiting(sim: Simulation) -> int:
     """Return how many updates the server collects for one model."""
     strategy = sim.strategy
-    if strategy._fedsim_publishes_each_update:
+    if strategy.publishes_each_update:
         return 1
     if _sampling(sim) == "online":  # one of the larger rounds sets the peak
         mean, deviation = _round_size(sim)
@@ -283,8 +284,8 @@ def _update_bytes(sim: Simulation) -> int:
 
 
 def _concurrency_setting(sim: Simulation) -> str:
-    allowed = sim.strategy._fedsim_allowed_clients(sim)
-    return "cohort" if allowed is None else allowed[1] or "clients"
+    allowed = stated_allowance(sim.strategy, sim)
+    return "cohort" if allowed is None else allowed.setting or "clients"
 
 
 def _versions(sim: Simulation) -> Need:

@@ -15,6 +15,7 @@ from fedsim.federation import SERVER
 from fedsim.runs.preparation.privacy import privacy_summary
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.lifecycle import TWO_FORMS
+from fedsim.strategy.base import stated_allowance
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -61,11 +62,12 @@ def hint_entry(sim: Simulation) -> dict[str, str]:
 
 def allowance_of(sim: Simulation) -> Allowance | None:
     """Return how many clients the strategy may train at once; None if unknown, as with a user's own ``schedule``."""
-    is_stated = ending_override(sim.strategy, ["schedule"]) is None
-    if not is_stated or (fields := sim.strategy._fedsim_allowed_clients(sim)) is None:
+    if ending_override(sim.strategy, ["schedule"], "allowed_concurrency", covers_bases=True) is not None:
         return None
-    # The number of clients with examples may depend on the seed.
-    return Allowance(sim.clients) if fields[0] >= np.count_nonzero(sim.samples) else Allowance(*fields)
+    allowed = stated_allowance(sim.strategy, sim)
+    if allowed is not None and allowed.clients >= np.count_nonzero(sim.samples):
+        return Allowance(sim.clients)  # the number of clients with examples may depend on the seed
+    return allowed
 
 
 def _best(sim: Simulation) -> dict[str, Any] | None:

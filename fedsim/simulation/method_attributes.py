@@ -1,0 +1,60 @@
+"""The attributes of the included methods that a subclass may misuse. They serve warnings, and change no result.
+
+The table names classes, and does not import them. So a user's copy of a method's file gets no such warnings.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from fedsim.core.descriptions import dotted_name
+from fedsim.strategy import Strategy
+
+
+class Attributes(NamedTuple):
+    """The attributes of one class. A path such as ``jobs.train.beta`` consists of attributes and keys."""
+
+    state: tuple[str, ...] = ()
+    """Names in which the class keeps its state, so that a subclass must not put a hyperparameter there."""
+    acts_through: tuple[tuple[str, str], ...] = ()
+    """The paths of settings, each with the path of the number that the method computes with."""
+
+
+_OF_COMPASS = ("min_steps", "max_steps", "latest_factor", "speed_momentum")
+
+_BY_CLASS = {
+    "fedsim.strategy.synchronous.Synchronous": Attributes(state=("draws",)),
+    "fedsim.strategy.peers.Peers": Attributes(
+        state=("models", "replies", "in_round", "mixing", "gossip_steps", "finished")
+    ),
+    "fedsim.strategies.afa.AfaCd": Attributes(state=("tasks", "arrived", "gradient")),
+    "fedsim.strategies.afa.AfaCs": Attributes(state=("G",)),
+    "fedsim.strategies.dfedavg.DFedAvg": Attributes(state=("hub", "gossip_done")),
+    "fedsim.strategies.fedadmm.FedADMM": Attributes(
+        state=("theta", "initial", "joined", "delta"),
+        acts_through=(
+            ("rho", "jobs.train.penalty"),
+            ("jobs.train.penalty", "jobs.train.prox"),
+            ("warm_start", "jobs.train.warm_start"),
+        ),
+    ),
+    "fedsim.strategies.fedau.FedAU": Attributes(state=("estimates",), acts_through=(("cutoff", "estimates.cutoff"),)),
+    "fedsim.strategies.fedavg_m.FedAvgMomentum": Attributes(
+        state=("momentum",), acts_through=(("beta", "jobs.train.beta"),)
+    ),
+    "fedsim.strategies.fedavg_m.FedAvgMomentumVR": Attributes(state=("gamma",)),
+    "fedsim.strategies.fedcompass.FedCompass": Attributes(
+        state=("p", "late"),
+        acts_through=(("server_lr", "alpha"), *((name, f"compass.{name}") for name in _OF_COMPASS)),
+    ),
+    "fedsim.strategies.scaffold.Scaffold": Attributes(state=("control",)),
+    "fedsim.strategies.scaffold_m.ScaffoldMomentum": Attributes(
+        state=("momentum",), acts_through=(("beta", "jobs.train.beta"), ("jobs.train.beta", "beta"))
+    ),
+    "fedsim.strategies.scaffold_m.ScaffoldMomentumVR": Attributes(state=("gamma",)),
+}
+
+
+def attributes_by_base(strategy: Strategy) -> dict[type, Attributes]:
+    """Return the attributes of the strategy's class and of its base classes, for those in the table."""
+    return {base: _BY_CLASS[dotted_name(base)] for base in type(strategy).__mro__ if dotted_name(base) in _BY_CLASS}
