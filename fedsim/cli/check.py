@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_command
 from fedsim.core.errors import ConfigError, one_line
+from fedsim.core.repeats import shown_by
 from fedsim.data.findings import Findings
 from fedsim.data.summary import WARNING, counted
 from fedsim.data.tables.conversion import ColumnsError
@@ -20,10 +20,9 @@ def main(overrides: Sequence[str]) -> int:
     """Print what was read and all findings, and return the exit status: 2 if the data are rejected, else 0."""
     config, choices = compose_command(list(overrides), "and fedsim check takes one configuration")
     has_clients = any(each.startswith("clients=") for each in overrides)
-    logger, data = logging.getLogger("fedsim"), config["data"]
+    data = config["data"]
     errors: dict[type, ConfigError] = {}
-    logger.addFilter(_is_no_warning)  # they are printed together below
-    try:
+    with shown_by(lambda _: None):  # the warnings are printed together below
         while True:
             try:
                 problem = _prepared(Assembly(config, choices), has_clients)
@@ -36,8 +35,6 @@ def main(overrides: Sequence[str]) -> int:
                     data["exclude"] = [*as_list(data.get("exclude")), *error.columns]
                 else:
                     data["fill"] = "median"
-    finally:
-        logger.removeFilter(_is_no_warning)
     found = problem.findings or Findings()
     warned = [line.removeprefix(WARNING) for each in problem.remarks if (line := each.lstrip()).startswith(WARNING)]
     lines = [str(each).removeprefix(f"data.path={data.get('path')}: ") for each in errors.values()]
@@ -53,10 +50,6 @@ def main(overrides: Sequence[str]) -> int:
     if remedy and lines:
         print(one_line(Findings.ADVICE + remedy))
     return 2 if errors else 0
-
-
-def _is_no_warning(record: logging.LogRecord) -> bool:
-    return record.levelno != logging.WARNING
 
 
 def _prepared(assembly: Assembly, has_clients: bool) -> LabelledProblem:

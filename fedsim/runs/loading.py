@@ -10,6 +10,7 @@ from pathlib import Path
 from fedsim.core.errors import ConfigError, FedsimError, one_line
 from fedsim.core.files import read_json, read_text, read_yaml
 from fedsim.core.log import read_part
+from fedsim.core.repeats import PREFIX, keep_for_run
 from fedsim.core.shell import override
 from fedsim.legacy.migrations import FormatError, format_of, upgrade
 from fedsim.runs.results import Run, read_mapping
@@ -28,8 +29,10 @@ DEPLOYMENT_FILE = "checkpoint/deployment.json"
 
 
 def print_warning(line: str) -> None:
-    """Print one line on the standard error stream."""
-    print(f"fedsim: {one_line(line)}", file=sys.stderr)
+    """Print one line on the standard error stream. Within a run, its ``run.log`` gets the line, too."""
+    line = one_line(line)
+    print(PREFIX + line, file=sys.stderr)
+    keep_for_run(line)
 
 
 def load(path: str | os.PathLike[str]) -> Run:

@@ -10,7 +10,6 @@ Therefore a member's folder may contain a run already. :func:`next_action` retur
 
 from __future__ import annotations
 
-import logging
 import math
 import os
 import time
@@ -298,7 +297,6 @@ class MemberRunner:
                 time.sleep(WAIT_SECONDS)
                 continue
             assembly.overwrite = action is Action.REPLACE
-            logging.getLogger("fedsim").addFilter(_is_not_about_files)
             try:
                 run = assembly.run(observer, resume=action is Action.RESUME, allow_changes=self.allow_changes)
             except ConfigError:
@@ -308,8 +306,6 @@ class MemberRunner:
                 if config.overwrite or next_action(assembly, path, self.allow_changes) is action:
                     raise
                 continue
-            finally:
-                logging.getLogger("fedsim").removeFilter(_is_not_about_files)
             if (warning := lost_value(self.values)) and is_new(warning):
                 print_warning(warning)
             if self.verbose:
@@ -318,11 +314,6 @@ class MemberRunner:
             break
         is_search = hydra.runtime.choices["hydra/sweeper"] not in GRID_SWEEPERS
         return Objective.of(assembly).score(load(path)) if is_search else None
-
-
-def _is_not_about_files(record: logging.LogRecord) -> bool:
-    """Return False for warnings about the user's data, which the sweep has shown once, and ``run.log`` has too."""
-    return record.levelno != logging.WARNING or not record.getMessage().startswith("data.path=")
 
 
 class Objective(NamedTuple):
