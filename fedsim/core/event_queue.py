@@ -43,7 +43,9 @@ def nanoseconds(seconds: float | NDArray[np.float64]) -> int | Nanoseconds:
     """As :func:`to_ns`, also for arrays. Durations above ``LONGEST``, also infinite ones, are reduced to it."""
     if isinstance(seconds, float):  # NumPy is slow for one number
         duration = float(seconds) * NS
-        return round(duration) if duration < LONGEST else LONGEST
+        if duration < LONGEST:
+            return round(duration)
+        return LONGEST
     return np.rint(np.minimum(seconds * NS, float(LONGEST))).astype(np.int64)
 
 
@@ -128,10 +130,15 @@ class EventQueue:
 
     def next_time(self) -> int | None:
         """Return the time of the next event (ns), or None if the queue is empty."""
-        heap, cancelled = self._heap, self._cancelled
-        while cancelled and heap and heap[0][4] in cancelled:
-            cancelled.remove(heappop(heap)[4])
-        return heap[0][0] if heap else None
+        heap = self._heap
+        cancelled = self._cancelled
+        while heap:
+            time, _, _, _, number, _ = heap[0]
+            if number not in cancelled:
+                return time
+            cancelled.remove(number)
+            heappop(heap)
+        return None
 
     def run_instant(self, handle: Callable[[Any], None], conclude: Callable[[], bool] = lambda: False) -> None:
         """Advance the clock to the next event, and handle all events of that time, including newly added events.
@@ -145,18 +152,21 @@ class EventQueue:
         Raises:
             SimulationError: if the queue is empty, or the instant has more than ``limit`` events.
         """
-        heap, cancelled, maximum_handled = self._heap, self._cancelled, self.handled + self.limit
-        time = heap[0][0] if heap and not cancelled else self.next_time()
+        heap = self._heap
+        cancelled = self._cancelled
+        maximum_handled = self.handled + self.limit
+        time = self.next_time()
         if time is None:
             raise SimulationError(f"nothing left to happen at {self.now / NS:.6g} s of virtual time")
-        self.now, self.is_in_instant = time, True
+        self.now = time
+        self.is_in_instant = True
         while True:
             if heap and heap[0][0] == time:
-                entry = heappop(heap)  # the items 4 and 5 are the number and the event
-                if cancelled and entry[4] in cancelled:
-                    cancelled.remove(entry[4])
+                _, _, _, _, number, event = heappop(heap)
+                if number in cancelled:
+                    cancelled.remove(number)
                     continue
-                handle(entry[5])
+                handle(event)
             elif not conclude():
                 self.is_in_instant = False
                 break

@@ -79,7 +79,8 @@ class System:
     def unused_settings(self) -> dict[str, str]:
         """Return the settings that have no effect in this run, as :meth:`fedsim.Strategy.unused_settings` does."""
         found = {**self.compute.unused_settings(), **self.availability.unused_settings()}
-        always, faults = isinstance(self.availability, Always), self.faults
+        always = isinstance(self.availability, Always)
+        faults = self.faults
         if not faults.dropout:
             found["faults.when"] = "with faults.dropout=0"
         if always:
@@ -107,7 +108,9 @@ class System:
             or self.compute.redefines(Compute, "durations", "_jitter_factors")
             or self.faults.redefines(Faults, "dropouts")
         )
-        self.maximum_one_by_one = 0 if overridden else MAXIMUM_ONE_BY_ONE  # methods of users may accept arrays only
+        self.maximum_one_by_one = MAXIMUM_ONE_BY_ONE
+        if overridden:  # methods of users may accept arrays only
+            self.maximum_one_by_one = 0
 
     def _check_pace(self) -> None:
         """Warn of an availability that changes very often during one local step, or reject it: each change is an event.
@@ -115,11 +118,15 @@ class System:
         Raises:
             ConfigError: if there are more than ``MAXIMUM_CHANGES_PER_STEP``.
         """
-        given = {name: getattr(self.availability, name, None) for name in ("slot", "online_time", "offline_time")}
-        seconds = {name: value for name, value in given.items() if isinstance(value, (int, float)) and value > 0}
+        seconds: dict[str, float] = {}
+        for name in ("slot", "online_time", "offline_time"):
+            value = getattr(self.availability, name, None)
+            if isinstance(value, (int, float)) and value > 0:
+                seconds[name] = value
         if not seconds:
             return
-        name = "slot" if "slot" in seconds else max(seconds, key=seconds.__getitem__)
+        longest = max(seconds, key=lambda name: seconds[name])
+        name = "slot" if "slot" in seconds else longest
         step = float(np.median(self.compute.seconds_per_step))
         changes = step / seconds[name]
         line = (
@@ -140,14 +147,16 @@ class System:
         Raises:
             SimulationError: if a method of a user's model does not return whole numbers.
         """
-        columns = self.durations(*(np.array(column) for column in zip(*tasks, strict=True)))
+        arguments = [np.array(column) for column in zip(*tasks, strict=True)]
+        columns = self.durations(*arguments)
         methods = ((self.network, "down"), (self.compute, "durations"), (self.network, "up"))
         for (model, method), duration in zip(methods, columns[:3], strict=True):  # the last column has shares
             if np.asarray(duration).dtype.kind not in "iu":
                 raise SimulationError(
                     f"{type(model).__name__}.{method}() must give whole nanoseconds (int64), got {duration}"
                 )
-        return zip(*(np.broadcast_to(each, len(tasks)).tolist() for each in columns), strict=True)
+        lists = [np.broadcast_to(column, len(tasks)).tolist() for column in columns]
+        return zip(*lists, strict=True)
 
     def durations(self, client: Any, nth: Any, steps: Any, down_bytes: Any, up_bytes: Any) -> Durations:
         """Return how long the parts of a task take.

@@ -89,8 +89,12 @@ class Pool(ABC):
         if self.device == "cpu":
             return {"kernel": _kernel_for(self.kernel)}
         settings = {"pool": self.name, "device": torch.device(self.device).type, "group": self.group}
-        settings |= {} if self.deterministic else {"deterministic": False}
-        return settings | gpu_identity(self.device) | ({"fused_attention": True} if self.fused_attention else {})
+        if not self.deterministic:
+            settings["deterministic"] = False
+        settings |= gpu_identity(self.device)
+        if self.fused_attention:
+            settings["fused_attention"] = True
+        return settings
 
     def description(self) -> dict[str, Any]:
         """Return a description of this pool for the run's manifest, as plain values."""
@@ -103,8 +107,10 @@ class Pool(ABC):
 
         if self.device != "cpu":
             return Assistance(device=torch.device(self.device), deterministic=self.deterministic)
-        # Linear layers stay with torch, which is as fast as C for the batches of an evaluation.
-        return Assistance(NativeConvolution.put_into) if _kernel_for(self.kernel) == "native" else Assistance()
+        if _kernel_for(self.kernel) == "native":
+            # Linear layers stay with torch, which is as fast as C for the batches of an evaluation.
+            return Assistance(NativeConvolution.put_into)
+        return Assistance()
 
     def tasks_at_once(self, model_bytes: int) -> int | None:
         """Return how many tasks of a large model keep this open pool busy; None to get all tasks that have started.

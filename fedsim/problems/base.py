@@ -296,11 +296,14 @@ class Problem(Overridable, Recorded, ABC):
         By default, the hash covers all arrays of the problem. Override this method if some arrays are not data, or are
         computed from the data: ``return fedsim.content_sha256(self.x, self.y)``.
         """
-        if (base := self._data_of_base()) is None:
+        base = self._data_of_base()
+        if base is None:
             return content_sha256(self)
         # A model is no data, and differs in a resumed run: in the numbers of its hooks, and in what the run recorded.
         module = self.loaded_module(self.initial())
-        model = [getattr(self, "model", None), *(() if module is None else module.modules())]
+        model = [getattr(self, "model", None)]
+        if module is not None:
+            model.extend(module.modules())
         try:
             return _sha256_without(self, model)
         except Exception as error:  # such as for a sparse tensor
@@ -316,7 +319,10 @@ class Problem(Overridable, Recorded, ABC):
         None unless a subclass with its own ``prepare`` has lost the :meth:`data_sha256` of this base class.
         """
         base = getattr(type(self), "_base_data", None)
-        return (base[0](self), base[1]) if base and type(self).data_sha256 is Problem.data_sha256 else None
+        if not base or type(self).data_sha256 is not Problem.data_sha256:
+            return None
+        data_sha256, depends_on_seed = base
+        return data_sha256(self), depends_on_seed
 
     def evaluate_clients(self, x: Tensor, clients: NDArray[np.int64], part: str) -> dict[str, NDArray[np.float64]]:
         """Metrics of one parameter vector on the held-out examples of each client, such as ``loss, accuracy``.
@@ -347,7 +353,9 @@ class Problem(Overridable, Recorded, ABC):
         """The :meth:`state_dict`, if possible without copies, and then valid until the next call of the problem."""
         module = self.loaded_module(x)
         is_own = str(getattr(self.state_dict, "__module__", "")).startswith("fedsim.")  # else a user has overridden it
-        return saved_state(module) if module is not None and is_own else self.state_dict(x)
+        if module is not None and is_own:
+            return saved_state(module)
+        return self.state_dict(x)
 
     def read_model(self, path: str | Path, setting: str) -> Tensor:
         """The model in a safetensors file as a vector, including private parameters and running statistics.
@@ -369,7 +377,8 @@ class Problem(Overridable, Recorded, ABC):
 
         tied = [] if module is None else tied_names(module)
         tensors = read_tensors(setting, path, self.saved_tensors(self.initial()), tied, check_metadata)
-        model = (self.layout if self.sharing is None else self.sharing).join(tensors)
+        layout = self.layout if self.sharing is None else self.sharing
+        model = layout.join(tensors)
         for name, tensor in self.saved_tensors(model).items():
             if name not in self.counters and not same_values(tensor, tensors[name]):
                 raise ConfigError(
@@ -431,8 +440,10 @@ class Details:
 
     def choices(self, targets: Tensor) -> Choices:
         """Return the kind of the problem's classes or labels, which attacks change."""
-        own = self.problem.to_predictions  # a user's may be a plain function
-        return (own if isinstance(own, Predictions) else Predictions()).choices(targets)
+        predictions = self.problem.to_predictions
+        if not isinstance(predictions, Predictions):  # a user's may be a plain function
+            predictions = Predictions()
+        return predictions.choices(targets)
 
     def test_set(self) -> tuple[Any, Tensor, int] | None:
         """Return the inputs and targets that added metrics get, and the number of classes; None if unknown."""
@@ -475,6 +486,7 @@ def objective_weights(samples: NDArray[np.int64], weighting: str) -> NDArray[np.
     Raises:
         ConfigError: if ``weighting`` is neither ``samples`` nor ``uniform``.
     """
-    counts = samples if check_choice("weighting", weighting, WEIGHTINGS) == "samples" else samples > 0
+    weighting = check_choice("weighting", weighting, WEIGHTINGS)
+    counts = samples if weighting == "samples" else samples > 0
     weights: NDArray[np.float64] = counts / (counts.sum() or 1)
     return weights

@@ -123,14 +123,21 @@ class Simulation(AccountedRun):
         selection: Selection | None = None,
         eval_seconds: float | None = None,
     ) -> None:
-        self.strategy, self.problem, self.system, self.pool = strategy, problem, system, pool
-        self.limits, self.randomness = stop, randomness
-        self.clients, self.cohort, self.layout = problem.clients, cohort, problem.layout
+        self.strategy = strategy
+        self.problem = problem
+        self.system = system
+        self.pool = pool
+        self.limits = stop
+        self.randomness = randomness
+        self.clients = problem.clients
+        self.cohort = cohort
+        self.layout = problem.layout
         self.samples = problem.samples.copy()
         self.samples.flags.writeable = False
         self.updates = 0
         self.current = problem.initial()
-        self.warnings, self.stopwatch = Counter(), Stopwatch()
+        self.warnings = Counter()
+        self.stopwatch = Stopwatch()
         self._round_slots: RoundSlots | None = None
         self.queue = EventQueue(limit=100_000 + 20 * self.clients)  # an instant may have several events for each client
         self.channel = channel or Channel(self.layout, self.clients, randomness)
@@ -155,7 +162,9 @@ class Simulation(AccountedRun):
         """Whether ``schedule`` was called since the last event."""
         self._idle_changes = 0
         """Number of changes of availability since the last other event."""
-        self.selection = copy.deepcopy(selection) if selection is not None else Selection()  # it may have state
+        self.selection = Selection()
+        if selection is not None:
+            self.selection = copy.deepcopy(selection)  # it may have state
         self._selects = self.selection.redefines(Selection, "choose")
         """Whether :meth:`pick` calls the selection. It draws random clients itself, which is faster."""
         self._reporters: list[NDArray[np.int64]] = []
@@ -181,7 +190,8 @@ class Simulation(AccountedRun):
 
     def _assign_edges(self) -> NDArray[np.int64] | None:
         """Return :attr:`edge_of`."""
-        system, strategy = self.system, self.strategy
+        system = self.system
+        strategy = self.strategy
         if not strategy.has_server:
             return None
         models = {group: getattr(system, group) for group in ("network", "compute", "availability")}
@@ -249,7 +259,8 @@ class Simulation(AccountedRun):
         if self._selects:
             return self._select(k, among)
         if among is None and 0 < 4 * k <= self.clients:  # with fewer clients, many candidates would be the same
-            online, busy = self.system.availability.online, self.tasks.of_client
+            online = self.system.availability.online
+            busy = self.tasks.of_client
             for retired in self.accounts.retired:
                 online = online & ~retired(self)
             clients = self._candidates.first_idle(self.picks, k, online, busy, self.samples)
@@ -258,11 +269,14 @@ class Simulation(AccountedRun):
         idle = self._idle_among(among)
         if len(idle) <= k:
             return idle
-        return np.sort(idle[self.randomness("pick", self.picks).choice(len(idle), max(k, 0))])
+        positions = self.randomness("pick", self.picks).choice(len(idle), max(k, 0))
+        return np.sort(idle[positions])
 
     def _idle_among(self, clients: Any) -> NDArray[np.int64]:
         """Return the idle clients among ``clients``, in ascending order; None for all clients."""
-        return self.idle() if clients is None else np.intersect1d(self.idle(), whole_numbers("among", clients))
+        if clients is None:
+            return self.idle()
+        return np.intersect1d(self.idle(), whole_numbers("among", clients))
 
     def _select(self, k: int, among: Any) -> NDArray[np.int64]:
         """Return the clients that the run's selection chooses, see :meth:`pick`."""
@@ -272,9 +286,11 @@ class Simulation(AccountedRun):
             return idle[:0]
         chosen = np.sort(self.selection.choose(self, idle, k))
         if self._reporters:
-            reporters, self._reporters = np.concatenate(self._reporters), []
+            reporters = np.concatenate(self._reporters)
+            self._reporters = []
             examples = None
-            if (flops := self.tasks.preparation.flops) is not None and flops.unit.forward:
+            flops = self.tasks.preparation.flops
+            if flops is not None and flops.unit.forward:
                 examples = np.array([flops.of_loss(client) for client in reporters.tolist()]) / flops.unit.forward
             last_report = self.links.send_losses(reporters, chosen, self.tasks.server_queue.step_ends_at, examples)
             self.trains_from |= dict.fromkeys(chosen.tolist(), last_report)
@@ -282,7 +298,8 @@ class Simulation(AccountedRun):
 
     @override
     def example_losses(self, client: int) -> NDArray[np.float64]:
-        model, sharing = self.channel.download(client, self.current, self.version)[0], self.problem.sharing
+        model = self.channel.download(client, self.current, self.version)[0]
+        sharing = self.problem.sharing
         if sharing is not None:
             model = sharing.whole(model, self.tasks.client_states.of(client).get(PRIVATE))
         losses: NDArray[np.float64] = self.problem.example_losses(model, client).double().numpy()
@@ -326,7 +343,9 @@ class Simulation(AccountedRun):
             return
         self._check_model(vector)
         self._checks.before_publishing(self, vector)
-        model = vector.clone() if self.layout.size else self.current  # empty models are all the same
+        model = self.current  # empty models are all the same
+        if self.layout.size:
+            model = vector.clone()
         if self.layout.statistics and not isinstance(self.strategy, Peers):
             model[-self.layout.statistics :] = self._next_statistics(replies)
         if not all_finite(model):
@@ -349,14 +368,18 @@ class Simulation(AccountedRun):
 
         In an asynchronous method, each update has the weight ``1 / cohort``, and the old statistics have the rest.
         """
-        largest_cohort = min(self.cohort, int(np.count_nonzero(self.samples)))
-        share = 1.0 if isinstance(self.strategy, Synchronous) else min(1.0, len(replies) / largest_cohort)
+        share = 1.0
+        if not isinstance(self.strategy, Synchronous):
+            largest_cohort = min(self.cohort, int(np.count_nonzero(self.samples)))
+            share = min(1.0, len(replies) / largest_cohort)
         weights = reply_weights(replies, getattr(self.strategy, "weighting", "samples"))
         sent = [self.tasks.statistics_of(reply) for reply in replies]
         old = self.current[-self.layout.statistics :]
         if any(len(each) < len(old) for each in sent) and any(weights):  # updates of narrow models
-            masks = [each[-len(old) :] if (each := reply.payload.get(HELD)) is not None else None for reply in replies]
-            sent, weights = [of_widest_holders(old, sent, masks, weights)], [1.0]
+            held = [reply.payload.get(HELD) for reply in replies]
+            masks = [None if mask is None else mask[-len(old) :] for mask in held]
+            sent = [of_widest_holders(old, sent, masks, weights)]
+            weights = [1.0]
         return self._statistics.update(old, sent, weights, share)
 
     def _check_model(self, vector: Any) -> None:
@@ -365,9 +388,12 @@ class Simulation(AccountedRun):
         Raises:
             SimulationError: if ``vector`` is not a tensor ``[d]`` with the dtype of the model, or requires a gradient.
         """
-        size, dtype = [self.layout.size], self.layout.dtype
-        if not isinstance(vector, Tensor):
-            description = "None" if vector is None else f"a {type(vector).__name__}"
+        size = [self.layout.size]
+        dtype = self.layout.dtype
+        if vector is None:
+            description = "None"
+        elif not isinstance(vector, Tensor):
+            description = f"a {type(vector).__name__}"
         elif list(vector.shape) != size or vector.dtype != dtype:
             description = f"{vector.dtype} {list(vector.shape)}"
         elif vector.requires_grad:
@@ -375,7 +401,9 @@ class Simulation(AccountedRun):
         else:
             return
         name = type(self.strategy).__name__
-        source = f"{name}.aggregate() must return" if hasattr(self.strategy, "aggregate") else f"{name} must publish"
+        source = f"{name} must publish"
+        if hasattr(self.strategy, "aggregate"):
+            source = f"{name}.aggregate() must return"
         raise SimulationError(f"{source} the next model, a {dtype} tensor {size}, got {description}")
 
     @override
@@ -452,13 +480,19 @@ class Simulation(AccountedRun):
 
     @override
     def expected_seconds(self, clients: NDArray[np.int64], gradients: int | NDArray[np.int64]) -> NDArray[np.float64]:
-        network, (down, up) = self.system.network, self.channel.expected_bytes
-        if several := architectures_of(self.problem):
-            shares = np.array([(each.layout.size / (self.layout.size or 1), each.work) for each in several])
+        network = self.system.network
+        down, up = self.channel.expected_bytes
+        architectures = architectures_of(self.problem)
+        if architectures:
+            whole_size = self.layout.size or 1
+            shares = np.array([(each.layout.size / whole_size, each.work) for each in architectures])
             size, work = shares[self.architecture_of[clients]].T
-            if (flops := self.tasks.preparation.flops) is not None and flops.shares is not None:
+            flops = self.tasks.preparation.flops
+            if flops is not None and flops.shares is not None:
                 work = flops.shares[clients]
-            down, up, gradients = down * size, up * size, gradients * work
+            down = down * size
+            up = up * size
+            gradients = gradients * work
         total = network.down(clients, down) + network.up(clients, up)
         if self.tasks.server_link.carries_tasks:
             total = total + 2 * self.tasks.server_link.backhaul_latency
@@ -490,17 +524,23 @@ class Simulation(AccountedRun):
 
     @override
     def has_events(self) -> bool:
-        events = len(self.queue) - (self.system.availability.next_change() is not None)
+        events = len(self.queue)
+        if self.system.availability.next_change() is not None:
+            events -= 1  # the queue always has the next change of availability
         return events > 0 or self.tasks.server_link.next_time() is not None
 
     @override
     def bytes_moved(self) -> tuple[int, int]:
-        (task_down, task_up), (down, up) = self.tasks.bytes_moved(), self.links.bytes_moved()
+        task_down, task_up = self.tasks.bytes_moved()
+        down, up = self.links.bytes_moved()
         return task_down + down, task_up + up
 
     @override
     def backhaul_bytes(self) -> int:
-        return self.links.backhaul_bytes() + (0 if self.strategy.works_at_edges else sum(self.tasks.bytes_moved()))
+        total = self.links.backhaul_bytes()
+        if not self.strategy.works_at_edges:
+            total += sum(self.tasks.bytes_moved())
+        return total
 
     # ---- the event loop --------------------------------------------------------------------------------
 
@@ -524,7 +564,8 @@ class Simulation(AccountedRun):
 
         self.stopwatch = Stopwatch()
         for observer in observers:
-            getattr(observer, "begin", lambda sim: None)(self)
+            if hasattr(observer, "begin"):
+                observer.begin(self)
         with self._attached(), rare_garbage_collection():
             if not self._started:
                 with self._seeded("start"):
@@ -580,7 +621,8 @@ class Simulation(AccountedRun):
             logger.info("clients are trained %s", self.pool.how_trained)
         self._checks.before_start(self)
         self.strategy.start(self)
-        aggregator = self._checks.aggregator = self.strategy.aggregator
+        aggregator = self.strategy.aggregator
+        self._checks.aggregator = aggregator
         self._statistics = RunningStatistics(self.layout, aggregator)  # `start` may have set another rule
         if sums_on_arrival(self.strategy, self.selection, self.layout):
             self.tasks.sums = {}
@@ -602,12 +644,15 @@ class Simulation(AccountedRun):
         Transfers on the server's link advance until then, but not beyond ``until`` or the time limit. A result after
         one of these only says that there is no instant before. No event may be added before the earliest of the three.
         """
-        link, limit = self.tasks.server_link, self.limits.time_limit
+        link = self.tasks.server_link
         if not link.is_limited:
             return self.queue.next_time()
-        last = min(math.inf if until is None else until, math.inf if limit is None else to_ns(limit))
+        last = math.inf if until is None else until
+        if self.limits.time_limit is not None:
+            last = min(last, to_ns(self.limits.time_limit))
         while True:
-            due, now = self.queue.next_time(), link.next_time()
+            due = self.queue.next_time()
+            now = link.next_time()
             if now is None or (due is not None and due < now):
                 return due
             if now > last:
@@ -623,7 +668,8 @@ class Simulation(AccountedRun):
     def _run_next_instant(self) -> None:
         """Handle the next instant, or make an evaluation or end the run if one of these is due before the instant."""
         grid = self.evaluation.due_time
-        due, limit = self.next_instant(grid), self.limits.time_limit
+        due = self.next_instant(grid)
+        limit = self.limits.time_limit
         if due is None:
             self._end_stuck("nothing is left to happen")
             return
@@ -665,7 +711,10 @@ class Simulation(AccountedRun):
         """Handle an event: a pair of its kind and its subject, which is a task, a timer, a transfer or None."""
         kind, subject = event
         self._scheduled = False
-        self._idle_changes = self._idle_changes + 1 if kind == "availability" else 0
+        if kind == "availability":
+            self._idle_changes += 1
+        else:
+            self._idle_changes = 0
         server = self.tasks.server_queue
         if kind == "arrive":
             if server.takes_time and subject.arguments.transfer and not self.strategy.works_at_edges:
@@ -676,17 +725,24 @@ class Simulation(AccountedRun):
             item = server.take(self.queue)
             if isinstance(item, Timer):
                 self.strategy.on_timer(self, item)
+            elif isinstance(item, LiveTask):
+                self.tasks.arrive(item)
             else:
-                self.tasks.arrive(item) if isinstance(item, LiveTask) else self.links.deliver(item)
+                self.links.deliver(item)
         elif kind == "lose":
             self.tasks.lose(subject)
         elif kind == "expire":
             self.tasks.expire(subject)
         elif kind == "message":
-            is_update = server.takes_time and SERVER in subject.dst[:1] and subject.src[0] < SERVER  # of an edge
-            server.add(subject, self.queue) if is_update else self.links.deliver(subject)
+            if server.takes_time and SERVER in subject.dst[:1] and subject.src[0] < SERVER:  # the update of an edge
+                server.add(subject, self.queue)
+            else:
+                self.links.deliver(subject)
         elif kind == "timer":
-            server.add(subject, self.queue) if server.waiting else self.strategy.on_timer(self, subject)
+            if server.waiting:
+                server.add(subject, self.queue)
+            else:
+                self.strategy.on_timer(self, subject)
         elif kind == "availability":
             self._change_availability()
         elif kind == "revived":
@@ -739,7 +795,8 @@ class Simulation(AccountedRun):
 
     def check_limits(self, round: int) -> None:
         """Stop the run if it has reached a limit other than ``time_limit``; ``round`` is the present one."""
-        limits, why = self.limits, None
+        limits = self.limits
+        why = None
         if limits.target is not None and self.evaluation.reached(limits.target):
             why = "target"
         elif limits.rounds is not None and round >= limits.rounds:
@@ -759,10 +816,12 @@ class Simulation(AccountedRun):
 
     def _end_stuck(self, reason: str) -> None:
         """End a run that cannot go on: regularly if an account explains it, else with an error."""
-        why = next(filter(None, (each.reason_if_stuck(self) for each in self.accounts.all)), None)
-        if why is None:
-            raise SimulationError(self._stuck_message(reason))
-        self.stop(why)
+        for account in self.accounts.all:
+            why = account.reason_if_stuck(self)
+            if why:
+                self.stop(why)
+                return
+        raise SimulationError(self._stuck_message(reason))
 
     def _stuck_message(self, reason: str) -> str:
         """Return the message of the error for a run that would never end.
@@ -826,26 +885,27 @@ class Simulation(AccountedRun):
         self._check_head(snapshot["private_names"])
         for name in SAVED:
             setattr(self, name, snapshot[name])
-        self.accepted, self.read_round_limit = snapshot["accepted"], snapshot.get("read_round_limit", True)
+        self.accepted = snapshot["accepted"]
+        self.read_round_limit = snapshot.get("read_round_limit", True)
         self.queue.restore(snapshot["queue"])
         self.tasks.restore(snapshot["tasks"], events)
         self.links.restore(snapshot["links"], links)
         self.channel.restore(snapshot["channel"])
-        if (budget := self.tasks.client_states.budget) is not None:  # the run may have had none before
+        budget = self.tasks.client_states.budget
+        if budget is not None:  # the run may have had none before
             channel = self.channel
             for states in (self.tasks.client_states.stored, channel.feedback_vectors, channel.received_updates):
                 for state in states.values():
                     state.update(budget.keep(state))
         self.evaluation.restore(snapshot["evaluation"])
         self._statistics.restore(snapshot["statistics"])
-        availability = self.system.availability
-        for part, saved in (
-            (self.strategy, "strategy"), (self.selection, "selection"), (availability, "availability")
-        ):  # fmt: skip
+        parts = {"strategy": self.strategy, "selection": self.selection, "availability": self.system.availability}
+        for saved, part in parts.items():
             vars(part).clear()
             for name, value in snapshot[saved].items():
                 object.__setattr__(part, name, value)
-        self._started, self._checks.aggregator = True, self.strategy.aggregator
+        self._started = True
+        self._checks.aggregator = self.strategy.aggregator
         self.tasks.preparation.rule_changes.restore(self, snapshot["tasks"].get("rule_changes"))
         self.accounts.restore(self, snapshot)
         if self.stopped in vars(self.limits):  # the run may have got other limits since
@@ -857,7 +917,9 @@ class Simulation(AccountedRun):
     def _private_names(self) -> list[str]:
         """Return the names of the parameters that clients keep, sorted."""
         sharing = self.problem.sharing
-        return [] if sharing is None else sorted(sharing.private_parameters)
+        if sharing is None:
+            return []
+        return sorted(sharing.private_parameters)
 
     def _check_head(self, stored: list[str]) -> None:
         """Reject a checkpoint with another head. It may have the same size, and would be put into the wrong layer."""

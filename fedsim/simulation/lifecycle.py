@@ -125,7 +125,9 @@ class Lifecycle:
         """The table ``events``."""
         self.outcomes: Counter[str] = Counter()
         """Number of closed tasks by outcome."""
-        self.client_states = ClientStates(sim.strategy.jobs, sim.layout) if client_states is None else client_states
+        if client_states is None:
+            client_states = ClientStates(sim.strategy.jobs, sim.layout)
+        self.client_states = client_states
         self.preparation = Preparation(sim, self.client_states)
         self.of_client: dict[int, LiveTask] = {}
         """The task of each busy client."""
@@ -143,13 +145,16 @@ class Lifecycle:
         self._lost_in_a_row = 0
         """Number of tasks that were lost or cancelled since an update last arrived."""
         # Slotted availability models only state when a client can start a task, so they do not interrupt running tasks.
-        slotted = sim.system.availability.slotted
-        self._on_offline = sim.system.faults.on_offline or ("finish" if slotted else "lose")
+        by_default = "finish" if sim.system.availability.slotted else "lose"
+        self._on_offline = sim.system.faults.on_offline or by_default
         """What happens to the task of a client that goes offline: ``finish``, ``lose`` or ``pause``."""
         self.server_link = ServerLink(sim.system.network, sim.system.edges, sim.edge_of, sim.strategy.works_at_edges)
-        compute = sim.system.compute
-        own_times = compute.server_update, compute.server_step, compute.server_gflops is not None
-        self.server_queue = ServerQueue(*(own_times if sim.strategy.has_server else (0, 0, False)))
+        if sim.strategy.has_server:
+            compute = sim.system.compute
+            counts_flops = compute.server_gflops is not None
+            self.server_queue = ServerQueue(compute.server_update, compute.server_step, counts_flops)
+        else:
+            self.server_queue = ServerQueue(0, 0, False)
         self._while_training = while_training
         self._large_bytes = large_bytes(sim.layout)
         self._handover = Handover(self._large_bytes)
@@ -165,18 +170,25 @@ class Lifecycle:
     ) -> list[int]:  # fmt: skip
         """Create tasks; arguments, result and errors are those of :meth:`fedsim.Federation.dispatch`."""
         sim = self.sim
-        id_or_ids = whole_numbers("clients", clients).tolist()
-        ids = id_or_ids if isinstance(id_or_ids, list) else [id_or_ids]
+        ids = whole_numbers("clients", clients).tolist()
+        if not isinstance(ids, list):
+            ids = [ids]
         if job not in sim.strategy.jobs:
             raise ValueError(f"no job '{job}', the strategy has {sorted(sim.strategy.jobs)}")
-        if not (len(ids) == 1 and 0 <= ids[0] < sim.clients and ids[0] not in self.of_client):  # one idle client
+        is_one_idle_client = len(ids) == 1 and 0 <= ids[0] < sim.clients and ids[0] not in self.of_client
+        if not is_one_idle_client:
             self._check_idle(ids)
-        steps_of = None if steps is None else _steps_per_task(steps, len(ids))
-        start_models = None if start is None else self._start_models(start, len(ids))
-        if start_models is not None and transfer and send_start:
-            sim.channel.reject_compressed_models(type(sim.strategy).__name__)
+        steps_of = None
+        if steps is not None:
+            steps_of = _steps_per_task(steps, len(ids))
+        start_models = None
+        if start is not None:
+            start_models = self._start_models(start, len(ids))
+            if transfer and send_start:
+                sim.channel.reject_compressed_models(type(sim.strategy).__name__)
         deadline_ns = None if deadline is None else to_ns(deadline)
         arguments = named_tuple(DispatchArguments, (job, tag, sim.queue.now, transfer, send_start, deadline_ns))
+        architecture_of = self.preparation.architecture_of
         task_ids: list[int] = []
         for client in ids:
             task = LiveTask(self._next_id, client, arguments)
@@ -184,13 +196,13 @@ class Lifecycle:
                 task.steps = steps_of[len(task_ids)]
             if start_models is not None:
                 task.start_model = start_models[len(task_ids)]
-            self._open[task.id] = self.of_client[client] = task
+            if architecture_of is not None:
+                task.arguments = arguments._replace(job=job_of(job, architecture_of.item(client)))
+            self._open[task.id] = task
+            self.of_client[client] = task
             self.dispatched.append(task)
             task_ids.append(task.id)
             self._next_id += 1
-        if (architecture_of := self.preparation.architecture_of) is not None:
-            for task in map(self._open.__getitem__, task_ids):
-                task.arguments = arguments._replace(job=job_of(job, architecture_of.item(task.client)))
         return task_ids
 
     def _check_idle(self, ids: list[int]) -> None:
@@ -208,12 +220,17 @@ class Lifecycle:
         if tuple(start.shape) not in ((size,), (count, size)):
             raise ValueError(f"start has shape {tuple(start.shape)}, needs [{size}] or [{count}, {size}]")
         copied = start.detach().to(self.sim.layout.dtype).clone()
-        return [copied] * count if copied.ndim == 1 else list(copied)
+        if copied.ndim == 1:
+            return [copied] * count
+        return list(copied)
 
     def start_dispatched(self) -> None:
         """Start all tasks that were dispatched since the last call."""
-        now, version, online = self.sim.queue.now, self.sim._version, self.sim.system.availability.online
-        dispatched, self.dispatched = self.dispatched, []
+        now = self.sim.queue.now
+        version = self.sim._version
+        online = self.sim.system.availability.online
+        dispatched = self.dispatched
+        self.dispatched = []
         reachable = []
         for task in dispatched:
             if task.status != DISPATCHED:  # it was cancelled
@@ -252,11 +269,14 @@ class Lifecycle:
     def ready_at(self) -> int:
         """Return when the download of a task begins that starts now (ns). Edges do not wait for the server's step."""
         now = self.sim.queue.now
-        return now if self.sim.strategy.works_at_edges else max(now, self.server_queue.step_ends_at)
+        if self.sim.strategy.works_at_edges:
+            return now
+        return max(now, self.server_queue.step_ends_at)
 
     def _wait_for_step(self, tasks: Sequence[LiveTask]) -> None:
         """Postpone the downloads of tasks that start now until the server's step ends."""
-        now, ready_at = self.sim.queue.now, self.server_queue.step_ends_at
+        now = self.sim.queue.now
+        ready_at = self.server_queue.step_ends_at
         for task in tasks:
             task.postpone(now - 1, ready_at - now)
             task.ready_at = ready_at
@@ -279,7 +299,8 @@ class Lifecycle:
         if result.measured is not None:  # the client is a Flower app, whose work is only known after it has run
             task.samples, task.down_bytes, task.up_bytes, task.waited = result.measured
         else:
-            rule, samples = self.sim.strategy.jobs[task.arguments.job], self.sim.samples[[task.client]]
+            rule = self.sim.strategy.jobs[task.arguments.job]
+            samples = self.sim.samples[[task.client]]
             task.samples = rule.examples(np.array([task.steps]), samples).item()
 
     def _schedule_end(self, task: LiveTask) -> None:
@@ -301,14 +322,16 @@ class Lifecycle:
         if task.stops_at is None:
             task.end_event = queue.add(task.arrives_at, ARRIVAL, ("arrive", task), task.client, task.id)
         else:
+            noticed_at = max(task.stops_at, queue.now)
             # The server cannot connect to a client that is offline at the start, and notices this at once.
-            delay = 0 if task.why_lost == "offline" else self.sim.system.faults.detect_ns
-            noticed_at = max(task.stops_at, queue.now) + delay
+            if task.why_lost != "offline":
+                noticed_at += self.sim.system.faults.detect_ns
             task.end_event = queue.add(noticed_at, Phase.TASK_LOST, ("lose", task), task.client, task.id)
 
     def _schedule_deadline(self, task: LiveTask) -> None:
         """Add the event for the deadline of a running task, unless there is no deadline or the event exists already."""
-        deadline, queue = task.arguments.deadline, self.sim.queue
+        deadline = task.arguments.deadline
+        queue = self.sim.queue
         if deadline is not None and task.deadline_event is None:
             due = max(deadline, queue.now + 1)
             task.deadline_event = queue.add(due, Phase.TASK_LOST, ("expire", task), task.client, task.id)
@@ -320,10 +343,10 @@ class Lifecycle:
 
     def _result(self, task: LiveTask) -> TaskResult:
         """Return the result of a task. If this task is not trained yet, train it together with other such tasks."""
-        if task.result is None and (
-            tasks := self._handover.choose(self.sim, self.of_client.values(), self.server_link, task)
-        ):
-            self._train(tasks)
+        if task.result is None:
+            tasks = self._handover.choose(self.sim, self.of_client.values(), self.server_link, task)
+            if tasks:
+                self._train(tasks)
         if task.result is None and self.sim.pool.trains_in_background:
             self._fetch_ready([task])  # the workers get their next tasks before this process does other work
         if task.result is None:
@@ -376,7 +399,8 @@ class Lifecycle:
 
     def wait_at_server(self, task: LiveTask) -> None:
         """Put an update that arrives now into the server's queue. It is in time, and its client may go offline."""
-        task.end_event, task.at_server = None, True
+        task.end_event = None
+        task.at_server = True
         self._remove_deadline(task)
         self.server_queue.add(task, self.sim.queue)
 
@@ -390,7 +414,8 @@ class Lifecycle:
         task.end_event = None
         task.status = ARRIVED
         self._release_client(task)
-        sim.updates += result.is_update
+        if result.is_update:
+            sim.updates += 1
         sim.samples_done += task.samples
         self._lost_in_a_row = 0
         payload = {**result.payload}  # a copy, because the strategy may change it, and tasks may share a result
@@ -439,13 +464,15 @@ class Lifecycle:
         if result.state:
             states = self.client_states
             result.state = part.put_into(states.held(task.client), result.state)
-            result.state = result.state if states.budget is None else states.budget.keep(result.state)
+            if states.budget is not None:
+                result.state = states.budget.keep(result.state)
         return part.put_into({}, payload) | {HELD: part.held()}
 
     def _deliver_large(self, task: LiveTask, result: TaskResult, reply: Reply) -> None:
         """Pass the update of a large model to the strategy, and free all vectors that are no longer needed."""
         sim = self.sim
-        result.payload, task.downloaded = {}, None
+        result.payload = {}
+        task.downloaded = None
         self._untrained.pop(task.id, None)
         sim.strategy.on_reply(sim, reply)
         if self.sums is not None and task.status == ARRIVED:
@@ -458,7 +485,9 @@ class Lifecycle:
         strategy = self.sim.strategy
         payload: dict[str, Any] = reply.payload
         for name, weight in strategy.weights_on_arrival(self.sim, reply).items():
-            vector, norm, dtype = payload[name], np.nan, payload[name].dtype
+            vector = payload[name]
+            dtype = vector.dtype
+            norm = np.nan
             if isinstance(strategy.aggregator, PrivateMean):
                 vector, norm = strategy.aggregator.clipped(vector)
             if name not in sums:
@@ -490,7 +519,8 @@ class Lifecycle:
         self.sim.warn(with_place(f"a task is lost, {text}", error), "client code that raised")
         self._errors.pop(task.id, None)
         error.__cause__ = None  # its traceback would keep the tensors of all tasks that were trained together
-        task.stops_at, task.why_lost = task.uploads_at, "failed"  # the client trains to the end, but uploads nothing
+        task.stops_at = task.uploads_at  # the client trains to the end, but uploads nothing
+        task.why_lost = "failed"
         self.lose(task)
 
     def _why_invalid(self, result: TaskResult, spec: dict[str, TensorSpec]) -> str:
@@ -567,7 +597,8 @@ class Lifecycle:
         task.awaited = ()
         # Otherwise the client has finished, or has stopped before for another reason.
         if not task.at_server and (task.stops_at is None or task.stops_at > now):
-            task.stops_at, task.why_lost = task.active_until(now), why
+            task.stops_at = task.active_until(now)
+            task.why_lost = why
         if self._handover.is_at_pool(task):
             self.sim.pool.forget(task.id)
         self._handover.waiting.pop(task.id, None)
@@ -625,8 +656,10 @@ class Lifecycle:
             if task is not None and task.paused_at is not None:
                 for call in self.sim.accounts.on_task_resume:
                     call(self.sim, task)
-                paused_at, task.paused_at = task.paused_at, None
-                task.postpone(paused_at, max(0, self.sim.queue.now - max(paused_at, task.ready_at)))
+                paused_at = task.paused_at
+                task.paused_at = None
+                pause = self.sim.queue.now - max(paused_at, task.ready_at)
+                task.postpone(paused_at, max(0, pause))
                 self._schedule_end(task)
 
     # ---- outcomes --------------------------------------------------------------------------------------
@@ -671,19 +704,25 @@ class Lifecycle:
         if reply.task.id in self.client_states.waiting.revoked:
             return self.sim.current[-self.sim.layout.statistics :]
         statistics = self._arrived_task(reply).statistics
-        return self.sim.current[:0] if statistics is None else statistics  # its architecture may have none
+        if statistics is None:  # its architecture may have none
+            return self.sim.current[:0]
+        return statistics
 
     def reject(self, reply: Reply, why: str) -> None:
         """Close the task of an update that the strategy does not use; see :meth:`fedsim.Federation.reject`."""
         states = self.client_states.waiting
         if reply.task.id in states.revoked:  # it was rejected with an earlier update of its client
             return
-        task, next_task = self._arrived_task(reply), self.of_client.get(reply.client)
+        task = self._arrived_task(reply)
+        next_task = self.of_client.get(reply.client)
         self._close(task, "late" if why == "late" else "rejected")
         if states.is_irrevocable(task.client, task.id):
             self._warn_of_rejected_state(reply)
-        running = next_task.id if next_task is not None and next_task.status == RUNNING else None
-        self._reject_unasked([self._open[each] for each in states.reject(task.client, task.id, running)])
+        running = None
+        if next_task is not None and next_task.status == RUNNING:
+            running = next_task.id
+        later_updates = states.reject(task.client, task.id, running)
+        self._reject_unasked([self._open[task_id] for task_id in later_updates])
 
     def _reject_unasked(self, tasks: Sequence[LiveTask]) -> None:
         """Reject updates that have arrived, without a call of the strategy, and call its ``on_lost``."""
@@ -711,7 +750,8 @@ class Lifecycle:
         """Record the outcome of a task as its row in ``events``."""
         now = self.sim.queue.now
         if task.status == ARRIVED:
-            down, up = task.down_bytes, task.up_bytes
+            down = task.down_bytes
+            up = task.up_bytes
         else:
             down, up = task.transferred(now, self.sim.system.network)
             if self._has_uploaded(task, up):
@@ -763,7 +803,8 @@ class Lifecycle:
         if self._open:
             open_bytes = transferred_bytes(self.open_tasks(), self.sim.queue.now, self.sim.system.network)
             open_down, open_up = open_bytes.sum(axis=0).tolist()
-            down, up = down + open_down, up + open_up
+            down += open_down
+            up += open_up
         return down, up
 
     # ---- checkpoints -----------------------------------------------------------------------------------
@@ -801,7 +842,8 @@ class Lifecycle:
         self.of_client = {task.client: task for task in snapshot["busy"]}
         self._open = {task.id: task for task in snapshot["open"]}
         self._handover.waiting = {task.id: task for task in snapshot["open"] if task.input is not None}
-        self.preparation.started, self._next_id = snapshot["started"], snapshot["next_id"]
+        self.preparation.started = snapshot["started"]
+        self._next_id = snapshot["next_id"]
         self._untrained = snapshot["untrained"]
         self.sums = snapshot["sums"]
         self.client_states.stored = snapshot["client_states"]
