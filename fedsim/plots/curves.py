@@ -173,7 +173,10 @@ def _label_axes(ax: Axes, x: XAxis, metric: str, runs: Sequence[Run], geometric:
     clocks = {run.clock for run in runs}
     time_label = f"{clocks.pop()} time (s)" if len(clocks) == 1 else "time (s)"
     ax.set_xlabel(literal(X_LABELS.get(x, time_label)), fontsize=label_size())
-    title = metric_title(metric, runs, metric.replace("_", " ") + " (geometric mean)" * geometric)
+    plain_title = metric.replace("_", " ")
+    if geometric:
+        plain_title += " (geometric mean)"
+    title = metric_title(metric, runs, plain_title)
     ax.set_ylabel(literal(title.replace(" on ", "\non ", 1) if len(title) > 30 else title), fontsize=label_size())
     if x in ("round", "updates") and ax.get_xscale() == "linear":
         ax.xaxis.set_major_locator(MaxNLocator("auto", steps=ROUND_STEPS, integer=True))

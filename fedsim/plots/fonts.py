@@ -16,8 +16,9 @@ def families_for(text: str) -> list[str] | None:
     """Return font families that together have all characters of a text, the default ones first; None without any."""
     families = list(matplotlib.rcParams["font.family"])
     missing = {ord(each) for each in text if not each.isascii() and each.isprintable()}
-    for family in families if missing else ():
-        missing -= _characters(family)
+    if missing:
+        for family in families:
+            missing -= _characters(family)
     if not missing:
         return families
     # "Last Resort" has a box for each character.

@@ -219,7 +219,7 @@ def _drawn_colours(ax: Axes, labels: Collection[str]) -> dict[str, str]:
     here, everywhere = colours([ax]), colours(figure_of(ax).axes)
     drawn = everywhere if len({*everywhere, *labels}) <= DISTINCT else here
     # A second line with the same label in one panel is another group.
-    return {text + "\0" * (text in here): colour for text, colour in drawn.items()}
+    return {(f"{text}\0" if text in here else text): colour for text, colour in drawn.items()}
 
 
 def _defaults(

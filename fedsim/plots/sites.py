@@ -83,7 +83,9 @@ def site_figure(panels: Sequence[SitePanel], looks: Looks, own_axes: OwnAxes = N
 
 def _lines(panel: SitePanel, looks: Looks) -> dict[str, Line2D]:
     lines = {label: looks.line(label) for label in looks.select(panel.groups)}
-    for label, line in () if panel.is_distribution else lines.items():
+    if panel.is_distribution:
+        return lines
+    for label, line in lines.items():
         line.set(**_marker(line), linestyle="none")
         if (kind := reference_of(panel.groups[label][0])) and looks.line(label).get_marker() == "none":
             line.set(marker=_REFERENCE_MARKERS[kind], markeredgecolor=line.get_color(), markeredgewidth=1.1)

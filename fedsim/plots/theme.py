@@ -84,5 +84,6 @@ def own_cycle(ax: Axes | None, count: int) -> list[dict[str, Any]]:
     usual = {"color": default["axes.prop_cycle"].by_key()["color"], "linestyle": ["-"], "marker": ["None"]}
     found = {key: [getattr(line, f"get_{key}")() for line in lines] for key in _CYCLED}
     changed = [key for key in _CYCLED if any(repr(each) not in map(repr, usual[key]) for each in found[key])]
-    changed += ["color"] * is_set("axes.prop_cycle")
+    if is_set("axes.prop_cycle"):
+        changed.append("color")
     return [{key: found[key][index] for key in changed} for index in range(count)]

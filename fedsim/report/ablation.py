@@ -89,9 +89,13 @@ def ablation_verdict(found: Sequence[Ablation]) -> list[str]:
                 clauses.append(f"for {_name(each.method)}, {_name(winner)} is significantly better than {losers}")
             else:
                 (level if ranking.is_tested else untested).append(each.method)
-        clauses += [f"for {_names(level)}, no two values differ significantly"] if level else []
-        clauses += [f"for {_names(untested)}, too few seeds have a result for a test"] if untested else []
-        subject = f"Effect of {own[0].outcome.case.setting} on the {own[0].title}{f' ({scenario})' * bool(scenario)}"
+        if level:
+            clauses.append(f"for {_names(level)}, no two values differ significantly")
+        if untested:
+            clauses.append(f"for {_names(untested)}, too few seeds have a result for a test")
+        subject = f"Effect of {own[0].outcome.case.setting} on the {own[0].title}"
+        if scenario:
+            subject += f" ({scenario})"
         sentences.append(f"{subject}: {'; '.join(clauses)}.")
     return sentences
 
@@ -103,8 +107,9 @@ def brief_ablation(found: Sequence[Ablation]) -> Wordings:
     if not own:
         return [""]
     affected = [each.method for each in own if any(starmap(each.ranking.beats, permutations(each.ranking.order, 2)))]
-    setting, where = own[0].outcome.case.setting, " in at least one scenario" * (len(firsts) > 1)
+    setting = own[0].outcome.case.setting
     if affected:
+        where = " in at least one scenario" if len(firsts) > 1 else ""
         short = f"{setting} has a significant effect for {_names(list(dict.fromkeys(affected)))}{where}."
     elif any(each.ranking.is_tested for each in own):
         short = f"With these seeds, the effect of {setting} is not significant."
@@ -123,11 +128,11 @@ def ablation_tables(found: Sequence[Ablation]) -> list[PaperTable]:
             sections.setdefault(each.outcome.case.scenario, []).extend(_rows(each))
         setting, titles = own[0].outcome.case.setting, " or ".join(dict.fromkeys(each.title for each in own))
         kind = " or ".join(dict.fromkeys(map(_kind, own)))
+        family = "one method in one scenario" if any(sections) else "one method"
         caption = (
             f"Effect of {setting} on the {titles}. Each value is compared with the best value of the same method: "
             f"{kind} (95 % confidence interval), and the number of seeds with which the value is ahead. The p-values "
-            "are from t-tests paired by seed, with Holm's correction for all pairs of values of one method"
-            f"{' in one scenario' * any(sections)}."
+            f"are from t-tests paired by seed, with Holm's correction for all pairs of values of {family}."
         )
         if any(each.bound for one in own for each in one.ranking.estimates.values()):
             caption += " Runs that miss the target count with their whole budget, which gives a bound."
@@ -141,8 +146,10 @@ def _table_name(ablation: Ablation) -> str:
 
 def _kind(ablation: Ablation) -> str:
     ranking = ablation.ranking
+    if ranking.relative:
+        return "ratio"
     unit = "points" if _in_points(ablation) else ranking.unit.replace("bytes", "MB")
-    return "ratio" if ranking.relative else "difference" + f" in {unit}" * bool(unit)
+    return f"difference in {unit}" if unit else "difference"
 
 
 def _in_points(ablation: Ablation) -> bool:

@@ -115,7 +115,10 @@ class BaseReport(ABC):
     @property
     def _preface(self) -> list[Sequence[str]]:
         """The paragraphs before the verdict or the tables."""
-        return [*claim_paragraphs(self.claims), *[[LIMITATIONS, *self.limitations]] * bool(self.limitations)]
+        paragraphs: list[Sequence[str]] = list(claim_paragraphs(self.claims))
+        if self.limitations:
+            paragraphs.append([LIMITATIONS, *self.limitations])
+        return paragraphs
 
     @property
     def _claim_lines(self) -> list[str]:
@@ -225,8 +228,12 @@ class BaseReport(ABC):
             FedsimError: if a file cannot be written.
         """
         folder = Path(folder)
-        names = [*file_names(html, latex), *self._figure_files, *(SITE_FILES if self.sites else ())]
-        check_outputs(folder, [*names, *[CLAIMS_FILE] * bool(self.claims)], overwrite)
+        names = [*file_names(html, latex), *self._figure_files]
+        if self.sites:
+            names.extend(SITE_FILES)
+        if self.claims:
+            names.append(CLAIMS_FILE)
+        check_outputs(folder, names, overwrite)
         x, options = self._panels_and_options(x, None, options)
         curves = self.figure(**options) if x is None else self.figure(x, **options)
         save_both(curves, folder, "report", " | ".join(f"Warning: {one_line(line)}" for line in self.warnings))
@@ -267,5 +274,9 @@ def _prints_to_own_file() -> bool:
 
 def file_names(html: bool, latex: bool) -> list[str]:
     """Return the names of the files that :meth:`BaseReport.write` writes."""
-    kinds = ("png", "pdf", "csv", "md", *["html"] * html, *["tex"] * latex)
-    return [*(f"report.{kind}" for kind in kinds), RANKING_FILE, *[TABLE_FILE] * latex]
+    names = ["report.png", "report.pdf", "report.csv", "report.md"]
+    if html:
+        names.append("report.html")
+    if latex:
+        return [*names, "report.tex", RANKING_FILE, TABLE_FILE]
+    return [*names, RANKING_FILE]

@@ -24,7 +24,8 @@ def cases_verdict(reports: Mapping[str, Report]) -> list[Wordings]:
             gains[results.mean_gain(results.methods[0]).answer].append(label)
         if report.measure and len((ranking := report.rankings[report.measure]).order) > 1:
             leads[_name(ranking.order[0]) if len(ranking.best) == 1 else "no single method"].append(label)
-            significant += [label] * (len(ranking.first) == 1)
+            if len(ranking.first) == 1:
+                significant.append(label)
 
     def where(labels: Sequence[str], by_name: bool) -> str:
         if len(labels) == len(reports) > 1:
@@ -68,9 +69,7 @@ def cases_legend(outcomes: Sequence[Outcome], cost: str | None) -> list[Wordings
         short = f"{_cost_name(cost)} to the target"
         full = f"{_cost_name(cost)} to {goals.pop()}" if len(goals) == 1 else short
     else:
-        short = " or ".join(
-            dict.fromkeys(each.comparison.target.metric + " (%)" * each.in_per_cent for each in outcomes)
-        )
+        short = " or ".join(dict.fromkeys(each.with_unit(each.comparison.target.metric) for each in outcomes))
         periods = ("on each site's own test rows" if each.metric_key == OWN else LAST_FIFTH for each in outcomes)
         full = f"{short} {' or '.join(dict.fromkeys(periods))}"
     kinds = (

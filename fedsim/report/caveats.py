@@ -101,7 +101,9 @@ def data_findings(groups: Groups) -> list[str]:
     for label, runs in groups.items():
         for run in runs:
             lines = run.summary.get("findings")
-            for line in map(str, lines if isinstance(lines, list) else ()):
+            if not isinstance(lines, list):
+                continue
+            for line in map(str, lines):
                 # A number after "column" is a name.
                 kind = re.sub(r"(?<!column )(?<![\w.,-])-?\d[\d.,e-]*", "", line) if fold_of(run) else line
                 found.setdefault(kind, (line, {}))[1][label] = None

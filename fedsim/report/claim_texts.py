@@ -37,7 +37,9 @@ def claim_paragraphs(results: Sequence[ClaimResult]) -> list[list[str]]:
 def brief_claims(results: Sequence[ClaimResult]) -> list[Wordings]:
     """Return the outcomes of claims for a terminal; for a single claim also its comparisons."""
     counts = ", ".join(f"{count} {outcome}" for outcome, count in Counter(each.outcome for each in results).items())
-    summary = f"Claims{' in a changed setting' * any(each.claim.changed for each in results)}: {counts}."
+    summary = f"Claims: {counts}."
+    if any(each.claim.changed for each in results):
+        summary = f"Claims in a changed setting: {counts}."
     first, *others = headlines = list(map(_headline, results))
     if others:
         return [(" ".join(headlines), f"{summary} {first}", summary)]
@@ -46,15 +48,22 @@ def brief_claims(results: Sequence[ClaimResult]) -> list[Wordings]:
         effect, (value, interval) = each.judgement.effect, _numbers(each)
         outcomes.append(f"{_against(each)}: {each.judgement.outcome}")
         kind = "" if not each.judgement.relative else "speed-up " if each.by in ("time", "rounds") else "factor "
-        lead = f", {kind}{_QUALIFIERS[effect.bound]}{value}" * (not math.isnan(effect.value))
-        parts.append(f"{outcomes[-1]}{lead}{f' ({_level(each)} CI {interval})' * bool(interval)}.")
+        sentence = outcomes[-1]
+        if not math.isnan(effect.value):
+            sentence += f", {kind}{_QUALIFIERS[effect.bound]}{value}"
+        if interval:
+            sentence += f" ({_level(each)} CI {interval})"
+        parts.append(f"{sentence}.")
     confirmed = sum(each.judgement.outcome == "confirmed" for each in comparisons)
     tally = f"It holds in {confirmed} of {_count(len(comparisons), 'comparison')}."
     return [(first, summary), (" ".join(parts), ". ".join(outcomes) + ".", tally, "")]
 
 
 def _against(each: PlannedComparison) -> str:
-    return f"Against {_name(each.against)}{f' ({each.case})' * bool(each.case)}"
+    text = f"Against {_name(each.against)}"
+    if each.case:
+        text += f" ({each.case})"
+    return text
 
 
 def claim_tables(results: Sequence[ClaimResult], name: str = "claim") -> list[PaperTable]:
@@ -70,7 +79,8 @@ def claim_tables(results: Sequence[ClaimResult], name: str = "claim") -> list[Pa
             sections.setdefault(each.case, []).append(list(map(Cell, texts)))
             kind, even = ("ratio", 1) if judgement.relative else ("difference", 0)
             notes[f"Effect: the {kind} in {_measure(each)}; above {even}, {result.claim.method} is ahead."] = None
-            notes |= dict.fromkeys(f"{f'{each.case}: ' * bool(each.case)}{line}." for line in _limits(result, each))
+            prefix = f"{each.case}: " if each.case else ""
+            notes |= dict.fromkeys(f"{prefix}{line}." for line in _limits(result, each))
         caption = " ".join([_headline(result), *notes, _correction(result)])
         columns = ["Against", "Outcome", "Effect", f"{_level(result.comparisons[0])} interval", "Wins"]
         tables.append(PaperTable(f"{name}-{number}", caption, columns, sections))
@@ -97,8 +107,13 @@ def claims_csv(results: Sequence[ClaimResult]) -> str:
 
 def _headline(result: ClaimResult) -> str:
     claim = result.claim
-    where = f" in a changed setting ({', '.join(claim.changed)})" * bool(claim.changed)
-    return f"Claim {result.outcome}{where}: {claim.text}{'.' * (not claim.text.endswith(('.', '?', '!')))}"
+    text = f"Claim {result.outcome}"
+    if claim.changed:
+        text += f" in a changed setting ({', '.join(claim.changed)})"
+    text += f": {claim.text}"
+    if not text.endswith((".", "?", "!")):
+        text += "."
+    return text
 
 
 def _correction(result: ClaimResult) -> str:
@@ -123,7 +138,8 @@ def _sentence(result: ClaimResult, each: PlannedComparison) -> str:
         multiple = WORDS[each.by].multiple if each.by in WORDS else f"as many {each.by}"
         effect = f"{behind} needs {value} times {multiple} as {ahead} to reach {_goal(each)}"
     else:
-        effect = f"The lead of {ahead} is {'a factor of ' * judgement.relative}{value} in {_measure(each)}"
+        size = f"a factor of {value}" if judgement.relative else value
+        effect = f"The lead of {ahead} is {size} in {_measure(each)}"
     details = [f"{_level(each)} confidence interval {interval}"] if interval else []
     details.append(f"{method} wins {judgement.wins} of {_count(judgement.seeds)}")
     return " ".join([start, f"{effect} ({'; '.join(details)}).", *limits])

@@ -96,8 +96,9 @@ def main(
     if best:
         if has_cases:
             raise ConfigError(f"best={best[0]}: the study has chosen its settings in each scenario; leave it out")
-        for line in StudyRecord.read(Path(directories[0])).warnings if is_study else ():
-            warn(line)
+        if is_study:
+            for line in StudyRecord.read(Path(directories[0])).warnings:
+                warn(line)
         level = target[0] if isinstance(target, Sequence) else target
         criterion = {"by": by or "final", "metric": metric, "better": better, "level": level, "in_a_row": in_a_row or 1}
         groups, tried = _best(as_groups(directories, warn), best, warn, **criterion)
@@ -151,7 +152,9 @@ def table_files(folder: Path) -> str:
 
 def older_table(folder: Path) -> str:
     """Return the end of the line of files, if the folder has a table of :func:`show_table` from an earlier command."""
-    return f"; add --table to update {STD_FILES['latex']}" * is_output(folder, STD_FILES["latex"])
+    if is_output(folder, STD_FILES["latex"]):
+        return f"; add --table to update {STD_FILES['latex']}"
+    return ""
 
 
 def _write(report: Report, folder: Path, html: bool, latex: bool, overwrite: bool, drawn: dict[str, Any]) -> str:
@@ -171,10 +174,12 @@ def parse_levels(texts: Sequence[str] | None) -> list[float] | None:
     Raises:
         ConfigError: if a value is not a number.
     """
+    if not texts:
+        return None
     levels: list[float] = []
-    for word in ",".join(texts).split(",") if texts else ():
+    for word in ",".join(texts).split(","):
         try:
             levels.append(float(word))
         except ValueError:
             raise ConfigError(f"target={word}: must be a number, or several with commas between them") from None
-    return list(dict.fromkeys(levels)) or None
+    return list(dict.fromkeys(levels))

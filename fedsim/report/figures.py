@@ -160,7 +160,8 @@ def _ratio_panel(ax: Axes, outcome: Outcome, looks: Looks, inches: float) -> Non
         metric = f"mean {metric.removeprefix('late ')} over the last fifth"
     if not ranking.relative:
         unit = "points" if is_points else literal(ranking.unit)
-        lines = [f"difference from {name}", f"in {metric}{f' ({unit})' * bool(unit)}"]
+        quantity = f"{metric} ({unit})" if unit else metric
+        lines = [f"difference from {name}", f"in {quantity}"]
     elif measure == "time":
         lines = [f"speed-up over {name}", f"to {goal}"]
     elif measure in COSTS:
@@ -244,10 +245,13 @@ def cost_figure(outcomes: Sequence[Outcome], width: float | None = None, style: 
         draw_points(ax, points, looks, len(row) > 1, _is_relative(row))
         # The values are written beside the first method that they change.
         varied = next((label for label, own in points.items() if len({(x, y.value) for x, y in own}) > 1), None)
-        for each in row if varied else ():
-            for x, y in _points([each], cost, style).get(str(varied), ()):
-                text = literal(wrapped(each.case.value, 1.0))
-                ax.annotate(text, (x, y.value), (4, -8), textcoords="offset points", fontsize=note_size(), color=ink())
+        if varied:
+            for each in row:
+                for x, y in _points([each], cost, style).get(str(varied), ()):
+                    text = literal(wrapped(each.case.value, 1.0))
+                    ax.annotate(
+                        text, (x, y.value), (4, -8), textcoords="offset points", fontsize=note_size(), color=ink()
+                    )
         name = f"time ({row[0].comparison.time_unit})" if is_time else "traffic, up + down (MB)"
         ax.set_xlabel(f"total {name}", fontsize=label_size())
         return len(row) > 1
@@ -337,7 +341,9 @@ def write_figures(
     for name in FIGURES:
         if wanted[name]:
             save_both(figures[name], folder, f"report_{name}")
-        for stale in () if wanted[name] else (f"report_{name}.{kind}" for kind in ("png", "pdf", "csv")):
+            continue
+        for kind in ("png", "pdf", "csv"):
+            stale = f"report_{name}.{kind}"
             if is_output(folder, stale):
                 (folder / stale).unlink()
     return figures

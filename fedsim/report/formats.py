@@ -205,7 +205,9 @@ def ranking_csv(comparison: Comparison, first: Mapping[str, Ranking]) -> str:
                 pair = ranking.pair(label, other)
                 row += [_inert(other), "ratio" if ranking.relative else "difference", *map(_raw, pair.estimate[:3])]
                 row += [pair.estimate.bound, pair.wins, pair.losses, pair.seeds, _raw(pair.p)]
-            writer.writerow(row + [""] * (10 * (other is None)))
+            else:
+                row += [""] * 10  # the columns from `versus` on
+            writer.writerow(row)
     return stream.getvalue()
 
 

@@ -165,10 +165,15 @@ def _tabulars(table: PaperTable) -> Iterator[tuple[list[str], int]]:
         used = head_height + 1
         for title, of_section in table.sections.items():
             name, title_height = _box(title, whole, r"\raggedright", "t") if title else ("", 0)
-            heading = [r"\midrule", *[rf"\multicolumn{{{len(piece)}}}{{l}}{{\itshape {name}}} \\"] * bool(title)]
+            heading = [r"\midrule"]
+            if title:
+                heading.append(rf"\multicolumn{{{len(piece)}}}{{l}}{{\itshape {name}}} \\")
             for number, row in enumerate(of_section):
                 code, height = _paper_row([row[index] for index in piece], own, "t")
-                if body and used + height + title_height * (not number) > _LINES:
+                needed = height
+                if number == 0:
+                    needed += title_height
+                if body and used + needed > _LINES:
                     yield [*start, head, *body, r"\bottomrule", r"\end{tabular}"], used
                     body, used = [], head_height + 1
                 if not number or not body:
@@ -218,7 +223,12 @@ def _document(lines: Sequence[str]) -> str:
     """Return lines as a text. LaTeX fails if too many tables wait for a page, so these are printed in between."""
     ends = [number for number, line in enumerate(lines) if line == r"\end{table*}"]
     breaks = ends[_WAITING_TABLES - 1 : -1 : _WAITING_TABLES]
-    return "".join(f"{line}\n" + "\\clearpage\n" * (number in breaks) for number, line in enumerate(lines))
+    text = ""
+    for number, line in enumerate(lines):
+        text += f"{line}\n"
+        if number in breaks:
+            text += "\\clearpage\n"
+    return text
 
 
 def _preamble(warnings: Sequence[str]) -> list[str]:

@@ -241,7 +241,9 @@ def _tuning_remarks(case: Case, report: Report) -> list[str]:
     ranked = f"{WORDS[measure].word} to the target" if measure in COSTS else _CRITERIA["late"].format(target.metric)
     tuned = _CRITERIA[by].format(column)
     line = f"Note: hyperparameters were tuned for the {tuned}, but methods are ranked by the {ranked}."
-    return [line + f" To tune for that, write 'tuning: {{by: {measure}}}' in the study." * (measure in _CRITERIA)]
+    if measure in _CRITERIA:
+        line += f" To tune for that, write 'tuning: {{by: {measure}}}' in the study."
+    return [line]
 
 
 def _no_streak(in_a_row: int) -> str:

@@ -45,12 +45,13 @@ def rankings(comparison: Comparison, target: Target | None = None) -> dict[str, 
     groups, own = comparison.groups, own_means(comparison.groups, target.metric)
     comparable = {label: runs for label, runs in groups.items() if not is_judged_on_other_sites(runs, target.metric)}
     about = target.larger_is_better, outsiders, target.metric
-    for kind in ("late", "final") if target.metric != "round" else ():
-        samples = _samples(
-            comparable if own and comparable else groups, partial(_metric, metric=target.metric, kind=kind)
-        )
-        relative = spans_decades(target.metric) and _is_positive(samples.values())
-        result[kind] = Ranking(samples, f"{kind} {target.metric}", "", relative, *about)
+    if target.metric != "round":
+        for kind in ("late", "final"):
+            samples = _samples(
+                comparable if own and comparable else groups, partial(_metric, metric=target.metric, kind=kind)
+            )
+            relative = spans_decades(target.metric) and _is_positive(samples.values())
+            result[kind] = Ranking(samples, f"{kind} {target.metric}", "", relative, *about)
     samples = {
         label: _over_folds(dict(zip(by_seed(groups[label]), map(Value, means), strict=True)))
         for label, means in own.items()

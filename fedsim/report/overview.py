@@ -45,7 +45,8 @@ def overview_table(
             name = ranking.name.replace("target", level_text(each, percent)) + (f" [{unit}]" if unit else "")
             columns[name] = [cost_text(of_target, label) for label in labels]
     else:
-        columns[ranking.name + " [%]" * percent] = [_metric_text(ranking, label, target, percent) for label in labels]
+        name = f"{ranking.name} [%]" if percent else ranking.name
+        columns[name] = [_metric_text(ranking, label, target, percent) for label in labels]
     others = {label: compared_with(comparison, ranking, label) for label in labels}
     if names := set(others.values()) - {None}:
         gain = "speed-up over" if measure in ("time", "rounds") else "saving over" if measure in COSTS else "ratio to"
@@ -55,7 +56,8 @@ def overview_table(
             columns |= {column: list(cells)} if set(cells) - {"", NONE} else {}
     if measure in COSTS and "late" in ranked:
         late = ranked["late"]
-        columns[late.name + " [%]" * percent] = [_metric_text(late, label, target, percent) for label in labels]
+        name = f"{late.name} [%]" if percent else late.name
+        columns[name] = [_metric_text(late, label, target, percent) for label in labels]
     if not any(columns["place"]):
         del columns["place"]
     heading = _heading(comparison, ranking, measure, "p" in columns)
@@ -89,7 +91,7 @@ def _heading(comparison: Comparison, ranking: Ranking, measure: str, has_tests: 
     ]
     if measure in COSTS:
         streak = f"of {target.in_a_row} evaluations in a row" if target.in_a_row > 1 else "evaluation"
-        chosen = " (chosen from the data)" * target.is_automatic
+        chosen = " (chosen from the data)" if target.is_automatic else ""
         parts.append(f"{WORDS[measure].word.capitalize()}: up to the first {streak} at the target{chosen}")
         if any(ranking.reached(label) < len(sample) for label, sample in ranking.samples.items()):
             parts.append(MISSES)
@@ -117,7 +119,8 @@ def overview_legend(comparison: Comparison, ranking: Ranking, table: TextTable) 
     items.append(reached_legend([ranking]))
     if any(name.startswith("late ") for name in table.columns):
         items.append((f"Late: mean {LAST_FIFTH}.", "Late: last fifth of the run.", ""))
-    return [*items, ("Means are geometric." * bool(signs and ranking.relative), "")]
+    note = "Means are geometric." if signs and ranking.relative else ""
+    return [*items, (note, "")]
 
 
 def reached_legend(rankings: Sequence[Ranking]) -> Wordings:
@@ -147,7 +150,9 @@ def goal_text(target: Target, percent: bool) -> str:
     name = f"validation {name.removeprefix('val_')}" if name.startswith("val_") else name
     sign = ">=" if target.larger_is_better else "<="
     goal = f"{level} {name}" if percent and target.larger_is_better else f"{name} {sign} {level}"
-    return goal + f" in {target.in_a_row} evaluations in a row" * (target.in_a_row > 1)
+    if target.in_a_row > 1:
+        goal += f" in {target.in_a_row} evaluations in a row"
+    return goal
 
 
 def cost_text(ranking: Ranking, label: str) -> str:

@@ -88,7 +88,10 @@ def as_page(
     runs = sum(map(len, groups.values()))
     count = f"{runs} run{'s' if runs > 1 else ''} in {len(groups)} group{'s' if len(groups) > 1 else ''}"
     title, claims = head or Head(study_name([groups]))
-    title = title or " · ".join(islice(groups, 4)) + " · …" * (len(groups) > 4)
+    if not title:
+        title = " · ".join(islice(groups, 4))
+        if len(groups) > 4:
+            title += " · …"
     body = [f"<h1>{escape(title)}</h1>", f'<p class="quiet">{count}; fedsim {escape(__version__)}</p>']
     body += _html_lists(claims)
     body += [f'<p class="verdict">{escape(" ".join(verdict))}</p>'] if verdict else []

@@ -70,6 +70,12 @@ class Outcome(NamedTuple):
         """Whether the metric is a share, which is shown in per cent."""
         return is_share(self.comparison.target, self.rankings)
 
+    def with_unit(self, name: str, per_cent: str = "(%)") -> str:
+        """Return a name of the metric, followed by ``per_cent`` if the metric is a share."""
+        if self.in_per_cent:
+            return f"{name} {per_cent}"
+        return name
+
     def shows(self, label: str) -> bool:
         """Return whether a method has a metric to show. After a divergence, only a share stays readable."""
         has_metric = label in self.rankings[self.metric_key].samples
@@ -102,7 +108,9 @@ def as_text_table(table: PaperTable) -> TextTable:
     first, *others = table.columns
     heading = table.caption.replace(_BOLD, "A star marks the best").replace(_UNDERLINED, "Dagger (†):")
     heading = heading.strip()
-    return TextTable(f"Columns: {table.setting}. " * bool(table.setting) + heading, [first.lower(), *others], rows)
+    if table.setting:
+        heading = f"Columns: {table.setting}. {heading}"
+    return TextTable(heading, [first.lower(), *others], rows)
 
 
 def _single(outcome: Outcome) -> PaperTable:
@@ -125,11 +133,15 @@ def _single(outcome: Outcome) -> PaperTable:
                 "confidence interval. Wins: the number of seeds with which the method is ahead."
             )
     if "late" in outcome.rankings:
-        name = _capital(outcome.comparison.target.metric.replace("_", " ")) + " (%)" * outcome.in_per_cent
+        name = outcome.with_unit(_capital(outcome.comparison.target.metric.replace("_", " ")))
         columns[name] = [_metric_cell(outcome, "late", label) for label in labels]
         sentences.append(_metric_sentence([outcome]))
     if guarantees := outcome.comparison.guarantees:
-        texts = {label: number_text(each.epsilon) + "†" * bool(each.caveat) for label, each in guarantees.items()}
+        texts = {}
+        for label, guarantee in guarantees.items():
+            texts[label] = number_text(guarantee.epsilon)
+            if guarantee.caveat:
+                texts[label] += "†"
         columns["ε"] = [Cell(texts.get(label, NONE)) for label in labels]
         deltas = " or ".join(sorted({f"{each.delta:g}" for each in guarantees.values()}))
         sentences.append(f"ε: the largest privacy loss of a run, for δ = {deltas}.")
@@ -183,10 +195,16 @@ def _metric_cell(outcome: Outcome, _measure: str, label: str) -> Cell:
     elif outcome.in_per_cent or 1e-3 <= abs(mean) < 1e6:
         decimals = 1 + (typical < 0.1) if outcome.in_per_cent else min(_decimals(mean, 4), 6)
         decimals = min(decimals, _decimals(typical, 2)) if halves and not outcome.in_per_cent else decimals
-        text = f"{scale * mean:.{decimals}f}" + f" ± {scale * (high - mean):.{decimals}f}" * (not math.isnan(high))
+        text = f"{scale * mean:.{decimals}f}"
+        if not math.isnan(high):
+            text += f" ± {scale * (high - mean):.{decimals}f}"
     else:
-        text = number_text(mean) + f" ± {high - mean:.2g}" * (not math.isnan(high))
-    return Cell(text + " (diverged)" * has_diverged, ranking.mark(label))
+        text = number_text(mean)
+        if not math.isnan(high):
+            text += f" ± {high - mean:.2g}"
+    if has_diverged:
+        text += " (diverged)"
+    return Cell(text, ranking.mark(label))
 
 
 def _seed_counts(outcomes: Sequence[Outcome]) -> list[int]:
@@ -195,15 +213,20 @@ def _seed_counts(outcomes: Sequence[Outcome]) -> list[int]:
 
 def _over_seeds(outcomes: Sequence[Outcome], what: str) -> str:
     counts = _seed_counts(outcomes)
-    return "one seed" if counts == [1] else f"{what} {f'{counts[0]} to ' * (len(counts) > 1)}{counts[-1]} seeds"
+    if counts == [1]:
+        return "one seed"
+    if len(counts) > 1:
+        return f"{what} {counts[0]} to {counts[-1]} seeds"
+    return f"{what} {counts[0]} seeds"
 
 
 def _kind(ranking: Ranking) -> str:
-    return f"{'geometric ' * ranking.relative}mean (95 % confidence interval) over"
+    mean = "geometric mean" if ranking.relative else "mean"
+    return f"{mean} (95 % confidence interval) over"
 
 
 def _metric_sentence(outcomes: Sequence[Outcome]) -> str:
-    names = " or ".join(dict.fromkeys(each.metric_name + " in per cent" * each.in_per_cent for each in outcomes))
+    names = " or ".join(dict.fromkeys(each.with_unit(each.metric_name, "in per cent") for each in outcomes))
     kinds = {
         _kind(each.rankings[each.metric_key])
         if each.rankings[each.metric_key].relative
@@ -222,15 +245,20 @@ def _period(outcomes: Sequence[Outcome], late: str) -> str:
 
 def _cost_name(cost: str) -> str:
     unit = WORDS[cost].unit.replace("bytes", "MB")
-    return _capital(WORDS[cost].word) + f" ({unit})" * bool(unit)
+    name = _capital(WORDS[cost].word)
+    if unit:
+        name += f" ({unit})"
+    return name
 
 
 def _cost_sentence(outcomes: Sequence[Outcome], cost: str) -> str:
     goals, target = {each.goal for each in outcomes}, outcomes[0].comparison.target
     metrics = " or ".join(sorted({each.rpartition(" ")[0] for each in goals}))
     goal = goals.pop() if len(goals) == 1 else f"the target {metrics}"
-    goal += f" in {target.in_a_row} evaluations in a row" * (target.in_a_row > 1)
-    goal += ", a level chosen from the results" * target.is_automatic
+    if target.in_a_row > 1:
+        goal += f" in {target.in_a_row} evaluations in a row"
+    if target.is_automatic:
+        goal += ", a level chosen from the results"
     rankings = [each.rankings[cost] for each in outcomes]
     name = f"Simulated {_cost_name(cost).lower()}" if rankings[0].unit == "virtual s" else _cost_name(cost)
     text = f"{name} to reach {goal}; {_over_seeds(outcomes, _kind(rankings[0]))}."
@@ -243,8 +271,9 @@ def _marks_sentence(outcomes: Sequence[Outcome], measure: str) -> str:
     rankings = [each.rankings[each.metric_key if measure == "late" else measure] for each in outcomes]
     if not any(each.mark(label) for each in rankings for label in each.order):
         return ""
-    has_outsiders = any(label in each.samples for each in rankings for label in each.outsiders)
-    text = f"{_BOLD} method" + ", apart from references and diverged or unfinished runs" * has_outsiders
+    text = f"{_BOLD} method"
+    if any(label in each.samples for each in rankings for label in each.outsiders):
+        text += ", apart from references and diverged or unfinished runs"
     if _seed_counts(outcomes) == [1]:
         return f"{text}; with one seed, no difference is tested."
     if not any(each.tied for each in rankings):

@@ -250,9 +250,13 @@ class Report(BaseReport):
         guarantees = self.comparison.guarantees.values()
         caveats = "; ".join(dict.fromkeys(each.caveat for each in guarantees if each.caveat))
         deltas = " or ".join(sorted({f"{each.delta:g}" for each in guarantees}))
-        name = "Epsilon*" if self._wordings else "Epsilon"  # the table by site has no stars
-        flaw = f"{name}: {caveats}.", f"{name} is no full guarantee; see report.md."
-        return [*[flaw] * bool(caveats), *[(f"Epsilon is for delta {deltas}.", "")] * bool(deltas)]
+        legend: list[Wordings] = []
+        if caveats:
+            name = "Epsilon*" if self._wordings else "Epsilon"  # the table by site has no stars
+            legend.append((f"{name}: {caveats}.", f"{name} is no full guarantee; see report.md."))
+        if deltas:
+            legend.append((f"Epsilon is for delta {deltas}.", ""))
+        return legend
 
     def _write_figures(self, folder: Path, latex: bool, style: StyleOptions) -> dict[str, Figure]:
         looks = looks_of(self._outcomes, style)

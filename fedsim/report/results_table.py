@@ -80,7 +80,9 @@ class ResultsTable:
         if format == "markdown":
             cells = [list(map(Cell, table.columns)), *table.sections[""]]
             rows = [[("**{}**" if mark else "{}").format(_markdown_text(text)) for text, mark in row] for row in cells]
-            caption = f"Columns: {table.setting}. " * bool(table.setting) + table.caption
+            caption = table.caption
+            if table.setting:
+                caption = f"Columns: {table.setting}. {caption}"
             notes = [caption, *(f"Warning: {line}" for line in self._warnings)]
             return "\n\n".join(["\n".join(markdown_rows(rows)), *map(_markdown_line, notes)]) + "\n"
         if format == "csv":
@@ -136,14 +138,18 @@ def results_table(
         each for title, of in zip(titles, by_title.values(), strict=True) for each in _entries(title, *of, value)
     ]
     counts = sorted({each.seeds for each in entries if each.seeds})
-    cells = {
-        (method, title): cell._replace(text=cell.text + f" ({seeds})" * bool(seeds and seeds < counts[-1]))
-        for method, title, _, _, seeds, cell in entries
-    }
+    cells = {}
+    for method, title, _, _, seeds, cell in entries:
+        if seeds and seeds < counts[-1]:
+            cell = cell._replace(text=f"{cell.text} ({seeds})")
+        cells[method, title] = cell
     methods = dict.fromkeys(each.method for each in entries)
     rows = [[Cell(method), *(cells.get((method, title), Cell(NONE)) for title in titles)] for method in methods]
-    caption = _caption(outcomes, value, counts) + f" {_BOLD} method." * any(each.cell.mark for each in entries)
-    caption += f" The cells also differ in {', '.join(hidden)}." * bool(hidden)
+    caption = _caption(outcomes, value, counts)
+    if any(each.cell.mark for each in entries):
+        caption += f" {_BOLD} method."
+    if hidden:
+        caption += f" The cells also differ in {', '.join(hidden)}."
     case = outcomes[0].case
     stated = setting.removesuffix(case.setting) + (case.setting_label or case.setting)
     table = PaperTable("std", caption, ["Method", *titles], {"": rows}, headings.get(setting, stated))
@@ -157,7 +163,7 @@ def _columns(
     first = outcomes[0]
     if not first.case.label:
         labels, setting, hidden = pivot(prefer_finished(first.comparison.groups), keys)
-        name = _capital(first.comparison.target.metric) + " (%)" * first.in_per_cent
+        name = first.with_unit(_capital(first.comparison.target.metric))
         return {title or name: (first, rows) for title, rows in labels.items()}, setting, hidden
     if keys is not None and not (keys and set(keys) <= {first.case.setting, first.case.scenario and "scenario"}):
         raise ConfigError(f"columns={','.join(keys)}: the study's scenarios and vary give the columns; leave it out")
@@ -166,7 +172,10 @@ def _columns(
         title = ", ".join(filter(None, (each.case.scenario, each.case.value)))
         rows = {label: label for label in prefer_finished(each.comparison.groups)}
         found[title if has_one_metric else f"{title} ({each.metric_name})"] = each, rows
-    return dict(found), first.case.setting and "scenario, " * bool(first.case.scenario) + first.case.setting, ()
+    setting = first.case.setting
+    if setting and first.case.scenario:
+        setting = f"scenario, {setting}"
+    return dict(found), setting, ()
 
 
 def _entries(title: str, outcome: Outcome, rows: Mapping[str, str], value: str) -> Iterator[_Entry]:
@@ -185,7 +194,9 @@ def _entries(title: str, outcome: Outcome, rows: Mapping[str, str], value: str) 
         mean, seeds, runs = means.get(label, math.nan), len(numbers[label]), comparison.groups[label]
         std = float(np.std(numbers[label], ddof=1)) if seeds > 1 else math.nan
         form = ".1f" if outcome.in_per_cent else ".3f" if 0.1 <= abs(mean) < 1e3 else ".3g"
-        text = f"{mean:{form}}" + f" ± {std:{form}}" * (seeds > 1) if seeds else NONE
+        text = f"{mean:{form}}" if seeds else NONE
+        if seeds > 1:
+            text += f" ± {std:{form}}"
         if label in comparison.diverged:
             text = f"{text} (diverged)" if seeds and outcome.in_per_cent else "diverged"
         is_best = math.isclose(rivals.get(label, math.nan), best, rel_tol=1e-12)
@@ -193,11 +204,15 @@ def _entries(title: str, outcome: Outcome, rows: Mapping[str, str], value: str) 
 
 
 def _caption(outcomes: Sequence[Outcome], value: str, counts: Sequence[int]) -> str:
-    names = " or ".join(dict.fromkeys(each.metric_name + " (%)" * each.in_per_cent for each in outcomes))
+    names = " or ".join(dict.fromkeys(each.with_unit(each.metric_name) for each in outcomes))
     chosen_by = " or ".join(dict.fromkeys(each.comparison.target.selection_column for each in outcomes))
     when = {"late": f"averaged {LAST_FIFTH}", "final": "at the end of the run", "best": f"at the best {chosen_by}"}
     most = max(counts, default=0)
     over = {0: "no finite result", 1: "one seed"}.get(most, f"mean ± standard deviation over {most} seeds")
-    over += ", or over the number in parentheses" * (len(counts) > 1)
+    if len(counts) > 1:
+        over += ", or over the number in parentheses"
+    caption = f"{_capital(names)}, {when[value]}: {over}."
     is_whole = all(prefer_finished(each.comparison.groups).keys() == each.comparison.groups.keys() for each in outcomes)
-    return f"{_capital(names)}, {when[value]}: {over}." + " Unfinished runs are left out." * (not is_whole)
+    if not is_whole:
+        caption += " Unfinished runs are left out."
+    return caption

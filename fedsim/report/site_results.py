@@ -168,9 +168,11 @@ class SiteResults:
     @cached_property
     def _gains(self) -> dict[tuple[str, str | None], Gain]:
         """By group and name of the site, or None for the mean. The claims about all methods are corrected together."""
+        if self.alone is None:
+            return {}
         gains: dict[tuple[str, str | None], Gain] = {}
         references = [[label] for label in self.groups if label not in (*self.methods, self.alone)]
-        for labels in () if self.alone is None else (self.methods, *references):
+        for labels in (self.methods, *references):
             leads = {label: self._leads(label) for label in labels}
             keys = [(label, site.name) for label in labels for site in self.clients]
             of_sites = decide([each for own in leads.values() for each in own], self._largest_gain)
@@ -235,9 +237,10 @@ def site_results(comparison: Comparison, order: Sequence[str]) -> SiteResults | 
                 _add_results(trained, own, metric, *place)
             if metric in (sites := run.sites):
                 _add_results(others, sites[(sites["client"] < 0) & (sites["test_samples"] > 0)], metric, *place)
-    for site in trained.values() if any(map(is_evaluated_at_sites, all_runs)) else ():  # an absent site has counted 0
-        site.samples = list(filter(None, site.samples)) or site.samples
-        site.sizes = {fold: [each for each in sizes if each[0]] or sizes for fold, sizes in site.sizes.items()}
+    if any(map(is_evaluated_at_sites, all_runs)):
+        for site in trained.values():  # an absent site has counted 0
+            site.samples = list(filter(None, site.samples)) or site.samples
+            site.sizes = {fold: [each for each in sizes if each[0]] or sizes for fold, sizes in site.sizes.items()}
     held_out = [site for name, site in others.items() if name not in trained]
     labels = [label for label in complete if any(label in site.scores for site in (*trained.values(), *held_out))]
     if not labels:

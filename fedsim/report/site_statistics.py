@@ -100,7 +100,9 @@ def difference(ours: Scores, theirs: Scores, units: int, redrawn: float = 0.0) -
     # Other seeds are independent, so any pairing is valid.
     pairs = pairs or dict(zip(ours, zip(ours.values(), theirs.values(), strict=False), strict=False))
     sides = [side for pair in pairs.values() for side in pair]
-    folds = [fold for fold in (sides[0] if sides else ()) if all(fold in side for side in sides)]
+    if not sides:
+        return None
+    folds = [fold for fold in sides[0] if all(fold in side for side in sides)]
     if not folds:
         return None
     gaps = np.array([[a[fold].value - b[fold].value for fold in folds] for a, b in pairs.values()])

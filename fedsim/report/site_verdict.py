@@ -41,13 +41,12 @@ def brief_site_verdict(results: SiteResults) -> list[Wordings]:
         return [*([each] for each in sentences[:first]), *optional(sentences[first:])]
     answer = _mean_gain(results, label).partition(_DETECTABLE)[0]  # the table has this number
     trivial = list(_like_a_constant(results, [*filter(None, [results.alone]), label]))
-    return [
-        [f"{answer}."],
-        *optional([f"{_decided(results, label)}."]),
-        *[(f"{'. '.join(trivial)}.", "Some models may not beat a constant prediction.")] * bool(trivial),
-        *[["Read the warnings about the data first."]] * bool(results.findings),
-        *optional([f"{each}." for each in _unequal_seeds(results)]),
-    ]
+    verdict: list[Wordings] = [[f"{answer}."], *optional([f"{_decided(results, label)}."])]
+    if trivial:
+        verdict.append((f"{'. '.join(trivial)}.", "Some models may not beat a constant prediction."))
+    if results.findings:
+        verdict.append(["Read the warnings about the data first."])
+    return verdict + optional([f"{each}." for each in _unequal_seeds(results)])
 
 
 def _measured_at_sites(results: SiteResults) -> list[str]:
@@ -55,7 +54,7 @@ def _measured_at_sites(results: SiteResults) -> list[str]:
     labels = sorted(results.deployed, key=lambda label: -results.sign * results.mean(label))[:MOST_NAMES]
     means, of_server = [], []
     for label in labels:
-        name = f" for {_name(label)}" * (len(results.groups) > 1)
+        name = f" for {_name(label)}" if len(results.groups) > 1 else ""
         count = sum(label in site.scores for site in results.clients)
         means.append(
             f"{results.text(results.mean(label))}{name} ({count} of {len(results.groups[label][0].clients)} sites)"
@@ -105,10 +104,14 @@ def _decided(results: SiteResults, label: str) -> str:
     )
     if not winners and not losers:
         return "No single site gains or loses significantly"
-    parts = [
-        f"{_sites(sites)} {verb}{'s' * (len(sites) == 1)} significantly" if sites else f"no site {verb}s significantly"
-        for sites, verb in ((winners, "gain"), (losers, "lose"))
-    ]
+    parts = []
+    for sites, verb in ((winners, "gain"), (losers, "lose")):
+        if not sites:
+            parts.append(f"no site {verb}s significantly")
+        elif len(sites) == 1:
+            parts.append(f"{_sites(sites)} {verb}s significantly")
+        else:
+            parts.append(f"{_sites(sites)} {verb} significantly")
     return "; ".join(parts if winners else parts[::-1])
 
 
@@ -132,12 +135,15 @@ def _undecided(results: SiteResults, label: str) -> str:
 
 def _worst(results: SiteResults, label: str, with_clients: bool) -> str:
     """Return the site with the worst metric. Beside gains it would mislead: a hard site often gains most."""
+    kinds = [(results.held_out, "held-out site")]
+    if with_clients:
+        kinds.insert(0, (results.clients, "site"))
     parts = []
-    for sites, kind in ((results.clients if with_clients else (), "site"), (results.held_out, "held-out site")):
+    for sites, kind in kinds:
         if known := [site for site in sites if label in site.scores]:
             worst = min(known, key=lambda site: results.sign * site.value(label))
-            which = f"the {'worst ' * (len(known) > 1)}{kind} is {_name(worst.name)}"
-            parts.append(f"{which} ({results.metric} {results.text(worst.value(label))})")
+            which = f"worst {kind}" if len(known) > 1 else kind
+            parts.append(f"the {which} is {_name(worst.name)} ({results.metric} {results.text(worst.value(label))})")
     return f"By site, {_name(label)}: {'; '.join(parts)}" if parts else ""
 
 
@@ -163,13 +169,18 @@ def _unequal_seeds(results: SiteResults) -> Iterator[str]:
     for label, total in totals.items():
         tested = [site for site in results.clients if label in site.scores]
         if short := [site for site in tested if len(site.scores[label]) < total]:
-            fewest, *_, most = sorted([len(site.scores[label]) for site in short] * 2)
-            count = f"{f'{fewest} to ' * (fewest < most)}{most} of {total} seeds"
+            seeds = [len(site.scores[label]) for site in short]
+            count = f"{max(seeds)} of {total} seeds"
+            if min(seeds) < max(seeds):
+                count = f"{min(seeds)} to {count}"
             where = "by site" if len(short) == len(tested) else f"at {_sites(short)}"
             yield f"The results of {_name(label)} {where} are from only {count}"
     if len(set(totals.values())) > 1:
         counts = ", ".join(f"{_name(label)} {total}" for label, total in totals.items())
-        yield f"The numbers of seeds are unequal ({counts}){'; a gain is paired by seed' * results.has_gains}"
+        line = f"The numbers of seeds are unequal ({counts})"
+        if results.has_gains:
+            line += "; a gain is paired by seed"
+        yield line
 
 
 def _sites(sites: Sequence[Site]) -> str:

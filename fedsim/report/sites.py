@@ -104,7 +104,10 @@ class SiteReport:
                 continue
             gaining = methods if results.alone and sites is results.clients else []
             notes = self._notes(bool(gaining)) if sites is results.clients else []
-            heading += f", mean over {f'{results.folds} folds and all ' * bool(results.folds)}seeds"
+            if results.folds:
+                heading += f", mean over {results.folds} folds and all seeds"
+            else:
+                heading += ", mean over seeds"
             if len(sites) > MOST_ROWS:
                 tables.append(self._distribution(sites, shown, gaining, heading))
                 sites = self._worst(sites, (*methods, *shown)[0], bool(gaining))
@@ -130,18 +133,20 @@ class SiteReport:
             ["training rows", *(f"{np.mean(site.samples):.0f}" if site.samples else "" for site in sites), ""],
             ["classes", *(_shares_text(class_shares(results, site)) for site in sites), ""],
             [f"{results.part} rows", *(str(site.test_rows) for site in sites), ""],
-            ["test groups", *(str(site.test_units) * has_groups for site in sites), ""],
-            ["constant", *(text(site.constant) * has_constant for site in sites), ""],
-            *(
-                [label, *(text(site.value(label)) for site in sites), text(results.mean(label, results.left_out))]
-                for label in labels
-            ),
         ]
+        if has_groups:
+            columns.append(["test groups", *(str(site.test_units) for site in sites), ""])
+        if has_constant:
+            columns.append(["constant", *(text(site.constant) for site in sites), ""])
+        for label in labels:
+            values = [text(site.value(label)) for site in sites]
+            columns.append([label, *values, text(results.mean(label, results.left_out))])
         for label in gaining:
             gains = [*(results.gain(site, label) for site in sites), results.mean_gain(label)]
             columns.append([f"gain of {label}", *map(self._gain_text, gains)])
             sizes = map(results.could_show, gains)
-            columns.append(["could show" + f" for {label}" * (len(gaining) > 1), *sizes])
+            title = f"could show for {label}" if len(gaining) > 1 else "could show"
+            columns.append([title, *sizes])
         for label in labels:
             epsilons = (f"{site.epsilons[label]:.4g}" if label in site.epsilons else "" for site in sites)
             columns.append([f"epsilon of {label}" if len(gaining) != 1 else "epsilon", *epsilons, ""])
@@ -246,7 +251,8 @@ class SiteReport:
         sentences = [f"{case}: {each}" if case else each for each in self.verdict]
         for at, table in enumerate(self.short_tables):
             shown = table if with_notes else replace(table, heading="", notes=())
-            file.write("\n" * bool(at))
+            if at > 0:
+                file.write("\n")
             print_verdict(() if at else sentences, shown, file, True)
 
     @property
@@ -266,7 +272,8 @@ class SiteReport:
             legend.append(["Sites report these numbers outside any privacy guarantee."])
         if results.clients and not any(site.test_rows for site in results.clients):
             legend.append(["The sites have no test rows; set problem.client_test=0.2."])
-        legend += optional(["Could show: the smallest gain that the data can detect."] * ("could show" in columns))
+        if "could show" in columns:
+            legend += optional(["Could show: the smallest gain that the data can detect."])
         return Brief(brief_site_verdict(results), tables, legend)
 
     def __repr__(self) -> str:
@@ -356,10 +363,10 @@ def write_sites(
     findings = list(dict.fromkeys(line for each in reports.values() for line in each.results.findings))
     save_both(figure, folder, "report_sites", " | ".join(f"Warning: {one_line(line)}" for line in findings))
     study = study_name(each.results.groups for each in reports.values())
-    for kind, text in {
-        "csv": csv_text,
-        **({"tex": as_latex(with_findings(tables, findings), (), study, "sites")} if tables else {}),
-    }.items():
+    contents = {"csv": csv_text}
+    if tables:
+        contents["tex"] = as_latex(with_findings(tables, findings), (), study, "sites")
+    for kind, text in contents.items():
         with output(folder, f"report_sites.{kind}") as draft:
             draft.write_text(text, encoding="utf-8", newline="\n")
     return {"results by site": figure}

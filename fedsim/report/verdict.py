@@ -65,7 +65,9 @@ def mishaps(diverged: Sequence[str], failed: Sequence[str]) -> Wordings:
 
 def reservations(caveats: Sequence[str]) -> Wordings:
     """Return a sentence on the warnings that may explain a verdict; an empty one if there are none."""
-    return " ".join(f"However, {line}." for line in caveats), "Read the warnings first." * bool(caveats)
+    if not caveats:
+        return "", ""
+    return " ".join(f"However, {line}." for line in caveats), "Read the warnings first."
 
 
 class _Sentences:
@@ -132,7 +134,9 @@ class _Sentences:
         doubt = ", which is not significant" if other in self.undecided and ranking.is_tested else ""
         if doubt and not pair.estimate.bound and pair.estimate.low > ranking.relative:
             doubt += " after the correction for all pairs"
-        interval = f" ({details[0]})" * (len(details) > 1 and not pair.estimate.bound)
+        interval = ""
+        if len(details) > 1 and not pair.estimate.bound:
+            interval = f" ({details[0]})"
         return [f"{name} {claim}{rest}{doubt} ({'; '.join(details)})", f"{name} {claim}{interval}"]
 
     def outlook(self) -> str:

@@ -41,12 +41,14 @@ def curves(
     everywhere = np.unique(np.concatenate([*grids.values(), []]))
     ends = everywhere[[0, -1]] if everywhere.size and not isinstance(points, Iterable) else everywhere
     for label, names in shared.items():
+        if not names:
+            continue
         runs, grid = groups[label], grids.get(label, ends)
         values = {
             name: _values(runs, x, name, grid) if label in grids else _final_values(groups, label, name)
             for name in names
         }
-        for at, run in enumerate(runs if names else ()):
+        for at, run in enumerate(runs):
             yield run, pd.DataFrame({x: grid, **{name: each[at] for name, each in values.items()}})
 
 

@@ -120,8 +120,10 @@ class Frames:
 
     def matching(self, wanted: Mapping[str, Any]) -> list[Run]:
         """Return the runs that have one of the wanted values for each key."""
+        if not self.runs:
+            return []
         kept = np.ones(len(self.runs), dtype=bool)
-        for key, value in wanted.items() if self.runs else ():
+        for key, value in wanted.items():
             present = [text(each) for each in self._values(key)]
             known = set(present)
             is_single = isinstance(value, str) or not isinstance(value, Iterable) or text(value) in known
@@ -129,7 +131,7 @@ class Frames:
             if missing := sorted(texts - known):
                 raise ConfigError(f"{key}={missing[0]}: no run has this value, {suggest(missing[0], known)}")
             kept &= [each in texts for each in present]
-        if self.runs and not kept.any():
+        if not kept.any():
             print_warning(f"no run has all of {', '.join(f'{key}={value}' for key, value in wanted.items())}")
         return [run for run, is_kept in zip(self.runs, kept, strict=True) if is_kept]
 
