@@ -71,11 +71,13 @@ class ChatColumns:
                 f"{table.where}: messages of the roles {listed(others)} do not count in the loss; if they are answers, "
                 "give them the role assistant"
             )
-        for name in () if self.answer is None else (*self.prompts, self.answer):
-            cells = table.column(name).tolist()
-            is_text = np.array([not (_is_empty(each) or _is_chat(each)) for each in cells])
-            if is_text.any() and any(map(_is_chat, cells)):
-                table.warn(f"column {shown(name)} has lists of messages, but {table.place(is_text)} is read as a text")
+        if self.answer is not None:
+            for name in (*self.prompts, self.answer):
+                cells = table.column(name).tolist()
+                is_text = np.array([not (_is_empty(each) or _is_chat(each)) for each in cells])
+                if is_text.any() and any(map(_is_chat, cells)):
+                    place = table.place(is_text)
+                    table.warn(f"column {shown(name)} has lists of messages, but {place} is read as a text")
         is_gap = np.array([not any(map(is_answer, chat[1:])) for chat in chats])
         if not is_gap.any():
             return

@@ -72,8 +72,9 @@ def check_data(
     dates: dict[str, NDArray[np.float64]] = {}
     coded: dict[int, list[str]] = {}
     for column in _columns(data):
-        for code in _missing_codes(column.values[order]) if column.kind == "number" else ():
-            coded.setdefault(code, []).append(column.name)
+        if column.kind == "number":
+            for code in _missing_codes(column.values[order]):
+                coded.setdefault(code, []).append(column.name)
         if any(_gives_away(column.values[order], column.kind, y, are_classes, groups) for y, are_classes in labels):
             leaks.append(column.name)
             continue

@@ -99,9 +99,10 @@ def _parts(value: Any, kept: list[Any]) -> Iterable[Any]:
     if type(value).__module__.partition(".")[0] in sys.stdlib_module_names:  # locks, loggers
         return []
     attributes = {name.removeprefix(OWN_PREFIX): each for name, each in getattr(value, "__dict__", {}).items()}
-    for field in fields(value) if is_dataclass(value) else ():
-        if not field.compare:
-            attributes.pop(field.name, None)
+    if is_dataclass(value):
+        for field in fields(value):
+            if not field.compare:
+                attributes.pop(field.name, None)
     # A user's problem may hold or extend one of fedsim, and must keep its hash. So these classes replace attributes by
     # those of release 0.2.0, and newer ones by None.
     for kind in type(value).__mro__:

@@ -122,7 +122,9 @@ def cell_list(cell: Any) -> list[Any] | None:
     """Return a cell as a list of plain values, also if it is written as JSON or by pandas; None if it is no list."""
     if isinstance(cell, (list, tuple, np.ndarray)):  # parquet has arrays, also within messages
         return list(json.loads(json.dumps(list(cell), default=lambda each: getattr(each, "tolist", each.__str__)())))
-    for parse in (json.loads, _literal) if isinstance(cell, str) and cell.lstrip().startswith("[") else ():
+    if not isinstance(cell, str) or not cell.lstrip().startswith("["):
+        return None
+    for parse in (json.loads, _literal):
         try:
             if isinstance(value := parse(cell.strip()), list):
                 return value
@@ -133,4 +135,8 @@ def cell_list(cell: Any) -> list[Any] | None:
 
 def _literal(text: str) -> Any:
     """Parse a list of Python, or an array as numpy prints it: without commas, so that Python would join its texts."""
-    return ast.literal_eval(_ITEM.sub(lambda found: found[1] + "," * bool(found[2]), text))
+
+    def with_comma(found: re.Match[str]) -> str:
+        return f"{found[1]}," if found[2] else found[1]
+
+    return ast.literal_eval(_ITEM.sub(with_comma, text))

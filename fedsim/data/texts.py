@@ -54,9 +54,10 @@ def text_dataset(
     further = dict(further or {})
     context = {key: str(each) for key, each in further.items() if key in CONTEXT}
     has_chats = task == "chat" or (task == "answers" and are_chats(tables, as_list(text), labels, context))
-    for each in as_list(text) if task in ("", "answers") and not has_chats else ():
-        if train.holds_lists(each):
-            raise train.error(each, "has lists; name chats by data.messages, or words by data.text with data.tags")
+    if task in ("", "answers") and not has_chats:
+        for each in as_list(text):
+            if train.holds_lists(each):
+                raise train.error(each, "has lists; name chats by data.messages, or words by data.text with data.tags")
     coding = read_survival(tables, labels, roles, encoding) if targets == "survival" else {}
     chats = ChatColumns(as_list(text), next(iter(labels), None), **context) if has_chats else None
     parts = [_examples(each, as_list(text), labels, roles, targets, task, each is train, chats) for each in tables]
@@ -104,9 +105,10 @@ def _note_left_out(table: Table, names: list[Any], task: str) -> None:
     used = set(map(table.find, names))
     if others := [each for each in table.frame.columns if each not in used]:
         table.notes.append(f"left out: {listed(others, None)} (only the texts are inputs)")
-    for name in others if task in ("answers", "chat") else ():
-        if (key := plain_name(name).removesuffix(" prompt")) in CONTEXT:
-            table.warn(f"the model does not get the column {shown(name)}; set {table.setting(key, str(name))}")
+    if task in ("answers", "chat"):
+        for name in others:
+            if (key := plain_name(name).removesuffix(" prompt")) in CONTEXT:
+                table.warn(f"the model does not get the column {shown(name)}; set {table.setting(key, str(name))}")
 
 
 def _examples(

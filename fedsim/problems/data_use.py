@@ -66,13 +66,15 @@ def data_use(problem: Any, data: Dataset) -> DataUse:
     lines = [
         f"inputs: {_scaling(encoding, is_fitted, remedy) if is_scaled else 'not scaled'}",
         f"training examples held out: {', '.join(parts) or 'none'}",
-        *["test examples: a fifth of the data, because no test set was given"] * data.test_is_split_off,
     ]
+    if data.test_is_split_off:
+        lines.append("test examples: a fifth of the data, because no test set was given")
     if given_tests is not None:
         untested = np.flatnonzero(given_tests.sizes == 0).tolist()
-        lines.append(
-            "clients are tested on their own test examples" + f"; {listed(untested)} without any" * bool(untested)
-        )
+        line = "clients are tested on their own test examples"
+        if untested:
+            line += f"; {listed(untested)} without any"
+        lines.append(line)
     elif "client_test" in held_out and problem.sites is not None and problem.sites.clients_of_test() is not None:
         lines.append("with problem.client_test=0, clients would be tested on their own test examples")
     entry = {
@@ -116,4 +118,6 @@ def _scaling(encoding: Encoding, is_fitted: bool, remedy: str) -> str:
             listed((f"{each:.3g}" for each in part), 4) for part in np.transpose(encoding.moments or ())
         )
         text += f" ({means}; {deviations})"
-    return text + f"; {remedy}" * is_fitted
+    if is_fitted:
+        text += f"; {remedy}"
+    return text

@@ -136,9 +136,9 @@ def feature_layer(problem: Supervised, layer: str | None, setting: str = "layer"
             return FeatureLayer(layer)
         reason = f"{setting}={layer}: the model has no such layer"
     names = [name for name, _ in module.named_modules() if name]
-    raise ConfigError(
-        f"{reason}; take one of {'..., ' * (len(names) > 12)}{', '.join(names[-12:]) or 'its submodules'}"
-    )
+    if len(names) > 12:
+        names = ["...", *names[-12:]]
+    raise ConfigError(f"{reason}; take one of {', '.join(names) or 'its submodules'}")
 
 
 @contextmanager

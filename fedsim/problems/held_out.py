@@ -55,7 +55,10 @@ def choose_client_tests(problem: Any, may_be_given: bool = True) -> None:
             f"models are tested on their clients' examples, set problem.client_test=0.2{OR_GIVEN_TESTS}"
         )
     if wanted != problem._wants_given_tests:  # otherwise a subclass may have chosen the parts
-        problem.client_parts = ("test",) * wanted + tuple(each for each in problem.client_parts if each != "test")
+        parts = [each for each in problem.client_parts if each != "test"]
+        if wanted:
+            parts.insert(0, "test")
+        problem.client_parts = tuple(parts)
         problem._wants_given_tests = wanted
 
 

@@ -143,8 +143,9 @@ class LabelledProblem(Problem):
         """The attributes that :func:`~fedsim.content_sha256` takes with other values."""
         added = "_sites", "_tested", "_findings", "_absent_clients", "_new_remarks", "_reading", "_data_use"
         changed: dict[str, Any] = dict.fromkeys(added)
-        for name in ("remarks", "_data_remarks", "data_summary") if self._new_remarks else ():
-            changed[name] = tuple(each for each in getattr(self, name) if each not in self._new_remarks)
+        if self._new_remarks:
+            for name in ("remarks", "_data_remarks", "data_summary"):
+                changed[name] = tuple(each for each in getattr(self, name) if each not in self._new_remarks)
         if self._encoding is not None and (later := self._encoding.inputs.keys() & {RANGES, READING, IN_ORDER}):
             inputs = {key: each for key, each in self._encoding.inputs.items() if key not in later}
             changed["_encoding"] = replace(self._encoding, inputs=inputs)
@@ -166,8 +167,9 @@ class LabelledProblem(Problem):
         found = check_data(data, self._sites, "test" in self.client_parts, is_weighted) if is_users else Findings()
         self._findings = found
         lines = [*found.lines, *([found.advice] if found.lines and found.advice else [])]
-        for line in lines if self._prints_findings else ():
-            warn_once(f"{data.name}: {line}")
+        if self._prints_findings:
+            for line in lines:
+                warn_once(f"{data.name}: {line}")
         return lines
 
     def check_data(self, wanted: bool) -> None:

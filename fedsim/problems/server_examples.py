@@ -80,8 +80,10 @@ class ExamplesAtServer(ServerExamples):
         problem = self._problems[architecture]
         flat, chosen = gradients_of(problem).flat, torch.arange(len(self)) if rows is None else torch.as_tensor(rows)
         if x.shape != (flat.layout.size,):
-            remedy = "; pass x[fed.architectures[number]] and architecture=number" * (len(self._problems) > 1)
-            raise ValueError(f"the model must be a vector {[flat.layout.size]}, got {list(x.shape)}{remedy}")
+            line = f"the model must be a vector {[flat.layout.size]}, got {list(x.shape)}"
+            if len(self._problems) > 1:
+                line += "; pass x[fed.architectures[number]] and architecture=number"
+            raise ValueError(line)
         if architecture not in self._models:
             if fault := fault_of_copies(problem, _holding):
                 raise ConfigError(f"problem.server_examples: the server computes with copies, but {fault}; {REMEDY}")

@@ -816,7 +816,9 @@ class Supervised(LabelledProblem):
     def example_losses(self, x: Tensor, client: int, batch: Tensor | None = None) -> Tensor:
         if not self._loss.by_example:
             text = f"problem.loss={self._loss.name}: gives no loss of single examples, but one of a batch"
-            raise ConfigError(text + f"; {INSTEAD_OF_COX}" * (self.loss == "cox"))
+            if self.loss == "cox":
+                text += f"; {INSTEAD_OF_COX}"
+            raise ConfigError(text)
         if not (stored := examples_of(self)).is_lazy:
             return evaluator_of(self).example_losses(x, example_set(*self._batch(client, batch)))
         rows = self.rows(client) if batch is None else self.rows(client)[batch]

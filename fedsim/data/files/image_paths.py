@@ -115,8 +115,9 @@ def labelled_images(root: Path, clients: bool) -> tuple[list[list[Labelled]], Le
             if all(each.folders == ("images",) for each in parts[part]):
                 for image in parts.pop(part):
                     leave_out(UNLABELLED if part == "test" else f"without a class, as there is no {ANNOTATIONS}", image)
-    for image in parts["val"] if parts["test"] else ():
-        leave_out(UNUSED_VALIDATION, image)
+    if parts["test"]:
+        for image in parts["val"]:
+            leave_out(UNUSED_VALIDATION, image)
     return [each for each in (parts["train"], parts["test"] or parts["val"]) if each], left_out
 
 

@@ -48,9 +48,11 @@ def _unpacked_size(path: Path) -> int:
 
 
 def _is_utf8(content: bytes) -> bool:
+    if content.isascii():
+        return True
     decoder = codecs.getincrementaldecoder("utf-8")()
     try:
-        for start in range(0, 0 if content.isascii() else len(content), BLOCK):
+        for start in range(0, len(content), BLOCK):
             decoder.decode(content[start : start + BLOCK], final=start + BLOCK >= len(content))
     except UnicodeDecodeError:
         return False

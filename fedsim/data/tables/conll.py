@@ -84,7 +84,9 @@ def read_conll(
     is_u = width == len(CONLL_U) and all(re.fullmatch(r"\d+([-.]\d+)?", each.cells[0]) for each in body)
     columns = _columns(where, form.columns or header, names, width, is_u)
     frame = pd.DataFrame([each.cells for each in body], [each.number for each in body], columns, object)
-    table = Table(where, frame, [path.name], notes=notes + [f"read as {charset}"] * (charset != "utf-8"))
+    if charset != "utf-8":
+        notes = [*notes, f"read as {charset}"]
+    table = Table(where, frame, [path.name], notes=notes)
     sentences = np.cumsum([each.is_first for each in body])
     if is_u and not (is_word := np.array([each.cells[0].isdecimal() for each in body])).all():
         table.notes.append(f"left out: {counted(int((~is_word).sum()), 'row')} of contractions and empty nodes")
@@ -148,11 +150,14 @@ def _columns(where: str, given: Sequence[str] | None, names: Sequence[str], widt
     if given is not None and not is_new:
         raise ConfigError(f"{where}: has {counted(width, 'column')}, but the names are {listed(given)}; correct them")
     numbers = [str(at + 1) for at in range(width)]
-    for columns in (numbers, list(CONLL_U) if is_u else []):
-        if {plain_name(each) for each in names} <= set(columns):
-            return columns
+    wanted = {plain_name(each) for each in names}
+    if wanted <= set(numbers):
+        return numbers
+    if is_u and wanted <= set(CONLL_U):
+        return list(CONLL_U)
     if is_new:
-        return [names[0] if at == is_u else f"Unnamed: {at}" for at in range(width)]
+        word_column = 1 if is_u else 0
+        return [names[0] if at == word_column else f"Unnamed: {at}" for at in range(width)]
     example = "data.text=form data.tags=upos" if is_u else f"data.text=1 data.tags={width}"
     raise ConfigError(
         f"{where}: is a CoNLL file of {counted(width, 'column')} without the names {listed(names)}; choose them as in "

@@ -75,8 +75,9 @@ class Conversion:
             raise ConfigError(f"{empty[0].where}: has no rows")
         roles, given = self.roles, self.encoding
         labels = label_columns(tables[0], roles.label)
-        for table in () if roles.skip_unlabelled else tables:
-            check_rows(table)  # first, because a row of totals often has no label
+        if not roles.skip_unlabelled:
+            for table in tables:
+                check_rows(table)  # first, because a row of totals often has no label
         coding = read_survival(tables, labels, roles, given) if self.targets == "survival" else {}
         for table in tables:
             keep_labelled_rows(table, labels, roles, self.targets)

@@ -44,9 +44,11 @@ def read_delimited(where: str, path: Path, form: FileFormat, wanted: Collection[
     if columns is None:
         columns = cells_of_rows(where, _rows(where, content, offset, separator, start), head, start, start > 0)
     is_guess = form.charset is None and "utf" not in charset
-    notes = (
-        [] if charset == "utf-8" else [f"read as {charset}" + "; if letters look wrong, set data.charset" * is_guess]
-    )
+    notes = []
+    if is_guess:
+        notes.append(f"read as {charset}; if letters look wrong, set data.charset")
+    elif charset != "utf-8":
+        notes.append(f"read as {charset}")
     return Cells(above[:-1], above[-1] if above else None, columns, notes, separator)
 
 

@@ -125,7 +125,10 @@ def _kind(table: Table, name: Any, roles: ColumnRoles) -> str:
         )
         return "category"
     has_words = len(known) <= FEW and not numeric.all()
-    if 2 * counts[numeric].sum() > counts.sum() + marked * has_words or (numeric.sum() > FEW and (~numeric).sum() <= 3):
+    total = counts.sum()
+    if has_words:
+        total += marked
+    if 2 * counts[numeric].sum() > total or (numeric.sum() > FEW and (~numeric).sum() <= 3):
         return "number"  # Table.numbers() names a cell that is none
     if 2 * sum(map(dates.may_be_date, known)) > len(known):
         table.warn(

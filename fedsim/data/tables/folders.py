@@ -179,4 +179,8 @@ def client_names(files: Sequence[Path]) -> list[str]:
     folders = [str(each.parent.relative_to(base)) for each in files]
     paths = [str(each.relative_to(base)) for each in files]
     has_own_folders = len(files) > 1 and "." not in folders
-    return next(each for each in ([folders] * has_own_folders + [stems, paths]) if len(set(each)) == len(files))
+    if has_own_folders and len(set(folders)) == len(files):
+        return folders
+    if len(set(stems)) == len(files):
+        return stems
+    return paths

@@ -16,11 +16,14 @@ from fedsim.data.tables.table import Table
 
 def check_own_split(tables: Sequence[Table], roles: ColumnRoles) -> None:
     """Reject ``test_share`` and ``folds`` if test rows are given."""
-    for key in ("test_share", "folds") if len(tables) > 1 else ():
+    if len(tables) <= 1:
+        return
+    for key in ("test_share", "folds"):
         if (value := getattr(roles, key)) is not None:
             given = listed(tables[1].files) or "test"
+            setting = f"data.{key}" if tables[0].files else key
             raise ConfigError(
-                f"{'data.' * bool(tables[0].files)}{key}={value}: the test rows are given ({given}), and are never "
+                f"{setting}={value}: the test rows are given ({given}), and are never "
                 "split again; leave out one of the two"
             )
 
@@ -33,7 +36,10 @@ def fold_rows(
     ``groups`` and ``strata`` have a number for each row of the table.
     """
     assert roles.folds is not None
-    setting, noun = f"{'data.' * bool(table.files)}folds={roles.folds}", "row" if groups is None else "group"
+    setting = f"folds={roles.folds}"
+    if table.files:
+        setting = f"data.{setting}"
+    noun = "row" if groups is None else "group"
     units, zeros = rows if groups is None else groups[rows], np.zeros(len(table), dtype=np.int64)
     if (count := len(np.unique(units))) < roles.folds:
         raise ConfigError(f"{setting}: there are only {counted(count, noun)}; take fewer folds")

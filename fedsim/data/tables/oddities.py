@@ -113,8 +113,10 @@ def _rows_with(table: Table, name: Any, pattern: re.Pattern[str]) -> NDArray[np.
 def _sums(table: Table, names: list[Any], row: int) -> int:
     """Return in how many columns a row has the sum of the rows above it in its file."""
     start = 0 if table.file_of_row is None else int(np.searchsorted(table.file_of_row, table.file_of_row[row]))
+    if row - start < 4:
+        return 0
     count = 0
-    for name in names if row - start >= 4 else ():
+    for name in names:
         values = table.frame[name].iloc[start : row + 1].to_numpy(np.float64, na_value=np.nan)
         if np.count_nonzero(values[:-1]) >= 4 and np.isfinite(values[-1]) and not np.isinf(values).any():
             count += bool(values[-1] and np.isclose(np.nansum(values[:-1]), values[-1], rtol=1e-4, atol=0))

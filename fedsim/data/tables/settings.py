@@ -76,8 +76,8 @@ class ColumnRoles:
             raise ConfigError(
                 f"folds={self.folds}: would train on later rows than it tests; leave out data.time or this"
             )
-        for key in ("folds", "hold_out") if self.test_share is not None else ():
-            if getattr(self, key) is not None:
+        for key in ("folds", "hold_out"):
+            if self.test_share is not None and getattr(self, key) is not None:
                 raise ConfigError(f"test_share={self.test_share}: has no effect with data.{key}; leave it out")
 
     @property

@@ -38,9 +38,10 @@ def label_columns(table: Table, label: Any) -> list[Any]:
         return [table.require(each) for each in as_list(label)]
     found = [each for each in LABEL_COLUMNS if each in table.frame.columns] or [*map(table.find, LABEL_COLUMNS)]
     if not (found := [each for each in found if each is not None]):
-        raise ConfigError(
-            f"{table.where}: give the column of the label, {table.choices()}" + " (data.label)" * bool(table.files)
-        )
+        line = f"{table.where}: give the column of the label, {table.choices()}"
+        if table.files:
+            line += " (data.label)"
+        raise ConfigError(line)
     return [table.require(found[0])]
 
 

@@ -171,7 +171,10 @@ def _restore(value: Any, before: dict[Any, Any]) -> None:
         return
     holder = value.__globals__ if isinstance(value, FunctionType) else value
     for key in now.keys() - before.keys():
-        holder.pop(key) if isinstance(holder, dict) else delattr(holder, key)
+        if isinstance(holder, dict):
+            holder.pop(key)
+        else:
+            delattr(holder, key)
     for key, each in before.items():
         if key not in now or now[key] is not each:
             (setattr if isinstance(holder, type) else put)(holder, key, each)

@@ -145,7 +145,10 @@ class FrozenBackbone:
         assert self.in_evaluation is not None
         device = flat.values.device
         self._store.forgets(self.in_evaluation)
-        key = device, content_sha256([*tensors_in(inputs), *[targets] * bool(flat.call.labels)])  # a decoder reads them
+        tensors = list(tensors_in(inputs))
+        if flat.call.labels:  # a decoder reads them
+            tensors.append(targets)
+        key = device, content_sha256(tensors)
         inputs, targets = moved((inputs, targets), device)
         features = self._store(key, partial(_block, self.in_evaluation, flat.module, flat.call, inputs, targets))[0]
         forward = partial(flat.call, flat.module, inputs, targets)
@@ -164,7 +167,9 @@ def _why_not_lazy(examples: Tensor | Examples, rows: Tensor) -> str:
         return "the data have a collate function"
     with seeded(0), examples.naming_errors():
         examples.joined(examples.items(examples.rows[rows.numpy()]))
-        return "the data have random transformations (augmentation)" * has_drawn(0, torch.device("cpu"))
+        if has_drawn(0, torch.device("cpu")):
+            return "the data have random transformations (augmentation)"
+        return ""
 
 
 class TrainingFeatures:

@@ -173,7 +173,9 @@ class TokenizeAnswers(TokenizeTask):
                 f"the chat template leaves out the {shown(each)}; write this into the content of a message, or take a "
                 "model whose template shows it"
                 for each in dict.fromkeys(unseen_parts(self.tokenizer, chat, tools))
-            ] + ["the messages after the last answer are not trained on"] * (not is_answer(chat[-1]))
+            ]
+            if not is_answer(chat[-1]):
+                self._unseen[form].append("the messages after the last answer are not trained on")
         return self._unseen[form]
 
 

@@ -61,7 +61,9 @@ def reject_named_code(name: str, revision: str | None) -> None:
 
 def _code_of_model(config: Any) -> Iterator[str]:
     """Yield the settings, at any depth, that name a kernel on the hub, or that allow the code of another model."""
-    for key, value in config.items() if isinstance(config, Mapping) else ():
+    if not isinstance(config, Mapping):
+        return
+    for key, value in config.items():
         if (key == "trust_remote_code" and value) or ("_implementation" in key and _is_on_the_hub(str(value))):
             yield key
         yield from _code_of_model(value)

@@ -81,9 +81,12 @@ def check_targets_unseen(module: nn.Module, call: ModuleCall, inputs: Any, label
         return
     if offset is None:
         if call.shift and is_pretrained and (labels != IGNORED).any():
+            remedy = "take AutoModelForTokenClassification"
+            if goes_on:
+                remedy = f"start the run again, and {remedy}"
             warn_once(
                 f"model: {name} compares each output with the label of the next position, but the labels are not the "
-                f"tokens; for tags, {'start the run again, and ' * goes_on}take AutoModelForTokenClassification"
+                f"tokens; for tags, {remedy}"
             )
         return
     if offset + call.shift == 0:

@@ -210,7 +210,9 @@ def add_hooks(module: nn.Module, hooks: list[list[Any]]) -> None:
     """Register the hooks that :func:`parameter_hooks` has returned on the parameters of a module."""
     parameter: Any
     for parameter, hooks_of_parameter in zip(module.parameters(), hooks, strict=True):
-        for hook in hooks_of_parameter if parameter.requires_grad else ():
+        if not parameter.requires_grad:
+            continue
+        for hook in hooks_of_parameter:
             if not isinstance(hook, _LateHook):
                 parameter.register_hook(hook)
             elif parameter.is_leaf:

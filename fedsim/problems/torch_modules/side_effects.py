@@ -162,8 +162,9 @@ class _Check:
         size = None
         while size != (size := (len(self.functions), len(self.holders))):
             names = set().union(*(each.attributes for each in self.functions.values()))
-            for holder, is_copied in list(self.holders.values()) if names else ():
-                self.attributes(holder, names, is_copied)
+            if names:
+                for holder, is_copied in list(self.holders.values()):
+                    self.attributes(holder, names, is_copied)
         self.changes()
 
     # ---- layers ----------------------------------------------------------------------------------
