@@ -200,7 +200,9 @@ class Inversion:
         module = self.problem.module_at(update.start)
         trained = {name: each for name, each in module.named_parameters() if each.requires_grad}
         sharing = self.problem.sharing
-        private = [trained.pop(name) for name in (() if sharing is None else sharing.private_names)]
+        private = []
+        if sharing is not None:
+            private = [trained.pop(name) for name in sharing.private_names]
         shared = list(trained.values())
         target = update.gradient
         generator = torch.Generator().manual_seed(0)

@@ -184,4 +184,5 @@ def _named(clients: Iterable[object]) -> str:
     """Return a text such as ``clients 0, 2``."""
     names = [str(each) for each in clients]
     more = f" and {len(names) - 8} more" if len(names) > 8 else ""
-    return f"client{'s' * (len(names) > 1)} {', '.join(names[:8])}{more}"
+    noun = "clients" if len(names) > 1 else "client"
+    return f"{noun} {', '.join(names[:8])}{more}"

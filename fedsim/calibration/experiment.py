@@ -95,7 +95,8 @@ def _workload(run: Run, calibration: Calibration) -> tuple[dict[str, Any], list[
             if is_default or f"{group}.{key}" in skipped:
                 continue
             if group == "local" and key not in _LOCAL_KEYS:
-                of_method += [f"local.{key}"] * (key != "_target_" and "local" not in of_method)
+                if key != "_target_" and "local" not in of_method:
+                    of_method.append(f"local.{key}")
             # An experiment file nests a key with dots, so `loss._target_` would name code that foreign_code misses.
             elif key == "_target_" or "." in str(key) or foreign_code({group: {key: value}}):
                 left_out.append(f"{group}.{key}")
@@ -103,7 +104,10 @@ def _workload(run: Run, calibration: Calibration) -> tuple[dict[str, Any], list[
                 settings[f"{group}.{key}"] = value
     if left_out:
         notes.append(f"{', '.join(left_out)}: names code, and is not in the experiment; add it to the command")
-    if dropped := of_method + ["initial"] * bool(run.setting("initial")):
+    dropped = list(of_method)
+    if run.setting("initial"):
+        dropped.append("initial")
+    if dropped:
         notes.append(f"{', '.join(dropped)}: was set in the run, and is not in the experiment; add it to the command")
     # The table `clients` has no classes if the nodes have their own data, whose epochs the experiment must imitate.
     # An unfinished run has no such table yet.

@@ -73,8 +73,9 @@ def _insert(values: dict[str, Any], key: Any, value: Any, path: Path, prefix: st
     Only the dots of a file's outermost keys separate levels. Inner keys may be names with dots, such as class names.
     """
     first, dot, rest = key.partition(".") if isinstance(key, str) and not prefix else (key, "", "")
-    for name in reversed(rest.split(".") if dot else ()):
-        value = {name: value}
+    if dot:
+        for name in reversed(rest.split(".")):
+            value = {name: value}
     if first not in values:
         values[first] = value
     elif isinstance(value, dict) and isinstance(values[first], dict):

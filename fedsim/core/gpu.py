@@ -38,7 +38,8 @@ def available_device(key: str, value: Any) -> str:
     if name != "cpu" and not torch.cuda.is_available():
         raise ConfigError(f"{key}={name}: torch finds no GPU here; use {key}=cpu")
     if (number := torch.device(name).index) and number >= (count := torch.cuda.device_count()):
-        raise ConfigError(f"{key}={name}: torch finds only {count} GPU{'s' * (count != 1)} here, numbered from 0")
+        noun = "GPU" if count == 1 else "GPUs"
+        raise ConfigError(f"{key}={name}: torch finds only {count} {noun} here, numbered from 0")
     return name
 
 

@@ -96,8 +96,10 @@ def argument_defaults(target: Any) -> dict[str, Any]:
     """Return the arguments of a class or function with their defaults; ``Parameter.empty`` for required ones."""
     is_ours = is_fedsim(str(target.__module__))  # a notebook may reload a user's class in place
     found = dict((_arguments if is_ours else _arguments.__wrapped__)(target))
+    if not dataclasses.is_dataclass(target):
+        return found
     # A rule that a strategy has wrapped has the fields of both classes, but the constructor of one.
-    for each in dataclasses.fields(target) if dataclasses.is_dataclass(target) else ():
+    for each in dataclasses.fields(target):
         if each.default_factory is not dataclasses.MISSING and each.name in found:
             found[each.name] = each.default_factory()
         elif each.default is not dataclasses.MISSING and each.init:
@@ -112,9 +114,11 @@ def _arguments(target: Any) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for function in constructors or [target]:
         try:
-            arguments = list(inspect.signature(function).parameters.values())[bool(constructors) :]  # without `self`
+            arguments = list(inspect.signature(function).parameters.values())
         except (TypeError, ValueError):  # it is written in C
             break
+        if constructors:
+            arguments = arguments[1:]  # without `self`
         named = [each for each in arguments if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)]
         found = {each.name: each.default for each in named} | found
         if not any(each.kind is each.VAR_KEYWORD for each in arguments):

@@ -196,8 +196,10 @@ def _read(where: str, path: Path, kind: str | None) -> tuple[Any, list[tuple[int
 def _edge_rows(where: str, lines: list[tuple[int, list[str]]]) -> list[tuple[int, str, str]]:
     """Return the number and the two peers of each line with an edge. The first line may be a header."""
     skipped, columns = _find_columns([cells for _, cells in lines]) if lines else (0, (0, 1))
+    if columns != (0, 1):  # a header has named them
+        lines = lines[1:]
     rows = []
-    for number, cells in lines[columns != (0, 1) :]:
+    for number, cells in lines:
         one, other = (_whole(cells[at]) if at < len(cells) else "" for at in columns)
         if not (one and other):
             raise ConfigError(f"{where}: row {number} must have two peers in {_named(columns)}, such as 0,1")

@@ -52,10 +52,11 @@ def missing_name(module: ModuleType, name: str) -> Any:
         return import_module(f"{old}.{name}")
     if (home := todays_home(old, name)) != old:
         return getattr(import_module(home), name)
-    for successor in () if name.startswith("_") else successors:
-        values = vars(import_module(todays_home(successor, name)))
-        if name in values:
-            return values[name]
+    if not name.startswith("_"):
+        for successor in successors:
+            values = vars(import_module(todays_home(successor, name)))
+            if name in values:
+                return values[name]
     raise AttributeError(f"module '{old}' has no attribute '{name}'")
 
 

@@ -115,9 +115,10 @@ class RuleChanges:
         self._changes[job] = _differences(first, now)
         numbers = tuple(sorted(self._changes[job].items()))
         has_users_code = needs_seeding(*rule.training_functions())
-        for name, value in () if has_users_code or needs_seeding(*type(rule).__mro__) else numbers:
-            if not hasattr(self._first[job], name):
-                sim.announce(f"local.{name}={value}: has no effect, the rule has no such setting", f"local.{name}")
+        if not has_users_code and not needs_seeding(*type(rule).__mro__):
+            for name, value in numbers:
+                if not hasattr(self._first[job], name):
+                    sim.announce(f"local.{name}={value}: has no effect, the rule has no such setting", f"local.{name}")
         if unplanned(numbers):
             self.has_changed = True
             try:

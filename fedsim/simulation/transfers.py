@@ -108,7 +108,10 @@ class ServerLink:
     def forget_owners(self) -> None:
         """Let no flow refer to its task or message any more, when the run is over."""
         for link in (self.down, self.up):
-            for each in () if link is None else link.branches if isinstance(link, LinkTree) else (link,):
+            if link is None:
+                continue
+            branches = link.branches if isinstance(link, LinkTree) else [link]
+            for each in branches:
                 for flow in each.flows():
                     flow.owner = None
 

@@ -62,9 +62,15 @@ def with_marks(study: Study, first: StudyRecord) -> tuple[Study, list[str]]:
         changed = [key for key in {**new, **old} if old.get(key) != new.get(key)] if old else []
         if not old and claim.by in CLAIM_COSTS and edited.keys() & (claim.scenarios or edited):
             changed.append("target")
-        changed += [EDITED] * (old is None or has_lost_claims)
+        if old is None or has_lost_claims:
+            changed.append(EDITED)
         claims.append(replace(claim, changed=list(dict.fromkeys([*claim.changed, *changed]))))
-    changes = [f"{f'in {label} ' * bool(label)}from {first.targets[label]} to {text}" for label, text in edited.items()]
+    changes = []
+    for label, text in edited.items():
+        change = f"from {first.targets[label]} to {text}"
+        if label:
+            change = f"in {label} {change}"
+        changes.append(change)
     line = f"the target was changed after results existed ({'; '.join(changes)}); confirm the result with new seeds"
     return replace(study, claims=claims), [line] if edited else []
 
@@ -73,7 +79,9 @@ def _targets(cases: Sequence[Case]) -> dict[str, str]:
     """Return the target that decides the verdict of each scenario."""
     texts = dict.fromkeys((each.scenario for each in cases), "none")
     for each in (each for each in cases if each.targets):
-        texts[each.scenario] = f"{each.targets[0]:g}" + f" ({each.in_a_row} in a row)" * (each.in_a_row != 1)
+        texts[each.scenario] = f"{each.targets[0]:g}"
+        if each.in_a_row != 1:
+            texts[each.scenario] += f" ({each.in_a_row} in a row)"
     return texts
 
 

@@ -253,8 +253,9 @@ def _vary(value: Any, changes: dict[str, Any]) -> dict[str, list[Any]]:
         if key in changes:
             values = list(new) if isinstance(new := changes.pop(key), tuple) else [new]
         _check_distinct(f"vary: {key}", [float(each) if type(each) is int else each for each in values])
-        for each in values if key in LIMITS else ():
-            _budget({key: each})
+        if key in LIMITS:
+            for each in values:
+                _budget({key: each})
         vary[key] = values
     return vary
 
@@ -315,7 +316,9 @@ def _figure(value: Any, varied: Collection[str], keeps_vary: bool) -> dict[str, 
     check_options({key: each for key, each in figure.items() if key not in ("x", "labels")})
     if "labels" in figure:
         labels = _mapping("figure.labels", figure["labels"])
-        for key in labels.keys() - set(varied) if keeps_vary else ():
+        unknown = labels.keys() - set(varied)
+        if keeps_vary and unknown:
+            key = unknown.pop()
             raise ConfigError(f"figure.labels: {key} is not the setting of vary; correct it, or leave it out")
         figure["labels"] = {key: check_setting_label(key, text) for key, text in labels.items() if key in varied}
     if "x" in figure:

@@ -64,9 +64,10 @@ class Launch:
         runner, checks = MemberRunner(self._allow_changes, verbose=self._verbose), MemberChecks()
         runner.final_runs = self.final_runs if folder.name == TUNING else 0
         doubts: list[str] = []
-        for each in runs if plugin_choice(config, "launcher") != "fedsim" else ():  # fedsim's launcher does the same
-            assembly = Assembly({**each.config, "out": None}, each.choices)
-            checks.action_for(assembly, paths[each.name], runner, doubts.append, whole=False)
+        if plugin_choice(config, "launcher") != "fedsim":  # fedsim's launcher does the same
+            for each in runs:
+                assembly = Assembly({**each.config, "out": None}, each.choices)
+                checks.action_for(assembly, paths[each.name], runner, doubts.append, whole=False)
         print_alike_once(doubts)
         checks.forget_data()
         members = [

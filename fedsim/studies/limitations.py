@@ -16,8 +16,12 @@ FORM = "{text: All clients are equally fast, when: {compute: constant}}"
 
 def read_limitations(value: Any) -> list[Limitation]:
     """Return the entries under the key ``limitations``; raise a :class:`ConfigError` that names a wrong one."""
+    if value is None:
+        return []
+    if not isinstance(value, list | tuple):
+        value = [value]
     found = []
-    for each in value if isinstance(value, list | tuple) else [] if value is None else [value]:
+    for each in value:
         entry = each if isinstance(each, Mapping) else {"text": each}
         text, when = entry.get("text"), entry.get("when", {})
         has_text = isinstance(text, str) and text.strip()

@@ -186,7 +186,8 @@ class Stages:
         kept = self._handle_outdated(distinct, stage)
         if distinct:
             keys = [key for each in self.plan.methods for key in (*each.settings, *each.grid)]
-            keys += ["data.fold"] * any(folds[0] is not None for folds in self.plan.folds.values())
+            if any(folds[0] is not None for folds in self.plan.folds.values()):
+                keys.append("data.fold")
             keys += [*(key for each in self.study.scenarios.values() for key in each.settings), *self.study.vary]
             self.launch(distinct, self.folder / stage, list(dict.fromkeys(key.lstrip("+") for key in keys)))
         complete = complete_runs(runs, self.folder / stage)

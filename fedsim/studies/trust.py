@@ -31,10 +31,12 @@ def check_names(study: Study, given: Mapping[str, Any]) -> None:
         ConfigError: naming the setting.
     """
     _check((key, value) for key, value in study.settings.items() if key not in given)
-    for label, scenario in study.scenarios.items() if "scenarios" not in given else ():
-        _check(scenario.settings.items(), f"scenario {label}: ")
-    for key, values in study.vary.items() if "vary" not in given else ():
-        _check(((key, each) for each in values if key not in given), "vary: ")
+    if "scenarios" not in given:
+        for label, scenario in study.scenarios.items():
+            _check(scenario.settings.items(), f"scenario {label}: ")
+    if "vary" not in given:
+        for key, values in study.vary.items():
+            _check(((key, each) for each in values if key not in given), "vary: ")
     for methods in study.chosen.values():
         _check((pair for values in methods.values() for pair in values.items()), "chosen: ")
     for method in study.methods:

@@ -51,9 +51,10 @@ def restoring(sim: Simulation, state: dict[str, Any]) -> Iterator[None]:
     if state["links"]["peer_links"] is None:  # as in all later checkpoints of such a run
         sim.links.__class__ = _UnsharedLinks
     yield
-    for task in tasks["open"] if lacks_waiting else ():  # no task began from the state of a waiting update
-        if task.status == Status.ARRIVED:
-            sim.tasks.client_states.add_waiting(task.client, task.id, task.result.state)
+    if lacks_waiting:  # no task began from the state of a waiting update
+        for task in tasks["open"]:
+            if task.status == Status.ARRIVED:
+                sim.tasks.client_states.add_waiting(task.client, task.id, task.result.state)
 
 
 def _rename_attributes(strategy: Strategy, saved: dict[str, Any]) -> None:

@@ -200,11 +200,13 @@ def _remove_computed(runs: Sequence[Run], values: Sequence[dict[str, Any]]) -> l
     given: dict[tuple[str, Any], set[str]] = defaultdict(set)
     for run, own in zip(runs, values, strict=True):
         recorded = run.manifest.get("computed")
-        for key, names in recorded.items() if isinstance(recorded, Mapping) else ():
-            if (part := command_line_key(str(key))) in PARTS and isinstance(names, list):
-                known[part, str(own.get(f"{part}._target_"))].update(map(str, names))
-        for part, name in _settings_of_parts(() if is_from_python(run.config) else own):
-            given[part, str(own.get(f"{part}._target_"))].add(name)
+        if isinstance(recorded, Mapping):
+            for key, names in recorded.items():
+                if (part := command_line_key(str(key))) in PARTS and isinstance(names, list):
+                    known[part, str(own.get(f"{part}._target_"))].update(map(str, names))
+        if not is_from_python(run.config):
+            for part, name in _settings_of_parts(own):
+                given[part, str(own.get(f"{part}._target_"))].add(name)
 
     def is_computed(key: str, run: Run, own: Mapping[str, Any]) -> bool:
         part, name, *_ = *key.split("."), ""

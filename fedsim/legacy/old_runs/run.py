@@ -77,4 +77,9 @@ def _absent_from_graphs(sim: Simulation) -> list[str]:
             has_weights |= not set(graph.data.tolist()) <= {0, 1}
     except Exception:  # the user's code may raise anything
         return []
-    return ["self-loops"] * (not has_loops) + ["edge weights"] * (not has_weights)
+    lacking = []
+    if not has_loops:
+        lacking.append("self-loops")
+    if not has_weights:
+        lacking.append("edge weights")
+    return lacking
