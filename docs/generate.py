@@ -16,7 +16,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import choices
 from fedsim.configuration.compose import compose_run
 from fedsim.core.errors import ConfigError
-from fedsim.flower.deployable import check_deployable
+from fedsim.flower.checks.deployable import check_deployable
 from fedsim.pool import InlinePool
 
 FOLDER = Path(__file__).parent

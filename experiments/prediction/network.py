@@ -19,8 +19,8 @@ from typing import NamedTuple
 
 from experiments.prediction.sleeping import VARIABLE
 from fedsim import SimulationError
-from fedsim.flower.commands import write_deployment
-from fedsim.flower.local import LocalDeployment
+from fedsim.flower.launch.commands import write_deployment
+from fedsim.flower.launch.local import LocalDeployment
 from fedsim.flower.messages import DeploymentConfig
 
 SERVER = "10.44.0.1"

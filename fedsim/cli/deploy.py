@@ -29,14 +29,14 @@ from fedsim.core.checks import check_int, check_path
 from fedsim.core.errors import ConfigError, Interrupted, one_line, warn_once
 from fedsim.core.process import interruptible
 from fedsim.core.shell import quoted
-from fedsim.flower.app_files import LISTED, PROJECT, app_files, listing, read_project, write_app
-from fedsim.flower.certificates import check_host
-from fedsim.flower.commands import SERVER_COMMANDS, instructions, write_deployment, write_run_config
-from fedsim.flower.deployable import check_deployable, check_settings, is_pool_of_nodes
-from fedsim.flower.federation_folder import further_instructions, next_run_folder, read_federation
+from fedsim.flower.checks.deployable import check_deployable, check_settings, is_pool_of_nodes
 from fedsim.flower.guard import STATE_VARIABLE
 from fedsim.flower.internals import require_supported
-from fedsim.flower.local import HOST, LocalDeployment, free_ports
+from fedsim.flower.launch.app_files import LISTED, PROJECT, app_files, listing, read_project, write_app
+from fedsim.flower.launch.certificates import check_host
+from fedsim.flower.launch.commands import SERVER_COMMANDS, instructions, write_deployment, write_run_config
+from fedsim.flower.launch.federation_folder import further_instructions, next_run_folder, read_federation
+from fedsim.flower.launch.local import HOST, LocalDeployment, free_ports
 from fedsim.flower.messages import LOADER_KEY, DeploymentConfig, DeploymentSettings, largest_reply
 from fedsim.runs import Run, load
 from fedsim.runs.preparation.prepare import starting_model

@@ -14,7 +14,7 @@ from fedsim.configuration.stored import completed, reject_foreign_code
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError, FedsimError, warn_once
-from fedsim.flower.app_files import named_files
+from fedsim.flower.launch.app_files import named_files
 from fedsim.runs import Run, load, preset_values
 from fedsim.runs.grouping.group_list import listed_groups
 from fedsim.runs.parts import sections

@@ -18,12 +18,12 @@ from typing_extensions import override
 from fedsim.cli.deploy import deployment_settings, run_locally
 from fedsim.core.errors import ConfigError, Interrupted, warn_once
 from fedsim.core.process import interruptible
-from fedsim.flower.app_files import LISTED, app_files, listing, write_app
-from fedsim.flower.commands import read_server_commands, write_run_config
-from fedsim.flower.deployable import check_min_sites, is_pool_of_nodes
-from fedsim.flower.local import GRACE_SECONDS, LocalDeployment, is_listening
+from fedsim.flower.checks.deployable import check_min_sites, is_pool_of_nodes
+from fedsim.flower.launch.app_files import LISTED, app_files, listing, write_app
+from fedsim.flower.launch.commands import read_server_commands, write_run_config
+from fedsim.flower.launch.local import GRACE_SECONDS, LocalDeployment, is_listening
 from fedsim.flower.messages import DeploymentConfig
-from fedsim.flower.restarts import read_start, record_launch
+from fedsim.flower.server.restarts import read_start, record_launch
 from fedsim.runs import load
 from fedsim.runs.storage.directory import in_use
 

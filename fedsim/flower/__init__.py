@@ -8,23 +8,17 @@ A *deployment* is a run on real machines. It consists of processes that exchange
     strategy                         one for each    trains one task
                                      client
 
-Superlink and supernode are programs of Flower. Server app and client app are code of fedsim, in these modules:
+Superlink and supernode are programs of Flower. Server app and client app are code of fedsim. The entry points keep
+their paths, because the apps and nodes of earlier releases name them:
 
-- ``server_app`` starts a run that ``deployable`` accepts; ``deployment`` is its event loop, with ``remote_tasks`` and
-  ``measured_devices``; ``restarts`` saves what a resume needs;
-- ``attendance`` waits for the required sites, ``site_checks`` checks their data, and ``site_summary`` records both;
-- ``node_pool`` sends the strategy's tasks to the nodes and checks the replies; ``backlog`` has the given-up tasks;
-- ``pulls`` collects the replies without waiting for uploads;
-- ``client_app`` trains the tasks of one client, with ``learner``, ``node_data`` and ``client_store``;
-- ``messages`` defines what the two apps send each other;
-- ``commands`` writes the files of a deployment, and returns the commands that start it. ``fedsim deploy`` prints these
-  commands, and ``local`` runs them on this machine;
-- ``app_files`` chooses what travels to the nodes; ``federation_folder`` adds further runs; ``mods`` adds Flower's mods;
-- ``ignored_files`` applies the rules of Git; ``newer_settings`` and ``node_versions`` are for nodes of older releases;
-- ``watched_grid`` notices ``flwr stop`` and restarted nodes;
-- ``guard`` and ``certificates`` restrict who can connect; ``reply_filter`` and ``lost_answers`` handle their requests;
-- ``transfer_times`` measures downloads and uploads at the superlink; ``task_process`` starts a node's tasks quickly;
-- ``node_clock`` gives a node the superlink's time;
+- ``server_app`` starts a run, with the code in ``server/``;
+- ``client_app`` trains the tasks of one client, with the code in ``node/``; ``mods`` adds Flower's mods;
+- ``guard`` starts a superlink or a supernode, and ``task_process`` a node's task, with the code in ``programs/``.
+
+``launch/`` writes the files of a deployment and starts local processes. The rest is shared:
+
+- ``messages`` defines what the two apps send each other; ``checks/`` tests that a run and its nodes match;
+- ``newer_settings`` and ``node_versions`` are for nodes of older releases;
 - ``internals`` has all names of Flower that are not public.
 """
 

@@ -14,7 +14,7 @@ configuration, and uses the same trainer and the same random numbers.
 
 Some local rules keep *state* at the client between its tasks, such as control variates. As in a simulation, the new
 state of a task replaces the old one only if the server uses the task's update. The node learns this from a later
-``train`` message. Until then, :mod:`fedsim.flower.client_store` keeps the new state as *pending*, and the client's
+``train`` message. Until then, :mod:`fedsim.flower.node.client_store` keeps the new state as *pending*, and the client's
 next tasks start from it.
 """
 
@@ -41,10 +41,10 @@ from fedsim.core.errors import FedsimError, user_traceback, with_place
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import all_finite
 from fedsim.devices.step_terms import STEP_TIMES
-from fedsim.flower.app_files import use_named_code
-from fedsim.flower.client_store import ClientStore, store_for
+from fedsim.flower.checks.node_code import code_hashes
+from fedsim.flower.checks.site_checks import FINDINGS, findings_record, may_share
 from fedsim.flower.internals import ErrorCode
-from fedsim.flower.learner import Learner, has_local_data, learner_for, seconds_per_gradient
+from fedsim.flower.launch.app_files import use_named_code
 from fedsim.flower.messages import (
     CODE,
     HELD_OUT,
@@ -64,10 +64,10 @@ from fedsim.flower.messages import (
     pack_tensors,
     unpack_tensors,
 )
-from fedsim.flower.node_code import code_hashes
-from fedsim.flower.node_evaluation import evaluate_model, held_out_counts
-from fedsim.flower.site_checks import FINDINGS, findings_record, may_share
-from fedsim.flower.step_times import time_terms
+from fedsim.flower.node.client_store import ClientStore, store_for
+from fedsim.flower.node.learner import Learner, has_local_data, learner_for, seconds_per_gradient
+from fedsim.flower.node.node_evaluation import evaluate_model, held_out_counts
+from fedsim.flower.node.step_times import time_terms
 from fedsim.simulation.starting import untrained_payload
 from fedsim.simulation.waiting import is_mirrored
 from fedsim.training import TaskInput

@@ -28,11 +28,17 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.checks import check_optional_int
-from fedsim.flower import internals, node_clock, task_process
-from fedsim.flower.lost_answers import RepeatedAnswers, retrying_lost_connections, waiting_for_uploads, waiting_to_join
-from fedsim.flower.proxies import without_proxy
-from fedsim.flower.reply_filter import ReplyFilter, with_headers
-from fedsim.flower.transfer_times import TransferClock
+from fedsim.flower import internals, task_process
+from fedsim.flower.programs import node_clock
+from fedsim.flower.programs.lost_answers import (
+    RepeatedAnswers,
+    retrying_lost_connections,
+    waiting_for_uploads,
+    waiting_to_join,
+)
+from fedsim.flower.programs.proxies import without_proxy
+from fedsim.flower.programs.reply_filter import ReplyFilter, with_headers
+from fedsim.flower.programs.transfer_times import TransferClock
 
 logger = logging.getLogger("flwr")
 

@@ -5,7 +5,7 @@ A record holds either named tensors, or plain values that are the fields of a da
 
 message     records from the server                           records in the node's reply
 describe    ``offer``: :class:`ClientOffer`                   ``description``: :class:`NodeDescription`
-                                                              ``step_times``: :mod:`fedsim.flower.step_times`
+                                                              ``step_times``: :mod:`fedsim.flower.node.step_times`
 train       ``task``: :class:`TaskRequest`                    ``report``: :class:`TaskReport`
             ``start``: the model                              ``payload``: the update
             ``extra_tensors``: further tensors of the

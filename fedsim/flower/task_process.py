@@ -2,7 +2,7 @@
 
 ``fedsim supernode`` lets Flower start this module instead of its program ``flwr-clientapp``. It runs the same function,
 but does not import the supernode's web server and database, and collects no garbage during imports and at the exit.
-On Linux, :mod:`fedsim.flower.forked_tasks` also saves the imports.
+On Linux, :mod:`fedsim.flower.programs.forked_tasks` also saves the imports.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.files import write_draft
-from fedsim.flower import forked_tasks, internals, node_clock
+from fedsim.flower import internals
+from fedsim.flower.programs import forked_tasks, node_clock
 
 _PYTHON_VARIABLE = "FEDSIM_NODE_PYTHON"
 

@@ -476,7 +476,43 @@ _SEVENTH = (
     ("local_rules.curriculum", "local_rules.pacing", "PACING_CURVES Pacing"),
 )
 
-_EIGHTH: tuple[tuple[str, ...], ...] = ()
+_EIGHTH = (
+    ("flower.attendance", "flower.server.attendance"),
+    ("flower.backlog", "flower.server.backlog"),
+    ("flower.deployment", "flower.server.deployment"),
+    ("flower.failures", "flower.server.failures"),
+    ("flower.measured_devices", "flower.server.measured_devices"),
+    ("flower.node_pool", "flower.server.node_pool"),
+    ("flower.pulls", "flower.server.pulls"),
+    ("flower.remote_tasks", "flower.server.remote_tasks"),
+    ("flower.restarts", "flower.server.restarts"),
+    ("flower.sample_changes", "flower.server.sample_changes"),
+    ("flower.site_best", "flower.server.site_best"),
+    ("flower.site_evaluation", "flower.server.site_evaluation"),
+    ("flower.site_summary", "flower.server.site_summary"),
+    ("flower.watched_grid", "flower.server.watched_grid"),
+    ("flower.client_store", "flower.node.client_store"),
+    ("flower.learner", "flower.node.learner"),
+    ("flower.node_data", "flower.node.node_data"),
+    ("flower.node_evaluation", "flower.node.node_evaluation"),
+    ("flower.step_times", "flower.node.step_times"),
+    ("flower.deployable", "flower.checks.deployable"),
+    ("flower.node_code", "flower.checks.node_code"),
+    ("flower.node_noise", "flower.checks.node_noise"),
+    ("flower.site_checks", "flower.checks.site_checks"),
+    ("flower.forked_tasks", "flower.programs.forked_tasks"),
+    ("flower.lost_answers", "flower.programs.lost_answers"),
+    ("flower.node_clock", "flower.programs.node_clock"),
+    ("flower.proxies", "flower.programs.proxies"),
+    ("flower.reply_filter", "flower.programs.reply_filter"),
+    ("flower.transfer_times", "flower.programs.transfer_times"),
+    ("flower.app_files", "flower.launch.app_files"),
+    ("flower.certificates", "flower.launch.certificates"),
+    ("flower.commands", "flower.launch.commands"),
+    ("flower.federation_folder", "flower.launch.federation_folder"),
+    ("flower.ignored_files", "flower.launch.ignored_files"),
+    ("flower.local", "flower.launch.local"),
+)
 
 
 class Row(NamedTuple):

@@ -17,7 +17,7 @@ from fedsim.cli.calibrate import HEADER
 from fedsim.cli.main import main
 from fedsim.devices.step_terms import TERMS
 from fedsim.devices.traces import TraceCompute
-from fedsim.flower import step_times
+from fedsim.flower.node import step_times
 from fedsim.local_rules import SAM, Ditto
 from fedsim.local_rules.terms import terms_of
 from fedsim.optimizers import AdamW, Nesterov

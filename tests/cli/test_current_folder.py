@@ -91,7 +91,7 @@ def test_ray_workers_import_from_there_what_no_library_has(tmp_path: Path) -> No
 @pytest.mark.slow
 def test_the_programs_of_a_deployment_import_nothing_from_there(tmp_path: Path) -> None:
     pytest.importorskip("flwr")
-    from fedsim.flower.local import PROGRAMS
+    from fedsim.flower.launch.local import PROGRAMS
 
     for name in ("orjson", "ujson", "brotli", "zstandard"):  # modules that Flower's libraries use if they are there
         (tmp_path / f"{name}.py").write_text(SPY)

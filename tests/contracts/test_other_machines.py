@@ -21,7 +21,7 @@ from fedsim.configuration.compose import compose_run
 from fedsim.core.errors import ConfigError, Interrupted
 from fedsim.core.gpu import gpu_identity
 from fedsim.data.partitions import Iid
-from fedsim.flower.deployable import is_pool_of_nodes
+from fedsim.flower.checks.deployable import is_pool_of_nodes
 from fedsim.pool import InlinePool
 from fedsim.pool.ray import RayPool
 from fedsim.pool.ray_actors import Actors, WorkerHandle

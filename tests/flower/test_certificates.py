@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key, l
 from cryptography.x509.verification import PolicyBuilder, Store, VerificationError
 
 from fedsim.core.errors import ConfigError
-from fedsim.flower.certificates import ServerFiles, issue_node_key, issue_server
+from fedsim.flower.launch.certificates import ServerFiles, issue_node_key, issue_server
 
 HOSTS = ["server.example.org", "10.1.2.3", "fd00::7"]
 

@@ -21,8 +21,8 @@ from fedsim.communication.privacy import epsilon
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.flower import client_app
-from fedsim.flower.learner import OneHolder
 from fedsim.flower.messages import SAMPLES, TRAIN
+from fedsim.flower.node.learner import OneHolder
 from fedsim.problems.convex.pca import PrincipalComponents
 from fedsim.strategies.fedavg import FedAvg
 

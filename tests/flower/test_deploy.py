@@ -19,9 +19,9 @@ from support import ROOT
 from fedsim.cli import main as command_line
 from fedsim.cli.main import main
 from fedsim.configuration.compose import compose_run
-from fedsim.flower import commands as flower_commands
-from fedsim.flower.certificates import NodeKey, issue_node_key
-from fedsim.flower.commands import APP_PROJECT, write_deployment
+from fedsim.flower.launch import commands as flower_commands
+from fedsim.flower.launch.certificates import NodeKey, issue_node_key
+from fedsim.flower.launch.commands import APP_PROJECT, write_deployment
 from fedsim.flower.messages import DeploymentConfig
 
 QUICK = ["data=digits", "model=logistic", "rounds=2"]

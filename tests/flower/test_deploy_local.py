@@ -18,7 +18,7 @@ from support.grids import grid_of, killed
 
 from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError
-from fedsim.flower import local
+from fedsim.flower.launch import local
 from fedsim.flower.messages import DeploymentConfig
 
 QUICK = ["data=digits", "model=logistic", "rounds=2"]

@@ -20,10 +20,10 @@ from support.relay import Relay
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.flower.commands import Command
-from fedsim.flower.local import LocalDeployment, free_ports
+from fedsim.flower.launch.commands import Command
+from fedsim.flower.launch.local import LocalDeployment, free_ports
 from fedsim.flower.messages import DeploymentConfig
-from fedsim.flower.restarts import read_start
+from fedsim.flower.server.restarts import read_start
 from fedsim.runs.storage.directory import in_use
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("deploy")]

@@ -20,9 +20,9 @@ from pathlib import Path
 import pytest
 from support import TESTS
 
-from fedsim.flower.certificates import issue_node_key
-from fedsim.flower.commands import write_deployment
-from fedsim.flower.local import LocalDeployment, Process, free_ports
+from fedsim.flower.launch.certificates import issue_node_key
+from fedsim.flower.launch.commands import write_deployment
+from fedsim.flower.launch.local import LocalDeployment, Process, free_ports
 
 pytestmark = [
     pytest.mark.slow,

@@ -17,8 +17,8 @@ import torch
 from support.machines import Machines
 
 import fedsim
-from fedsim.flower.commands import APP_PROJECT, Command
-from fedsim.flower.local import LocalDeployment, free_ports
+from fedsim.flower.launch.commands import APP_PROJECT, Command
+from fedsim.flower.launch.local import LocalDeployment, free_ports
 from fedsim.runs.storage.directory import in_use
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.xdist_group("deploy")]

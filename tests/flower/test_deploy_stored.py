@@ -15,8 +15,8 @@ import pytest
 from flwr.cli.build import build_fab_from_disk
 
 from fedsim.cli.main import main
-from fedsim.flower.app_files import NAMED_CODE, use_named_code
-from fedsim.flower.commands import APP_PROJECT
+from fedsim.flower.launch.app_files import NAMED_CODE, use_named_code
+from fedsim.flower.launch.commands import APP_PROJECT
 from fedsim.flower.messages import DeploymentConfig
 
 DATA = ["data=table", "data.path=rows.csv", "partition=iid", "clients=2", "cohort=2"]

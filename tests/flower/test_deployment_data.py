@@ -17,7 +17,7 @@ from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.data.files import ImageFolder, NpzFile, TableFile
 from fedsim.devices.traces import write_trace
 from fedsim.flower.messages import TRAIN, unpack_tensors
-from fedsim.flower.node_data import read_node_data
+from fedsim.flower.node.node_data import read_node_data
 
 ONE_STEP = ("problem=classification", "model=logistic", "partition=iid", "rounds=1", "local.steps=1", "local.lr=0.5")
 

@@ -4,7 +4,7 @@ import pytest
 from support.grids import IMAGES, deployed, grid_of
 
 from fedsim.core.errors import ConfigError, SimulationError
-from fedsim.flower import local
+from fedsim.flower.launch import local
 from fedsim.flower.messages import TRAIN, DeploymentSettings
 
 
@@ -206,7 +206,7 @@ def test_only_where_clients_choose_their_steps_does_what_a_node_says_count(tmp_p
 
 def test_a_late_timer_keeps_its_place_among_others():
     from fedsim.core.event_queue import Phase
-    from fedsim.flower.deployment import WallClockQueue
+    from fedsim.flower.server.deployment import WallClockQueue
 
     queue, seen = WallClockQueue(), []
     queue.add(30, Phase.TIMER, "c")

@@ -15,7 +15,8 @@ from support.deployed import difference
 from support.grids import IMAGES, deployed, grid_of, prepare_resume
 
 from fedsim.core.errors import Interrupted, SimulationError
-from fedsim.flower import lost_answers, with_mods
+from fedsim.flower import with_mods
+from fedsim.flower.programs import lost_answers
 
 SPEEDS = (0.1, 0.2, 0.3)
 

@@ -13,7 +13,6 @@ from fedsim.client import TensorSpec
 from fedsim.core.randomness import Randomness
 from fedsim.flower import client_app
 from fedsim.flower.client_app import CURRENT, STATE_CHANGES, ClientStore
-from fedsim.flower.measured_devices import MeasuredSpeeds
 from fedsim.flower.messages import (
     DESCRIBE,
     TENSOR_FORMAT,
@@ -23,6 +22,7 @@ from fedsim.flower.messages import (
     pack_tensors,
     unpack_tensors,
 )
+from fedsim.flower.server.measured_devices import MeasuredSpeeds
 
 
 def changed(record, **values):

@@ -13,7 +13,8 @@ from support.grids import Ticks, deployed, grid_of
 
 import fedsim
 from fedsim.core.randomness import Randomness
-from fedsim.flower import task_process, transfer_times
+from fedsim.flower import task_process
+from fedsim.flower.programs import transfer_times
 from fedsim.problems.convex import LeastSquares
 from fedsim.training import TaskInput
 from fedsim.training.backend import trainer_for

@@ -10,7 +10,7 @@ import pytest
 
 PROGRAM = """
 import os, pathlib, sys
-from fedsim.flower.forked_tasks import continue_in_fork
+from fedsim.flower.programs.forked_tasks import continue_in_fork
 continue_in_fork(pathlib.Path("pipe"), lambda: __import__("numpy.random"))
 was_imported = "numpy" in sys.modules
 import numpy

@@ -35,8 +35,8 @@ from flwr.superlink.servicer.runtime import runtime_handlers
 
 from fedsim.flower import guard
 from fedsim.flower.guard import SUPERLINK_PATHS, Guard, ReplyFilter, is_same_user
-from fedsim.flower.lost_answers import RepeatedAnswers, retrying_lost_connections
 from fedsim.flower.messages import DeploymentConfig
+from fedsim.flower.programs.lost_answers import RepeatedAnswers, retrying_lost_connections
 
 OTHER_USER = 54321
 

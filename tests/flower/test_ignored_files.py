@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from fedsim.flower.ignored_files import IgnoredFiles
+from fedsim.flower.launch.ignored_files import IgnoredFiles
 
 NAMES = ["a.py", "B.py", "p1.json", "é x.yaml", "#n.md", "!n.md"]
 FILES = [f"{folder}{name}" for folder in ("", "etl/", "etl/in/", "in/", "d.py/") for name in NAMES]

@@ -16,10 +16,10 @@ from flwr.cli.build import build_fab_from_disk
 
 from fedsim.cli.main import main
 from fedsim.core.errors import SimulationError, warn_once
-from fedsim.flower.app_files import LISTED, NAMED_CODE
-from fedsim.flower.local import LocalDeployment
+from fedsim.flower.launch.app_files import LISTED, NAMED_CODE
+from fedsim.flower.launch.local import LocalDeployment
 from fedsim.flower.messages import DeploymentConfig
-from fedsim.flower.restarts import read_start, record_launch
+from fedsim.flower.server.restarts import read_start, record_launch
 from fedsim.flower.server_app import deploy
 from fedsim.runs.loading import DEPLOYMENT_FILE
 

@@ -16,9 +16,9 @@ import pytest
 
 from fedsim.core.errors import ConfigError, Interrupted, SimulationError
 from fedsim.core.process import interruptible
-from fedsim.flower import local
-from fedsim.flower.commands import Command
-from fedsim.flower.local import LocalDeployment, Process
+from fedsim.flower.launch import local
+from fedsim.flower.launch.commands import Command
+from fedsim.flower.launch.local import LocalDeployment, Process
 from fedsim.runs.loading import DEPLOYMENT_FILE, MARKER
 
 WAIT = "import time; time.sleep(600)"

@@ -15,7 +15,8 @@ from flwr.common.constant import SYSTEM_TIME_TOLERANCE, TIMESTAMP_HEADER, TIMEST
 from flwr.supercore.primitives.asymmetric import generate_key_pairs
 from flwr.supernode.node_auth_http_interceptor import NodeAuthHttpInterceptor
 
-from fedsim.flower import internals, node_clock
+from fedsim.flower import internals
+from fedsim.flower.programs import node_clock
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 

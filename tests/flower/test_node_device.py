@@ -6,7 +6,7 @@ import pytest
 import torch
 from support.grids import deployed, grid_of
 
-from fedsim.flower import learner
+from fedsim.flower.node import learner
 
 
 @pytest.mark.slow

@@ -17,9 +17,9 @@ from support.sites import sites_grid
 from fedsim.configuration.choices import CONFIG_FOLDER, load_choice
 from fedsim.core.errors import SimulationError
 from fedsim.data.partitions import Iid
-from fedsim.flower.learner import SERVER_GROUPS
 from fedsim.flower.messages import CONFIG_KEY, DeploymentConfig
 from fedsim.flower.newer_settings import ADDED, set_apart
+from fedsim.flower.node.learner import SERVER_GROUPS
 from fedsim.runs.grouping.corrections import release_number
 
 OLDER = sorted(path.name for path in RELEASES.glob("*.*.*") if release_number(path.name) >= (0, 5))

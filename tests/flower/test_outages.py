@@ -159,7 +159,7 @@ def test_tasks_that_keep_failing_stop_the_run_with_a_checkpoint(tmp_path, sites,
 
 
 def test_a_selection_that_only_chooses_a_failing_site_does_not_run_forever(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedsim.flower.deployment.Deployment.pick", lambda self, k: self.idle()[:1])
+    monkeypatch.setattr("fedsim.flower.server.deployment.Deployment.pick", lambda self, k: self.idle()[:1])
     grid = grid_of(tmp_path, "rounds=3", "cohort=1")
     failing(grid, lambda task: task["task"] >= 1)
     with pytest.raises(fedsim.SimulationError, match="tasks of client 0 have failed"):

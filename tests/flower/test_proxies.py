@@ -6,7 +6,8 @@ import subprocess
 import httpx
 import pytest
 
-from fedsim.flower import guard, proxies
+from fedsim.flower import guard
+from fedsim.flower.programs import proxies
 
 PROXY = "http://127.0.0.1:9"  # never connected to
 

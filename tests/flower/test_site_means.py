@@ -13,7 +13,7 @@ from support.sites import give, joins_late, site_table, sites_grid
 import fedsim
 from fedsim.cli.main import main
 from fedsim.flower.messages import TRAIN
-from fedsim.flower.site_best import SiteBest
+from fedsim.flower.server.site_best import SiteBest
 from fedsim.report import make_report
 
 TESTED = "local.steps=1", "problem.client_test=0.3"

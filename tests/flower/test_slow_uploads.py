@@ -12,9 +12,9 @@ from support.app_grid import AppGrid, descending
 from support.grids import deployed, grid_of
 
 from fedsim import Round
-from fedsim.flower import pulls
 from fedsim.flower.messages import TRAIN
-from fedsim.flower.transfer_times import FOLDER_VARIABLE
+from fedsim.flower.programs.transfer_times import FOLDER_VARIABLE
+from fedsim.flower.server import pulls
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 

@@ -18,7 +18,7 @@ import fedsim
 from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Randomness
-from fedsim.flower.learner import _build_learner
+from fedsim.flower.node.learner import _build_learner
 from fedsim.problems.pretrained.hub import commit_of, image_settings, load
 
 pytestmark = [needs("transformers"), needs("peft"), pytest.mark.slow]

@@ -241,7 +241,7 @@ def test_joules_without_watts_are_refused(words, remedy, tmp_path, capsys):
 
 @pytest.mark.slow
 def test_a_deployment_counts_no_energy():
-    from fedsim.flower.deployable import check_deployable
+    from fedsim.flower.checks.deployable import check_deployable
 
     assembly = Assembly(*compose_run(["problem=quadratic", "costs=energy", "costs.train_watts=2"], Path.cwd()))
     with pytest.raises(ConfigError, match="set costs=none"):

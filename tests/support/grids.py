@@ -22,9 +22,9 @@ from flwr.supercore.task_identity import TaskIdentity
 
 from fedsim.configuration.compose import compose_run
 from fedsim.flower.client_app import app
-from fedsim.flower.learner import Learner
 from fedsim.flower.messages import TRAIN, DeploymentConfig, DeploymentSettings
-from fedsim.flower.step_times import time_terms
+from fedsim.flower.node.learner import Learner
+from fedsim.flower.node.step_times import time_terms
 from support import TESTS
 
 MESSAGE_UNAVAILABLE = 3

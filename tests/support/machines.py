@@ -16,8 +16,8 @@ from flwr.proto.heartbeat_pb2 import SendNodeHeartbeatRequest
 from flwr.proto.node_pb2 import Node
 from flwr.supernode.fleet_http_connection import FleetHttpClient, NodeAuthHttpInterceptor
 
-from fedsim.flower.commands import Command
-from fedsim.flower.local import LocalDeployment, Process, free_ports
+from fedsim.flower.launch.commands import Command
+from fedsim.flower.launch.local import LocalDeployment, Process, free_ports
 
 LONGEST_SECONDS = 400
 """A step that takes longer hangs."""

@@ -19,7 +19,7 @@ from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import Layout
 from fedsim.data.hashing import content_sha256
 from fedsim.flower.messages import MessageError
-from fedsim.flower.node_pool import LARGEST_VALUE
+from fedsim.flower.server.node_pool import LARGEST_VALUE
 from fedsim.problems import Problem
 
 logger = logging.getLogger("fedsim")

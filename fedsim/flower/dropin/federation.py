@@ -30,8 +30,8 @@ from fedsim.flower.dropin.mailboxes import Mailboxes, Request
 from fedsim.flower.dropin.places import Places
 from fedsim.flower.dropin.settings import DropInSettings
 from fedsim.flower.dropin.work import WorkTimes
-from fedsim.flower.measured_devices import ConnectedClients, MeasuredSpeeds, UnknownNetwork
-from fedsim.flower.sample_changes import report_samples
+from fedsim.flower.server.measured_devices import ConnectedClients, MeasuredSpeeds, UnknownNetwork
+from fedsim.flower.server.sample_changes import report_samples
 from fedsim.pool import Pool
 from fedsim.pool.base import no_result
 from fedsim.problems import Problem

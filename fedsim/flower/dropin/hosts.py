@@ -17,7 +17,7 @@ from fedsim.core.randomness import Randomness
 from fedsim.federation import Reply
 from fedsim.flower import internals
 from fedsim.flower.dropin.settings import PROX_KEY, DropInSettings
-from fedsim.flower.pulls import Pulls
+from fedsim.flower.server.pulls import Pulls
 from fedsim.flower.simulated.clients import FIRST_NODE, AppKeys
 from fedsim.flower.simulated.grid import LONGEST_IDLE_POLLING, VirtualGrid
 

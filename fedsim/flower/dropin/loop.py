@@ -1,7 +1,7 @@
 """The event loop of a strategy in a Flower app.
 
-It is the loop of a simulation on the clock of its host, as in :mod:`fedsim.flower.deployment`. The tasks that start in
-an instant are sent with the next poll, after the evaluations of a round that has ended in this instant.
+It is the loop of a simulation on the clock of its host, as in :mod:`fedsim.flower.server.deployment`. The tasks that
+start in an instant are sent with the next poll, after the evaluations of a round that has ended in this instant.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from typing_extensions import override
 from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import NS, Phase
 from fedsim.federation import Reply
-from fedsim.flower.deployment import WallClockQueue
 from fedsim.flower.dropin.arrays import ArrayModel
 from fedsim.flower.dropin.federation import AppFederation
 from fedsim.flower.dropin.mailboxes import Mailboxes, Request
@@ -29,6 +28,7 @@ from fedsim.flower.dropin.rounds import EvaluateFunction, Rounds
 from fedsim.flower.dropin.settings import DropInSettings
 from fedsim.flower.dropin.tasks import AppTasks
 from fedsim.flower.messages import MessageError
+from fedsim.flower.server.deployment import WallClockQueue
 from fedsim.simulation.engine import Simulation
 from fedsim.strategy import Strategy, Synchronous
 

@@ -19,11 +19,11 @@ from fedsim.flower.dropin.federation import AppFederation
 from fedsim.flower.dropin.mailboxes import Request
 from fedsim.flower.dropin.replies import metrics_only, read_model, read_weight
 from fedsim.flower.dropin.settings import PROX_KEY, ROUND_KEY, _RoundConfigs
-from fedsim.flower.failures import Failures
 from fedsim.flower.messages import MessageError
-from fedsim.flower.node_pool import InvalidResult
-from fedsim.flower.remote_tasks import NOT_YET, place_transfers
-from fedsim.flower.transfer_times import take_times
+from fedsim.flower.programs.transfer_times import take_times
+from fedsim.flower.server.failures import Failures
+from fedsim.flower.server.node_pool import InvalidResult
+from fedsim.flower.server.remote_tasks import NOT_YET, place_transfers
 from fedsim.simulation.lifecycle import Lifecycle
 from fedsim.simulation.tasks import LiveTask, Status
 from fedsim.strategy import Synchronous

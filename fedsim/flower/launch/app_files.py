@@ -22,8 +22,8 @@ from fedsim.core.errors import ConfigError, one_line, warn_once
 from fedsim.core.introspection import is_user_code
 from fedsim.core.outputs import OUTPUT_LIST
 from fedsim.flower import internals
-from fedsim.flower.commands import APP_PROJECT, check_app
-from fedsim.flower.ignored_files import IgnoredFiles
+from fedsim.flower.launch.commands import APP_PROJECT, check_app
+from fedsim.flower.launch.ignored_files import IgnoredFiles
 from fedsim.flower.messages import DeploymentConfig
 from fedsim.runs.loading import MARKER
 from fedsim.runs.parts import named_code, sections

@@ -27,9 +27,9 @@ from fedsim.communication.example_privacy import ExampleAccountant
 from fedsim.communication.privacy import Accountant, PrivateMean
 from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.core.files import read_json, sync, write
-from fedsim.flower.deployment import Deployment
 from fedsim.flower.messages import CONFIG_KEY, DeploymentConfig
-from fedsim.flower.remote_tasks import keep_to_epsilon
+from fedsim.flower.server.deployment import Deployment
+from fedsim.flower.server.remote_tasks import keep_to_epsilon
 from fedsim.runs.loading import DEPLOYMENT_FILE
 from fedsim.runs.storage.checkpoint import CheckpointSchedule
 from fedsim.runs.storage.directory import RunDirectory

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.errors import ConfigError
-from fedsim.flower import proxies
-from fedsim.flower.commands import SERVER_COMMANDS, read_server_commands, run_instructions
+from fedsim.flower.launch.commands import SERVER_COMMANDS, read_server_commands, run_instructions
+from fedsim.flower.programs import proxies
 from fedsim.runs.trust import has_signed_settings
 
 

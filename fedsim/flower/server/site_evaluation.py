@@ -19,11 +19,11 @@ from typing_extensions import override
 
 from fedsim.core.errors import PoolLostError, one_line
 from fedsim.core.log import PERSONAL
-from fedsim.flower.failures import FIRST_FAILURES
 from fedsim.flower.messages import HELD_OUT, MessageError
-from fedsim.flower.pulls import Pulls
-from fedsim.flower.remote_tasks import RemoteRun
-from fedsim.flower.site_best import SiteBest
+from fedsim.flower.server.failures import FIRST_FAILURES
+from fedsim.flower.server.pulls import Pulls
+from fedsim.flower.server.remote_tasks import RemoteRun
+from fedsim.flower.server.site_best import SiteBest
 from fedsim.problems.supervised import Supervised
 from fedsim.runs.site_records import NO_SITE_EVALUATES, named_clients
 from fedsim.simulation.evaluation import Evaluation, Moment

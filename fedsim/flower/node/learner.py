@@ -34,6 +34,7 @@ from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
 from fedsim.data.partitions import LabelTable, Partition
 from fedsim.data.partitions.base import Indices
+from fedsim.flower.checks.site_checks import may_share
 from fedsim.flower.messages import (
     CONFIG_KEY,
     HELD_OUT,
@@ -47,8 +48,7 @@ from fedsim.flower.messages import (
     DeploymentConfig,
     MessageError,
 )
-from fedsim.flower.node_data import hold_out, read_node_data
-from fedsim.flower.site_checks import may_share
+from fedsim.flower.node.node_data import hold_out, read_node_data
 from fedsim.legacy.noise_plans import AS_NODE_OF_0_3, PRIVACY_OF_0_3, is_config_of_0_3
 from fedsim.problems import Problem
 from fedsim.problems.held_out import client_shares

@@ -16,11 +16,11 @@ from fedsim.communication import Channel
 from fedsim.communication.privacy import Accountant
 from fedsim.core.event_queue import NS, Phase, to_ns
 from fedsim.federation import Clients
-from fedsim.flower.attendance import Attendance
-from fedsim.flower.failures import Failures
-from fedsim.flower.measured_devices import ConnectedClients, MeasuredSpeeds
-from fedsim.flower.node_pool import InvalidResult, NodePool, TaskEnd
-from fedsim.flower.transfer_times import TransferTimes, take_times
+from fedsim.flower.programs.transfer_times import TransferTimes, take_times
+from fedsim.flower.server.attendance import Attendance
+from fedsim.flower.server.failures import Failures
+from fedsim.flower.server.measured_devices import ConnectedClients, MeasuredSpeeds
+from fedsim.flower.server.node_pool import InvalidResult, NodePool, TaskEnd
 from fedsim.simulation import ClientStates
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.lifecycle import Lifecycle
@@ -61,7 +61,7 @@ def keep_to_epsilon(accountant: Accountant | None) -> None:
 
 
 class RemoteRun(Simulation):
-    """The part of a :class:`~fedsim.flower.deployment.Deployment` that its tasks and evaluations use."""
+    """The part of a :class:`~fedsim.flower.server.deployment.Deployment` that its tasks and evaluations use."""
 
     pool: NodePool
     connections: ConnectedClients

@@ -7,9 +7,9 @@ from flwr.app import ConfigRecord, Context, RecordDict
 
 from fedsim.client import TensorSpec
 from fedsim.core.randomness import seeded
-from fedsim.flower.client_store import ClientStore, store_for
-from fedsim.flower.learner import learner_for
 from fedsim.flower.messages import HELD_OUT, EvaluationRequest, MessageError, unpack_tensors
+from fedsim.flower.node.client_store import ClientStore, store_for
+from fedsim.flower.node.learner import learner_for
 from fedsim.problems import Problem
 from fedsim.simulation.personal_measure import PREFIXES
 

@@ -19,9 +19,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fedsim.core.errors import ConfigError
-from fedsim.flower import proxies
-from fedsim.flower.certificates import issue_node_key, issue_server
+from fedsim.flower.launch.certificates import issue_node_key, issue_server
 from fedsim.flower.messages import CONFIG_KEY, LOADER_KEY
+from fedsim.flower.programs import proxies
 from fedsim.runs.trust import settings_signature
 
 APP_PROJECT = f"""\

@@ -19,8 +19,8 @@ one client, after the pool has registered the node for a free client id. A *task
    client that the server has used. The node keeps the client state that a task has produced only if the server has used
    the task's update.
 
-:meth:`NodePool.send` sends tasks, as soon as their nodes are free (:mod:`fedsim.flower.backlog`). Everything else
-happens in :meth:`NodePool.poll`, which the deployment calls several times per second.
+:meth:`NodePool.send` sends tasks, as soon as their nodes are free (:mod:`fedsim.flower.server.backlog`). Everything
+else happens in :meth:`NodePool.poll`, which the deployment calls several times per second.
 
 Nodes are not trusted, so the pool checks each reply before it uses the reply. If a node does not reply to a task in
 time, the pool offers its client id to other nodes. A node whose reply is too large gets no more messages. A node whose
@@ -56,7 +56,6 @@ from fedsim.core.checks import LONGEST_SECONDS
 from fedsim.core.errors import SimulationError, one_line
 from fedsim.core.randomness import Randomness
 from fedsim.devices.step_terms import STEP_TIMES
-from fedsim.flower.backlog import Backlog
 from fedsim.flower.internals import ErrorCode
 from fedsim.flower.messages import (
     DESCRIBE,
@@ -87,9 +86,10 @@ from fedsim.flower.messages import (
     size_of,
     unpack_tensors,
 )
+from fedsim.flower.node.step_times import received_times
 from fedsim.flower.node_versions import NodeVersions
-from fedsim.flower.pulls import Pulls
-from fedsim.flower.step_times import received_times
+from fedsim.flower.server.backlog import Backlog
+from fedsim.flower.server.pulls import Pulls
 from fedsim.legacy.noise_plans import PRIVACY_OF_0_3
 from fedsim.pool import Pool
 from fedsim.problems import Problem

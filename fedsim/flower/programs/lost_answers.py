@@ -1,8 +1,8 @@
 """Lets nodes repeat the requests whose answers the network has lost.
 
 A supernode sends a request again if it gets no answer. But Flower's superlink has handled the first one already: it
-would reject a second registration, and never hand out the task again. :mod:`fedsim.flower.reply_filter` handles
-repeated uploads.
+would reject a second registration, and never hand out the task again. :mod:`fedsim.flower.programs.reply_filter`
+handles repeated uploads.
 """
 
 from __future__ import annotations

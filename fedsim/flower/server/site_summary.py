@@ -9,9 +9,9 @@ from typing import Any
 from flwr.app import RecordDict
 from typing_extensions import override
 
-from fedsim.flower.attendance import Attendance
-from fedsim.flower.site_checks import UNCHECKED, received_findings
-from fedsim.flower.site_evaluation import SiteEvaluation
+from fedsim.flower.checks.site_checks import UNCHECKED, received_findings
+from fedsim.flower.server.attendance import Attendance
+from fedsim.flower.server.site_evaluation import SiteEvaluation
 from fedsim.runs.site_records import SITES, SiteRecord
 from fedsim.simulation.accounts import Account, AccountedRun
 from fedsim.simulation.engine import Simulation

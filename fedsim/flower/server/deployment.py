@@ -4,14 +4,14 @@
 real clock. A simulation computes times from device models, such as the arrival of an update; a deployment measures
 these times. A task passes through these steps:
 
-1. The strategy dispatches the task. At the end of the instant, :mod:`~fedsim.flower.remote_tasks` prepares it.
-2. :class:`~fedsim.flower.node_pool.NodePool` sends the task to the client's node, where :mod:`fedsim.flower.client_app`
-   trains it.
+1. The strategy dispatches the task. At the end of the instant, :mod:`~fedsim.flower.server.remote_tasks` prepares it.
+2. :class:`~fedsim.flower.server.node_pool.NodePool` sends the task to the client's node, where
+   :mod:`fedsim.flower.client_app` trains it.
 3. Every ``poll_seconds`` the deployment polls the pool for updates. All updates of one poll arrive in the same instant.
 4. The strategy gets the update. The next message to the node says whether the strategy has used the update.
 
 A deployment that is resumed waits for the nodes of its checkpoint, and sends them its running tasks again. Its clock
-continues at the time of the checkpoint. It treats a lack of sites alike, see :mod:`fedsim.flower.attendance`.
+continues at the time of the checkpoint. It treats a lack of sites alike, see :mod:`fedsim.flower.server.attendance`.
 
 An *instant* is all events that have the same time, see :mod:`fedsim.core.event_queue`.
 """
@@ -41,16 +41,16 @@ from fedsim.core.event_queue import NS, EventQueue, Phase, to_ns
 from fedsim.core.randomness import Randomness
 from fedsim.devices import Faults, System
 from fedsim.federation import Reply
-from fedsim.flower.attendance import Attendance
-from fedsim.flower.measured_devices import ConnectedClients, MeasuredSpeeds, UnknownNetwork
+from fedsim.flower.checks.node_code import code_hashes, warn_of_other_code
+from fedsim.flower.checks.node_noise import check_noise
 from fedsim.flower.messages import DeploymentConfig, MessageError, NodeDescription
-from fedsim.flower.node_code import code_hashes, warn_of_other_code
-from fedsim.flower.node_noise import check_noise
-from fedsim.flower.node_pool import GridChanges, NodePool
-from fedsim.flower.remote_tasks import RemoteRun, RemoteTasks
-from fedsim.flower.sample_changes import report_samples
-from fedsim.flower.site_evaluation import SiteEvaluation
-from fedsim.flower.site_summary import SiteSummary
+from fedsim.flower.server.attendance import Attendance
+from fedsim.flower.server.measured_devices import ConnectedClients, MeasuredSpeeds, UnknownNetwork
+from fedsim.flower.server.node_pool import GridChanges, NodePool
+from fedsim.flower.server.remote_tasks import RemoteRun, RemoteTasks
+from fedsim.flower.server.sample_changes import report_samples
+from fedsim.flower.server.site_evaluation import SiteEvaluation
+from fedsim.flower.server.site_summary import SiteSummary
 from fedsim.runs.preparation.prepare import connect, starting_model
 from fedsim.simulation.engine import Simulation
 from fedsim.strategy import Synchronous

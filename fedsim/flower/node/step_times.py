@@ -13,7 +13,7 @@ from typing_extensions import override
 from fedsim.client import Context, Correction, LocalSGD
 from fedsim.core.checks import LONGEST_SECONDS
 from fedsim.devices.step_terms import STEP_TIMES, TERMS
-from fedsim.flower.learner import Learner
+from fedsim.flower.node.learner import Learner
 from fedsim.local_rules import SAM, CorrectedSGD
 from fedsim.optimizers import AdamW
 from fedsim.training import TaskInput

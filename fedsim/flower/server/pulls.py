@@ -2,7 +2,8 @@
 
 Flower's ``Grid.pull_messages`` returns only when every requested reply that has begun to arrive is complete. So each
 reply is requested by itself, in a thread, and a request that takes long continues while the server does.
-``fedsim superlink`` hides incomplete replies (:mod:`fedsim.flower.reply_filter`), so there one request gets all.
+``fedsim superlink`` hides incomplete replies (:mod:`fedsim.flower.programs.reply_filter`), so there one request gets
+all.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from flwr.app import Error, Message, RecordDict
 from flwr.serverapp import Grid
 
 from fedsim.flower import internals
-from fedsim.flower.transfer_times import FOLDER_VARIABLE
+from fedsim.flower.programs.transfer_times import FOLDER_VARIABLE
 
 REQUEST_SECONDS, POLL_SECONDS = 0.05, 0.2
 """How long a poll waits for one request, and after which time it leaves the other messages to the next poll."""

@@ -27,8 +27,8 @@ from typing import BinaryIO
 import psutil
 
 from fedsim.core.errors import ConfigError, Interrupted, SimulationError, one_line
-from fedsim.flower.commands import Command, Commands
-from fedsim.flower.proxies import without_proxy
+from fedsim.flower.launch.commands import Command, Commands
+from fedsim.flower.programs.proxies import without_proxy
 from fedsim.runs import is_complete
 from fedsim.runs.loading import DEPLOYMENT_FILE, MARKER
 from fedsim.runs.storage.directory import in_use

@@ -22,7 +22,7 @@ from fedsim.data.encoding import Encoding
 from fedsim.data.examples import Examples, hashable
 from fedsim.data.hashing import content_sha256
 from fedsim.data.partitions import DisjointSpread
-from fedsim.flower.site_checks import without_values
+from fedsim.flower.checks.site_checks import without_values
 from fedsim.problems.client_split import HELD_OUT_PARTS, ClientSplit
 from fedsim.problems.held_out import evaluated_sizes
 from fedsim.problems.supervised import Supervised

@@ -1,0 +1,1 @@
+"""The code of the client app: a node's data, training, evaluation and state."""
