@@ -39,9 +39,11 @@ def _shortened(table: pd.DataFrame) -> tuple[str, pd.DataFrame, str]:
     results = [name for name in ("status", "virtual_seconds", *finals) if name in names]
     shown = table[["method", *settings[: MAXIMUM_COLUMNS - 1 - len(results)], *results]].head(MAXIMUM_ROWS)
     counts = {**table["status"].value_counts().drop("complete", errors="ignore"), "diverged": table["diverged"].sum()}
-    title = ", ".join([f"{len(table)} run{'s' * (len(table) > 1)}", *(f"{n} {key}" for key, n in counts.items() if n)])
-    note = f"The first {MAXIMUM_ROWS} runs. " * (len(table) > MAXIMUM_ROWS)
-    note += "Data frames: .table, .metrics, .events, .clients, .curves()"
+    noun = "runs" if len(table) > 1 else "run"
+    title = ", ".join([f"{len(table)} {noun}", *(f"{n} {key}" for key, n in counts.items() if n)])
+    note = "Data frames: .table, .metrics, .events, .clients, .curves()"
+    if len(table) > MAXIMUM_ROWS:
+        note = f"The first {MAXIMUM_ROWS} runs. {note}"
     return title, shown.astype(object).fillna(""), note
 
 

@@ -56,7 +56,8 @@ class Guarantee:
         terms = [f"delta {self.delta:g}", f"noise multiplier {self.noise_multiplier:.4g}"]
         terms += [NEIGHBOURS[self.neighbours]] if self.neighbours else []
         if self.earlier_runs:
-            terms.append(f"with {self.earlier_runs} earlier run{'s' * (self.earlier_runs > 1)}")
+            noun = "runs" if self.earlier_runs > 1 else "run"
+            terms.append(f"with {self.earlier_runs} earlier {noun}")
         return f"epsilon {self.epsilon:.4g} ({', '.join(terms)}{f'; {self.caveat}' if self.caveat else ''})"
 
     def as_json(self) -> dict[str, Any]:

@@ -149,7 +149,9 @@ class Run:
     def _settings(self) -> dict[str, Any]:
         record = record_of(self.manifest)
         view = settings_view(self.config, with_arguments=record is None)
-        for name, section in record.settings.items() if record else ():
+        if not record:
+            return view
+        for name, section in record.settings.items():
             if isinstance(section, Mapping) and isinstance(view.setdefault(name, {}), dict):
                 view[name] |= {k: v for k, v in with_infinities(section).items() if v is not None and k != "weights"}
             else:
@@ -401,7 +403,7 @@ def _site_parts(sites: list[SiteRecord]) -> Iterator[str]:
 def _ending(summary: Mapping[str, Any]) -> str:
     """Return why a run has ended, as the words before its time."""
     why, count = str(summary["stopped"]), summary["round"]
-    rounds = f"{count} round{'s' * (count != 1)}"
+    rounds = f"{count} round" if count == 1 else f"{count} rounds"
     if why in ("rounds", "app"):
         return f"finished {rounds} in"
     if why == "evaluate_only":

@@ -334,7 +334,10 @@ def run_recorded(
     if type(tracker) is not Tracker:  # this class ignores the metrics, and a call in every instant takes time
         observers.append(tracking.on_instant)
     try:
-        recorder.resume(sim) if resume else recorder.start(sim)
+        if resume:
+            recorder.resume(sim)
+        else:
+            recorder.start(sim)
         announce_privacy(sim)
     except BaseException:
         recorder.close()

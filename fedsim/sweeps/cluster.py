@@ -175,7 +175,9 @@ class Inputs:
             here["data_sha256"] = (self.of(assembly, for_its_seed=True) if is_alike else manifest)["data_sha256"]
         has_other_data = here["data_sha256"] != manifest.get("data_sha256") or loads_other_data(manifest, here)
         files = {*changed_files(run.config, run.choices, manifest), *rewritten_files(manifest, here)}
-        return sorted(files) + ["the data"] * has_other_data
+        if has_other_data:
+            return [*sorted(files), "the data"]
+        return sorted(files)
 
 
 def _run_on_node(

@@ -183,7 +183,9 @@ def _action_for(
     own = old_manifest.get("own_code")
     is_edited = isinstance(own, Mapping) and any(identity["own_code"].get(key, own[key]) != own[key] for key in own)
     is_edited |= bool(rewritten_files(old_manifest, identity))
-    redo = "; in a sweep, add --redo to repeat all runs whose files you have edited" * is_edited
+    redo = ""
+    if is_edited:
+        redo = "; in a sweep, add --redo to repeat all runs whose files you have edited"
     if complete and not settings:
         if changed:
             warn(f"{path}: is complete, but was made with other code or versions ({changed}){redo}")

@@ -140,10 +140,11 @@ class Mailboxes:
 
     def poll(self, connected: Collection[int]) -> list[Request]:
         """Return the requests that have ended since the last call, given the nodes that are connected."""
-        for reply in self.host.pull(list(self._sent)) if self._sent else ():
-            request = self._sent.get(reply.metadata.reply_to_message_id)  # None for a repeated reply
-            if request is not None and (reply.has_error() or reply.metadata.src_node_id == request.node):
-                self._receive(request, reply)
+        if self._sent:
+            for reply in self.host.pull(list(self._sent)):
+                request = self._sent.get(reply.metadata.reply_to_message_id)  # None for a repeated reply
+                if request is not None and (reply.has_error() or reply.metadata.src_node_id == request.node):
+                    self._receive(request, reply)
         if not self.host.reports_lost_messages:
             for node in [node for node in {**self._at_node, **self._waiting} if node not in connected]:
                 for request in (self._at_node.pop(node, None), *self._waiting.pop(node, ())):

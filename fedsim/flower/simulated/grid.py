@@ -224,7 +224,10 @@ class VirtualGrid(Grid, Timeline):
         self._equal_polls.clear()
         self._idle_polls = 0  # the caller has its own limit
         due = self.sim.next_instant(until)
-        self._run_instant() if due is not None and due <= until else self._wait_until(until)
+        if due is not None and due <= until:
+            self._run_instant()
+        else:
+            self._wait_until(until)
 
     def wait_for_nodes(self, seconds: float) -> None:
         """Wait until a client comes online or goes offline.

@@ -86,12 +86,13 @@ def _recorded_settings(records: Mapping[Run, Record]) -> tuple[list[ComparedSett
     for run, record in records.items():
         called = OLD_BEHAVIOUR[""] | unused | (complete(record.called, {}) if len(kinds) > 1 else record.called)
         values, certain = _flat({key: called[key] for key in order if key in called} | called), {}
-        for key, value in _flat(record.settings).items() if record.settings != record.called else ():
-            owners = [values.get(f"{name}._target_") for name in with_owners(key.partition(".")[0])]
-            if key not in values or all(str(each) in commanded for each in owners if each):
-                certain[key] = value
-            elif values[key] != value:  # a label should show the value in effect
-                certain[f"{key}_given"], values[key] = values[key], value
+        if record.settings != record.called:
+            for key, value in _flat(record.settings).items():
+                owners = [values.get(f"{name}._target_") for name in with_owners(key.partition(".")[0])]
+                if key not in values or all(str(each) in commanded for each in owners if each):
+                    certain[key] = value
+                elif values[key] != value:  # a label should show the value in effect
+                    certain[f"{key}_given"], values[key] = values[key], value
         found = {key: each for key, each in flat_settings(record.evidence).items() if key not in values} | certain
         if record.filled and not is_command(run.config):
             values, found = (

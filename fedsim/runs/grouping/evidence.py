@@ -105,7 +105,10 @@ def _rank(key: str, column: list[str | None], runs: Sequence[Evidence]) -> int |
     is_shared, is_certain = max(map(len, known)) > 1, any(key in each.certain for each in runs)
     is_state = any(key in each.changed for each in runs)
     if len(known) > 1 and (is_certain or (is_shared and not is_state)):
-        return 2 * (None in seeds_of) + (not is_certain)
+        rank = 0 if is_certain else 1
+        if None in seeds_of:
+            rank += 2
+        return rank
     # With the same code, an attribute that only some objects have was assigned by the program.
     is_one_code = len({str(each.run.manifest.get("code_sha256")) for each in runs}) == 1
     if None in seeds_of and is_one_code and not is_state and (is_certain or key.count(".") == 1):

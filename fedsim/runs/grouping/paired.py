@@ -110,8 +110,15 @@ def compare_pair(ours: Sample, theirs: Sample, *, relative: bool, larger_is_bett
 
 def bound_of(ours: Sequence[Value], theirs: Sequence[Value]) -> Bound:
     """Return how misses make the true ratio or difference of two methods deviate from the computed one."""
-    bounds: list[Bound] = ["", ">", "<", "~"]
-    return bounds[any(each.missed for each in ours) + 2 * any(each.missed for each in theirs)]
+    we_miss = any(each.missed for each in ours)
+    they_miss = any(each.missed for each in theirs)
+    if we_miss and they_miss:
+        return "~"
+    if we_miss:
+        return ">"
+    if they_miss:
+        return "<"
+    return ""
 
 
 def holm(p_values: Sequence[float], comparisons: int | None = None) -> list[float]:

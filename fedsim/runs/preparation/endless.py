@@ -40,8 +40,10 @@ def _check_evaluation_grid(sim: Simulation) -> None:
 
 
 def _warn_of_long_tasks(sim: Simulation) -> None:
+    if isinstance(sim.problem, ScheduleOnly):
+        return
     largest = sim.samples.argmax(0, keepdims=True)
-    for rule in () if isinstance(sim.problem, ScheduleOnly) else sim.strategy.jobs.values():
+    for rule in sim.strategy.jobs.values():
         # An override may count its calls.
         if (steps := LocalSGD.local_steps(rule, largest, sim.samples[largest]).item()) > MOST_ITERATIONS:
             key = "epochs" if rule.steps is None else "steps"

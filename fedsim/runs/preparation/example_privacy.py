@@ -65,13 +65,15 @@ def prepare_examples(sim: Simulation, privacy: ExampleNoise, resumed: Any = None
     # Nodes are told with the encoding. Without one they plan as today, and the server must count the same noise.
     is_earlier = (old := old_run(resumed)) is not None and old.is_before(0, 4)
     is_earlier = is_earlier and (not is_deployed or getattr(sim.problem, "encoding", None) is not None)
-    for problem, _ in each_model(sim.problem) if isinstance(sim.problem, Supervised) else ():
-        _check_separable(problem)
-        if may_change_weights(problem) and not is_earlier and (name := changed_by_examples(problem)):
-            raise ConfigError(
-                f"model: a forward pass changes {name} depending on the examples, which the noise of privacy=examples "
-                "does not cover; constrain all of it by its own values, and give an Embedding no max_norm"
-            )
+    if isinstance(sim.problem, Supervised):
+        for problem, _ in each_model(sim.problem):
+            _check_separable(problem)
+            if may_change_weights(problem) and not is_earlier and (name := changed_by_examples(problem)):
+                raise ConfigError(
+                    f"model: a forward pass changes {name} depending on the examples, which the noise of "
+                    "privacy=examples does not cover; constrain all of it by its own values, and give an Embedding "
+                    "no max_norm"
+                )
     planned = sim.limits, sim.cohort, training_clients(sim), sim.edge_of
     strategy.jobs = private_jobs(strategy, privacy, *planned, is_secret=is_deployed, is_earlier=is_earlier)
     for rule in strategy.jobs.values():
@@ -171,7 +173,8 @@ def noise_text(accountant: ExampleAccountant) -> str:
         return f"{private.privacy.noise_multiplier:g}"
     noises = [private.noise_multiplier(client, samples.item(client)) for client in np.flatnonzero(samples).tolist()]
     chosen = f"{min(noises):g} to {max(noises):g}, " if noises else ""  # nodes with own data have not connected yet
-    return f"{chosen}chosen for {'up to ' * bool(private.fewer_tasks)}{private.tasks} tasks of each client"
+    count = f"up to {private.tasks}" if private.fewer_tasks else private.tasks
+    return f"{chosen}chosen for {count} tasks of each client"
 
 
 def example_guarantee(sim: Simulation, accountant: ExampleAccountant, leaks: Mapping[str, object]) -> Guarantee:

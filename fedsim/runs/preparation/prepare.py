@@ -89,7 +89,10 @@ def prepare(setup: Setup) -> Simulation:
     sim = Simulation(**connect(setup))
     time_local_rule(sim)
     sim.current = starting_model(setup.initial, setup.problem)
-    old.prepare_clock(sim) if (old := old_run(setup.resumed)) else prepare_flops(sim, setup.resumed)
+    if old := old_run(setup.resumed):
+        old.prepare_clock(sim)
+    else:
+        prepare_flops(sim, setup.resumed)
     complete(sim, setup.resumed)
     inherit_privacy(sim, setup.initial, setup.resumed)
     return sim

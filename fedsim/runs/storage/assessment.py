@@ -135,8 +135,9 @@ def _site_models(sim: Simulation, client: NDArray[np.int64]) -> Iterator[tuple[P
     if (client < 0).all():
         return
     site = np.argsort(client)[-sim.clients :]
-    for problem, clients, model in () if shared is None else clients_and_models(sim, shared):
-        yield problem, site[[each for each in clients.tolist() if each not in own]], model
+    if shared is not None:
+        for problem, clients, model in clients_and_models(sim, shared):
+            yield problem, site[[each for each in clients.tolist() if each not in own]], model
     for problem, clients, model in clients_and_models(sim, own):
         yield problem, site[clients], model
 

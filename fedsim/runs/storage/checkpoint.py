@@ -294,7 +294,9 @@ class CheckpointFolder:
         """Return what the newest checkpoint lacks, if 0.6.0 has written it; None if the run can go on from it."""
         from fedsim.legacy.old_runs.given import doubt
 
-        for path in reversed(self._files()) if self._given.named else ():
+        if not self._given.named:
+            return None
+        for path in reversed(self._files()):
             with contextlib.suppress(Exception), _content(path) as content:  # `newest` names a damaged file
                 given = self._restorer().restore(content.get("given"))
                 return doubt(given, self._given.named, is_script) if isinstance(given, dict) else None

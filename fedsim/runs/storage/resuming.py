@@ -84,9 +84,10 @@ def _warn_of_values(changed: Sequence[str]) -> None:
         if key.rpartition(".")[2] not in OF_A_RESUME:
             lines.append(f"{key} has changed from {values.replace(', not ', ' to ', 1)}.")
     if lines:
-        more = [f"{len(lines) - MOST_NAMED} more have changed."] * (len(lines) > MOST_NAMED)
+        if len(lines) > MOST_NAMED:
+            lines[MOST_NAMED:] = [f"{len(lines) - MOST_NAMED} more have changed."]
         advice = "If this affects the training, start the run again."
-        logging.getLogger("fedsim").warning("%s", " ".join(["Resuming.", *lines[:MOST_NAMED], *more, advice]))
+        logging.getLogger("fedsim").warning("%s", " ".join(["Resuming.", *lines, advice]))
 
 
 @contextlib.contextmanager

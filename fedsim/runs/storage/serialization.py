@@ -274,7 +274,10 @@ class Restorer:
         if kind in ("set", "deque"):
             value = self._restored[id(packed)] = set() if kind == "set" else deque(maxlen=packed["maxlen"])
             items = self.restore(packed["items"])
-            value.update(items) if kind == "set" else value.extend(items)
+            if kind == "set":
+                value.update(items)
+            else:
+                value.extend(items)
             return value
         cls: Any = self._find_class(packed["class"])
         if kind == "member" and issubclass(cls, enum.Enum):

@@ -303,7 +303,10 @@ def _array_batches(given: Any, encoding: Encoding, size: int) -> Iterable[Tensor
             given = [np.asarray(next(iter((*each.args, *each.kwargs.values())))) for each in inputs]
     array = given if isinstance(given, Tensor) else as_array("inputs", given)
     shape, wanted = tuple(array.shape), encoding.shape
-    is_picture = len(wanted) == 3 and shape in ((*wanted[1:], wanted[0]), *[wanted[1:]] * (wanted[0] == 1))
+    is_picture = False
+    if len(wanted) == 3:
+        channels, height, width = wanted
+        is_picture = shape == (height, width, channels) or (channels == 1 and shape == (height, width))
     if shape == wanted or is_picture:  # one example
         array = array[None]
     return torch.split(encoding.encode(array), size)

@@ -220,16 +220,19 @@ def _client_number(clients: pd.DataFrame, client: Any, absent: tuple[int, ...] |
     are_numbers = any(each is not None for each in numbers)
     # Runs of earlier releases have not recorded which names were left out.
     may_be_name = number in numbers or (are_numbers if absent is None else number in absent)
-    known = f"one of {', '.join(names[:8])}{' ..' * (len(names) > 8)}"
+    known = f"one of {', '.join(names[:8])}"
+    if len(names) > 8:
+        known += " .."
     if number is not None and number < len(clients) and not may_be_name:
         if are_numbers:
             warn_once(f"--client={client}: is no name in the data, so it is taken as the id of client {names[number]}")
         return number
     if are_numbers or (number is not None and may_be_name):
         raise ConfigError(f"--client={client}: was not in the run, so it has no model; must be {known}")
-    raise ConfigError(
-        f"--client={client}: must be {f'{known}, or ' * bool(names)}a number from 0 to {len(clients) - 1}"
-    )
+    allowed = f"a number from 0 to {len(clients) - 1}"
+    if names:
+        allowed = f"{known}, or {allowed}"
+    raise ConfigError(f"--client={client}: must be {allowed}")
 
 
 def _outputs(
