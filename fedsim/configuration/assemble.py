@@ -25,7 +25,7 @@ from fedsim.configuration.compose import unknown_key
 from fedsim.configuration.constructors import build, check_settings, defaults, locate, not_accepted
 from fedsim.configuration.inheritance import experiment_layers, merged
 from fedsim.core.checks import check_bool, check_int, parse_scalar
-from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.errors import ConfigError, UnknownKeyError, warn_once
 from fedsim.core.randomness import Randomness, seeded
 from fedsim.core.vectors import Layout
 from fedsim.devices import System
@@ -94,7 +94,7 @@ class Assembly:
         config = {**config, **{key: value for key, value in OLD_BEHAVIOUR.get("", {}).items() if key not in config}}
         for key, value in config.items():
             if key not in (*RUN_KEYS, *GROUPS, "group"):
-                raise ConfigError(unknown_key(f"{key}={value}", (*RUN_KEYS, *GROUPS), choices))
+                raise UnknownKeyError(unknown_key(f"{key}={value}", (*RUN_KEYS, *GROUPS), choices), key)
         for key in (*RUN_KEYS, *BASE_CLASSES):
             if key not in config:
                 raise ConfigError(f"{key}: must be given")
@@ -142,10 +142,11 @@ class Assembly:
         chosen = Combination(
             self.strategy, server=parts["server"], aggregator=parts["aggregator"], choices=self.choices
         )
-        try:
-            check(chosen, "server")
-        except ConfigError as error:  # the message begins with the group that the strategy does not use
-            raise UnusedSettingError(str(error), str(error).partition("=")[0]) from None
+        for group in ("server", "aggregator"):
+            try:
+                check(chosen, group)
+            except ConfigError as error:
+                raise UnusedSettingError(str(error), group) from None
         own_parts = {
             name: getattr(self, name) for name in ("strategy", "problem", "system", "selection", *CHANNEL_PARTS)
         }

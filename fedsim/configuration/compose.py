@@ -67,8 +67,8 @@ from fedsim.configuration.model_lists import with_listed_models
 from fedsim.configuration.other_files import is_own_group, own_choices
 from fedsim.configuration.own_defaults import adapter_overrides, own_default_overrides, with_experiment
 from fedsim.configuration.yaml_files import read_settings
-from fedsim.core.checks import MAXIMUM_LISTED, check_path, suggest
-from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.checks import MAXIMUM_LISTED, check_path, similar_name, suggest
+from fedsim.core.errors import ConfigError, UnknownKeyError, warn_once
 from fedsim.core.shell import quoted
 from fedsim.legacy.settings import OLD_KEYS, is_old_key, todays_overrides, translate
 from fedsim.legacy.table import warn
@@ -448,12 +448,12 @@ def _set_value(config: DictConfig, override: Override) -> None:
     section = OmegaConf.select(config, parent) if parent else config
     if section is None:  # `parent` does not exist
         known = [str(each) for each in config if each != "hydra"]
-        raise ConfigError(unknown_key(text, known, choice_names(config.hydra)))
+        raise UnknownKeyError(unknown_key(text, known, choice_names(config.hydra)), key)
     is_old = key in OLD_KEYS and is_old_key(key, section.get("_target_"), config.hydra.runtime.choices.get("strategy"))
     is_missing = isinstance(section, DictConfig) and name not in section.keys()  # noqa: SIM118  `in` is false for "???"
     if is_missing and not is_old and not _is_unlisted(section, parent, name):
         known = [str(each) for each in section if each not in ("_target_", "hydra")]
-        raise ConfigError(unknown_key(text, known, choice_names(config.hydra)))
+        raise UnknownKeyError(unknown_key(text, known, choice_names(config.hydra)), key)
     if not isinstance(section, Container):
         raise ConfigError(f"{text}: {parent} is a single value and has no keys")
     try:
@@ -704,7 +704,7 @@ def unknown_key(override: str, names: Collection[str], choice_by_group: Mapping[
     hint = suggest(name, names)
     group = key.partition(".")[0]
     lists = f"fedsim list {group}" if group in GROUPS else "fedsim run --help"
-    many = hint.startswith("allowed") and len(names) > MAXIMUM_LISTED
+    many = similar_name(name, names) is None and len(names) > MAXIMUM_LISTED
     return f"{override}: unknown key, {f'`{lists}` lists all' if many else hint}"
 
 

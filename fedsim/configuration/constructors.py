@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.checks import parse_scalar, suggest
-from fedsim.core.errors import ConfigError, FedsimError, error_text
+from fedsim.core.errors import CodeError, ConfigError, FedsimError, ListForNumberError, UnknownKeyError, error_text
 from fedsim.core.introspection import signature
 from fedsim.legacy.migrations import UNHASHED_SETTINGS
 from fedsim.runs.provenance.given_code import given_object
@@ -63,13 +63,18 @@ def build(section: Any, key: str, base: type = object, **objects: Any) -> Any:
         # unless the name has one already: a strategy may reject an object that it gets, "server=Adam", or a setting of
         # such an object, "local.prox=1".
         has_key = re.split(r"[.=]", str(error))[0] in (key, *objects)
-        raise ConfigError(str(error) if has_key else f"{key}.{error}") from error.__cause__
+        text = str(error) if has_key else f"{key}.{error}"
+        if isinstance(error, UnknownKeyError):
+            raise UnknownKeyError(text, error.key) from error.__cause__
+        if isinstance(error, (CodeError, ListForNumberError)):
+            raise type(error)(text) from error.__cause__
+        raise ConfigError(text) from error.__cause__
     except (FedsimError, MemoryError):
         raise
     except Exception as error:
-        raise ConfigError(f"{key}._target_={dotted}: {_raised(error)}") from error
+        raise CodeError(f"{key}._target_={dotted}: {_raised(error)}") from error
     if not isinstance(result, base):
-        raise ConfigError(f"{key}._target_={dotted}: is a {type(result).__name__}, must be a {base.__name__}")
+        raise CodeError(f"{key}._target_={dotted}: is a {type(result).__name__}, must be a {base.__name__}")
     return result
 
 
@@ -101,7 +106,7 @@ def check_settings(section: Any, key: str, provided: Collection[str] = ()) -> di
             continue
         if name in provided or (name not in accepted and not accepts_all):
             allowed = accepted.keys() - set(provided)
-            raise ConfigError(f"{key}.{name}={value}: unknown key, {suggest(name, allowed)}")
+            raise UnknownKeyError(f"{key}.{name}={value}: unknown key, {suggest(name, allowed)}", f"{key}.{name}")
         if name in hints:
             checked[name] = convert(f"{key}.{name}", value, hints[name])
     return checked
@@ -155,7 +160,7 @@ def locate(dotted: str, key: str) -> Any:
         return given
     module_name, _, name = dotted.rpartition(".")
     if not module_name:
-        raise ConfigError(f"{key}={dotted}: must be module.Name")
+        raise CodeError(f"{key}={dotted}: must be module.Name")
     try:
         module = import_module(module_name)
     except ModuleNotFoundError as error:
@@ -165,25 +170,25 @@ def locate(dotted: str, key: str) -> Any:
             sys.path.append(os.getcwd())
             return locate(dotted, key)
         if error.name and (module_name == error.name or module_name.startswith(f"{error.name}.")):
-            raise ConfigError(f"{key}={dotted}: there is no module '{error.name}'") from None
+            raise CodeError(f"{key}={dotted}: there is no module '{error.name}'") from None
         remedy = "fedsim doctor checks the versions" if "." in str(error.name) else f"pip install {error.name}"
         hint = f": {remedy}" if module_name.startswith("fedsim.") else ""
-        raise ConfigError(f"{key}={dotted}: {module_name} needs the module '{error.name}'{hint}") from None
+        raise CodeError(f"{key}={dotted}: {module_name} needs the module '{error.name}'{hint}") from None
     except SyntaxError as error:
         where = f"{Path(error.filename or module_name).name} line {error.lineno}"
-        raise ConfigError(f"{key}={dotted}: {where}: {error.msg}") from None
+        raise CodeError(f"{key}={dotted}: {where}: {error.msg}") from None
     except ImportError as error:
-        raise ConfigError(f"{key}={dotted}: {error_text(error)}") from None
+        raise CodeError(f"{key}={dotted}: {error_text(error)}") from None
     except Exception as error:  # raised by the module's own code
-        raise ConfigError(f"{key}={dotted}: {module_name} cannot be imported: {_raised(error)}") from error
+        raise CodeError(f"{key}={dotted}: {module_name} cannot be imported: {_raised(error)}") from error
     if module_name == "__main__" and not hasattr(module, name):
-        raise ConfigError(
+        raise CodeError(
             f"{key}={dotted}: was defined in a notebook or script; define it there again, and pass it to fedsim.sweep "
             "or fedsim.compare with the same out"
         )
     if not hasattr(module, name):
         names = [each for each in dir(module) if not each.startswith("_")]
-        raise ConfigError(f"{key}={dotted}: {module_name} has no '{name}', {suggest(name, names)}")
+        raise CodeError(f"{key}={dotted}: {module_name} has no '{name}', {suggest(name, names)}")
     return getattr(module, name)
 
 
@@ -208,7 +213,7 @@ def parameters(dotted: str, key: str) -> Mapping[str, inspect.Parameter]:
     try:
         return _constructor_parameters(target) if inspect.isclass(target) else signature(target).parameters
     except (TypeError, ValueError):  # not callable, or written in C without a signature
-        raise ConfigError(f"{key}={dotted}: must be a class or function with a signature") from None
+        raise CodeError(f"{key}={dotted}: must be a class or function with a signature") from None
 
 
 def _constructor_parameters(target: type) -> Mapping[str, inspect.Parameter]:
@@ -310,7 +315,8 @@ def convert(key: str, value: Any, hint: Any) -> Any:
         return found
     options = _options(hint)
     quotes = f"""; a text that looks like another type needs quotes: '{key}="..."'""" if str in options else ""
-    raise ConfigError(f"{key}={value}: must be {' or '.join(map(_type_name, options))}{quotes}")
+    kind = ListForNumberError if isinstance(value, list) and options[0] in (int, float) else ConfigError
+    raise kind(f"{key}={value}: must be {' or '.join(map(_type_name, options))}{quotes}")
 
 
 def _options(hint: Any) -> tuple[Any, ...]:

@@ -13,7 +13,7 @@ from typing import Any
 
 from fedsim.configuration.choices import EXECUTION, PROVIDED
 from fedsim.configuration.constructors import defaults, locate, parameters
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import CodeError
 from fedsim.legacy.migrations import OLD_BEHAVIOUR
 from fedsim.runs.parts import PARTS, sections
 from fedsim.runs.provenance.added_settings import old_behaviour
@@ -29,7 +29,7 @@ def reject_foreign_code(path: Path, config: Mapping[str, Any]) -> None:
         ConfigError: naming the key and the code.
     """
     if code := foreign_code(config):
-        raise ConfigError(
+        raise CodeError(
             f"{path}: was started by another user or in another folder, and its {code}; if you trust this code, add "
             "--trust"
         )

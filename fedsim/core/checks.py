@@ -11,21 +11,27 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, ListForNumberError
 
 MAXIMUM_LISTED = 12
 """If more names than this are allowed, a message that suggests a similar name does not list all names."""
 
 
+def similar_name(name: str, allowed: Iterable[str]) -> str | None:
+    """Return the allowed name that was probably meant; None if none is similar."""
+    by_lower_case = {each.lower(): each for each in sorted(map(str, allowed), reverse=True)}
+    similar = difflib.get_close_matches(str(name).lower(), by_lower_case, n=1, cutoff=0.6)
+    return by_lower_case[similar[0]] if similar else None
+
+
 def suggest(name: str, allowed: Iterable[str]) -> str:
     """Return the end of a message about an unknown name, such as ``did you mean 'fedavg'? (allowed: ...)``."""
     names = sorted(str(each) for each in allowed)
-    by_lower_case = {each.lower(): each for each in reversed(names)}
-    similar = difflib.get_close_matches(str(name).lower(), by_lower_case, n=1, cutoff=0.6)
+    similar = similar_name(name, names)
     listed = ", ".join(names) if names else "nothing"
-    if not similar:
+    if similar is None:
         return f"allowed: {listed}"
-    question = f"did you mean '{by_lower_case[similar[0]]}'?"
+    question = f"did you mean '{similar}'?"
     return f"{question} (allowed: {listed})" if len(names) <= MAXIMUM_LISTED else question
 
 
@@ -73,7 +79,7 @@ def check_number(
     if not isinstance(value, (bool, int, float)) and hasattr(value, "item"):
         value = value.item()  # NumPy and torch scalars
     if isinstance(value, bool) or not isinstance(value, (int, float)):
-        raise ConfigError(f"{key}={value}: must be a number {allowed}")
+        raise _no_number(key, value, f"a number {allowed}")
     try:
         checked = float(value)
     except OverflowError:  # an integer of hundreds of digits
@@ -112,7 +118,12 @@ def check_int(key: str, value: Any, *, minimum: int = 0, maximum: int = LARGEST)
         return int(value)
     has_own_maximum = maximum != LARGEST
     allowed = f"from {minimum} to {maximum}" if has_own_maximum or number > maximum else f">= {minimum}"
-    raise ConfigError(f"{key}={value}: must be a whole number {allowed}")
+    raise _no_number(key, value, f"a whole number {allowed}")
+
+
+def _no_number(key: str, value: Any, wanted: str) -> ConfigError:
+    kind = ListForNumberError if isinstance(value, list) else ConfigError
+    return kind(f"{key}={value}: must be {wanted}")
 
 
 def check_optional_int(key: str, value: Any, *, minimum: int = 0, maximum: int = LARGEST) -> int | None:

@@ -33,9 +33,6 @@ MISSING_CODES = (-9999, -999, -99, -9, 99, 999, 9999)
 _DRAW = Randomness(0)
 
 
-NOT_RECORDED = "if it was not recorded there, the other sites can still learn from it"
-
-
 class _Column(NamedTuple):
     """A feature in the training rows and then the test rows: raw numbers, or positions of categories."""
 
@@ -78,8 +75,8 @@ def check_data(
         if any(_gives_away(column.values[order], column.kind, y, are_classes, groups) for y, are_classes in labels):
             leaks.append(column.name)
             continue
-        if sites is not None and (line := _odd_sites(column, compared, site, sites.names)):
-            odd[column.name] = line
+        if sites is not None and (oddity := _odd_sites(column, compared, site, sites.names)):
+            odd[column.name] = oddity
         if column.kind == "date" and len(dates) < MOST_DATES:
             dates[column.name] = column.known(order)
     if leaks:
@@ -96,11 +93,11 @@ def check_data(
         f"data.missing={code} data.fill=median"
         for code, names in coded.items()
     ]
-    lines += list(odd.values())[:10]
+    lines += [each.line for each in odd.values()][:10]
     if others := list(odd)[10:]:
         lines.append(f"further columns are constant or far off at a site: {listed(others, 20)}")
     lines += [*_repeated_rows(data), *_rare_classes(data, is_weighted), *_unused_sites(sites, has_client_tests)]
-    far_off = [name for name, line in odd.items() if not line.endswith(NOT_RECORDED)]
+    far_off = [name for name, each in odd.items() if each.is_far_off]
     return replace(found, lines=tuple(lines), unwanted=(*found.unwanted, *leaks, *far_off))
 
 
@@ -172,8 +169,17 @@ def _compared_rows(sites: Sites | None) -> tuple[NDArray[np.int64], NDArray[np.i
     return rows, site[rows]
 
 
-def _odd_sites(column: _Column, rows: NDArray[np.int64], site: NDArray[np.int64], names: tuple[str, ...]) -> str:
-    """Return a sentence if a column is constant or far off at a few sites, and otherwise the empty text.
+class _Oddity(NamedTuple):
+    """A finding about a column at a few sites, where it is far off or else constant."""
+
+    line: str
+    is_far_off: bool
+
+
+def _odd_sites(
+    column: _Column, rows: NDArray[np.int64], site: NDArray[np.int64], names: tuple[str, ...]
+) -> _Oddity | None:
+    """Return a finding if a column is constant or far off at a few sites.
 
     A constant is reported if rows drawn from the other sites would all have it with a probability below one in a
     million. Among more than 10 sites, all such sites must have the same constant, and most other rows must lack it.
@@ -181,7 +187,7 @@ def _odd_sites(column: _Column, rows: NDArray[np.int64], site: NDArray[np.int64]
     sizes, values = np.bincount(site), column.values[rows].astype(np.float64)
     by_site = pd.Series(values).groupby(site)
     if by_site.ngroups < 2:
-        return ""
+        return None
     low, high = by_site.min(), by_site.max()
     constant = low.index[low == high].tolist()
     # A column that is constant at most sites describes the sites.
@@ -193,12 +199,13 @@ def _odd_sites(column: _Column, rows: NDArray[np.int64], site: NDArray[np.int64]
             # Undoing the scaling of float32 inputs leaves an error in proportion to the column's size.
             constant_value = 0.0 if abs(low[odd[0]]) < 1e-6 * np.abs(values).max() else low[odd[0]]
             value = "" if column.kind != "number" else f" ({constant_value:.4g})"
-            return (
+            return _Oddity(
                 f"column {shown(column.name)} is constant{value} at {listed(names[each] for each in odd)}, but not at "
-                f"the other sites; {NOT_RECORDED}"
+                f"the other sites; if it was not recorded there, the other sites can still learn from it",
+                is_far_off=False,
             )
     if column.kind != "number":
-        return ""
+        return None
     tenth, median, ninth = by_site.quantile(np.array([0.1, 0.5, 0.9])).to_numpy().reshape(-1, 3).T
     deviation, ids = (ninth - tenth) / 2.56, low.index.to_numpy()
     usual = int(np.argsort(median)[len(ids) // 2] if len(ids) > 2 else sizes[ids].argmax())
@@ -206,11 +213,12 @@ def _odd_sites(column: _Column, rows: NDArray[np.int64], site: NDArray[np.int64]
     is_apart = (tenth > ninth[usual]) | (ninth < tenth[usual])
     is_far = is_apart & (np.abs(median - median[usual]) > 4 * scale) & (scale > 0)
     if not 0 < is_far.sum() <= len(ids) // 2:
-        return ""
+        return None
     far = np.flatnonzero(is_far)
-    return (
+    return _Oddity(
         f"column {shown(column.name)} is far off at {listed(names[each] for each in ids[far])}: its median is "
-        f"{median[far[0]]:.4g}, but {median[usual]:.4g} at {shown(names[ids[usual]])}; is its unit different there?"
+        f"{median[far[0]]:.4g}, but {median[usual]:.4g} at {shown(names[ids[usual]])}; is its unit different there?",
+        is_far_off=True,
     )
 
 

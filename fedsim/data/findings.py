@@ -35,6 +35,10 @@ class MisfitError(ConfigError):
     """A column cannot be used."""
 
     misfit: Misfit
+    advice = ""
+    """The part of the message that says how to leave the column out; empty if this is no remedy."""
+    for_features = ""
+    """The part of the message that only applies if the column is a feature."""
 
     @classmethod
     def of(cls, kind: str, column: Any, text: str) -> MisfitError:
@@ -42,6 +46,12 @@ class MisfitError(ConfigError):
         error = cls(text)
         error.misfit = Misfit(kind, str(column), text)
         return error
+
+
+def without_advice_for_features(error: ConfigError) -> ConfigError:
+    """Return the error for a column with another role, such as a time."""
+    part = error.for_features if isinstance(error, MisfitError) else ""
+    return ConfigError(str(error).replace(part, ""))
 
 
 @dataclass(frozen=True)

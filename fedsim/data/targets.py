@@ -30,7 +30,9 @@ def labels_and_classes(
     return target_kind(targets).fit(name, train, test, known)
 
 
-def split_rows(name: str, targets: str, labels: Tensor, may_overlap: bool = False) -> tuple[Tensor, Tensor]:
+def split_rows(
+    name: str, targets: str, labels: Tensor, may_overlap: bool = False, test_set: str = "x_test"
+) -> tuple[Tensor, Tensor]:
     """Return the positions of the training examples, and of the fifth of each class that is for testing.
 
     Args:
@@ -38,12 +40,13 @@ def split_rows(name: str, targets: str, labels: Tensor, may_overlap: bool = Fals
         targets: kind of the labels. Without strata, the examples are split as if they were all of one class.
         labels: the targets of all examples.
         may_overlap: whether too few examples for a test set are tested on themselves, such as those of one node.
+        test_set: what the user can give instead, for the error message.
     """
     strata = target_kind(targets).strata(labels.numpy())
     split_by = np.zeros(len(labels), dtype=np.int64) if strata is None else strata
     train, test = (torch.from_numpy(rows) for rows in fixed_split(split_by))
     if not len(test) and not may_overlap:
-        raise ConfigError(f"{name}: every class has fewer than 5 examples, too few for a test set; give x_test")
+        raise ConfigError(f"{name}: every class has fewer than 5 examples, too few for a test set; give {test_set}")
     if not len(test):
         warn_once(f"{name}: has too few examples to hold out a test set, so all are used for training, and in any test")
     return train, test if len(test) else train

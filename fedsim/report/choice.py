@@ -29,8 +29,6 @@ CRITERIA = ("final", "late", "best", "mean", "time")
 """What a run is judged by: the last value, the mean of those in the last fifth of its time, the best one, the mean
 over virtual time, or the time to the target."""
 
-AT_THE_EDGE = "is at the edge of the grid"
-
 
 def validation_column(
     metric: str, columns: Collection[str], config: Mapping[str, Any], known_solution: bool = False
@@ -166,6 +164,8 @@ class Choice:
     criterion: Criterion
     best: Candidate | None
     """None if every candidate has a run that has failed."""
+    edge_warnings: Sequence[str] = ()
+    """The warnings that a best value is the smallest or the largest of those tried."""
 
     def rows(self) -> list[tuple[str, float, str]]:
         """Return for each candidate its values as a text, its score, and a remark such as ``chosen``."""
@@ -208,6 +208,7 @@ def choose(label: str, candidates: Sequence[Candidate], criterion: Criterion, wa
         for line in unpriced_work([each.runs for each in candidates]):
             warn(f"{label}: {line}")
     best = min((each for each in candidates if not each.failed), key=rank, default=None)
+    edge_warnings = []
     if best is not None and rank(best)[0]:
         warn(f"{label}: all tried settings have diverged; try smaller learning rates")
     elif best is not None:
@@ -215,8 +216,10 @@ def choose(label: str, candidates: Sequence[Candidate], criterion: Criterion, wa
             warn(f"{label}: no setting has reached the target with all seeds, so the final value decides")
         for key, value in best.values.items():
             if side := _edge(value, [each.values[key] for each in candidates]):
-                warn(f"{label}: the best {key}={value} {AT_THE_EDGE}; add a {side} value")
-    return Choice(candidates, criterion, best)
+                line = f"{label}: the best {key}={value} is at the edge of the grid; add a {side} value"
+                edge_warnings.append(line)
+                warn(line)
+    return Choice(candidates, criterion, best, tuple(edge_warnings))
 
 
 def _is_number(value: Any) -> bool:

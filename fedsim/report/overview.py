@@ -10,6 +10,7 @@ from fedsim.report.brief import Wordings
 from fedsim.report.comparison import Comparison, Target
 from fedsim.report.measures import COSTS, WORDS, cost_ranking
 from fedsim.report.tables import NONE, TextTable, _decimals, _interval, _metric, _with_caveats
+from fedsim.report.terminal import UNDECIDED_PLACE
 from fedsim.runs.grouping.groups import Interval
 from fedsim.runs.grouping.paired import Estimate
 from fedsim.runs.grouping.ranking import Ranking
@@ -81,7 +82,7 @@ def place_text(comparison: Comparison, ranking: Ranking, label: str) -> str:
         return "reference" if is_reference(runs[0]) else "" if all(run.finished for run in runs) else "unfinished"
     if not ranking.is_tested or label not in ranking.first:
         return ""
-    return "best" if label in ranking.best else "not significant"
+    return "best" if label in ranking.best else UNDECIDED_PLACE
 
 
 def _heading(comparison: Comparison, ranking: Ranking, measure: str, has_tests: bool) -> str:
@@ -112,7 +113,7 @@ def overview_legend(comparison: Comparison, ranking: Ranking, table: TextTable) 
     cells = " ".join(text for row in table.rows for text in row[1:])
     signs = " and ".join(sign for sign, mark in (("±", "±"), ("(a to b)", " to ")) if mark in cells)
     items: list[Wordings] = [[f"{signs}: 95 % confidence interval."]] if signs else []
-    if "not significant" in cells:
+    if UNDECIDED_PLACE in cells:
         items.append((f"{NOT_SIGNIFICANT}.", ""))
     if "p" in table.columns and comparison.baselines:
         items.append(("p: against the baseline.", ""))

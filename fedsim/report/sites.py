@@ -56,6 +56,12 @@ _MEANINGS = {
 
 _QUANTILES = {"lowest": 0, "10 %": 0.1, "25 %": 0.25, "median": 0.5, "75 %": 0.75, "90 %": 0.9, "highest": 1}
 
+# The beginnings of the headings and columns that the brief report looks for.
+_BY_SITE = "by site"
+_HELD_OUT = "held-out sites"
+_GAIN_OF = "gain of "
+_COULD_SHOW = "could show"
+
 
 @dataclass(frozen=True, repr=False)
 class SiteReport:
@@ -92,11 +98,11 @@ class SiteReport:
         if len(results.deployed) == len(results.groups):
             rows = f"its own {results.part} rows, measured at the site"
         kinds = (
-            (results.clients, labels, f"by site: final {results.metric} of each site's model on {rows}"),
+            (results.clients, labels, f"{_BY_SITE}: final {results.metric} of each site's model on {rows}"),
             (
                 results.held_out,
                 [label for label in labels if any(label in site.scores for site in results.held_out)],
-                f"held-out sites, which never trained: final {results.metric} of the global model on their test rows",
+                f"{_HELD_OUT}, which never trained: final {results.metric} of the global model on their test rows",
             ),
         )
         for sites, shown, heading in kinds:
@@ -143,9 +149,9 @@ class SiteReport:
             columns.append([label, *values, text(results.mean(label, results.left_out))])
         for label in gaining:
             gains = [*(results.gain(site, label) for site in sites), results.mean_gain(label)]
-            columns.append([f"gain of {label}", *map(self._gain_text, gains)])
+            columns.append([_GAIN_OF + label, *map(self._gain_text, gains)])
             sizes = map(results.could_show, gains)
-            title = f"could show for {label}" if len(gaining) > 1 else "could show"
+            title = f"{_COULD_SHOW} for {label}" if len(gaining) > 1 else _COULD_SHOW
             columns.append([title, *sizes])
         for label in labels:
             epsilons = (f"{site.epsilons[label]:.4g}" if label in site.epsilons else "" for site in sites)
@@ -164,7 +170,7 @@ class SiteReport:
         self, sites: Sequence[Site], labels: Sequence[str], gaining: Sequence[str], heading: str
     ) -> TextTable:
         lines = [(label, "", [site.value(label) for site in sites]) for label in labels]
-        lines += [(f"gain of {each}", "+", [self.results.gain(site, each).value for site in sites]) for each in gaining]
+        lines += [(_GAIN_OF + each, "+", [self.results.gain(site, each).value for site in sites]) for each in gaining]
         rows = []
         for name, sign, values in lines:
             if known := [each for each in values if not math.isnan(each)]:
@@ -260,19 +266,21 @@ class SiteReport:
         """The part of a report in a terminal. Of many sites it has only the distribution."""
         results, tables = self.results, []
         for table in self.short_tables:
-            if table.heading.startswith(("by site", "held-out")):
+            if table.heading.startswith((_BY_SITE, _HELD_OUT)):
                 kept = [name != "classes" for name in table.columns]  # they take several lines for each site
                 (first, *others), *rows = (list(compress(row, kept)) for row in (table.columns, *table.rows))
-                tables.append(TextTable("", ["held out" if table.heading.startswith("held") else first, *others], rows))
+                tables.append(
+                    TextTable("", ["held out" if table.heading.startswith(_HELD_OUT) else first, *others], rows)
+                )
         columns = [name for table in tables for name in table.columns]
         legend: list[Wordings] = [(f"By site: final {results.metric} on its own {results.part} rows.", "")]
-        if any(name.startswith("gain of ") for name in columns):
+        if any(name.startswith(_GAIN_OF) for name in columns):
             legend.append(["Gain: over training alone (95 % confidence interval)."])
         if results.deployed:
             legend.append(["Sites report these numbers outside any privacy guarantee."])
         if results.clients and not any(site.test_rows for site in results.clients):
             legend.append(["The sites have no test rows; set problem.client_test=0.2."])
-        if "could show" in columns:
+        if _COULD_SHOW in columns:
             legend += optional(["Could show: the smallest gain that the data can detect."])
         return Brief(brief_site_verdict(results), tables, legend)
 

@@ -25,6 +25,9 @@ from fedsim.report.tables import TextTable
 MAXIMUM_WIDTH = 120
 """Maximum length of a line, in a pipe as well as in a terminal."""
 
+UNDECIDED_PLACE = "not significant"
+"""The place of a group that is not significantly worse than the best."""
+
 OVERVIEW_WIDTH = 100
 """The same for a verdict and its table."""
 
@@ -151,8 +154,8 @@ def fitted(table: TextTable, width: int, gap: int) -> list[tuple[TextTable, list
 
 def _words(text: str) -> list[str]:
     """Return the pieces between which a line may break. Numbers with intervals, and [units], stay whole."""
-    if re.fullmatch(
-        r"([*†+]?[<>~] )?\S+( (±|\+/-) \S+)?( \((\d+(/\d+)?|\S+ to \S+)\))?|\d+ of \d+|not significant", text
+    if text == UNDECIDED_PLACE or re.fullmatch(
+        r"([*†+]?[<>~] )?\S+( (±|\+/-) \S+)?( \((\d+(/\d+)?|\S+ to \S+)\))?|\d+ of \d+", text
     ):
         return [text]
     return re.findall(r"\[[^]]{,20}](?!\S)|[\d.]+ [a-z]{,12}(?:,|$)(?!\S)|\S+", text) or [""]

@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 from fedsim.runs.site_records import site_records
 
+VALIDATION_SET = "the validation set"
 TEST_SET, CLIENTS_TEST = "the test set", "the clients' test examples"
 DIFFERENT = "different examples"
 
@@ -71,7 +72,7 @@ def examples_in(metric: str, run: _Run) -> str | None:
         if is_evaluated_at_sites(run):
             return f"the sites' own {'validation' if parts['val'] else 'test'} examples"
         return "the clients' validation examples" if parts["val"] else CLIENTS_TEST
-    return "the validation set" if parts["val"] else TEST_SET
+    return VALIDATION_SET if parts["val"] else TEST_SET
 
 
 def examples_of(metric: str, runs: Iterable[_Run]) -> str | None:
@@ -84,7 +85,7 @@ def metric_title(metric: str, runs: Iterable[_Run], name: str | None = None) -> 
     """Return a text such as ``accuracy on the test set``; ``name`` replaces the name of the column in it."""
     runs = list(runs)
     examples = examples_of(metric, runs)
-    if examples in (TEST_SET, "the validation set") and any(map(may_train_on_test_set, runs)):
+    if examples in (TEST_SET, VALIDATION_SET) and any(map(may_train_on_test_set, runs)):
         examples = examples.replace("the", "the server's", 1)
     # The prefix would be read as Flower's nodes. A name that quotes the column keeps it.
     title = re.sub("^nodes_", "peers' ", metric) if name is None else re.sub("^nodes ", "peers' ", name)

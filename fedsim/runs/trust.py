@@ -20,7 +20,7 @@ from importlib import import_module, resources
 from pathlib import Path
 from typing import Any
 
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import CodeError
 from fedsim.core.files import read_text, write_draft
 from fedsim.legacy.choices import CHOICES as OLD_CHOICES
 from fedsim.legacy.names import stored_module
@@ -65,7 +65,7 @@ def check_import(dotted: str, key: str) -> None:
     """
     remedy = _REMEDY.get()
     if remedy and not dotted.startswith("fedsim.") and key.partition(".")[0] not in EXECUTION_KEYS:
-        raise ConfigError(f"its {key.removesuffix('._target_')} is not part of fedsim ({dotted}); {remedy}")
+        raise CodeError(f"its {key.removesuffix('._target_')} is not part of fedsim ({dotted}); {remedy}")
 
 
 def check_replacement(path: Path, choice: str) -> None:
@@ -74,7 +74,7 @@ def check_replacement(path: Path, choice: str) -> None:
     Its content does not matter. Without naming a class, it could choose a Ray cluster, or set handlers of Hydra's log.
     """
     if remedy := _REMEDY.get():
-        raise ConfigError(f"{path}: takes the place of fedsim's {choice}, and may name code; remove it, or {remedy}")
+        raise CodeError(f"{path}: takes the place of fedsim's {choice}, and may name code; remove it, or {remedy}")
 
 
 def foreign_code(config: Mapping[str, Any]) -> str | None:

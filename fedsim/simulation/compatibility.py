@@ -54,6 +54,8 @@ RULES: dict[str, tuple[Conflict, ...]] = {
             lambda run: type(run.server) not in (PlainStep, type(run.strategy.server)),
             "server={server}: {strategy} {no_server_reason}; leave it plain",
         ),
+    ),
+    "aggregator": (
         Conflict(
             lambda run: type(run.aggregator) is not type(run.strategy.aggregator),
             "aggregator={aggregator}: {strategy} {no_aggregator_reason}; use the mean",

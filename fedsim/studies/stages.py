@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.errors import FedsimError
-from fedsim.report.choice import AT_THE_EDGE, CRITERIA, Candidate, Choice, Criterion, choose, criterion_for, values_text
+from fedsim.report.choice import CRITERIA, Candidate, Choice, Criterion, choose, criterion_for, values_text
 from fedsim.report.making import report_of_cases
 from fedsim.runs import Run, print_warning
 from fedsim.studies.cases import cases_of
@@ -174,8 +174,9 @@ class Stages:
         """Return the choices of a method. Single folds often choose the edge of a grid, so all must share a doubt."""
         names, doubts = [in_fold(method.name, fold) for fold in self.plan.folds[method.name]], list[str]()
         choices = {name: choose(method.name, tried[name], criterion, doubts.append) for name in names}
+        of_edges = {line for each in choices.values() for line in each.edge_warnings}
         for line in doubts:
-            if AT_THE_EDGE not in line or doubts.count(line) == len(names):
+            if line not in of_edges or doubts.count(line) == len(names):
                 self._warn(line)
         return choices
 

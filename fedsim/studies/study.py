@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import product
 from typing import Any
 
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, ListForNumberError
 from fedsim.runs.grouping.cases import Claim, label_in
 
 STUDY_KEYS = (
@@ -54,7 +53,7 @@ class Method:
         try:
             yield
         except ConfigError as error:
-            is_list = re.match(r"[\w.]+=\[.*\]: must be a (whole )?number", str(error))
+            is_list = isinstance(error, ListForNumberError)
             hint = "; to try several values, write the list under the method's grid, or under vary" if is_list else ""
             raise ConfigError(f"method {self.name}: {error}{hint}") from error.__cause__
 

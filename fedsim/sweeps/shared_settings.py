@@ -15,7 +15,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import GROUPS
 from fedsim.configuration.compose import Composer, choice_names, resolved
 from fedsim.configuration.inheritance import SET_BY_THE_METHOD, left_out_line
-from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.errors import ConfigError, UnknownKeyError, warn_once
 from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.runs.preparation.unused import UnusedSettingError
 
@@ -141,5 +141,7 @@ def _is_named(override: str, error: ConfigError) -> bool:
     key = key_of(override)
     if isinstance(error, UnusedSettingError):
         return f"{key}.".startswith(f"{error.key}.")
-    text = str(error)
-    return text.startswith(f"{key}=") and (": unknown key" in text or text.endswith(SET_BY_THE_METHOD))
+    if isinstance(error, UnknownKeyError):
+        return key == error.key
+    text = str(error)  # users' copies of FedCompass raise a plain ConfigError
+    return text.startswith(f"{key}=") and text.endswith(SET_BY_THE_METHOD)

@@ -331,14 +331,14 @@ def read_table(path: Path) -> pd.DataFrame:
     import pandas as pd
 
     from fedsim.data.tables.folders import table_kind
-    from fedsim.data.tables.oddities import names_rows
+    from fedsim.data.tables.oddities import ROW_NUMBERS, names_rows
     from fedsim.data.tables.reading import read_file
 
     table = read_file(path)
     if table_kind(path) == "parquet":
         return pd.read_parquet(path)  # with its own index and types
     unnamed = [each for each in table.frame.columns if each.startswith("Unnamed: ")]
-    numbers = [each for each in unnamed if names_rows(table, each) == "row numbers"]
+    numbers = [each for each in unnamed if names_rows(table, each) == ROW_NUMBERS]
     return table.frame.drop(columns=numbers).reset_index(drop=True).infer_objects()
 
 

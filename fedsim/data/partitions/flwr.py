@@ -13,7 +13,7 @@ from typing_extensions import override
 
 from fedsim.core.arguments import store_setting
 from fedsim.core.checks import check_optional_int, suggest, without_omegaconf
-from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.errors import ConfigError, UnknownKeyError, error_text
 from fedsim.core.randomness import Randomness
 from fedsim.data.partitions.base import Indices, LabelTable, Partition
 
@@ -90,8 +90,9 @@ class FlwrDatasets(Partition):
         allowed = inspect.signature(partitioner_class).parameters
         for key in self.settings:
             if key not in allowed:
-                raise ConfigError(
-                    f"partition.settings.{key}={self.settings[key]}: unknown key, {suggest(key, allowed)}"
+                raise UnknownKeyError(
+                    f"partition.settings.{key}={self.settings[key]}: unknown key, {suggest(key, allowed)}",
+                    f"partition.settings.{key}",
                 )
         defaults = {"num_partitions": clients, "partition_by": "label", "seed": seed}
         arguments = {key: value for key, value in defaults.items() if key in allowed} | self.settings

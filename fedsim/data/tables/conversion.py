@@ -14,7 +14,7 @@ from torch import Tensor
 from fedsim.core.checks import check_choice, plain_name
 from fedsim.core.errors import ConfigError
 from fedsim.data.encoding import SCALINGS, Encoding, fit_and_scale, fit_moments, shaped_inputs
-from fedsim.data.findings import Misfit
+from fedsim.data.findings import Misfit, MisfitError
 from fedsim.data.summary import counted, listed, shown
 from fedsim.data.tables.codes import unify_codes
 from fedsim.data.tables.features import (
@@ -37,6 +37,11 @@ from fedsim.data.tables.table import Table
 from fedsim.data.tables.targets import keep_labelled_rows, label_columns, table_clients, table_labels
 from fedsim.data.target_kinds import TARGET_KINDS, target_kind
 from fedsim.data.targets import split_rows
+
+# The reasons for which a setting leaves a column out.
+_EXCLUDED = "excluded"
+_GROUP = "group"
+_NOT_NAMED = "not among the features"
 
 
 class ColumnsError(ConfigError):
@@ -131,12 +136,12 @@ class Conversion:
 
     def _split(self, table: Table, labels: list[Any], y: Tensor) -> Split:
         """Split off a fifth of each class."""
+        test_set = "a folder with train.csv and test.csv" if table.files else "test"
         try:
-            train, test = split_rows(self.name, self.targets, y, self.encoding is not None)
-        except ConfigError as error:
+            train, test = split_rows(self.name, self.targets, y, self.encoding is not None, test_set)
+        except ConfigError:
             self._fitted([table], labels, np.arange(len(table)))  # mistakes in the columns are reported first
-            remedy = "a folder with train.csv and test.csv" if table.files else "test"
-            raise ConfigError(str(error).replace("give x_test", f"give {remedy}")) from None
+            raise
         return Split(train.numpy(), [test.numpy()])
 
     def _fitted(
@@ -192,7 +197,7 @@ class Conversion:
         used = [train.require(each.name) for each in inputs.features]
         chosen, left_out = self._feature_columns(train, labels)
         if unwanted := [
-            each for each in used if each in labels or left_out.get(each, "").startswith(("exc", "not", "group"))
+            each for each in used if each in labels or left_out.get(each) in (_EXCLUDED, _GROUP, _NOT_NAMED)
         ]:
             raise train.error(unwanted[0], "is an input of the model, but no feature with these settings")
         left_out |= dict.fromkeys(chosen, "no input of the model")
@@ -217,7 +222,7 @@ class Conversion:
         # If an encoding names the inputs, a table need not have the excluded columns, such as another site's ids.
         named = [each for each in as_list(roles.exclude) if self.encoding is None or table.find(each) is not None]
         excluded = [table.require(each) if table.find(each) is None else table.find(each) for each in named]
-        left_out = {each: "excluded" for each in excluded if each not in taken} | dict.fromkeys(groups, "group")
+        left_out = {each: _EXCLUDED for each in excluded if each not in taken} | dict.fromkeys(groups, _GROUP)
         if needless := [each for each in excluded if each in taken]:
             table.warn(
                 f"{table.setting('exclude', needless)} has no effect, because labels and clients are no features"
@@ -228,7 +233,7 @@ class Conversion:
                 raise table.error(in_both[0], "is the label, so leave it out of the features")
             if in_both := [each for each in names if each in groups]:
                 raise table.error(in_both[0], "is the group, so leave it out of the features")
-            return names, {each: "not among the features" for each in others if each not in names} | left_out
+            return names, {each: _NOT_NAMED for each in others if each not in names} | left_out
         left_out |= {each: why for each in others if each not in left_out and (why := names_rows(table, each))}
         names = [each for each in others if each not in left_out]
         for name in names:
@@ -289,7 +294,7 @@ def _with_all_columns(
 ) -> ConfigError:
     """Return an error about one column with the advice to leave out all columns that cannot be features."""
     train, unusable = tables[0], []
-    if "leave it out by" not in str(error):
+    if not isinstance(error, MisfitError) or not error.advice:
         return error
     for name in names:
         try:
@@ -301,12 +306,10 @@ def _with_all_columns(
             return lacking
         except ConfigError:
             unusable.append(name)
-    advice = (each.leave_out(name) for each in tables for name in each.unwanted[:])
-    own = next((each for each in advice if each in str(error)), None)
     text = str(error)
-    if own is not None and len(unusable) > 1:
+    if len(unusable) > 1:
         setting = train.setting("exclude", dict.fromkeys(map(str, [*train.excluded, *unusable])))
-        text = text.replace(own, f"leave out all {len(unusable)} columns that cannot be features by {setting}")
+        text = text.replace(error.advice, f"leave out all {len(unusable)} columns that cannot be features by {setting}")
     combined = ColumnsError(text)
     combined.columns = [str(each) for each in unusable]
     return combined

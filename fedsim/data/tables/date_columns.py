@@ -75,10 +75,14 @@ def _in_one_format(
     wrong = {form: _misfits(texts, days) for form, days in readings.items()}
     fitting = [form for form in readings if not wrong[form].any()]
     if not fitting:
+        advice = table.leave_out(name)
+        for_features = f", or {advice}"
         raise table.error(
             name,
             f"holds dates, but {first(min(wrong.values(), key=np.sum))} is none, or has another format; write them as "
-            f"2024-12-31, or {table.leave_out(name)}",
+            f"2024-12-31{for_features}",
+            advice,
+            for_features,
         )
     fitting = [form for form in fitting if dates.is_day_first(form) == day_first] or fitting
     days = readings[fitting[0]]

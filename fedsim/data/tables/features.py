@@ -163,10 +163,12 @@ def _categories(table: Table, name: Any, rows: NDArray[np.int64], markers: Seque
     limit = MAXIMUM_NAMED_CATEGORIES if is_named else MAXIMUM_CATEGORIES
     if (count := len({"" if each in markers else each for each in texts})) > limit:
         more = "" if is_named else f" ({MAXIMUM_NAMED_CATEGORIES:,} with {table.setting('categories', [name])})"
+        advice = table.leave_out(name)
         raise table.error(
             name,
-            f"holds {count} different texts; up to {limit:,} become features{more}, so {table.leave_out(name)}, or "
+            f"holds {count} different texts; up to {limit:,} become features{more}, so {advice}, or "
             "give it to model=huggingface by data.text",
+            advice,
         )
     if len(texts) == len(table) > 2 * FEW:
         table.warn(f"column {shown(name)} has another text in each row; {table.leave_out(name)}")
@@ -192,7 +194,8 @@ def feature_values(table: Table, feature: Feature, markers: Sequence[str]) -> ND
     if feature.kind == "list":
         values = as_array(f"{table.where}: column {shown(name)}", table.column(name).tolist()).reshape(len(table), -1)
         if values.dtype.kind not in "fiub" or values.shape[1] != feature.width or not np.isfinite(values).all():
-            raise table.error(name, f"must hold {feature.width} finite numbers in each row; {table.leave_out(name)}")
+            advice = table.leave_out(name)
+            raise table.error(name, f"must hold {feature.width} finite numbers in each row; {advice}", advice)
         return values
     values = numbers_with_gaps(table, feature, markers)
     if values.dtype.kind != "f":
@@ -206,10 +209,12 @@ def feature_values(table: Table, feature: Feature, markers: Sequence[str]) -> ND
     if not (is_gap := np.isnan(values)).any():
         return values
     if feature.fill is None:
+        advice = table.leave_out(name)
         raise table.error(
             name,
-            f"has {is_gap.sum()} missing values; fill them in, or {table.leave_out(name)}. The first is in "
+            f"has {is_gap.sum()} missing values; fill them in, or {advice}. The first is in "
             f"{table.place(is_gap)}. Training with {table.setting('fill', 'median')} fills them from the training rows",
+            advice,
         )
     return np.where(is_gap, values.dtype.type(feature.fill), values)
 
@@ -275,7 +280,8 @@ def common_dtype(table: Table, features: Sequence[Feature], values: Sequence[NDA
 def check_digits(table: Table, name: str, values: NDArray[Any], limit: int = 2**53) -> None:
     """Reject a column with whole numbers above ``limit``; by default those that float64 cannot hold."""
     if values.dtype.kind in "iu" and max(int(values.max()), -int(values.min()) - 1) > limit:
-        raise table.error(name, f"has whole numbers that would lose digits as inputs; {table.leave_out(name)}")
+        advice = table.leave_out(name)
+        raise table.error(name, f"has whole numbers that would lose digits as inputs; {advice}", advice)
 
 
 def matrix(features: Sequence[Feature], values: Sequence[NDArray[Any]], dtype: np.dtype[Any]) -> NDArray[Any]:

@@ -26,12 +26,14 @@ TOTAL = re.compile(
     r"((grand|sub) ?-?)?(totals?|totale|totaal|sum|summe|somme|gesamt(summe)?|average|mean|all)( \w+)?:?"
 )
 
+ROW_NUMBERS = "row numbers"
+
 
 def names_rows(table: Table, name: Any) -> str:
     """Return ``row numbers`` or ``row names`` if a column holds such, and otherwise the empty text."""
     is_unnamed = UNNAMED.fullmatch(plain_name(name))
     if name in table.lacking:
-        return "row numbers" if is_unnamed else ""
+        return ROW_NUMBERS if is_unnamed else ""
     if not (is_unnamed or COUNTER.fullmatch(plain_name(name))) or table.holds_lists(name):
         return ""
     column = table.column(name)
@@ -42,8 +44,8 @@ def names_rows(table: Table, name: Any) -> str:
     # Tables that were joined have the same numbers several times, and rows may have been shuffled after that.
     rises = len(column) > 2 and (np.diff(column.to_numpy(np.float64)) == 1).mean() > 0.9
     if is_unnamed:
-        return "row numbers" if rises or (is_first and column.nunique() > len(column) / 10) or column.is_unique else ""
-    return "row numbers" if (rises and column.nunique() > 10) or (column.is_unique and len(column) > 2) else ""
+        return ROW_NUMBERS if rises or (is_first and column.nunique() > len(column) / 10) or column.is_unique else ""
+    return ROW_NUMBERS if (rises and column.nunique() > 10) or (column.is_unique and len(column) > 2) else ""
 
 
 def warn_of_counter(table: Table, name: Any) -> None:

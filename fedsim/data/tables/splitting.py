@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from fedsim.core.checks import plain_name, suggest
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
-from fedsim.data.findings import Findings
+from fedsim.data.findings import Findings, without_advice_for_features
 from fedsim.data.folds import Tested
 from fedsim.data.holding_out import Indices, Mask, Ties, too_large
 from fedsim.data.reading import step
@@ -238,7 +238,7 @@ def _written_times(table: Table, roles: ColumnRoles) -> tuple[NDArray[np.float64
         return table.numbers(name, roles.markers).astype(np.float64), True
     except ConfigError as error:  # its advice is for features
         if kind in "mM":
-            raise ConfigError(re.sub(r", or leave it out by .*", "", str(error))) from None
+            raise without_advice_for_features(error) from None
         raise table.error(
             name, "must hold dates or numbers to be the time of the rows; write dates as 2024-12-31"
         ) from None

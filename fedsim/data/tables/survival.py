@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from fedsim.core.checks import plain_name
 from fedsim.core.errors import ConfigError
 from fedsim.data.encoding import Encoding
+from fedsim.data.findings import without_advice_for_features
 from fedsim.data.summary import counted, listed, shown
 from fedsim.data.tables import dates
 from fedsim.data.tables.numbers import GAPS
@@ -71,7 +72,7 @@ def _durations(table: Table, name: Any, markers: Sequence[str]) -> NDArray[np.fl
     except ConfigError as error:  # its advice is for features
         if any(map(dates.looks_like_date, table.texts(name)[0][:5])):
             raise table.error(name, f"holds dates; {remedy}") from None
-        raise ConfigError(re.sub(r", set '?(data\.)?categories=.*(?=\. It is in)", "", str(error))) from None
+        raise without_advice_for_features(error) from None
     if (is_wrong := (values < 0) | np.isinf(values)).any():
         value = as_text(values[is_wrong][0])
         raise table.error(

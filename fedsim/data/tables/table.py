@@ -132,9 +132,8 @@ class Table:
                 codes, distinct = pd.factorize(column, use_na_sentinel=False)
             except (TypeError, NotImplementedError):
                 kind = type(column.dropna().iloc[0]).__name__
-                raise self.error(
-                    name, f"holds {kind} items; turn them into numbers, or {self.leave_out(name)}"
-                ) from None
+                advice = self.leave_out(name)
+                raise self.error(name, f"holds {kind} items; turn them into numbers, or {advice}", advice) from None
             texts = [
                 "" if gap else as_text(each) for each, gap in zip(distinct.tolist(), pd.isna(distinct), strict=True)
             ]
@@ -176,18 +175,20 @@ class Table:
         if is_other.any():
             first = int(is_other.argmax())
             marker = (
-                f"name missing values by {self.setting('missing', [texts[first]])}, "
+                f", name missing values by {self.setting('missing', [texts[first]])}"
                 if is_other.sum() < min(4, len(cells) - cells.null_count)
                 else ""
             )
-            return self.error(
-                name,
-                f"has texts for numbers, such as '{shown(texts[first])}'; write them as numbers, {marker}set "
-                f"{self.setting('categories', [name])}, or {self.leave_out(name)}. It is in "
-                f"{self.place(codes == first)}",
+            advice = self.leave_out(name)
+            for_features = f", set {self.setting('categories', [name])}, or {advice}"
+            text = (
+                f"has texts for numbers, such as '{shown(texts[first])}'; write them as numbers{marker}{for_features}. "
+                f"It is in {self.place(codes == first)}"
             )
+            return self.error(name, text, advice, for_features)
         if not any("," in each for each in texts):
-            return self.error(name, f"has whole numbers beyond 2^63; {self.leave_out(name)}")
+            advice = self.leave_out(name)
+            return self.error(name, f"has whole numbers beyond 2^63; {advice}", advice)
         first = next(at for at, each in enumerate(texts) if "," in each)
         is_mixed = as_numbers(cells, ",") is None
         remedy = (
@@ -238,9 +239,12 @@ class Table:
         self.unwanted.append(str(name))
         return f"leave it out by {self.setting('exclude', dict.fromkeys(map(str, [*self.excluded, name])))}"
 
-    def error(self, name: Any, text: str) -> ConfigError:
-        """Return an error about a column."""
-        return MisfitError.of("cell", name, f"{self.where}: column {shown(name)} {text}")
+    def error(self, name: Any, text: str, advice: str = "", for_features: str = "") -> ConfigError:
+        """Return an error about a column. The last arguments are parts of ``text``, see :class:`MisfitError`."""
+        error = MisfitError.of("cell", name, f"{self.where}: column {shown(name)} {text}")
+        error.advice = advice
+        error.for_features = for_features
+        return error
 
     def warn(self, text: str) -> None:
         """Log a warning, and keep it for the log of the run."""

@@ -14,7 +14,7 @@ from torch.nn import functional
 
 from fedsim.core.checks import check_int, check_number
 from fedsim.core.concordance import concordance
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ListForNumberError
 from fedsim.problems.scoring.measures import Measure
 
 INTERVALS, MAXIMUM_INTERVALS = 10, 1000
@@ -80,7 +80,9 @@ def check_intervals(intervals: Any) -> int | list[float] | None:
         return None if intervals is None else check_int("intervals", intervals, minimum=1, maximum=MAXIMUM_INTERVALS)
     ends = [check_number("intervals", each, minimum=0) for each in intervals]
     if not 0 < len(ends) <= MAXIMUM_INTERVALS or any(early >= late for early, late in pairwise(ends)):
-        raise ConfigError(f"intervals={list(intervals)}: must be a number, or increasing ends such as [365,730,1825]")
+        raise ListForNumberError(
+            f"intervals={list(intervals)}: must be a number, or increasing ends such as [365,730,1825]"
+        )
     return ends
 
 
