@@ -512,6 +512,12 @@ _EIGHTH = (
     ("flower.federation_folder", "flower.launch.federation_folder"),
     ("flower.ignored_files", "flower.launch.ignored_files"),
     ("flower.local", "flower.launch.local"),
+    ("report.comparison", "report.run_metrics", "how_diverged late_mean reversed_metrics"),
+    ("report.comparison", "report.targets", "Target choose_target check_level first_reaching cost_to_target"),
+    ("report.comparison", "report.summaries", "Summary summarise difference mean_cost cost_difference by_seed Totals"),
+    ("report.comparison", "report.summaries", "totals"),
+    ("report.comparison", "report.conditions", "SIMILAR_WORK PAID_WORK unequal_conditions"),
+    ("report.comparison", "report.baselines", "METHOD_SETTINGS find_baselines"),
 )
 
 

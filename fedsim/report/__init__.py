@@ -3,7 +3,8 @@
 The runs of a *group* differ only in their seed. A report shows how much time, how many rounds and how much traffic each
 group needs to reach a *target*, such as an accuracy of 0.8.
 
-``command`` is the command, ``making`` makes a report, ``result`` is one, and ``comparison`` has the numbers. ``tables``
+``command`` is the command, ``making`` makes a report, ``result`` is one, and ``comparison`` has the numbers, from
+``targets``, ``baselines``, ``summaries`` and ``run_metrics``; ``conditions`` warns if they are unfair. ``tables``
 turns them into readable tables, which ``terminal``, ``formats`` (Markdown, CSV), ``latex`` and ``page`` (HTML) write.
 ``paper`` and ``figures`` make what a paper prints, and ``scenarios`` joins the reports of the cases of a study.
 ``results_table`` is the table with standard deviations, for which ``pivot`` arranges the groups of a sweep.

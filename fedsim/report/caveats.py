@@ -8,9 +8,11 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from fedsim.report.comparison import Comparison, Target, first_reaching, reversed_metrics
+from fedsim.report.comparison import Comparison
 from fedsim.report.data_use import data_use_warnings
 from fedsim.report.measures import COSTS, WORDS
+from fedsim.report.run_metrics import reversed_metrics
+from fedsim.report.targets import Target, first_reaching
 from fedsim.report.unpriced import unpriced_work
 from fedsim.runs import Run
 from fedsim.runs.grouping.corrections import correction_warnings

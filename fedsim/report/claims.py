@@ -8,9 +8,11 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from fedsim.core.directions import largest_difference
-from fedsim.report.comparison import Target, by_seed, choose_target, cost_to_target, how_diverged
 from fedsim.report.concurrency import concurrency_warnings
 from fedsim.report.measures import OWN, _metric, _over_folds, spans_decades
+from fedsim.report.run_metrics import how_diverged
+from fedsim.report.summaries import by_seed
+from fedsim.report.targets import Target, choose_target, cost_to_target
 from fedsim.runs.grouping.cases import CLAIM_COSTS, Case, Claim
 from fedsim.runs.grouping.folds import seed_of
 from fedsim.runs.grouping.groups import Groups, prefer_finished

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from fedsim.plots.names import shown_label
-from fedsim.report.comparison import by_seed
+from fedsim.report.summaries import by_seed
 from fedsim.report.tables import NONE, TextTable
 from fedsim.runs import Run, parts
 from fedsim.runs.grouping.compared_settings import comparable_settings

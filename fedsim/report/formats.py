@@ -11,17 +11,14 @@ from typing import Any
 
 from fedsim.core.checks import parse_scalar
 from fedsim.core.errors import one_line
-from fedsim.report.comparison import (
-    Comparison,
-    Summary,
-    Target,
-    backhaul_of,
-)
+from fedsim.report.comparison import Comparison, backhaul_of
 from fedsim.report.concurrency import WORK_FIELDS, work_of
 from fedsim.report.energy import ENERGY_FIELDS, energy_of, has_energy
 from fedsim.report.measures import COSTS, cost_ranking
 from fedsim.report.overview import compared_with
+from fedsim.report.summaries import Summary
 from fedsim.report.tables import TextTable
+from fedsim.report.targets import Target
 from fedsim.runs.grouping.folds import seed_count
 from fedsim.runs.grouping.groups import Interval
 from fedsim.runs.grouping.ranking import Ranking

@@ -10,15 +10,18 @@ from pathlib import Path
 from typing import Any, cast
 
 from fedsim.core.checks import check_int
+from fedsim.report.baselines import find_baselines
 from fedsim.report.caveats import divergence_warnings, run_warnings, spacing_warnings
 from fedsim.report.claims import ClaimResult, claim_results, with_disagreements
-from fedsim.report.comparison import check_level, choose_target, compare, find_baselines, unequal_conditions
+from fedsim.report.comparison import compare
 from fedsim.report.concurrency import concurrency_warnings
+from fedsim.report.conditions import unequal_conditions
 from fedsim.report.measures import COSTS, WORDS
 from fedsim.report.overview import LAST_FIFTH
 from fedsim.report.result import Report
 from fedsim.report.scenarios import ScenarioReport
 from fedsim.report.tables import TextTable
+from fedsim.report.targets import check_level, choose_target
 from fedsim.runs.grouping.cases import Case, cases_of_runs, listed_cases, relabelled_cases
 from fedsim.runs.grouping.group_list import ListedRun
 from fedsim.runs.grouping.groups import (

@@ -17,7 +17,6 @@ from fedsim.core.checks import check_choice, suggest
 from fedsim.core.errors import ConfigError
 from fedsim.core.outputs import check_outputs, output
 from fedsim.plots.names import shown_label
-from fedsim.report.comparison import _results
 from fedsim.report.formats import FORMATS, _inert, _inert_value, _markdown_line, _markdown_text, _raw, markdown_rows
 from fedsim.report.latex import Cell, PaperTable, as_paper_latex
 from fedsim.report.measures import OWN, _samples
@@ -25,6 +24,7 @@ from fedsim.report.overview import LAST_FIFTH
 from fedsim.report.page import _html_tables
 from fedsim.report.paper import _BOLD, Outcome, _capital, as_text_table
 from fedsim.report.pivot import pivot
+from fedsim.report.summaries import final_and_best
 from fedsim.report.tables import NONE
 from fedsim.report.terminal import print_verdict
 from fedsim.runs.grouping.cases import study_name
@@ -184,7 +184,7 @@ def _entries(title: str, outcome: Outcome, rows: Mapping[str, str], value: str) 
     samples: Mapping[str, Sample] = ranking.samples if ranking else {}
     if value == "best":
         groups = {label: comparison.groups[label] for label in rows.values()}
-        samples = _samples(groups, lambda run: Value(_results(run, target).get("best", math.nan)))
+        samples = _samples(groups, lambda run: Value(final_and_best(run, target).get("best", math.nan)))
     scale = 100 if outcome.in_per_cent else 1
     numbers = {label: [scale * each.value for each in samples.get(label, {}).values()] for label in rows.values()}
     means = {label: float(np.mean(each)) for label, each in numbers.items() if each}

@@ -8,15 +8,11 @@ from dataclasses import dataclass
 from itertools import compress
 
 from fedsim.plots.style import MEGABYTE
-from fedsim.report.comparison import (
-    Comparison,
-    Summary,
-    Target,
-    backhaul_of,
-    cost_difference,
-)
+from fedsim.report.comparison import Comparison, backhaul_of
 from fedsim.report.concurrency import work_of
 from fedsim.report.energy import energy_of, has_energy
+from fedsim.report.summaries import Summary, cost_difference
+from fedsim.report.targets import Target
 from fedsim.runs import Run
 from fedsim.runs.grouping.folds import seed_count
 from fedsim.runs.grouping.groups import Interval, distinctions

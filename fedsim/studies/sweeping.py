@@ -8,7 +8,7 @@ from typing import Any
 from fedsim.core.checks import check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.shell import quoted
-from fedsim.report.comparison import how_diverged
+from fedsim.report.run_metrics import how_diverged
 from fedsim.runs import load, load_all, print_warning
 from fedsim.runs.monitoring.progress import in_notebook
 from fedsim.studies.classes import with_classes

@@ -1,0 +1,93 @@
+"""Finds differences between groups of runs that make their comparison unfair."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+from fedsim.core.costs import BACKHAUL
+from fedsim.core.errors import FedsimError
+from fedsim.runs import Run
+from fedsim.runs.grouping.groups import Groups, without_references
+from fedsim.runs.grouping.labels import strategy_name
+
+SIMILAR_WORK = 1.1
+"""If groups differ by more than this factor in examples per update, there is a warning about unequal local work."""
+
+PAID_WORK = ("time_limit", "joules")
+"""The budgets from which every local step is paid, so that more work per update gives a group no advantage."""
+
+
+def unequal_conditions(groups: Groups) -> list[str]:
+    """Return warnings if groups differ in their problem, weighting, batch size or local work.
+
+    Such a difference may be the true reason for a result that is attributed to the method. Local work only counts if
+    it is free, as with a budget of rounds or bytes.
+    """
+    groups = without_references(groups)
+    firsts = [runs[0] for runs in groups.values()]  # the runs of a group have the same settings
+    lines = []
+    problems = sorted({str(run.setting("problem._target_")).rpartition(".")[2] for run in firsts} - {"None"})
+    if len(problems) > 1:
+        lines.append(f"groups learn different problems ({', '.join(problems)}), so their metrics cannot be compared")
+    weightings = {str(run.setting("strategy.weighting")) for run in firsts} - {"None"}
+    if len(weightings) > 1 and not _is_swept(groups, "strategy.weighting") and not all(map(_has_equal_clients, firsts)):
+        lines.append(
+            "some methods weight clients by their data, others equally; for a fair comparison, add "
+            "strategy.weighting=uniform"
+        )
+    unasked = {
+        BACKHAUL in run.totals
+        for run in firsts
+        if run.setting("edges.by") in ("random", "label") and not run.setting("edges.count")
+    }
+    if len(unasked) > 1:
+        lines.append("only the methods that need edge servers have any; set edges.count, so that all use the backhaul")
+    rules = [run.setting("local") or {} for run in firsts]
+    sizes = {str(rule["batch_size"] or "all examples") for rule in rules if "batch_size" in rule}
+    if len(sizes) > 1 and not _is_swept(groups, "local.batch_size"):
+        lines.append(f"groups differ in batch size ({', '.join(sorted(sizes))}); give all the same local.batch_size")
+    # Methods are compared within the columns of a table.
+    keys = ["data._target_", *(key for key in ("local.steps", "local.epochs") if _is_swept(groups, key))]
+    keys = keys if len(set(map(strategy_name, firsts))) > 1 else keys[:1]  # one method is ranked by these settings
+    columns: dict[str, dict[str, Sequence[Run]]] = defaultdict(dict)
+    for label, runs in groups.items():
+        columns[str([runs[0].setting(key) for key in keys])][label] = runs
+    return lines + next(filter(None, map(_unequal_work, columns.values())), [])
+
+
+def _unequal_work(groups: Groups) -> list[str]:
+    """Return a warning if groups differ in local work that their budget does not charge for."""
+    examples_per_update, lines = {}, []
+    for label, runs in groups.items():
+        samples, updates = (sum(run.totals.get(name, 0) for run in runs) for name in ("samples", "updates"))
+        examples_per_update[label] = samples / updates if updates else 0.0
+    known = [examples for examples in examples_per_update.values() if examples > 0]
+    stops = {run.summary.get("stopped") for runs in groups.values() for run in runs}
+    is_paid = bool(stops & set(PAID_WORK)) and stops <= {*PAID_WORK, "target", "patience"}
+    if known and max(known) > SIMILAR_WORK * min(known) and not is_paid:
+        if len(examples_per_update) > 10:
+            extremes = (choose(examples_per_update.items(), key=lambda each: each[1]) for choose in (min, max))
+            examples_per_update = dict(extremes)
+        texts = "; ".join(f"{label}: {examples:.0f}" for label, examples in examples_per_update.items())
+        lines.append(
+            f"groups differ in local work (examples per update: {texts}); for a fair comparison, set time_limit"
+        )
+    return lines
+
+
+def _is_swept(groups: Groups, key: str) -> bool:
+    """Return whether the labels name a setting, and all strategies have the same values of it, as in an ablation."""
+    tried = defaultdict(set)
+    for run, *_ in groups.values():
+        tried[strategy_name(run)].add(str(run.setting(key)))
+    is_named = all(f"{key.removeprefix('strategy.')}=" in label for label in groups)
+    return is_named and len(set(map(frozenset, tried.values()))) == 1
+
+
+def _has_equal_clients(run: Run) -> bool:
+    """Return whether all clients have equally many examples, so that both weightings are the same."""
+    try:
+        return bool(run.clients["samples"].nunique() == 1)
+    except (FedsimError, LookupError):
+        return False

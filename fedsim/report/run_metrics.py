@@ -1,0 +1,66 @@
+"""Reads the metrics of one run: their directions, their late mean, and whether they have diverged."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from fedsim.core.directions import DIRECTIONS, direction
+from fedsim.core.explosion import explosion
+from fedsim.core.log import METRIC_COLUMNS
+from fedsim.runs import Run, main_metric
+from fedsim.runs.results import Floats
+
+
+def stated_directions(run: Run) -> dict[str, str]:
+    """Return the directions that the problem of a run has stated, by metric."""
+    stated = run.summary.get("better")  # the file of another person may contain anything
+    return {name: each for name, each in stated.items() if each in DIRECTIONS} if isinstance(stated, dict) else {}
+
+
+def metrics_of(run: Run) -> dict[str, Floats]:
+    """Return the numeric columns of a run's history that have a value. One call of pandas for each would be slow."""
+    numbers = run.history.select_dtypes("number")
+    columns = zip(map(str, numbers.columns), numbers.to_numpy(dtype=np.float64).T, strict=True)
+    return {name: values for name, values in columns if not np.isnan(values).all()}
+
+
+def how_diverged(run: Run) -> str | None:
+    """Return a text that says how the loss of a run has exploded; None if it has not."""
+    last = run.summary.get("metrics")
+    metrics = {}
+    for name, values in metrics_of(run).items():
+        if name not in METRIC_COLUMNS:
+            # In the table, NaN also stands for an evaluation without this metric. The summary tells the two apart.
+            ends_non_finite = isinstance(last, dict) and last.get(name, 0) is None
+            metrics[name] = [*values[~np.isnan(values)], *([math.nan] if ends_non_finite else [])]
+    return explosion(metrics, run.outcomes, stated_directions(run))
+
+
+def late_mean(run: Run, column: str) -> float:
+    """Return the mean of a metric over the evaluations in the last fifth of a run's time."""
+    is_measured = ~np.isnan(run.column(column))
+    values, times = run.column(column)[is_measured], run.column("time")[is_measured]
+    # An evaluation at exactly four fifths is left out, however the product is rounded.
+    return float(values[times >= min(0.8 * times[-1] * (1 + 1e-9), times[-1])].mean())
+
+
+def reversed_metrics(run: Run) -> list[str]:
+    """Return the metrics whose direction a run has taken the wrong way round, as fedsim 0.1.0 did for ``top1_error``.
+
+    Such a run has stopped at a target that it had not reached, or has stored its best clients as the worst.
+    """
+    ends = {str(name): float(run.column(name)[-1]) for name in run.history.columns if run.has_metric(name)}
+    # Pairs of a metric and a bound that its last value must reach.
+    bounds = [(name, ends[f"{name}_worst"]) for name in ends if f"{name}_worst" in ends]
+    level, name = run.setting("target"), f"val_{main_metric(ends)}"
+    if run.summary.get("stopped") == "target" and isinstance(level, (int, float)) and name in ends:
+        bounds.append((name, level))
+    signs = {"larger": 1, "smaller": -1, None: 0}
+    return [
+        name
+        for name, bound in bounds
+        if signs[direction(name, stated_directions(run))] * (bound - ends[name]) > 0
+        and not math.isclose(bound, ends[name], rel_tol=1e-6)
+    ]

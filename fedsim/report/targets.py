@@ -1,0 +1,247 @@
+"""Chooses the target of a report, and finds when and at what cost a run reaches it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedsim.core.checks import check_accuracy, check_choice, check_int, check_number, suggest
+from fedsim.core.costs import limited_costs, optional_costs
+from fedsim.core.directions import DIRECTIONS, assume_direction, direction
+from fedsim.core.errors import ConfigError
+from fedsim.core.log import METRIC_COLUMNS, PERSONAL
+from fedsim.report.run_metrics import how_diverged, metrics_of, stated_directions
+from fedsim.runs import Run, main_metric, print_warning
+from fedsim.runs.grouping.groups import Groups, without_references
+from fedsim.runs.grouping.paired import Value
+from fedsim.runs.loading import Warn
+from fedsim.runs.meanings import CLIENTS_TEST, DIFFERENT, examples_of, has_private_layers, validation_twin
+from fedsim.runs.reference import is_reference
+from fedsim.runs.results import Floats
+
+
+@dataclass(frozen=True)
+class Target:
+    """The metric of a report, and the level that runs should reach."""
+
+    metric: str
+    selection_column: str
+    """The column by which the best model is selected, and which must reach the level: ``val_METRIC``, the metric on
+    validation data, or ``metric`` itself if the runs have no such column."""
+    level: float | None
+    """The level; None if the report has only a metric."""
+    is_automatic: bool
+    """Whether the level was computed from the results, and not set by the user."""
+    better: str | None = None
+    """Which values of the metric are better, ``"larger"`` or ``"smaller"``; None to decide by its name."""
+    in_a_row: int = 1
+    """The level is reached at the first of so many evaluations in a row that are at least as good."""
+
+    @property
+    def larger_is_better(self) -> bool:
+        """Whether larger values are better."""
+        return (self.better or assume_direction(self.metric, None, print_warning)) == "larger"
+
+    @property
+    def best_name(self) -> str:
+        """Heading of the column with the best value, which names the ``selection_column``."""
+        if self.selection_column == self.metric:
+            return f"best {self.metric}"
+        return f"{self.metric} at best {self.selection_column}"
+
+
+def choose_target(
+    groups: Groups,
+    *,
+    metric: str | None = None,
+    level: float | None = None,
+    better: str | None = None,
+    warn: Warn = print_warning,
+) -> Target:
+    """Return the metric to compare and the level to reach.
+
+    Args:
+        groups: runs by label.
+        metric: name of a column; default: the main metric (:func:`~fedsim.runs.main_metric`) among those that all runs
+            have, or ``round`` if there are no metrics.
+        level: default: the setting ``target`` if it is the same in all runs. Otherwise, if larger values of the metric
+            are better, the largest multiple of 0.05 that every group reaches; for ``round``, the number of rounds that
+            all runs have finished.
+        better: ``larger`` or ``smaller``, the better values of the metric; default: as the runs state, or else as the
+            name of the metric tells.
+        warn: receives a line if it is unknown which values are better.
+
+    Raises:
+        ConfigError: if the runs do not share the metric, or the level is impossible.
+    """
+    if better is not None:
+        check_choice("better", better, DIRECTIONS)
+    all_runs = [run for runs in groups.values() for run in runs]
+    runs = [run for run in all_runs if run.evaluated] or all_runs
+    in_all = set.intersection(*(set(metrics_of(run)) for run in runs))
+    common = [name for name in metrics_of(runs[0]) if name in in_all]
+    if metric is not None and metric not in common:
+        # The baseline of an attack may have no attack at all, and then no target class with which to measure it.
+        if metric != "backdoor" or not any(run.has_metric(metric) for run in runs):
+            raise ConfigError(f"metric={metric}: not in the metrics of every run, {suggest(metric, common)}")
+        warn("some runs have no column backdoor; the baseline attack=backdoor attack.share=0 has it")
+    main = main_metric(common)
+    metric = metric or _like_with_like(main, runs, warn)
+    if metric is None and runs[0].evaluated:
+        known = ", ".join(name for name in common if name not in METRIC_COLUMNS) or "there is none"
+        raise ConfigError(f"report: the runs have no metric in common; name one with --metric ({known})")
+    if metric is None or metric == "round":
+        if better == "smaller":
+            raise ConfigError("better=smaller: the report compares rounds, not a metric; leave it out")
+        return _choose_rounds(groups, runs, level)
+    for line in _unlike_examples(metric, runs):
+        warn(line)
+    column = validation_twin(metric, common) or metric
+    better = better or _direction_in(runs, metric, warn)
+    if level is not None:
+        return Target(metric, column, check_level(groups, metric, level), is_automatic=False, better=better)
+    groups = without_references(groups)  # they need no time to reach a target
+    setting, *other_settings = {run.setting("target") for run in runs if not is_reference(run)} or {None}
+    setting_refers_to = "distance" if "distance" in common else main
+    if all(run.setting("problem.monitor") == "personal" for run in runs):
+        setting_refers_to = f"{PERSONAL}{main}"
+    if setting is not None and not other_settings and metric.replace("val_", "", 1) == setting_refers_to:
+        return Target(metric, column, check_number("target", setting), is_automatic=False, better=better)
+    level = _highest_common_level(groups, column) if better == "larger" else None
+    return Target(metric, column, level, is_automatic=level is not None, better=better)
+
+
+def _like_with_like(main: str | None, runs: Sequence[Run], warn: Warn) -> str | None:
+    """Return the personal measure if the runs follow it, or measure their main metric on different examples."""
+    personal = f"{PERSONAL}{main}"
+    # With only the last value, every run would seem to reach a target at its end.
+    if main is None or not all(run.has_metric(personal) and not np.isnan(run.column(personal)[0]) for run in runs):
+        return main
+    if examples_of(main, runs) == DIFFERENT:
+        warn(f"{personal} is compared, because {main} is measured on the clients' test examples with private layers, "
+             f"and otherwise on the test set; to tune on it, too, give a study 'metric: {personal}'")  # fmt: skip
+        return personal
+    return personal if all(run.setting("problem.monitor") == "personal" for run in runs) else main
+
+
+def _unlike_examples(metric: str, runs: Sequence[Run]) -> list[str]:
+    """Return a line if runs with and without private layers have measured a column on other examples."""
+    if examples_of(metric, runs) == DIFFERENT:
+        return [
+            f"{metric} cannot be compared: it is measured on the clients' own examples with private layers, and "
+            f"otherwise on the server's; compare {PERSONAL}{metric}, after running all groups with problem.client_test "
+            "and client_eval_every=1"
+        ]
+    set_aside = {
+        0 if has_private_layers(run) and not run.setting("problem.client_validation") else share
+        for run in runs
+        if isinstance(share := run.setting("problem.validation"), (int, float))
+    }
+    if len(set_aside) > 1 and 0 in set_aside and examples_of(metric, runs) == CLIENTS_TEST:
+        return [
+            f"{metric}: the clients' test examples differ, because only some groups set a validation set aside; give "
+            "all the same problem.validation, and problem.client_validation=0.1"
+        ]
+    return []
+
+
+def _direction_in(runs: Sequence[Run], metric: str, warn: Warn) -> str:
+    """Return which values of a metric are better. What some runs state holds for the others, which may be older."""
+    remedy = "add --better larger or --better smaller"
+    stated = {direction(metric, stated_directions(run)) for run in runs} - {direction(metric)}
+    if len(stated) > 1:
+        warn(f"metric {metric}: the runs disagree on whether larger or smaller values are better")
+    elif stated:
+        return str(stated.pop())
+    return assume_direction(metric, None, warn, remedy)
+
+
+def _choose_rounds(groups: Groups, runs: Sequence[Run], level: float | None) -> Target:
+    """Return a number of rounds as the target; see :func:`choose_target`."""
+    if any(len(run.history) == 1 for run in runs):  # with eval_every=0 there is only a row for the end of the run
+        if level is not None:
+            raise ConfigError(f"target={level}: the runs have no evaluations (eval_every=0)")
+        return Target("round", "round", None, is_automatic=False)
+    if level is not None:
+        return Target("round", "round", check_level(groups, "round", level), is_automatic=False)
+    rounds = min(float(run.column("round")[-1]) for run in runs)
+    return Target("round", "round", rounds or None, is_automatic=rounds > 0)
+
+
+def check_level(groups: Groups, metric: str, level: float) -> float:
+    """Check that the metric can have the value ``level``, and return it.
+
+    Rounds must be whole numbers. Accuracies must be at most 1, unless the runs have accuracies in per cent.
+
+    Raises:
+        ConfigError: if the metric cannot have this value; the message names ``target``.
+    """
+    if metric == "round":
+        return check_int("target", level, minimum=1)
+    runs = [run for runs in groups.values() for run in runs]
+    if metric.endswith("accuracy") and all(np.nanmax(run.column(metric), initial=0) <= 1 for run in runs):
+        return check_accuracy("target", level)
+    return check_number("target", level)
+
+
+def _highest_common_level(groups: Groups, column: str) -> float | None:
+    """Return the largest multiple of 0.05 that every group reaches, and that no initial model reaches.
+
+    Runs that have diverged are ignored, and so are groups that have only such runs. The result is None if there is no
+    such level.
+    """
+    with_metric = [[run for run in runs if run.has_metric(column)] for runs in groups.values()]
+    initial_values = [_initial_value(run, column) for runs in with_metric for run in runs]
+    highest_initial = max(filter(math.isfinite, initial_values), default=-math.inf)
+    converged = [[run for run in runs if not _has_diverged(run, column)] for runs in with_metric]
+    best_of_groups = [max(float(np.nanmax(run.column(column))) for run in runs) for runs in converged if runs]
+    reached_by_all = min(best_of_groups, default=-math.inf)
+    levels = (number / 20 for number in range(20, 0, -1))  # number * 0.05 would not always be the nearest double
+    return next((level for level in levels if reached_by_all >= level > highest_initial), None)
+
+
+def _initial_value(run: Run, column: str) -> float:
+    """Return the metric of the initial model; NaN if the first evaluation was made after the first update."""
+    return float(run.column(column)[0]) if run.column("up_bytes")[0] == 0 else math.nan
+
+
+def _has_diverged(run: Run, column: str) -> bool:
+    """Return whether a run has ended with non-finite values, a lower metric than at first, or an exploded loss."""
+    # A model with NaN parameters may have a finite accuracy, so the losses must be finite, too.
+    ends = [float(run.column(name)[-1]) for name in (column, "loss", "val_loss") if run.has_metric(name)]
+    return not np.isfinite(ends).all() or ends[0] < _initial_value(run, column) or how_diverged(run) is not None
+
+
+def first_reaching(run: Run, target: Target) -> int | None:
+    """Return the first row of the run's history in which the target is reached; None if there is no such row."""
+    if target.level is None:
+        return None
+    values: Floats = run.column(target.selection_column)
+    # NumPy compares in the precision of the stored values, so an accuracy of 0.7 in single precision reaches 0.7.
+    measured = np.flatnonzero(~np.isnan(values))
+    is_good = (values >= target.level if target.larger_is_better else values <= target.level)[measured]
+    so_far = np.concatenate([[0], np.cumsum(is_good)])
+    starts = np.flatnonzero(so_far[target.in_a_row :] - so_far[: -target.in_a_row] == target.in_a_row)
+    return int(measured[starts[0]]) if starts.size else None
+
+
+def cost_to_target(run: Run, target: Target, column: str) -> Value | None:
+    """Return a cost, such as ``time`` or ``bytes``, until a run reached the target; None without such a number.
+
+    For a miss, it is the cost of the whole run, or the budget if the run has given up earlier, as by ``patience``.
+    """
+    # The time and traffic of a reference mean nothing.
+    has_costs = not is_reference(run) and (column not in optional_costs() or run.has_metric(column))
+    if target.level is None or not has_costs or not run.has_metric(target.selection_column):
+        return None
+    costs, row = run.column(column), first_reaching(run, target)
+    if row is not None:
+        return Value(float(costs[row]), step=float(costs[row] - costs[max(0, row - 1)]))
+    limits = limited_costs()
+    budget = next((run.setting(name) for name, cost in limits.items() if cost.column == column), None)
+    gave_up = run.finished and run.summary.get("stopped") not in (*limits, "target")
+    least = budget if gave_up and isinstance(budget, (int, float)) else 0
+    return Value(max(float(costs[-1]), float(least)), missed=True)
