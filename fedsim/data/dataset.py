@@ -1,9 +1,6 @@
-"""The class :class:`Dataset`, which contains the examples of a problem, and the conversion of other data to it.
+"""The class :class:`Dataset`, which contains the examples of a problem, and the protocol of objects that load one.
 
-Users can give arrays, data frames, data sets of torch or Hugging Face, or a *source*: an object whose ``load()``
-returns the data. A problem calls :func:`as_source` when it is created, which converts everything but sources, and
-:func:`load_and_hash` when a run is prepared, which loads the sources. The constructor of :class:`Dataset` rejects wrong
-shapes, labels and values before training starts.
+Its constructor rejects wrong shapes, labels and values before training starts.
 """
 
 from __future__ import annotations
@@ -20,14 +17,14 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.core.checks import check_choice, check_int, suggest, without_omegaconf
-from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.errors import ConfigError
 from fedsim.data.arrays import as_inputs
 from fedsim.data.assignment import assign_test, assign_training, check_test_clients, has_indices, known_test_clients
 from fedsim.data.augmentation import check_augment
-from fedsim.data.batches import LABEL_COLUMNS, inputs_and_target
-from fedsim.data.client_sets import FOR_CLIENTS, ClientSets, has_data_sets, joined, joined_test, suggesting_clients
+from fedsim.data.batches import LABEL_COLUMNS
+from fedsim.data.client_sets import has_data_sets, joined, joined_test, suggesting_clients
 from fedsim.data.encoding import EARLIER, SCALINGS, Encoding, fit_and_scale, shaped_inputs
-from fedsim.data.examples import Collate, Examples, as_features, first_sha256, is_indexable, unreadable_example
+from fedsim.data.examples import Collate, Examples, as_features, is_indexable
 from fedsim.data.findings import Findings
 from fedsim.data.folds import Tested
 from fedsim.data.hashing import content_sha256, unordered_sha256
@@ -39,6 +36,7 @@ from fedsim.data.labels import (
     number_clients,
     were_merged,
 )
+from fedsim.data.magnitudes import check_exact, warn_of_magnitudes
 from fedsim.data.scaling import (
     Moments,
     channel_moments,
@@ -49,27 +47,24 @@ from fedsim.data.scanning import lazy_fields
 from fedsim.data.tables.settings import ColumnRoles, as_list, survival_label
 from fedsim.data.target_kinds import TARGET_KINDS, Kept, target_kind
 from fedsim.data.targets import labels_and_classes, split_rows
+from fedsim.data.user_sets import (
+    NoTensorError,
+    as_label_names,
+    check_repeats,
+    class_names_of,
+    inputs_and_labels,
+    label_column,
+    of_one_shape,
+)
 
 if TYPE_CHECKING:
     import pandas as pd
-
-ARRAYS = ("x_train", "y_train", "x_test", "y_test")
-"""Names of users' arrays, in npz files and elsewhere. A :class:`Dataset` has converted tensors, with the names
-``train_x``, ``train_y``, ``test_x`` and ``test_y``."""
-
-MAXIMUM_RATIO = 100
-"""If the largest values of two features differ by more than this factor, a warning is logged, because no learning rate
-suits both features."""
 
 SCALED = ("scaling",)
 """``Dataset.pooled_statistics`` of inputs that are standardised by the mean and deviation of all training examples."""
 
 _GIVEN_EXAMPLES = "_examples_sha256"
 """Attribute of a data set, see :func:`examples_sha256`. It is no field, so that a changed copy lacks it."""
-
-
-class _NoTensorError(ConfigError):
-    """The examples of a data set cannot be stored as one tensor, so they must be read in batches."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -380,7 +375,7 @@ class Dataset:
         if labels is not None and (targets != "classes" or (test is not None and len(labels) != 2)):
             raise ConfigError(f"{name}: labels must be the classes of train, or with test a pair of such arrays")
         if label_names is None:
-            label_names = _as_label_names(_class_names(train, label), targets)
+            label_names = as_label_names(class_names_of(train, label), targets)
         first = Examples(
             train,
             np.arange(len(train)),
@@ -491,11 +486,11 @@ class Dataset:
             return cls.from_clients(train, test, **options)
         names = getattr(train, "classes", None)
         if isinstance(names, (list, tuple)):
-            options = {"label_names": _as_label_names(names, options.get("targets", "classes")), **options}
+            options = {"label_names": as_label_names(names, options.get("targets", "classes")), **options}
         with suggesting_clients(train):
             try:
-                arrays = [*_inputs_and_labels(train), *(() if test is None else _inputs_and_labels(test))]
-            except _NoTensorError as reason:
+                arrays = [*inputs_and_labels(train), *(() if test is None else inputs_and_labels(test))]
+            except NoTensorError as reason:
                 return cls._lazily(reason, train, test, **options)
             return cls.from_arrays(*arrays, **options)
 
@@ -516,7 +511,7 @@ class Dataset:
         train, options["clients"] = joined(f"{name}: train", train)
         if test is not None:
             test, options["test_clients"] = joined_test(f"{name}: test", test)
-        if names := _as_label_names(_class_names(train.datasets[0], None), options.get("targets", "classes")):
+        if names := as_label_names(class_names_of(train.datasets[0], None), options.get("targets", "classes")):
             options = {"label_names": names, **options}
         if options.keys() - inspect.signature(cls.from_arrays).parameters.keys():
             return cls.from_examples(train, test, **options)
@@ -609,8 +604,8 @@ class Dataset:
         if made := [each for each in keys if each not in (*train.column_names, label, *LABEL_COLUMNS)]:
             reason = ConfigError(f"{name}: has a transform that makes {made[0]}")
             return cls._lazily(reason, *parts, label=label, features=features or made, clients=client, **options)
-        label = _label_column(name, label, train.column_names)
-        if names := _as_label_names(_class_names(train, label), options.get("targets", "classes")):
+        label = label_column(name, label, train.column_names)
+        if names := as_label_names(class_names_of(train, label), options.get("targets", "classes")):
             options = {"label_names": names, **options}
         are_chosen = features is not None
         if features is None:
@@ -635,12 +630,12 @@ class Dataset:
         arrays = []
         try:
             if len(features) > 1:
-                raise _NoTensorError(f"{name}: column {array_columns[0]} holds images or lists, beside other columns")
+                raise NoTensorError(f"{name}: column {array_columns[0]} holds images or lists, beside other columns")
             for part in parts:
-                _check_repeats(name, part)
+                check_repeats(name, part)
                 for column in (features[0], label):
-                    arrays.append(_of_one_shape(name, [np.asarray(each) for each in part[column]]))
-        except _NoTensorError as reason:
+                    arrays.append(of_one_shape(name, [np.asarray(each) for each in part[column]]))
+        except NoTensorError as reason:
             return cls._lazily(reason, *parts, label=label, features=features, clients=client, **options)
         if test is not None and client in test.column_names:
             options = {"test_clients": known_test_clients(list(test[client])), **options}
@@ -699,54 +694,10 @@ class Dataset:
             encoding = self.encoding
             return encoding.as_floats(self.train_x, dtype), encoding.as_floats(self.test_x, dtype)
         train, test = self.train_x.to(dtype), self.test_x.to(dtype)
-        _check_exact(f"{self.name}: train_x", self.train_x, train)
-        _check_exact(f"{self.name}: test_x", self.test_x, test)
-        if train.ndim > 2:
-            low, high = torch.aminmax(train)
-            largest = max(-low.item(), high.item())
-            if largest > 255:
-                warn_once(f"{self.name}: values reach {largest:g}; models learn from values near 1, so scale them down")
-            return train, test
-        if self.fitted is not None and self.fitted.scaling == "features":  # a rare flag is large, and rightly so
-            return train, test
-        largest_of_features = torch.maximum(train.amax(dim=0), -train.amin(dim=0))  # abs() would copy the data
-        nonzero = largest_of_features[largest_of_features > 0]
-        if len(nonzero) and nonzero.max() > MAXIMUM_RATIO * nonzero.min():
-            warn_once(
-                f"{self.name}: some features are {MAXIMUM_RATIO} times larger than others; data.scaling=features "
-                "makes them alike"
-            )
+        check_exact(f"{self.name}: train_x", self.train_x, train)
+        check_exact(f"{self.name}: test_x", self.test_x, test)
+        warn_of_magnitudes(self.name, train, self.fitted)
         return train, test
-
-
-def _check_exact(where: str, before: Tensor, after: Tensor) -> None:
-    """Reject a conversion to floats that has changed whole numbers; ``where`` is the name of the array in the error."""
-    if before.dtype == after.dtype:
-        return
-    limits = torch.finfo(after.dtype)
-    # float32 and float64 represent all whole numbers up to 2 / eps. Users of half precision expect rounding, so only
-    # numbers beyond its range are rejected.
-    allowed = 2 / limits.eps if limits.bits >= 32 else limits.max
-    low, high = (float(each) for each in torch.aminmax(before))
-    if max(-low, high) <= allowed:
-        return
-    is_changed = (before.abs().double() > allowed) & (after.to(before.dtype) != before)
-    changed = before[is_changed & (before.remainder(1) == 0)]
-    if len(changed):
-        value, kind = changed[0].item(), str(after.dtype).removeprefix("torch.")
-        raise ConfigError(
-            f"{where} holds {value:.17g}, which {kind} cannot hold; scale it down, or take a model of float64 "
-            "parameters, or one that takes whole numbers (an embedding)"
-        )
-
-
-def _label_column(name: str, label: Any, columns: Iterable[Any]) -> Any:
-    """Return ``label`` if it is given, otherwise the first name in ``LABEL_COLUMNS`` that is a column."""
-    if label is None:
-        label = next((each for each in LABEL_COLUMNS if each in columns), None)
-    if label is None:
-        raise ConfigError(f"{name}: give the column of the label, one of {', '.join(map(str, columns))}")
-    return label
 
 
 def _relabelled(examples: Examples, before: Encoding, after: Encoding) -> Examples:
@@ -755,23 +706,6 @@ def _relabelled(examples: Examples, before: Encoding, after: Encoding) -> Exampl
     labels = np.array(before.known_labels)[examples.labels.numpy()]
     (y,), classes, names = number_classes(examples.name, labels, None, after.known_labels)
     return replace(examples, labels=y, classes=classes, label_names=names)
-
-
-def _as_label_names(class_names: Any, targets: str) -> Any:
-    """Return the names that a source gives its classes, unless the labels are of another kind, such as its masks."""
-    return class_names if targets == "classes" else None
-
-
-def _class_names(source: Any, label: str | None) -> Any:
-    """The names of the classes in a data set of torchvision or Hugging Face; None if it has none."""
-    if hasattr(source, "column_names"):
-        column = next((each for each in (label, *LABEL_COLUMNS) if each in source.column_names), None)
-        return getattr(source.features.get(column), "names", None) or None
-    names = getattr(source, "classes", None)
-    return names if isinstance(names, (list, tuple)) else None
-
-
-# ---- sources and other data of users -----------------------------------------------------------------
 
 
 @runtime_checkable
@@ -787,66 +721,6 @@ class Source(Protocol):
         ...
 
 
-def as_source(data: Any, targets: str = "classes") -> Dataset | Source:
-    """Convert ``data`` to a :class:`Dataset`. A source is returned unchanged, so that its data are loaded later.
-
-    Args:
-        data: one of these:
-
-            - a :class:`Dataset` or a source
-            - arrays ``(x, y)`` or ``(x_train, y_train, x_test, y_test)``, or a mapping with the last four names
-            - a data set with a pair ``(x, y)`` or a mapping such as ``{"image": x, "label": y}`` at each position, such
-              as those of torch and Hugging Face. With random transformations, several inputs or different lengths, it
-              is read in batches, see :meth:`Dataset.from_examples`.
-            - a pair ``(train, test)`` of such data sets, or a mapping with these names
-        targets: kind of the labels, see :meth:`Dataset.from_arrays`.
-
-    Raises:
-        ConfigError: for any other object. The message names the objects that are allowed.
-    """
-    if isinstance(data, (Dataset, Source)) and not isinstance(data, type):  # the class of a source has load(), too
-        return data
-    train = data["train"] if isinstance(data, Mapping) and "train" in data else data
-    if hasattr(train, "column_names"):  # only data sets of Hugging Face have this attribute
-        return Dataset.from_huggingface(data, targets=targets)
-    parts = _train_and_test(data)
-    try:
-        arrays = [array for part in parts for array in _inputs_and_labels(part)]
-    except _NoTensorError:
-        return Dataset.from_examples(*parts, targets=targets, name=f"data={type(parts[0]).__name__}")
-    return Dataset.from_arrays(*arrays, targets=targets)
-
-
-def load_and_hash(
-    source: Dataset | Source, targets: str = "classes", encoding: Encoding | None = None
-) -> tuple[Dataset, str]:
-    """Load the data set of a source, and return the data set and the SHA-256 of its content.
-
-    Args:
-        source: a source, or a data set, which is returned unchanged.
-        targets: the kind of labels that the problem needs, see :meth:`Dataset.from_arrays`.
-        encoding: the encoding of other data, which the result gets; None for its own.
-
-    Raises:
-        ConfigError: if the source loads an object that :func:`as_source` rejects, or labels of another kind.
-    """
-    data = source
-    if not isinstance(source, Dataset):
-        parameters = inspect.signature(source.load).parameters
-        options = {key: value for key, value in (("targets", targets), ("encoding", encoding)) if key in parameters}
-        data = as_source(source.load(**options), targets)
-        encoding = None if "encoding" in options else encoding
-    if not isinstance(data, Dataset):
-        raise ConfigError(f"data: {type(source).__name__}.load() must return a Dataset, not another source")
-    if data.targets != targets:
-        raise ConfigError(
-            f"{data.name}: holds {target_kind(data.targets).description} (targets={data.targets}), but the problem "
-            f"needs {target_kind(targets).description} (targets={targets})"
-        )
-    data = data if encoding is None else data.with_encoding(encoding)
-    return data, content_sha256(data)
-
-
 def examples_sha256(data: Dataset) -> str | None:
     """Return a hash that is the same for all partitions of a data set's examples; None if it has no clients."""
     if data.train_ids is None:
@@ -855,94 +729,3 @@ def examples_sha256(data: Dataset) -> str | None:
     if data.is_lazy:
         return content_sha256([(each.unordered, each.label, repr((each.features, each.moments))) for each in x])
     return vars(data).get(_GIVEN_EXAMPLES) or unordered_sha256(x, (data.train_y, data.test_y))
-
-
-def _train_and_test(data: Any) -> list[Any]:
-    """Return the part for training, and that for testing if there is one: a data set or a pair of arrays each.
-
-    ``data`` has any of the forms that :func:`as_source` lists, except for a source and data sets of fedsim or Hugging
-    Face.
-    """
-    if isinstance(data, Mapping):
-        if all(name in data for name in ARRAYS):
-            data = tuple(data[name] for name in ARRAYS)
-        elif "train" in data:
-            return [data[name] for name in ("train", "test") if name in data]
-    if isinstance(data, (tuple, list)):
-        if len(data) == 4 and all(_is_array(each) for each in data):  # x_train, y_train, x_test, y_test
-            return [(data[0], data[1]), (data[2], data[3])]
-        if len(data) == 2 and not any(_is_array(each) for each in data):  # a data set for training and one for testing
-            return list(data)
-    return [data]
-
-
-def _is_array(value: Any) -> bool:
-    """Whether ``value`` is an array or a list of items, and not a data set with a pair or mapping for each example."""
-    if isinstance(value, list):
-        is_list_of_examples = len(value) > 0 and isinstance(value[0], (tuple, Mapping))
-        return not is_list_of_examples
-    return isinstance(value, Tensor) or hasattr(value, "__array__") or hasattr(value, "toarray")
-
-
-def _inputs_and_labels(part: Any) -> tuple[Any, Any]:
-    """Return all inputs and all labels of ``part``, which is a pair of arrays or a data set."""
-    name = str(part) if isinstance(part, (str, int, float)) else type(part).__name__
-    if hasattr(part, "columns"):  # a data frame
-        raise ConfigError(
-            f"data={name}: does not say which column is the label; give fedsim.Dataset.from_frame(frame, label='...')"
-        )
-    arrays = getattr(part, "tensors", part)  # a TensorDataset
-    if isinstance(arrays, (tuple, list)) and len(arrays) == 2 and all(_is_array(each) for each in arrays):
-        return arrays[0], arrays[1]
-    if _is_array(part) and not isinstance(part, list):
-        raise ConfigError(f"data={name}: needs labels, too; give (x, y)")
-    if not is_indexable(part):
-        hint = "; give its dataset" if hasattr(part, "dataset") else ""  # a DataLoader
-        raise ConfigError(
-            f"data={name}: must be a fedsim Dataset, arrays (x, y) or (x_train, y_train, x_test, y_test), or a data "
-            f"set of torch or Hugging Face{hint}"
-        )
-    if has_data_sets(part):
-        raise ConfigError(f"data={name}: holds several data sets; {FOR_CLIENTS}")
-    for each in part.datasets if isinstance(part, ClientSets) else [part]:  # clients may differ in transformations
-        _check_repeats(f"data={name}", each)
-    try:
-        pairs = [_example(part[position]) for position in range(len(part))]
-    except ConfigError as error:
-        raise type(error)(f"data={name}: {error}") from error.__cause__
-    except Exception as error:  # the data set is user code
-        raise unreadable_example(f"data={name}", error) from error
-    return _of_one_shape(f"data={name}", [x for x, _ in pairs]), _of_one_shape(f"data={name}", [y for _, y in pairs])
-
-
-def _check_repeats(name: str, part: Any) -> None:
-    """Raise :class:`_NoTensorError` if a data set has random transformations."""
-    try:
-        is_random = first_sha256(part, 0) != first_sha256(part, 1)
-    except Exception as error:  # the data set is user code
-        raise unreadable_example(name, error) from error
-    if is_random:
-        raise _NoTensorError(f"{name}: has random transformations")
-
-
-def _of_one_shape(name: str, arrays: list[Any]) -> list[Any]:
-    """Return the arrays of all examples, or raise :class:`_NoTensorError` if their shapes differ."""
-    if len({each.shape for each in arrays}) > 1:
-        raise _NoTensorError(f"{name}: has examples of several shapes")
-    return arrays
-
-
-def _example(item: Any) -> tuple[Any, Any]:
-    """Return the input and the label of one example, a pair or a mapping with a key of ``LABEL_COLUMNS``."""
-    inputs, label = inputs_and_target(item)
-    if label is None and isinstance(item, Mapping):
-        raise ConfigError(f"an example has the parts {', '.join(map(str, item))}; give arrays (x, y) of two of them")
-    if label is None:
-        size = f" of {len(item)}" if isinstance(item, (tuple, list)) else ""
-        raise ConfigError(f"an example must be a pair (x, y), is a {type(item).__name__}{size}")
-    values = [*inputs.args, *inputs.kwargs.values()]
-    if len(values) == 1:
-        return np.asarray(values[0]), np.asarray(label)
-    if isinstance(item, Mapping) or len(item) > 2 or inputs.kwargs or len({np.shape(each) for each in values}) > 1:
-        raise _NoTensorError("has several inputs")
-    return np.asarray(item[0]), np.asarray(label)  # a tuple of arrays of one shape is one input

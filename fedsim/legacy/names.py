@@ -518,6 +518,8 @@ _EIGHTH = (
     ("report.comparison", "report.summaries", "totals"),
     ("report.comparison", "report.conditions", "SIMILAR_WORK PAID_WORK unequal_conditions"),
     ("report.comparison", "report.baselines", "METHOD_SETTINGS find_baselines"),
+    ("data.dataset", "data.loading", "ARRAYS as_source load_and_hash"),
+    ("data.dataset", "data.magnitudes", "MAXIMUM_RATIO"),
 )
 
 

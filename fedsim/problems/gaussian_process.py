@@ -41,7 +41,7 @@ class GaussianProcess(LabelledProblem):
 
     Args:
         data: a source, a :class:`~fedsim.data.dataset.Dataset`, or anything that
-            :func:`~fedsim.data.dataset.as_source` takes, with numbers as targets.
+            :func:`~fedsim.data.loading.as_source` takes, with numbers as targets.
         partition: how to distribute the training examples. Default: :class:`~fedsim.data.partitions.Iid`.
         frequencies: number of kernels, and of parameters.
         highest_frequency: largest frequency, in periods per unit of a feature.

@@ -14,13 +14,14 @@ from typing_extensions import override
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.introspection import is_fedsim
 from fedsim.core.randomness import Randomness
-from fedsim.data.dataset import Dataset, as_source, examples_sha256, load_and_hash
+from fedsim.data.dataset import Dataset, examples_sha256
 from fedsim.data.encoding import EARLIER, IN_ORDER, Encoding
 from fedsim.data.files import Femnist, ImageFolder, Leaf, NpzFile, TableFile
 from fedsim.data.findings import Findings
 from fedsim.data.folds import Tested
 from fedsim.data.hashing import content_sha256
 from fedsim.data.images import Embedded
+from fedsim.data.loading import as_source, load_and_hash
 from fedsim.data.overview import overview
 from fedsim.data.partitions import Dirichlet, DisjointSpread, FlwrDatasets, Iid, LabelTable, Natural, Partition, Spread
 from fedsim.data.partitions.file import PartitionFile
@@ -50,7 +51,7 @@ class LabelledProblem(Problem):
 
     Args:
         data: a source, a :class:`~fedsim.data.dataset.Dataset`, or anything that
-            :func:`~fedsim.data.dataset.as_source` takes; None for the embedded images.
+            :func:`~fedsim.data.loading.as_source` takes; None for the embedded images.
         partition: how to distribute the training examples; None for :class:`~fedsim.data.partitions.Dirichlet`, or for
             :class:`~fedsim.data.partitions.Iid` if the examples have no classes.
         targets: kind of the labels, see :meth:`fedsim.Dataset.from_arrays`.

@@ -152,7 +152,7 @@ class Supervised(LabelledProblem):
 
     Args:
         data: a source, a :class:`~fedsim.data.dataset.Dataset`, or anything that
-            :func:`~fedsim.data.dataset.as_source` takes: arrays ``(x, y)``, or a data set of torch or Hugging Face.
+            :func:`~fedsim.data.loading.as_source` takes: arrays ``(x, y)``, or a data set of torch or Hugging Face.
             Default: the embedded images.
         model: a :class:`~fedsim.problems.models.Model`, which builds a module for the shape of the data; a
             ``torch.nn.Module``, whose weights are the initial model; or a function without arguments that returns a new

@@ -14,7 +14,8 @@ from torch import Tensor
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import Composer, choice_names, resolved
 from fedsim.core.errors import ConfigError
-from fedsim.data.dataset import Dataset, load_and_hash
+from fedsim.data.dataset import Dataset
+from fedsim.data.loading import load_and_hash
 from fedsim.data.sites import Sites
 from fedsim.data.tables.folders import find_files
 from fedsim.problems.supervised import Supervised

@@ -17,7 +17,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data import Dataset, Embedded, Iid, ImageFolder
 from fedsim.data.augmentation import augmented
-from fedsim.data.dataset import load_and_hash
+from fedsim.data.loading import load_and_hash
 from fedsim.problems.models import Logistic
 
 Image = pytest.importorskip("PIL.Image")

@@ -14,9 +14,9 @@ from PIL import Image, ImageOps
 
 from fedsim.core.errors import ConfigError
 from fedsim.data import Dataset, ImageFolder, NpzFile
-from fedsim.data.dataset import load_and_hash
 from fedsim.data.encoding import EARLIER
 from fedsim.data.files import read_images
+from fedsim.data.loading import load_and_hash
 
 PIXELS = np.random.default_rng(0).integers(0, 256, (10, 6, 4), dtype=np.uint8)
 

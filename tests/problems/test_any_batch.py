@@ -21,7 +21,7 @@ from fedsim.communication.attacks import Backdoor, LabelFlip
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness, torch_seeded
 from fedsim.data import Dataset, Iid
-from fedsim.data.dataset import load_and_hash
+from fedsim.data.loading import load_and_hash
 from fedsim.data.partitions import Natural
 from fedsim.strategies.fedavg import FedAvg
 

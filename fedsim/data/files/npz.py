@@ -16,12 +16,13 @@ from numpy.typing import NDArray
 from fedsim.core.checks import check_choice, check_path, without_omegaconf
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.data.assignment import known_test_clients
-from fedsim.data.dataset import ARRAYS, Dataset
+from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import EARLIER, SCALINGS, Encoding
 from fedsim.data.files.reading import unreadable
 from fedsim.data.files.splits import SPLITS, UNUSED_VALIDATION
 from fedsim.data.image_source import ImageSource
 from fedsim.data.limits import check_fits
+from fedsim.data.loading import ARRAYS
 from fedsim.data.summary import listed
 
 ROLES = {

@@ -13,8 +13,8 @@ import numpy as np
 from fedsim.communication.privacy import Releases, composed_epsilon, epsilon
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
-from fedsim.data.dataset import as_source
 from fedsim.data.encoding import EARLIER
+from fedsim.data.loading import as_source
 from fedsim.data.partitions import Iid
 from fedsim.problems.classification import Classification, Regression
 from fedsim.problems.convex import LogisticRegression

@@ -267,7 +267,7 @@ class LogisticRegression(LinearProblem, LabelledProblem):
 
     Args:
         data: a source, a :class:`~fedsim.data.dataset.Dataset`, or anything that
-            :func:`~fedsim.data.dataset.as_source` takes: arrays ``(x, y)``, or a data set of torch or Hugging Face.
+            :func:`~fedsim.data.loading.as_source` takes: arrays ``(x, y)``, or a data set of torch or Hugging Face.
             Default: the embedded images.
         partition: how to distribute the training examples. Default: :class:`~fedsim.data.partitions.Dirichlet`.
         l2: factor of the penalty ``1/2 ||x||^2``.

@@ -40,7 +40,7 @@ class PrincipalComponents(LabelledProblem):
 
     Args:
         data: a source, a :class:`~fedsim.data.dataset.Dataset`, or anything that
-            :func:`~fedsim.data.dataset.as_source` takes. Default: the embedded images.
+            :func:`~fedsim.data.loading.as_source` takes. Default: the embedded images.
         partition: how to distribute the normal training examples. Default:
             :class:`~fedsim.data.partitions.Dirichlet`, by which clients have different numbers of examples.
         components: dimension of the subspace.

@@ -1,0 +1,109 @@
+"""Converts the data that a problem gets to a :class:`~fedsim.data.dataset.Dataset`.
+
+Users can give arrays, data frames, data sets of torch or Hugging Face, or a *source*: an object whose ``load()``
+returns the data. A problem calls :func:`as_source` when it is created, which converts everything but sources, and
+:func:`load_and_hash` when a run is prepared, which loads the sources.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from fedsim.core.errors import ConfigError
+from fedsim.data.dataset import Dataset, Source
+from fedsim.data.encoding import Encoding
+from fedsim.data.hashing import content_sha256
+from fedsim.data.target_kinds import target_kind
+from fedsim.data.user_sets import (
+    NoTensorError,
+    inputs_and_labels,
+    is_array,
+)
+
+if TYPE_CHECKING:
+    pass
+
+ARRAYS = ("x_train", "y_train", "x_test", "y_test")
+"""Names of users' arrays, in npz files and elsewhere. A :class:`Dataset` has converted tensors, with the names
+``train_x``, ``train_y``, ``test_x`` and ``test_y``."""
+
+
+def as_source(data: Any, targets: str = "classes") -> Dataset | Source:
+    """Convert ``data`` to a :class:`Dataset`. A source is returned unchanged, so that its data are loaded later.
+
+    Args:
+        data: one of these:
+
+            - a :class:`Dataset` or a source
+            - arrays ``(x, y)`` or ``(x_train, y_train, x_test, y_test)``, or a mapping with the last four names
+            - a data set with a pair ``(x, y)`` or a mapping such as ``{"image": x, "label": y}`` at each position, such
+              as those of torch and Hugging Face. With random transformations, several inputs or different lengths, it
+              is read in batches, see :meth:`Dataset.from_examples`.
+            - a pair ``(train, test)`` of such data sets, or a mapping with these names
+        targets: kind of the labels, see :meth:`Dataset.from_arrays`.
+
+    Raises:
+        ConfigError: for any other object. The message names the objects that are allowed.
+    """
+    if isinstance(data, (Dataset, Source)) and not isinstance(data, type):  # the class of a source has load(), too
+        return data
+    train = data["train"] if isinstance(data, Mapping) and "train" in data else data
+    if hasattr(train, "column_names"):  # only data sets of Hugging Face have this attribute
+        return Dataset.from_huggingface(data, targets=targets)
+    parts = _train_and_test(data)
+    try:
+        arrays = [array for part in parts for array in inputs_and_labels(part)]
+    except NoTensorError:
+        return Dataset.from_examples(*parts, targets=targets, name=f"data={type(parts[0]).__name__}")
+    return Dataset.from_arrays(*arrays, targets=targets)
+
+
+def load_and_hash(
+    source: Dataset | Source, targets: str = "classes", encoding: Encoding | None = None
+) -> tuple[Dataset, str]:
+    """Load the data set of a source, and return the data set and the SHA-256 of its content.
+
+    Args:
+        source: a source, or a data set, which is returned unchanged.
+        targets: the kind of labels that the problem needs, see :meth:`Dataset.from_arrays`.
+        encoding: the encoding of other data, which the result gets; None for its own.
+
+    Raises:
+        ConfigError: if the source loads an object that :func:`as_source` rejects, or labels of another kind.
+    """
+    data = source
+    if not isinstance(source, Dataset):
+        parameters = inspect.signature(source.load).parameters
+        options = {key: value for key, value in (("targets", targets), ("encoding", encoding)) if key in parameters}
+        data = as_source(source.load(**options), targets)
+        encoding = None if "encoding" in options else encoding
+    if not isinstance(data, Dataset):
+        raise ConfigError(f"data: {type(source).__name__}.load() must return a Dataset, not another source")
+    if data.targets != targets:
+        raise ConfigError(
+            f"{data.name}: holds {target_kind(data.targets).description} (targets={data.targets}), but the problem "
+            f"needs {target_kind(targets).description} (targets={targets})"
+        )
+    data = data if encoding is None else data.with_encoding(encoding)
+    return data, content_sha256(data)
+
+
+def _train_and_test(data: Any) -> list[Any]:
+    """Return the part for training, and that for testing if there is one: a data set or a pair of arrays each.
+
+    ``data`` has any of the forms that :func:`as_source` lists, except for a source and data sets of fedsim or Hugging
+    Face.
+    """
+    if isinstance(data, Mapping):
+        if all(name in data for name in ARRAYS):
+            data = tuple(data[name] for name in ARRAYS)
+        elif "train" in data:
+            return [data[name] for name in ("train", "test") if name in data]
+    if isinstance(data, (tuple, list)):
+        if len(data) == 4 and all(is_array(each) for each in data):  # x_train, y_train, x_test, y_test
+            return [(data[0], data[1]), (data[2], data[3])]
+        if len(data) == 2 and not any(is_array(each) for each in data):  # a data set for training and one for testing
+            return list(data)
+    return [data]
