@@ -103,8 +103,11 @@ def settings_of(run: Run, words: Sequence[str]) -> tuple[dict[str, Any], dict[st
 
 def _following(run: Run, values: dict[str, Any]) -> dict[str, Any]:
     """Return the settings that change with ``values``, such as the length of a schedule with ``rounds``."""
-    changed, found = {f"${{{key}}}": key for key in _REFERRED_TO if key in values}, {}
-    for group in GROUPS if changed else ():
+    changed = {f"${{{key}}}": key for key in _REFERRED_TO if key in values}
+    if not changed:
+        return {}
+    found = {}
+    for group in GROUPS:
         if path := choice_file(group, str(run.manifest["choices"].get(group)), Path.cwd()):
             content = read_settings(path)
             for place, section in sections({group: content} if "_target_" in content else content):

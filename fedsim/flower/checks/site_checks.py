@@ -79,4 +79,5 @@ def _columns(encoding: Encoding) -> list[str]:
 
 
 def _line(kind: str, columns: list[str]) -> str:
-    return MISFITS[kind].format(f"column{'s' * (len(columns) > 1)} {listed(columns, 20)}")
+    noun = "columns" if len(columns) > 1 else "column"
+    return MISFITS[kind].format(f"{noun} {listed(columns, 20)}")

@@ -145,7 +145,10 @@ class AppRun(AppFederation):
         self.mailboxes.send()
         for request in self.mailboxes.poll(connected):
             self._quiet_since = self.host.now()
-            self.history.receive(request) if request.kind == "evaluate" else self._ended.append(request)
+            if request.kind == "evaluate":
+                self.history.receive(request)
+            else:
+                self._ended.append(request)
         self.mailboxes.send()
 
     def _wait_and_poll(self) -> None:

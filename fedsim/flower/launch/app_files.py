@@ -116,7 +116,9 @@ def read_project(app: Path | None) -> dict[str, Any]:
 
 def named_files(config: Mapping[str, Any], app: Path | None) -> dict[str, Path]:
     """Return the user's files that a configuration names, and those that they import. None of them is run."""
-    roots = [Path(each).absolute() for each in (*([str(app)] if app else []), *sys.path, ".")]
+    roots = [Path(each).absolute() for each in (*sys.path, ".")]
+    if app:
+        roots.insert(0, app.absolute())
     found: dict[str, Path] = {}
     for words in (dotted.split(".")[:-1] for _, dotted in named_code(config) if not dotted.startswith("fedsim.")):
         names = [f"{'/'.join(words[: end + 1])}/__init__.py" for end in range(len(words))] + [f"{'/'.join(words)}.py"]
@@ -154,8 +156,11 @@ def _chosen(app: Path, include: list[str], exclude: list[str], data: set[Path]) 
             elif not (include or name.startswith("conf/") or path.suffix == ".md"):
                 undeclared.append(name)
     if undeclared and (app / PROJECT).exists():  # Flower itself would send them
+        examples = ", ".join(undeclared[:3])
+        if len(undeclared) > 3:
+            examples += ", ..."
         warn_once(
-            f"--app: {', '.join(undeclared[:3])}{', ...' * (len(undeclared) > 3)}: not sent to the nodes; if your code "
+            f"--app: {examples}: not sent to the nodes; if your code "
             f'reads such a file, list it and "*.py" in fab-include of {PROJECT}'
         )
     return files

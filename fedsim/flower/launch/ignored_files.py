@@ -85,8 +85,10 @@ class IgnoredFiles:
         return above + [rule for name in names for rule in self._read(folder / name, folder)]
 
     def _read(self, file: Path, folder: Path) -> list[_IgnoreRule]:
+        if not os.path.isfile(file):
+            return []
         rules = []
-        for line in file.read_text("utf-8-sig", "surrogateescape").split("\n") if os.path.isfile(file) else ():
+        for line in file.read_text("utf-8-sig", "surrogateescape").split("\n"):
             text = re.sub(r"(\\.)| +$", r"\1", line)  # spaces at the end count only after a backslash
             glob = re.sub(r"/\*\*$", "/**/*", text.removesuffix("/"))
             glob = re.sub(r"\[:(\w+):\]", lambda found: _CLASSES.get(found[1], found[0]), glob)

@@ -92,7 +92,9 @@ def waiting_to_join(intercept: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap the same function, so that a node waits while the superlink counts its killed process as online."""
 
     def patient(interceptor: Any, context: Any, send: Callable[..., Any]) -> Any:
-        for attempt, pause in enumerate(_JOIN_PAUSES if context.request.url.path.endswith("/activate-node") else ()):
+        if not context.request.url.path.endswith("/activate-node"):
+            return intercept(interceptor, context, send)
+        for attempt, pause in enumerate(_JOIN_PAUSES):
             unsigned = context.request.headers.copy()
             response = intercept(interceptor, context, send)
             if response.status_code != HTTPStatus.PRECONDITION_FAILED:

@@ -267,8 +267,9 @@ class Deployment(RemoteRun):
     def wait_until(self, is_done: Callable[[], bool], seconds: float) -> None:
         began = self._read_clock()
         while not is_done() and self._read_clock() < began + min(seconds, self.settings.ttl_seconds):
-            for observer in self._observers if self._started else ():  # they may save the run, or end it
-                observer(self)
+            if self._started:
+                for observer in self._observers:  # they may save the run, or end it
+                    observer(self)
             self._sleep(self.settings.poll_seconds)
         if not self.pool.has_running_tasks:
             self._start_time += self._read_clock() - began
@@ -380,7 +381,10 @@ class Deployment(RemoteRun):
                 self._expect_change()  # a node's own estimate lacks the transfers and the start of its process
             self.tasks.receive(task_end)
         for node in changes.left:
-            self.tasks.suspend(node.client) if self.attendance.has_outage else self.tasks.interrupt(node.client)
+            if self.attendance.has_outage:
+                self.tasks.suspend(node.client)
+            else:
+                self.tasks.interrupt(node.client)
         self._add_nodes(changes)
         for joined in changes.joined:  # as visible as the warning that the client is missing
             logger.warning("client %d has joined, with %d examples", joined.client, joined.samples)

@@ -309,7 +309,8 @@ class NodePool(Pool):
     def send(self, task: TaskInput) -> None:
         """Send a held task. :meth:`is_sent` then says whether Flower has accepted the message."""
         node, was_delayed = self.nodes[task.client], task.id in self._delayed
-        for name, value in unplanned(task.numbers) if node.older_release else ():
+        if node.older_release and (changed := unplanned(task.numbers)):
+            name, value = changed[0]
             raise SimulationError(
                 f"local.{name}={value}: the strategy has changed it, but client {task.client} runs fedsim "
                 f"{node.older_release}, which would train with the first value; upgrade this node"
@@ -431,28 +432,29 @@ class NodePool(Pool):
         ended: list[TaskEnd] = []
         sent_tasks = {sent.message_id: sent for sent in self._sent.values()}
         unanswered = [*self._offers, *sent_tasks, *self._backlog.unanswered, *self._versions.unanswered]
-        for reply in self._pulls.poll(unanswered) if unanswered else ():
-            message_id = reply.metadata.reply_to_message_id
-            if message_id in self._offers:
-                node_id, offered = self._offers.pop(message_id)
-                description = self._register(node_id, offered, reply, connected)
-                if description is not None:
-                    joined.append(description)
-            elif message_id in self._backlog.unanswered:
-                self._collect(message_id)
-            elif message_id in self._versions.unanswered:
-                self._versions.collect(reply)
-            elif message_id in sent_tasks:
-                sent = self._sent.pop(sent_tasks.pop(message_id).task.id)
-                task_end = self._end_task(sent, reply)
-                ended.append(task_end)
-                if task_end.why_lost == "interrupted":  # the node has disconnected after `get_nodes`
-                    left.append(self._remove(sent.node, "has disconnected"))
-                    del connected[sent.node.id]
-                elif sent.node.id in self._silent:
-                    left.append(self._remove(sent.node, "has not replied in time and is removed"))
-                elif sent.node.id in self._banned:
-                    left.append(self._remove(sent.node, "has sent a reply that is too large and is removed"))
+        if unanswered:
+            for reply in self._pulls.poll(unanswered):
+                message_id = reply.metadata.reply_to_message_id
+                if message_id in self._offers:
+                    node_id, offered = self._offers.pop(message_id)
+                    description = self._register(node_id, offered, reply, connected)
+                    if description is not None:
+                        joined.append(description)
+                elif message_id in self._backlog.unanswered:
+                    self._collect(message_id)
+                elif message_id in self._versions.unanswered:
+                    self._versions.collect(reply)
+                elif message_id in sent_tasks:
+                    sent = self._sent.pop(sent_tasks.pop(message_id).task.id)
+                    task_end = self._end_task(sent, reply)
+                    ended.append(task_end)
+                    if task_end.why_lost == "interrupted":  # the node has disconnected after `get_nodes`
+                        left.append(self._remove(sent.node, "has disconnected"))
+                        del connected[sent.node.id]
+                    elif sent.node.id in self._silent:
+                        left.append(self._remove(sent.node, "has not replied in time and is removed"))
+                    elif sent.node.id in self._banned:
+                        left.append(self._remove(sent.node, "has sent a reply that is too large and is removed"))
         if len(self.nodes) - len(self.failing) < self.settings.min_sites:
             # A new description shows when their data are back, and costs no privacy, as a task would.
             left += [self._remove(self.nodes[each], "has failed and must join again") for each in sorted(self.failing)]

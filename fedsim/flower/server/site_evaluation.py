@@ -159,7 +159,9 @@ class SiteEvaluation(Evaluation):
 
     def poll(self) -> None:
         """Store the replies that have arrived. Flower replies with an error for a node that is gone or too slow."""
-        for reply in self._pulls.poll(list(self._open)) if self._open else ():
+        if not self._open:
+            return
+        for reply in self._pulls.poll(list(self._open)):
             if (asked := self._open.pop(reply.metadata.reply_to_message_id, None)) is None:
                 continue
             query, client, node = asked
