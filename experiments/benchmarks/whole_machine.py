@@ -37,7 +37,7 @@ def write_plan(model: str, run_folder: Path, path: Path) -> None:
 
     import fedsim
     from fedsim.configuration.assemble import Assembly
-    from fedsim.configuration.compose import compose_command
+    from fedsim.configuration.command_line import compose_command
     from fedsim.core.randomness import Randomness
 
     assembly = Assembly(*compose_command(overrides(model, 1), ""))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fedsim.configuration.assemble import Assembly
-from fedsim.configuration.compose import compose_command
+from fedsim.configuration.command_line import compose_command
 from fedsim.core.errors import ConfigError, one_line
 from fedsim.core.repeats import shown_by
 from fedsim.data.findings import Findings

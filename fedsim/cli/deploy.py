@@ -24,7 +24,8 @@ from omegaconf.errors import OmegaConfBaseException
 from fedsim.cli.deploy_flags import PORT
 from fedsim.cli.deploy_source import ONE_RUN, settings_of, trusted_run, warn_of_changed_code
 from fedsim.configuration.assemble import Assembly
-from fedsim.configuration.compose import compose_command, warn_of_repeated_keys
+from fedsim.configuration.command_line import compose_command
+from fedsim.configuration.overrides import warn_of_repeated_keys
 from fedsim.core.checks import check_int, check_path
 from fedsim.core.errors import ConfigError, Interrupted, one_line, warn_once
 from fedsim.core.process import interruptible

@@ -9,7 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.configuration.choices import EXECUTION, GROUPS, choice_file
-from fedsim.configuration.compose import compose_command, out_path, parse, read_words
+from fedsim.configuration.command_line import compose_command
+from fedsim.configuration.overrides import parse, read_words
+from fedsim.configuration.resolving import out_path
 from fedsim.configuration.stored import completed, reject_foreign_code
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.checks import suggest

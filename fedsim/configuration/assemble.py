@@ -21,8 +21,8 @@ from fedsim.communication.attacks import Attack
 from fedsim.communication.compression import Compression
 from fedsim.communication.privacy import Privacy
 from fedsim.configuration.choices import GROUPS, PROVIDED, default_name, default_settings, without_replaced_defaults
-from fedsim.configuration.compose import unknown_key
 from fedsim.configuration.constructors import build, check_settings, defaults, locate, not_accepted
+from fedsim.configuration.error_texts import unknown_key
 from fedsim.configuration.inheritance import experiment_layers, merged
 from fedsim.core.checks import check_bool, check_int, parse_scalar
 from fedsim.core.errors import ConfigError, UnknownKeyError, warn_once

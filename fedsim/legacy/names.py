@@ -520,6 +520,12 @@ _EIGHTH = (
     ("report.comparison", "report.baselines", "METHOD_SETTINGS find_baselines"),
     ("data.dataset", "data.loading", "ARRAYS as_source load_and_hash"),
     ("data.dataset", "data.magnitudes", "MAXIMUM_RATIO"),
+    ("configuration.compose", "configuration.overrides", "MAX_MEMBERS read_words warn_of_repeated_keys parse"),
+    ("configuration.compose", "configuration.overrides", "swept_values expand"),
+    ("configuration.compose", "configuration.error_texts", "unknown_key"),
+    ("configuration.compose", "configuration.resolving", "choice_names as_current_job resolved out_path"),
+    ("configuration.compose", "configuration.command_line", "HYDRA_KEYS compose_command check_experiments"),
+    ("configuration.compose", "configuration.command_line", "check_same_folder"),
 )
 
 

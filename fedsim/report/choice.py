@@ -17,8 +17,9 @@ from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
 from fedsim.core.explosion import explosion
 from fedsim.core.log import METRIC_COLUMNS
-from fedsim.report.comparison import Target, choose_target, first_reaching, late_mean
+from fedsim.report.run_metrics import late_mean
 from fedsim.report.tables import NONE, TextTable
+from fedsim.report.targets import Target, choose_target, first_reaching
 from fedsim.report.unpriced import unpriced_work
 from fedsim.runs import Run
 from fedsim.runs.loading import Warn

@@ -7,9 +7,10 @@ from collections.abc import Mapping, Sequence
 
 from fedsim.plots.style import MEGABYTE
 from fedsim.report.brief import Wordings
-from fedsim.report.comparison import Comparison, Target
+from fedsim.report.comparison import Comparison
 from fedsim.report.measures import COSTS, WORDS, cost_ranking
 from fedsim.report.tables import NONE, TextTable, _decimals, _interval, _metric, _with_caveats
+from fedsim.report.targets import Target
 from fedsim.report.terminal import UNDECIDED_PLACE
 from fedsim.runs.grouping.groups import Interval
 from fedsim.runs.grouping.paired import Estimate

@@ -11,9 +11,9 @@ from math import prod
 from typing import Any, get_args
 
 from fedsim.configuration.choices import GROUPS
-from fedsim.configuration.compose import MAX_MEMBERS, _full_override
 from fedsim.configuration.included_studies import included_studies
 from fedsim.configuration.inheritance import merged
+from fedsim.configuration.overrides import MAX_MEMBERS, full_override
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.checks import check_choice, check_int, check_number, suggest
 from fedsim.core.costs import limited_costs
@@ -73,7 +73,7 @@ def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
 def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
     """Return :func:`read_study` without a check of whether the claims fit."""
     content = _on_base(dict(content))
-    changes = {_full_override(key): each for key, each in changes.items()}
+    changes = {full_override(key): each for key, each in changes.items()}
     whole = ("scenarios", "vary", "in_a_row", "rank_by", "title", "claims", "limitations")
     keeps_vary = not changes.keys() & {"vary", "~vary"}
     for key in (*whole, "target"):
@@ -195,7 +195,7 @@ def _settings(where: str, value: Any) -> dict[str, Any]:
     for key, each in _mapping(where, value).items():
         is_section = key in GROUPS and isinstance(each, Mapping)
         pairs += [(f"{key}.{name}", inner) for name, inner in each.items()] if is_section else [(key, each)]
-    pairs = [(_full_override(re.sub(r"^(\w+\.)~", r"~\1", key)), each) for key, each in pairs]
+    pairs = [(full_override(re.sub(r"^(\w+\.)~", r"~\1", key)), each) for key, each in pairs]
     _check_distinct(where, [key.removeprefix("~") for key, _ in pairs])
     for key, each in pairs:
         if key.startswith("~") and each is not None:

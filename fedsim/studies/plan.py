@@ -10,8 +10,9 @@ from typing import Any, NamedTuple
 
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import GROUPS
-from fedsim.configuration.compose import Composer, choice_names, resolved
+from fedsim.configuration.compose import Composer
 from fedsim.configuration.inheritance import left_out_line, merged
+from fedsim.configuration.resolving import choice_names, resolved
 from fedsim.core.concurrency import Allowance, unequal_concurrency
 from fedsim.core.costs import JOULES, limited_costs
 from fedsim.core.errors import ConfigError

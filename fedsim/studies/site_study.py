@@ -12,7 +12,8 @@ import torch
 from torch import Tensor
 
 from fedsim.configuration.assemble import Assembly
-from fedsim.configuration.compose import Composer, choice_names, resolved
+from fedsim.configuration.compose import Composer
+from fedsim.configuration.resolving import choice_names, resolved
 from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset
 from fedsim.data.loading import load_and_hash

@@ -10,7 +10,8 @@ from omegaconf import DictConfig
 from typing_extensions import override
 
 from fedsim.configuration.choices import CONFIG_FOLDER, EXECUTION, GROUPS, choices
-from fedsim.configuration.compose import Composer, resolved
+from fedsim.configuration.compose import Composer
+from fedsim.configuration.resolving import resolved
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
 from fedsim.runs.parts import sections

@@ -11,9 +11,10 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedsim.configuration.compose import MAX_MEMBERS, PLUGINS, Composer, expand, parse, read_words
+from fedsim.configuration.compose import PLUGINS, Composer
 from fedsim.configuration.hydra_versions import plugin_choice
 from fedsim.configuration.other_files import is_own_group
+from fedsim.configuration.overrides import MAX_MEMBERS, expand, parse, read_words
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.sweeps.shared_settings import key_of
 

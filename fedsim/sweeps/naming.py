@@ -10,8 +10,8 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 
 from fedsim.configuration.choices import GROUPS
-from fedsim.configuration.compose import as_current_job
 from fedsim.configuration.hydra_versions import register_resolver
+from fedsim.configuration.resolving import as_current_job
 from fedsim.core.errors import FedsimError
 from fedsim.runs import load
 from fedsim.runs.loading import MARKER

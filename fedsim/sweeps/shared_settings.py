@@ -13,8 +13,9 @@ from omegaconf import DictConfig
 
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import GROUPS
-from fedsim.configuration.compose import Composer, choice_names, resolved
+from fedsim.configuration.compose import Composer
 from fedsim.configuration.inheritance import SET_BY_THE_METHOD, left_out_line
+from fedsim.configuration.resolving import choice_names, resolved
 from fedsim.core.errors import ConfigError, UnknownKeyError, warn_once
 from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.runs.preparation.unused import UnusedSettingError

@@ -11,15 +11,11 @@ from omegaconf import DictConfig, open_dict
 
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import GROUPS
-from fedsim.configuration.compose import (
-    Composer,
-    choice_names,
-    parse,
-    resolved,
-    swept_values,
-)
+from fedsim.configuration.compose import Composer
 from fedsim.configuration.hydra_versions import plugin_choice
+from fedsim.configuration.overrides import parse, swept_values
 from fedsim.configuration.own_defaults import own_default_overrides
+from fedsim.configuration.resolving import choice_names, resolved
 from fedsim.core.checks import check_int
 from fedsim.core.directions import assume_direction
 from fedsim.core.errors import ConfigError, warn_once

@@ -16,9 +16,11 @@ from fedsim.cli.main import main
 from fedsim.configuration import choices as config
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import choices
-from fedsim.configuration.compose import compose_run, quoted, read_words
+from fedsim.configuration.compose import compose_run
 from fedsim.configuration.constructors import convert
+from fedsim.configuration.overrides import read_words
 from fedsim.core.errors import ConfigError
+from fedsim.core.shell import quoted
 from fedsim.runs.provenance.identity import config_sha256
 
 

@@ -17,7 +17,7 @@ from rich.console import Console
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.configuration.compose import compose_command
+from fedsim.configuration.command_line import compose_command
 from fedsim.core.errors import user_traceback
 from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.sweeps import cluster as on_cluster

@@ -10,7 +10,8 @@ import pytest
 from fedsim import ConfigError
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
-from fedsim.configuration.compose import Composer, compose_run, read_words
+from fedsim.configuration.compose import Composer, compose_run
+from fedsim.configuration.overrides import read_words
 from fedsim.core.shell import override
 from fedsim.runs import load
 

@@ -9,7 +9,8 @@ from hydra.types import RunMode
 
 from fedsim import ConfigError
 from fedsim.cli.main import main
-from fedsim.configuration.compose import compose, compose_command
+from fedsim.configuration.command_line import compose_command
+from fedsim.configuration.compose import compose
 from fedsim.configuration.hydra_versions import plugin_choice
 from fedsim.runs import load
 from fedsim.sweeps.grids import members_of

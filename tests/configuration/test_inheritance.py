@@ -9,7 +9,7 @@ import pytest
 import fedsim
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import CONFIG_FOLDER
-from fedsim.configuration.compose import compose_command
+from fedsim.configuration.command_line import compose_command
 from fedsim.core.errors import ConfigError, warn_once
 
 

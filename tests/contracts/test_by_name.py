@@ -13,8 +13,9 @@ from support.every_strategy import LONG_WITH_DEFAULTS, PEERS, improvement, run
 import fedsim
 from fedsim import LocalSGD
 from fedsim.configuration.choices import choices
-from fedsim.configuration.compose import Composer, resolved
+from fedsim.configuration.compose import Composer
 from fedsim.configuration.own_defaults import own_default_overrides
+from fedsim.configuration.resolving import resolved
 from fedsim.runs.preparation.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
 from fedsim.strategies.async_fedavg import AsyncFedAvg
 from fedsim.strategies.dadao import DADAO

@@ -12,7 +12,7 @@ from support.first_release import COMMANDS, RELEASE, ROUNDS, last_numbers
 import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.choices import CONFIG_FOLDER
-from fedsim.configuration.compose import compose_command
+from fedsim.configuration.command_line import compose_command
 from fedsim.configuration.constructors import check_settings, locate
 from fedsim.legacy.choices import CHOICES
 from fedsim.legacy.settings import translate

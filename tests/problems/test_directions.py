@@ -15,7 +15,7 @@ import fedsim
 from fedsim import Classification, Stop
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
-from fedsim.configuration.compose import compose_command
+from fedsim.configuration.command_line import compose_command
 from fedsim.core.directions import direction
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.partitions import Iid

@@ -15,7 +15,8 @@ from fedsim import Federation, Reply, Task
 from fedsim.cli.help import strategy_table
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
-from fedsim.configuration.compose import compose_run, expand
+from fedsim.configuration.compose import compose_run
+from fedsim.configuration.overrides import expand
 
 PAGES = [ROOT / name for name in manual.PAGES]
 COMPATIBILITY = "docs/reference/compatibility.md"

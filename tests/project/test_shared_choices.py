@@ -14,7 +14,7 @@ from omegaconf import DictConfig, OmegaConf
 from support.shared_choices import is_plain, sharing
 
 from fedsim.configuration.choices import CONFIG_FOLDER, GROUPS
-from fedsim.configuration.compose import choice_names, resolved
+from fedsim.configuration.resolving import choice_names, resolved
 from fedsim.core.errors import ConfigError
 
 

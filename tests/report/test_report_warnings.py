@@ -10,7 +10,7 @@ from support.written_runs import groups_of, write_run
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.configuration.compose import parse
+from fedsim.configuration.overrides import parse
 from fedsim.core.errors import warn_once
 from fedsim.data import Dataset
 from fedsim.problems.models import Logistic

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from fedsim.cli.main import main
-from fedsim.configuration.compose import parse, swept_values
+from fedsim.configuration.overrides import parse, swept_values
 from fedsim.runs import Run, load_all
 from fedsim.runs.monitoring.progress import SweepProgress
 from fedsim.sweeps.members import Objective

@@ -18,7 +18,10 @@ import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration import compose as config
 from fedsim.configuration.choices import GROUPS, choices
-from fedsim.configuration.compose import Composer, choice_names, compose_command, compose_run, expand, resolved
+from fedsim.configuration.command_line import compose_command
+from fedsim.configuration.compose import Composer, compose_run
+from fedsim.configuration.overrides import expand
+from fedsim.configuration.resolving import choice_names, resolved
 from fedsim.core.errors import ConfigError
 from fedsim.runs.grouping.groups import as_groups
 from fedsim.runs.monitoring.progress import LiveProgress

@@ -10,7 +10,8 @@ import pytest
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.configuration.compose import Composer, expand
+from fedsim.configuration.compose import Composer
+from fedsim.configuration.overrides import expand
 from fedsim.sweeps.index import Index
 from fedsim.sweeps.naming import prefixed
 from fedsim.sweeps.shared_settings import without_unused

@@ -1,0 +1,121 @@
+"""Composes the configuration of a command that starts one run, and checks the command's words."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from hydra.types import RunMode
+from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+
+from fedsim.configuration.choices import (
+    CONFIG_FOLDER,
+    GROUPS,
+    choice_file,
+)
+from fedsim.configuration.compose import (
+    Composer,
+)
+from fedsim.configuration.error_texts import first_line
+from fedsim.configuration.experiments import as_command, for_hydra
+from fedsim.configuration.overrides import (
+    parse,
+    read_words,
+    swept_values,
+)
+from fedsim.configuration.resolving import as_current_job, choice_names, resolved
+from fedsim.configuration.yaml_files import read_settings
+from fedsim.core.checks import suggest
+from fedsim.core.errors import ConfigError
+from fedsim.core.shell import quoted
+from fedsim.runs import print_warning
+from fedsim.runs.trust import distrusting
+
+HYDRA_KEYS = ("hydra.run.dir", "hydra.searchpath")
+"""Settings of Hydra that take effect in a single run."""
+
+_UNUSED_IN_A_RUN = ("mode", "sweeper.params", "callbacks", "job.chdir", "job.env_set", "output_subdir", "verbose")
+
+
+def compose_command(words: Sequence[str], sweep_hint: str) -> tuple[dict[str, Any], dict[str, str]]:
+    """Return what ``compose_run`` returns, from the words of a command that starts a single run.
+
+    Args:
+        words: the words of the command line. ``hydra.run.dir`` has the same meaning as ``out``.
+        sweep_hint: what to do instead, as the end of the message "several values are a sweep, ...".
+
+    Raises:
+        ConfigError: naming the wrong word.
+    """
+    overrides = read_words(words)
+    for each in parse(overrides):
+        text, key = str(each.input_line), each.key_or_group
+        if text == "hydra.mode=MULTIRUN":
+            raise ConfigError(f"{text}: is a sweep, {sweep_hint}")
+        if each.is_sweep_override():
+            name, _, value = text.partition("=")
+            hint = ""
+            if "/" in value:  # probably a path with a comma in it
+                hint = f"; a text with commas needs quotes: {shlex.quote(f'{name}={quoted(value)}')}"
+            raise ConfigError(f"{text}: several values are a sweep, {sweep_hint}{hint}")
+        if re.match(r"hydra[./]", key) and key not in HYDRA_KEYS:
+            raise ConfigError(f"{text}: has no effect in one run, {suggest(key, HYDRA_KEYS)}")
+    check_experiments(overrides)
+    config = Composer()(overrides)
+    _warn_of_hydra_settings(config.hydra)
+    values = resolved(config)
+    try:
+        with as_current_job(config):
+            directory = str(config.hydra.run.dir)
+    except OmegaConfBaseException as error:
+        raise ConfigError(first_line(error)) from None
+    if directory != ".":  # "." is the default
+        check_same_folder("hydra.run.dir", directory, values["out"])
+        values["out"] = directory
+    return values, choice_names(config.hydra)
+
+
+def _warn_of_hydra_settings(hydra: DictConfig) -> None:
+    """Warn of the settings in a file's section ``hydra`` that Hydra would follow, and a single run does not."""
+    is_set = {key: OmegaConf.select(hydra, key, throw_on_resolution_failure=False) for key in _UNUSED_IN_A_RUN}
+    is_set["mode"] = is_set["mode"] is RunMode.MULTIRUN
+    if keys := [f"hydra.{key}" for key, value in is_set.items() if value]:
+        hint = "; for a sweep add -m" if is_set["mode"] or is_set["sweeper.params"] else ""
+        print_warning(f"{', '.join(keys)}: has no effect in one run{hint}")
+
+
+def check_experiments(overrides: Sequence[str]) -> None:
+    """Reject a file of the current folder that replaces a choice of one of fedsim's experiments, unless it is given.
+
+    The user has not asked for this file, and the folder may be another person's.
+    """
+    given = {each.key_or_group: each for each in parse(overrides)}
+    if (chosen := given.get("experiment")) is None:
+        return
+    for name in swept_values(chosen) if chosen.is_sweep_override() else [str(chosen.value())]:
+        path = choice_file("experiment", name.removesuffix(".yaml"), Path.cwd())
+        if path is not None and path.is_relative_to(CONFIG_FOLDER):
+            for group, choice in as_command(for_hydra(read_settings(path), GROUPS, path)).items():
+                if group in GROUPS and group not in given:
+                    with distrusting(f"if you trust it, add {group}={choice}"):
+                        choice_file(group, choice, Path.cwd())
+
+
+def check_same_folder(key: str, folder: str, out: str | None) -> None:
+    """Check that a setting of Hydra for the output folder agrees with ``out``.
+
+    Args:
+        key: the name of Hydra's setting.
+        folder: the value of Hydra's setting.
+        out: the setting ``out`` of fedsim; None if it was not given.
+
+    Raises:
+        ConfigError: if they differ.
+    """
+    if out is not None and os.path.normpath(folder) != os.path.normpath(out):
+        raise ConfigError(f"{key}={folder} out={out}: are two directories, give one")
