@@ -70,6 +70,12 @@ IMAGE_SIZE = "image_size"
 MODEL_TASK = "model_task"
 """Key in :class:`DataEncoding`: the task of a resumed pretrained model, if the data would give it another head."""
 
+STARTED = "the run starts with"
+"""Begins a line in ``run.log``, by which ``fedsim deploy --local`` sees that the nodes have connected."""
+
+WARNED = "warnings"
+"""The key in a deployment's ``launch`` with the command's warnings about the settings, for ``run.log``."""
+
 MODEL_RULES = "model_rules"
 """Key in :class:`DataEncoding`: the rules of a pretrained model, if they are those of an earlier release."""
 

@@ -28,6 +28,7 @@ from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import to_ns
 from fedsim.core.log import METRIC_COLUMNS, PERSONAL, Log
 from fedsim.core.randomness import needs_seeding, seeded
+from fedsim.core.repeats import DIVERGENCE
 from fedsim.core.vectors import ALIGNED, column_blocks, same_bits
 from fedsim.problems import Problem
 from fedsim.problems.architectures import architectures_of, each_model
@@ -266,7 +267,7 @@ class Evaluation:
         remedy = divergence.remedy(self.sim.strategy, self.sim.channel)
         if how == explosion.ALL_REJECTED:  # a wrong name or shape is no matter of the rate
             remedy = f"the warnings above say why; if values are not finite, {remedy}"
-        self.sim.announce(f"the run diverges: {how}; {remedy}", "divergence")
+        self.sim.announce(f"the run diverges: {how}; {remedy}", DIVERGENCE)
 
     def _history(self) -> dict[str, list[float]]:
         """Return the values of each metric so far, without the evaluations that lack it."""

@@ -24,6 +24,7 @@ from fedsim.core.errors import ConfigError, FedsimError, PoolLostError, error_te
 from fedsim.core.files import read_yaml, shown, yaml_text
 from fedsim.core.process.settings import adopt_settings, process_settings
 from fedsim.core.process.threads import limit_threads
+from fedsim.core.repeats import keep_for_run, print_for_a_run, run_warnings, shown_by
 from fedsim.legacy.old_runs.sweeps import Readings
 from fedsim.pool.connection import connect, endpoints, head_answers, import_ray, is_reachable
 from fedsim.pool.nodes import NodeWait
@@ -56,6 +57,8 @@ class ClusterRun(NamedTuple):
     config: Mapping[str, Any]
     choices: Mapping[str, str]
     overrides: Sequence[str] = ()
+    early_warnings: Sequence[str] = ()
+    """Those from the composition of its settings."""
 
     @property
     def gpus(self) -> int:
@@ -94,7 +97,7 @@ def run_on_cluster(
     nodes = {gpus: NodeWait(ray, gpus) for gpus in {run.gpus for run in runs}}
     if waiting:
         nodes[waiting[0].gpus].has_node()  # says at once that the first run must wait
-    tasks = {fresh: ray.remote(num_cpus=1, max_calls=int(fresh))(_run_on_node) for fresh in (False, True)}
+    tasks = {fresh: ray.remote(num_cpus=1, max_calls=int(fresh))(_run_with_warnings) for fresh in (False, True)}
     surroundings = os.getcwd(), given_code(), process_settings(), inputs.readings
     head, (_, this_node) = ray.get_runtime_context().gcs_address, endpoints(ray)
     running: dict[Any, ClusterRun] = {}
@@ -108,7 +111,7 @@ def run_on_cluster(
                     # have changed.
                     fresh = 1 in nodes or any(not name.startswith("fedsim.") for _, name in named_code(run.config))
                     task = tasks[fresh].options(num_gpus=run.gpus)
-                    running[task.remote(run.config, run.choices, *surroundings)] = run
+                    running[task.remote(run.early_warnings, run.config, run.choices, *surroundings)] = run
                 index.write()
                 ended = len(runs) - len(waiting) - len(running)
                 while not (done := ray.wait(list(running), num_returns=1, timeout=CHECK_SECONDS)[0]):
@@ -116,7 +119,9 @@ def run_on_cluster(
                     for gpus in {run.gpus for run in running.values()}:
                         nodes[gpus].has_node()
                     progress.show(ended / len(runs), status)
-                result = _result(ray, done[0], head, this_node)
+                result, warned = _result(ray, done[0], head, this_node)
+                for text, topic in warned.items():
+                    print_for_a_run(text, topic, verbose)
                 run = running.pop(done[0])
                 nodes[run.gpus].restart()
                 is_complete = _receive(result, run, inputs)
@@ -180,6 +185,21 @@ class Inputs:
         return sorted(files)
 
 
+class _Returned(NamedTuple):
+    """The result of :func:`_run_on_node`, and the topic of each warning of the run, by text."""
+
+    files: dict[str, bytes] | str
+    warnings: Mapping[str, str]
+
+
+def _run_with_warnings(early_warnings: Sequence[str], *arguments: Any) -> _Returned:
+    """Call :func:`_run_on_node`. The driver prints the warnings, because the output of nodes is not shown."""
+    with run_warnings() as warned, shown_by(lambda _: None):
+        for text in early_warnings:
+            keep_for_run(text)
+        return _Returned(_run_on_node(*arguments), warned)
+
+
 def _run_on_node(
     config: Mapping[str, Any], choices: Mapping[str, str], start_folder: str, code: GivenCode | None = None,
     settings: Mapping[str, Any] | None = None, readings: Readings | None = None,
@@ -202,17 +222,17 @@ def _run_on_node(
         return {str(path.relative_to(out)): path.read_bytes() for path in out.rglob("*") if path.is_file()}
 
 
-def _result(ray: Any, task: Any, head: str, this_node: tuple[str, int]) -> dict[str, bytes] | str:
-    """Return the result of :func:`_run_on_node` for a task that has ended; other arguments as for ``_check_head``."""
+def _result(ray: Any, task: Any, head: str, this_node: tuple[str, int]) -> _Returned:
+    """Return the result of a task that has ended; other arguments as for ``_check_head``."""
     while True:
         try:
-            files: dict[str, bytes] | str = ray.get(task, timeout=CHECK_SECONDS)
+            returned: _Returned = ray.get(task, timeout=CHECK_SECONDS)
         except ray.exceptions.RayError as error:
             _check_head(head, this_node)  # without a head, all tasks fail
             if not isinstance(error, ray.exceptions.GetTimeoutError):  # large files take time to arrive
-                return error_text(getattr(error, "cause", error))
+                return _Returned(error_text(getattr(error, "cause", error)), {})
         else:
-            return files
+            return returned
 
 
 def _receive(files: Mapping[str, bytes] | str, run: ClusterRun, inputs: Inputs) -> bool:

@@ -10,6 +10,7 @@ from typing_extensions import override
 
 from fedsim.configuration.compose import Composer, choice_names, resolved
 from fedsim.configuration.other_files import register_sources
+from fedsim.core.repeats import run_warnings
 from fedsim.sweeps.members import MemberRunner
 from fedsim.sweeps.naming import member_key
 from fedsim.sweeps.shared_settings import fit
@@ -47,9 +48,12 @@ class MemberLoader(ConfigLoader):
         words = [*OmegaConf.to_container(master_config.hydra.overrides.hydra), *sweep_overrides]  # type: ignore[misc]
         if self._runner.optional_keys:
             words = fit(words, self._composer, self._runner.optional_keys.__contains__).kept
-        config = self._composer(words)
+        with run_warnings() as warned:
+            config = self._composer(words)
         OmegaConf.copy_cache(master_config, config)  # so that ${now:...} is the same for all members
-        if name := self._runner.names.get(member_key(resolved(config), choice_names(config.hydra))):
+        key = member_key(resolved(config), choice_names(config.hydra))
+        self._runner.early_warnings[key] = list(warned)
+        if name := self._runner.names.get(key):
             with open_dict(config):
                 config.hydra.sweep.subdir = name.replace("${", r"\${")
         return config

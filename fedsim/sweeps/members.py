@@ -27,7 +27,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import choice_names, resolved
 from fedsim.core.errors import ConfigError
 from fedsim.core.process.settings import adopt_settings, process_settings
-from fedsim.core.repeats import is_new, run_warnings, shown_texts
+from fedsim.core.repeats import is_new, keep_for_run, run_warnings, shown_texts
 from fedsim.legacy.old_runs.sweeps import Readings
 from fedsim.problems import LabelledProblem
 from fedsim.runs import Run, check_format, is_complete, load, load_unfinished, print_warning
@@ -50,7 +50,7 @@ from fedsim.runs.provenance.stored_files import rewritten_files
 from fedsim.runs.storage.directory import InUseError, check_free, in_use
 from fedsim.runs.storage.recompute import announce, predecessor
 from fedsim.runs.storage.resuming import only_limits, stored_kernel
-from fedsim.sweeps.naming import MemberKey, has_default_name, method_prefix, prefixed
+from fedsim.sweeps.naming import MemberKey, has_default_name, member_key, method_prefix, prefixed
 from fedsim.sweeps.script_values import lost_value, module_values
 
 if TYPE_CHECKING:
@@ -249,6 +249,7 @@ class MemberRunner:
         outdated: the changed files of such runs, by folder. They are set aside after all members have been checked.
         final_runs: while a study tunes, the number of runs that follow, for the estimate of its time.
         shown: the warnings that the command has printed.
+        early_warnings: those from the composition of each member's settings, for its ``run.log``.
     """
 
     allow_changes: bool = False
@@ -265,6 +266,7 @@ class MemberRunner:
     outdated: dict[Path, list[str]] = field(default_factory=dict)
     final_runs: int = 0
     shown: Collection[str] = field(default_factory=shown_texts)
+    early_warnings: dict[MemberKey, Sequence[str]] = field(default_factory=dict)
 
     @run_warnings()
     def __call__(self, config: DictConfig, observer: Observer | None = None) -> float | None:
@@ -283,6 +285,8 @@ class MemberRunner:
         hydra = HydraConfig.get()
         path = Path(hydra.sweep.dir, hydra.sweep.subdir)
         choices = choice_names(hydra)
+        for text in self.early_warnings.get(member_key(resolved(config), choices), ()):
+            keep_for_run(text)
         if hydra.runtime.choices["hydra/launcher"] != "fedsim" and has_default_name(hydra) and not config.overwrite:
             path = path.with_name(prefixed(method_prefix(path.parent, path.name, choices), path.name))
         while True:

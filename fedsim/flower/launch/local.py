@@ -27,7 +27,9 @@ from typing import BinaryIO
 import psutil
 
 from fedsim.core.errors import ConfigError, Interrupted, SimulationError, one_line
+from fedsim.core.repeats import PREFIX, shown_texts
 from fedsim.flower.launch.commands import Command, Commands
+from fedsim.flower.messages import STARTED
 from fedsim.flower.programs.proxies import without_proxy
 from fedsim.runs import is_complete
 from fedsim.runs.loading import DEPLOYMENT_FILE, MARKER
@@ -47,9 +49,6 @@ GRACE_SECONDS = 30.0
 
 CHECK_SECONDS = 0.5
 """The time between two checks of the processes."""
-
-STARTED = "the run starts with"
-"""Text that :mod:`fedsim.flower.server_app` writes to the run's log when it no longer waits for nodes."""
 
 _STOPPED = "run interrupted at"
 
@@ -77,8 +76,8 @@ class Process:
     def failure(self, reason: str) -> SimulationError:
         """Return an error whose text is a reason, followed by the last lines of the process's output."""
         lines = self.log.read_text(errors="replace").rstrip().splitlines()[-15:]
-        if len(lines) == 1 and lines[0].startswith("fedsim: "):  # the program has refused to start
-            return SimulationError(f"{reason}: {lines[0].removeprefix('fedsim: ')}")
+        if len(lines) == 1 and lines[0].startswith(PREFIX):  # the program has refused to start
+            return SimulationError(f"{reason}: {lines[0].removeprefix(PREFIX)}")
         return SimulationError("\n".join([f"{reason}; its log ends:", *lines]))
 
 
@@ -258,7 +257,8 @@ def _error_of_run(process: Process) -> ConfigError | SimulationError:
     if not errors:
         return process.failure("the run has failed")
     name, text = errors[-1]
-    return ConfigError(text) if name == ConfigError.__name__ else SimulationError(text)
+    is_of_setting = any(name == each.__name__ for each in (ConfigError, *ConfigError.__subclasses__()))
+    return ConfigError(text) if is_of_setting else SimulationError(text)
 
 
 def is_listening(superlink: Command) -> bool:
@@ -315,8 +315,10 @@ def _print_messages(output: BinaryIO) -> None:
         if not line.endswith(b"\n"):
             output.seek(-len(line), os.SEEK_CUR)
             break
-        if line.startswith(b"fedsim: "):
-            _print_line(one_line(line.decode(errors="replace").strip()))
+        text = line.decode(errors="replace").rstrip()
+        # The server repeats the checks whose warnings this command has printed.
+        if text.startswith(PREFIX) and text.removeprefix(PREFIX) not in shown_texts():
+            _print_line(one_line(text))
 
 
 def _print_line(text: str) -> None:

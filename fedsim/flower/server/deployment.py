@@ -43,7 +43,7 @@ from fedsim.devices import Faults, System
 from fedsim.federation import Reply
 from fedsim.flower.checks.node_code import code_hashes, warn_of_other_code
 from fedsim.flower.checks.node_noise import check_noise
-from fedsim.flower.messages import DeploymentConfig, MessageError, NodeDescription
+from fedsim.flower.messages import STARTED, DeploymentConfig, MessageError, NodeDescription
 from fedsim.flower.server.attendance import Attendance
 from fedsim.flower.server.measured_devices import ConnectedClients, MeasuredSpeeds, UnknownNetwork
 from fedsim.flower.server.node_pool import GridChanges, NodePool
@@ -295,12 +295,12 @@ class Deployment(RemoteRun):
             raise SimulationError(f"no node has {verb} within {wait_seconds:g} s{reasons}")
         self.connections.connected[:] = [client in self.pool.nodes for client in range(self.clients)]
         if not clients <= self.pool.nodes.keys():
-            logger.warning("the run starts with %d of %d clients: the others have not %s within %g s%s",
-                           connected, self.clients, verb, wait_seconds, reasons)  # fmt: skip
+            logger.warning("%s %d of %d clients: the others have not %s within %g s%s",
+                           STARTED, connected, self.clients, verb, wait_seconds, reasons)  # fmt: skip
         elif connected < self.clients:
-            logger.info("the run starts with %d of %d clients, as at its checkpoint", connected, self.clients)
+            logger.info("%s %d of %d clients, as at its checkpoint", STARTED, connected, self.clients)
         else:
-            logger.info("the run starts with all %d clients", connected)
+            logger.info("%s all %d clients", STARTED, connected)
 
     def _wait_for_required(self) -> None:
         """Wait for ``min_sites`` while no task is at a node: at the start, and before the final evaluation."""

@@ -19,6 +19,7 @@ from typing_extensions import override
 
 from fedsim.core.errors import PoolLostError, one_line
 from fedsim.core.log import PERSONAL
+from fedsim.core.repeats import DIVERGENCE
 from fedsim.flower.messages import HELD_OUT, MessageError
 from fedsim.flower.server.failures import FIRST_FAILURES
 from fedsim.flower.server.pulls import Pulls
@@ -238,7 +239,7 @@ class SiteEvaluation(Evaluation):
     def _announce_divergence(self, how: str) -> None:
         if self.with_findings:
             remedy = f"correct the data of {named_clients(self.with_findings)}"
-            self.sim.announce(f"the run diverges: {how}; {remedy}", "divergence")
+            self.sim.announce(f"the run diverges: {how}; {remedy}", DIVERGENCE)
         else:
             super()._announce_divergence(how)
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from fedsim.legacy.old_runs.compared import ARGUMENTS, AT_DEFAULT, arguments_of
-from fedsim.runs.provenance.added_settings import changed_settings
+from fedsim.runs.provenance.added_settings import INSTEAD, changed_settings
 from fedsim.runs.provenance.identity import hashed_settings, stored_sha256
 from fedsim.runs.results import Run
 from fedsim.runs.settings import command_line_key, flat_settings, is_command, record_of
@@ -30,7 +30,7 @@ def old_changes(
     old = arguments_of(stored.manifest)
     arguments, found = (
         [
-            f"{key}={each}, not {now[key]}"
+            f"{key}={each}{INSTEAD}{now[key]}"
             for key, each in old.items()
             if now.get(key, each) != each and "_target_" not in key
         ]

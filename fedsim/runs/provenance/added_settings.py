@@ -147,6 +147,10 @@ def _entry(manifest: Mapping[str, Any], name: str, key: str, kind: type) -> Any:
     return entry if isinstance(entry, kind) else kind()
 
 
+INSTEAD = ", not "
+"""Separates the stored from the present value in the text of a change."""
+
+
 def changed_settings(stored: Stored, present: Stored) -> list[str]:
     """Return the settings in which a stored run differs from a present one, such as ``local.lr=0.1, not 0.2``."""
     config = with_present_names(present[0])
@@ -154,7 +158,7 @@ def changed_settings(stored: Stored, present: Stored) -> list[str]:
     now = _leaves(config)
     keys = [key for key in {**before, **now} if before.get(key) != now.get(key)]
     keys.sort(key=lambda key: not key.endswith("_target_"))  # another class explains other settings
-    return [f"{key}={before.get(key, 'unset')}, not {now.get(key, 'unset')}" for key in keys]
+    return [f"{key}={before.get(key, 'unset')}{INSTEAD}{now.get(key, 'unset')}" for key in keys]
 
 
 def with_present_names(config: Mapping[str, Any], objects: Iterable[Any] = ()) -> dict[str, Any]:

@@ -9,7 +9,7 @@ import torch
 
 from fedsim.core.introspection import is_fedsim
 from fedsim.legacy.migrations import OLD_BEHAVIOUR
-from fedsim.runs.provenance.added_settings import changed_settings
+from fedsim.runs.provenance.added_settings import INSTEAD, changed_settings
 from fedsim.runs.provenance.identity import config_sha256, stored_sha256
 from fedsim.runs.results import Run
 from fedsim.runs.settings import (
@@ -64,7 +64,7 @@ def changes(stored: Run, config: Mapping[str, Any], identity: Mapping[str, Any])
         if is_within(key, before.grown) and any(each in ("unset", []) for each in (old, new)):
             continue  # the results of the script's other runs
         if old != new and not is_within(key, {*texts, *before.filled, *before.changed}):
-            found.evidence.append(f"{key}={old}, not {new}")
+            found.evidence.append(f"{key}={old}{INSTEAD}{new}")
     return found
 
 

@@ -12,6 +12,7 @@ from fedsim.core.errors import ConfigError, FedsimError, warn_once
 from fedsim.pool import Pool
 from fedsim.runs.limits import check_new_limits, is_limit, is_privacy_budget, load_continuable
 from fedsim.runs.parts import sections
+from fedsim.runs.provenance.added_settings import INSTEAD
 from fedsim.runs.provenance.changes import changes, continued_identity
 from fedsim.runs.provenance.identity import (
     differences,
@@ -82,7 +83,7 @@ def _warn_of_values(changed: Sequence[str]) -> None:
     for text in changed:
         key, _, values = text.partition("=")
         if key.rpartition(".")[2] not in OF_A_RESUME:
-            lines.append(f"{key} has changed from {values.replace(', not ', ' to ', 1)}.")
+            lines.append(f"{key} has changed from {values.replace(INSTEAD, ' to ', 1)}.")
     if lines:
         if len(lines) > MOST_NAMED:
             lines[MOST_NAMED:] = [f"{len(lines) - MOST_NAMED} more have changed."]

@@ -10,6 +10,7 @@ import numpy as np
 from fedsim.core.arrow import from_numpy, from_values, to_numpy
 from fedsim.core.concurrency import Allowance
 from fedsim.core.log import METRIC_COLUMNS
+from fedsim.core.repeats import DIVERGENCE
 from fedsim.core.shortcuts import ending_override
 from fedsim.federation import SERVER
 from fedsim.runs.preparation.privacy import privacy_summary
@@ -42,7 +43,7 @@ def summarise(sim: Simulation) -> dict[str, Any]:
         "outcomes": dict(sorted(sim.tasks.outcomes.items())),
         # Clients do not send these parameters, so the saved model has their initial values.
         **({"initial_in_model": private_names} if private_names else {}),
-        **({"diverged": True} if sim.warnings["divergence"] else {}),
+        **({"diverged": True} if sim.warnings[DIVERGENCE] else {}),
         **({"changed_rule": True} if sim.tasks.preparation.rule_changes.has_changed else {}),
         **({"followed_direction": True} if sim.warnings[TWO_FORMS] else {}),
         **({"evaluated_at_sites": True} if sim.evaluation.is_at_sites else {}),
