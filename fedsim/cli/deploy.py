@@ -29,6 +29,7 @@ from fedsim.configuration.overrides import warn_of_repeated_keys
 from fedsim.core.checks import check_int, check_path
 from fedsim.core.errors import ConfigError, Interrupted, one_line, warn_once
 from fedsim.core.process import interruptible
+from fedsim.core.repeats import run_warnings
 from fedsim.core.shell import quoted
 from fedsim.flower.checks.deployable import check_deployable, check_settings, is_pool_of_nodes
 from fedsim.flower.guard import STATE_VARIABLE
@@ -38,7 +39,7 @@ from fedsim.flower.launch.certificates import check_host
 from fedsim.flower.launch.commands import SERVER_COMMANDS, instructions, write_deployment, write_run_config
 from fedsim.flower.launch.federation_folder import further_instructions, next_run_folder, read_federation
 from fedsim.flower.launch.local import HOST, LocalDeployment, free_ports
-from fedsim.flower.messages import LOADER_KEY, DeploymentConfig, DeploymentSettings, largest_reply
+from fedsim.flower.messages import LOADER_KEY, WARNED, DeploymentConfig, DeploymentSettings, largest_reply
 from fedsim.runs import Run, load
 from fedsim.runs.preparation.prepare import starting_model
 
@@ -76,9 +77,11 @@ def main(options: argparse.Namespace) -> int:
         nodes = read_federation(folder, given, options.trust)["clients"]
     if nodes is not None and not any(each.startswith("clients=") for each in overrides):
         overrides.insert(0, f"clients={nodes}")
-    warn_of_repeated_keys([each for each in options.overrides if each.startswith(SETTING_PREFIX)])
     with _importing_from(options.app):
-        config, choices = compose_command(overrides, ONE_RUN) if run is None else settings_of(run, overrides)
+        # Nodes get these warnings with the settings. Those about data and unsent files must stay on this machine.
+        with run_warnings() as of_settings:
+            warn_of_repeated_keys([each for each in options.overrides if each.startswith(SETTING_PREFIX)])
+            config, choices = compose_command(overrides, ONE_RUN) if run is None else settings_of(run, overrides)
         if nodes not in (None, config.get("clients")):
             remedy = f"{folder} has {nodes}, give a new --folder" if is_further else "leave clients out with --local"
             raise ConfigError(f"clients={config['clients']}: each supernode is a client; {remedy}")
@@ -87,11 +90,15 @@ def main(options: argparse.Namespace) -> int:
     out = assembly.out or Path("runs") / datetime.now().strftime("%Y-%m-%d_%H-%M-%S")
     launch: dict[str, Any] = {"app": options.app and str(options.app), "reply_bytes": reply_bytes}
     launch |= {"folder": str(folder.absolute())} if options.local is None else {"nodes": nodes, "tls": options.tls}
-    files = app_files(options.app, DeploymentConfig.parse(_run_config(assembly, out, options, launch)))
+    deployed = DeploymentConfig.parse(_run_config(assembly, out, options, launch))
+    files = app_files(options.app, deployed)
+    with run_warnings() as of_stored_run:
+        if run is not None:
+            _warn_of_differences(run, deployed, options.app)
     launch[LISTED] = sorted(files)
+    if of_settings or of_stored_run:
+        launch[WARNED] = [*of_settings, *of_stored_run]
     run_config = _run_config(assembly, out, options, launch)
-    if run is not None:
-        _warn_of_differences(run, DeploymentConfig.parse(run_config), options.app)
     if options.local is not None:
         if files.keys() != {PROJECT}:
             print(f"# The nodes get the files {listing(files)}", flush=True)

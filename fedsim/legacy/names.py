@@ -477,6 +477,7 @@ _SEVENTH = (
 )
 
 _EIGHTH = (
+    ("runs.storage.recorder", "core.repeats", "TERMINAL"),
     ("flower.attendance", "flower.server.attendance"),
     ("flower.backlog", "flower.server.backlog"),
     ("flower.deployment", "flower.server.deployment"),
