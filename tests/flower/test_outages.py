@@ -101,6 +101,18 @@ def test_after_a_long_outage_the_run_is_saved_and_resumes_to_the_same_model(tmp_
     assert [(each["updates"], each["absences"]) for each in run.summary["sites"]] == [(4, 0), (4, 1), (4, 0)]
 
 
+def test_a_resumed_run_keeps_the_absences_of_its_sites(tmp_path):
+    grid = grid_of(tmp_path, "rounds=6", "local.steps=2", speeds=(1, 1, 1), min_sites=3, outage_seconds=30.0)
+    away(grid, [0], 2.5, 12.5)
+    away(grid, [1], 16.5, 50)
+    with pytest.raises(fedsim.SimulationError, match="saved"):
+        deployed(grid)
+    prepare_resume(grid)
+    records = deployed(grid).summary["sites"]
+    assert [each["absences"] for each in records] == [1, 1, 0]
+    assert [each["absent_seconds"] for each in records] == pytest.approx([10, 30, 0], abs=0.5)
+
+
 def test_a_resume_may_require_fewer_sites(tmp_path, monkeypatch, capsys):
     grid = sites_grid(tmp_path, "rounds=4", "local.steps=2", min_sites=3)
     grid.run_config = replace(DeploymentConfig.parse(grid.run_config), launch={"nodes": 3, "app": None}).run_config()

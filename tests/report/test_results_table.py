@@ -54,6 +54,14 @@ def test_the_numbers_are_those_of_pandas(sweep, value):
         assert "standard deviation over 3 seeds" in " ".join(table.text(format).split())
 
 
+@pytest.mark.parametrize("value", ["late", "final", "best"])
+def test_the_smallest_loss_of_each_column_is_bold(tmp_path, value):
+    losses = {("FedAvg", 0.5): 0.25, ("FedAvg", 2): 0.75, ("FedBuff", 0.5): 0.625, ("FedBuff", 2): 0.5}
+    runs = [_run(tmp_path, method, alpha, 0, {"loss": [1.0, loss]}) for (method, alpha), loss in losses.items()]
+    text = make_report(runs).table(value=value).text("markdown")
+    assert text.split("**")[1::2] == ["0.250", "0.500"]
+
+
 def test_the_cases_of_a_study_are_the_columns(sweep):
     cases = [
         Case("", "partition.alpha", f"{alpha:g}", groups=rows.groupby("method")["run"].agg(list).to_dict())
