@@ -75,7 +75,8 @@ class Context(ABC):
         state: the tensors that each client keeps between its tasks, each ``[n, ...]``. Assign to an entry to change it.
             The client keeps the change unless the task is lost or its update is rejected.
         lr: ``[n, 1]``, learning rates of this task.
-        steps: ``[n]``, number of local steps of each client, largest first.
+        steps: ``[n]``, number of local steps of each client, largest first. A rule may lower it, see
+            :attr:`LocalSGD.trains_at_dispatch`.
         step: number of the current local step, from 0; -1 before the first.
         running: number of clients that are still making steps; they are the first rows. Before the first step and after
             the last one, ``running`` is ``n``.

@@ -365,8 +365,6 @@ class LocalSGD(Overridable, Recorded):
                 if name.startswith(OPTIMIZER_PREFIX):
                     memory[name.removeprefix(OPTIMIZER_PREFIX)] = each
         for batch in ctx.batches():
-            if ctx.step >= ctx.steps[0]:
-                break  # a rule with trains_at_dispatch has ended the task
             x = self.one_step(ctx, x, batch, memory)
         if self.keep_optimizer:
             ctx.state.update({f"{OPTIMIZER_PREFIX}{name}": each for name, each in memory.items()})

@@ -138,6 +138,12 @@ class StackBatches:
                 part._all_steps = examples[:, rows], counts[:, rows]
             yield part
 
+    def first_steps(self, count: int) -> StackBatches:
+        """Return the same batches, but at most ``count`` for each client."""
+        shorter = copy.copy(self)
+        shorter.steps = np.minimum(self.steps, count)
+        return shorter
+
     def batches(self, like: Tensor) -> Iterator[Batch]:
         """Yield the batch of each step for the clients that still train, with the device and dtype of ``like``."""
         for examples, scale, running in self.blocks(like):

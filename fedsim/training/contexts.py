@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from functools import cached_property, partial
 from numbers import Real
-from typing import Any
+from typing import Any, TypeVar
 from zlib import crc32
 
 import numpy as np
@@ -35,6 +36,8 @@ from fedsim.training.tasks import TaskInput
 LARGE = 2**18
 """From this number of parameters, a step with extra terms is made in place, see :mod:`fedsim.training.large_steps`."""
 
+_Batch = TypeVar("_Batch")
+
 
 class CorrectionTypeError(TypeError):
     """``as_correction`` has returned another type."""
@@ -58,6 +61,8 @@ class StackContext(Context):
     """``[n, b]``: the running statistics (of batch normalisation) in each client's model; None if it has none."""
     full_pass_statistics: Tensor | None = None
     """``[n, b]``: the statistics after the first gradient over all examples. They count if the rule makes no steps."""
+    has_raised_steps = False
+    """Whether the rule has set ``steps`` to more than the task has batches for."""
     losses_of: Callable[[Tensor, int, Tensor | None], Tensor]
     """:meth:`Problem.example_losses`."""
     features_of: Callable[[Tensor, int, str | None], tuple[Tensor, Tensor]]
@@ -89,6 +94,24 @@ class StackContext(Context):
     def run(self, rule: LocalSGD) -> dict[str, Tensor]:
         """Train the stack by a rule, and return what the clients upload."""
         return rule.run(self)
+
+    # A rule may lower `steps`. The whole stack then follows its first row, so the trainer repeats each task alone.
+
+    def _until_last_step(self, batches: Iterable[_Batch]) -> Iterator[tuple[int, _Batch]]:
+        """Yield the number and the batch of each step. The rule may end the task before or between the steps."""
+        made = 0
+        for batch in batches:
+            if made >= self.steps[0]:
+                break
+            yield made, batch
+            made += 1
+        if self.steps[0] != self._stack_batches.steps[0]:
+            self._set_made_steps(made)
+
+    def _set_made_steps(self, made: int) -> None:
+        """Replace the number that the rule has put into ``steps``, which may be too large, too small or a fraction."""
+        self.has_raised_steps |= bool(self.steps[0] > self._stack_batches.steps[0] > 0)
+        self.steps = np.array([made, *self.steps[1:]], dtype=np.int64)
 
     @property
     def start(self) -> Tensor:
@@ -206,7 +229,7 @@ class ProblemContext(StackContext):
 
     @override
     def batches(self) -> Iterator[Any]:
-        for step, batch in enumerate(self._stack_batches.unpadded()):
+        for step, batch in self._until_last_step(self._stack_batches.unpadded()):
             self.step, self._batch, self.step_losses.rows_in_step = step, batch, 1
             yield batch
 
@@ -341,8 +364,6 @@ class ProblemContext(StackContext):
         self._buffer, x = None, whole[:size].unsqueeze(0)  # the vector belongs to the rule from now on
         steps = self._steps(x, terms, correction or Correction(), decay)
         for batch in self.batches():
-            if correction is not None and self.step >= self.steps[0]:
-                break  # the rule has lowered the number of steps
             if correction is None:
                 self._problem.descend(whole, self._task.client, batch, self._model_seed(), self.lr[0])
             else:
@@ -378,7 +399,7 @@ class EngineContext(StackContext):
 
     @override
     def batches(self) -> Iterator[Batch]:
-        for step, batch in enumerate(self._stack_batches.batches(self._downloaded)):
+        for step, batch in self._until_last_step(self._stack_batches.batches(self._downloaded)):
             self.step = step
             self.running = self.step_losses.rows_in_step = batch.client_count
             self._batch = batch
@@ -472,7 +493,11 @@ class NativeContext(EngineContext):
     def _blocks(self, x: Tensor) -> Iterable[Block]:
         """Return the examples of all steps. C adds the loss of each of these steps."""
         self.step_losses.rows_in_step = len(x)
-        return self._stack_batches.blocks(x)
+        batches = self._stack_batches
+        if self.steps[0] != batches.steps[0]:
+            batches = batches.first_steps(max(math.ceil(self.steps[0]), 0))
+            self._set_made_steps(int(batches.steps[0]))
+        return batches.blocks(x)
 
     def _start_like(self, x: Tensor) -> Tensor:
         """Return ``start`` as C needs it: ``[n, d]``, or ``[d]`` for all rows; contiguous, with the dtype of ``x``."""

@@ -127,7 +127,7 @@ class _PrivateContext(StackContext):
         if self._has_begun:
             PrivateSteps.refuse("the batches of a task twice")
         self._has_begun, steps = True, self._stack_batches.steps
-        for step in range(int(steps[0])):
+        for step, _ in self._until_last_step(range(int(steps[0]))):
             self.step, self.running, self._ticket = step, int((steps > step).sum()), object()
             yield self._ticket
         self.running, self._ticket = len(self.clients), None

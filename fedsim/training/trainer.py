@@ -81,6 +81,8 @@ class RuleInfo:
     """Whether :meth:`GroupTrainer._compare_forms` has tried the rule."""
     warning: str = ""
     """As in :class:`TaskResult`."""
+    changes_steps: bool = False
+    """Whether the rule has changed ``ctx.steps`` in a stack of several tasks."""
 
 
 class GroupTrainer(Trainer):
@@ -231,7 +233,7 @@ class GroupTrainer(Trainer):
 
     def _largest_stack(self, info: RuleInfo, batch_size: int) -> int:
         """Return how many tasks of a job may share a stack; 1 if the tasks must be trained one by one."""
-        if not self.engines or info.rule.trains_alone or info.mixes_rows or info.draws_globally:
+        if not self.engines or info.rule.trains_alone or info.mixes_rows or info.draws_globally or info.changes_steps:
             return 1
         return self._engine_for(batch_size)[1]
 
@@ -255,8 +257,9 @@ class GroupTrainer(Trainer):
     def _train_stack(self, tasks: list[TaskInput], batches: StackBatches) -> list[TaskResult]:
         """Return the results of tasks that are trained in one stack.
 
-        If client code raises an exception or draws from a global random generator, each task is trained again alone.
-        This shows to which task the exception belongs, and makes the random numbers independent of the other tasks.
+        If client code raises an exception, draws from a global random generator or changes its number of steps, each
+        task is trained again alone. This shows to which task the exception belongs, and makes the random numbers and
+        the steps independent of the other tasks.
         """
         info, rows = self._info(tasks[0]), tasks
         if len(tasks) == 1 and self._needs_second_row(info):
@@ -268,9 +271,16 @@ class GroupTrainer(Trainer):
                 rule = with_numbers(info.rule, tasks[0].numbers)  # a copy, so that other tasks miss what it assigns
                 payload = on_device(context.run(rule), "cpu")
                 drawn = len(tasks) > 1 and info.runs_user_code and has_drawn(STACK_SEED, self.device)
-            if not drawn:
+            if context.has_raised_steps:
+                warn_once(
+                    f"{type(rule).__name__} has raised ctx.steps, which adds no steps; only lower it, as with "
+                    "np.minimum, and set the largest number as local.steps"
+                )
+            has_other_steps = len(tasks) > 1 and info.runs_user_code and (context.steps != batches.steps).any()
+            if not drawn and not has_other_steps:
                 return self._make_results(tasks, payload, context)
-            info.draws_globally = True
+            info.draws_globally |= drawn
+            info.changes_steps |= bool(has_other_steps)
         except BdbQuit:  # otherwise each task would stop at the breakpoint again
             raise
         except (Exception, SystemExit) as error:
@@ -393,7 +403,7 @@ class GroupTrainer(Trainer):
                 payloads[row], states[row] = self._split_private(payloads[row], states[row], context, row)
         elif finite is None or self._info(tasks[0]).overrides_training:  # the rule may change checked tensors
             finite = finite_rows(payload, rows)
-        steps: list[int] = context.steps.tolist()
+        steps: list[int] = np.asarray(context.steps, dtype=np.int64).tolist()
         group_size = max(len(tasks), self._minimum_group_size)
         losses = context.step_losses.means() if self._has_losses else [None] * rows
         warning = self._info(tasks[0]).warning
