@@ -12,6 +12,8 @@ Server      theta <- theta + sum_{i in S} p_i Delta_i, so that always theta = su
             and all y_i are 0.
             With ``server_lr`` = eta:  theta <- theta + eta sum_{i in S} a_i Delta_i,
             a_i = 1 / |S| or n_i / sum_{j in S} n_j
+New rho     A subclass may change rho during a run, as the rule's ``penalty`` and as part of its ``prox``. The y_i stay,
+            and each w_i + y_i / rho above has the rho of the task that computed it.
 Quantised   With ``grid`` = D, the clients use Q(w_i^+) in place of w_i^+ and Q(theta) in place of theta. Q rounds at
             random to multiples of D, without bias. All that is sent is then a multiple of D, and is sent as whole
             numbers of ``bits``. This is the exchange of SLIM-KL (arXiv 2309.08201); its error is O(D).
@@ -74,7 +76,7 @@ from fedsim import (
 
 @dataclass
 class AugmentedSGD(CorrectedSGD):
-    """Local steps on the augmented Lagrangian. The client state has the dual y and the client's last model w.
+    """Local steps on the augmented Lagrangian. The client state has the dual y, the last model w and the last rho.
 
     Clients are trained in groups: a vector such as ``x`` is a stack ``[n, d]`` with a row for each of ``n`` clients.
 
@@ -100,7 +102,9 @@ class AugmentedSGD(CorrectedSGD):
         state = {**super().initial_state(layout), "dual": layout.zeros()}
         if self.released:
             return state
-        return {**state, "model": layout.zeros(), "joined": torch.zeros(1, dtype=layout.dtype)}
+        joined = torch.zeros(1, dtype=layout.dtype)
+        last_penalty = torch.full_like(widened(joined), self.penalty)
+        return {**state, "model": layout.zeros(), "joined": joined, "last_penalty": last_penalty}
 
     def origin(self, ctx: Context) -> Tensor:
         """Return theta, or for a warm start the client's last w if it has one."""
@@ -130,10 +134,18 @@ class AugmentedSGD(CorrectedSGD):
         ctx.state["dual"] = dual + self.penalty * (x - ctx.start)
         if self.released:
             return {"delta": 2 * (x - ctx.start)}
-        before = ctx.state["model"] + dual / self.penalty  # w + y / rho
-        ctx.state["model"], ctx.state["joined"] = x, torch.ones_like(ctx.state["joined"])
+        rho = torch.full_like(widened(ctx.state["joined"]), self.penalty)
+        growth = rho / ctx.state.get("last_penalty", rho)  # exactly 1 unless rho has changed
+        before = ctx.state["model"] + (dual / self.penalty).mul_(growth)  # w + y / rho, with the last task's rho
+        ctx.state.update(model=x, joined=torch.ones_like(ctx.state["joined"]), last_penalty=rho)
         delta = x + ctx.state["dual"] / self.penalty - before
-        return {"delta": delta if self.quantiser is None else self.quantiser.nearest(delta)}
+        if self.quantiser is None:
+            return {"delta": delta}
+        codes = self.quantiser.nearest(delta)
+        # With a new rho, y / rho is off the grid. Round it like Delta, or theta would keep the difference forever.
+        rounding = self.quantiser.values(codes, x.dtype) - delta
+        ctx.state["dual"] += torch.where(growth != 1, self.penalty * rounding, 0.0)
+        return {"delta": codes}
 
     def untrained_payload(
         self, start: Tensor, message: Mapping[str, Tensor], state: Mapping[str, Tensor], rng: Callable[[str], Draw]

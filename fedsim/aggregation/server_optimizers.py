@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+import inspect
+from collections import Counter
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
 import torch
 from torch import Tensor
 from typing_extensions import override
 
 from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_int, check_number
+from fedsim.core.descriptions import dotted_name
 from fedsim.core.vectors import widened
+
+CALLS_BY_CLASS: Counter[str] = Counter()
+"""How often this process has called server optimizers. Not by object, because a strategy may call copies of its own."""
 
 
 class PlainStep(Recorded):
@@ -17,6 +27,11 @@ class PlainStep(Recorded):
     An optimizer may have state, such as a velocity, so each run needs another object. The state is in float32
     or better, also if the model is not.
     """
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        if inspect.isfunction(method := vars(cls).get("__call__")):
+            cls.__call__ = _counting(method)  # type: ignore[method-assign]
+        super().__init_subclass__(**options)
 
     def __call__(self, step: Tensor) -> Tensor:
         """Return the vector ``[d]`` that is added to the model. Strategies call this once for each new model.
@@ -29,6 +44,25 @@ class PlainStep(Recorded):
     def unused_settings(self) -> dict[str, str]:
         """Return the settings that have no effect in this run, as :meth:`fedsim.Strategy.unused_settings` does."""
         return {}
+
+
+def counts_calls(server: object) -> bool:
+    """Return whether ``CALLS_BY_CLASS`` has the calls of an object. Those of the plain step are not counted."""
+    return isinstance(server, PlainStep) and hasattr(server.__call__, "counts_calls")
+
+
+def _counting(method: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    @wraps(method)
+    def call(self: PlainStep, /, *args: Any, **kwargs: Any) -> Tensor:
+        _count(self)  # not inline: a notebook's class is pickled with copies of the variables that this code names
+        return method(self, *args, **kwargs)
+
+    vars(call)["counts_calls"] = True
+    return call
+
+
+def _count(server: PlainStep) -> None:
+    CALLS_BY_CLASS[dotted_name(server)] += 1
 
 
 class Momentum(PlainStep):

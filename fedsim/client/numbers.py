@@ -6,6 +6,7 @@ import copy
 from typing import Any
 
 from fedsim.client.sgd import LocalSGD
+from fedsim.core.descriptions import dotted_name
 from fedsim.core.errors import ConfigError
 from fedsim.core.introspection import is_fedsim
 
@@ -51,3 +52,9 @@ def check_numbers(rule: LocalSGD, numbers: Numbers) -> None:
     # Not a user's own method, which may take arguments.
     ours: Any = next(each for each in type(rule).__mro__ if is_fedsim(each.__module__))
     ours.__post_init__(other)
+
+
+def changes_admm_penalty(rule: LocalSGD, numbers: Numbers) -> bool:
+    """Return whether numbers give FedADMM's clients another rho, with which they sent wrong updates before 0.8.0."""
+    is_admm = any(dotted_name(base) == "fedsim.strategies.fedadmm.AugmentedSGD" for base in type(rule).__mro__)
+    return is_admm and not getattr(rule, "released", False) and "penalty" in dict(numbers)

@@ -1,6 +1,7 @@
-"""Finds the client and the version of a node that has rejected a run, because its error has neither.
+"""Names the client and the version of a node that is too old for a run or a task.
 
-A node of any release describes itself without building the run if its client id lies outside of the offered range.
+The error of a node that rejects a run has neither. But a node of any release describes itself without building the run
+if its client id lies outside of the offered range.
 """
 
 from __future__ import annotations
@@ -11,9 +12,14 @@ from collections.abc import Callable
 from flwr.app import Message
 from packaging.version import InvalidVersion, Version
 
+from fedsim.client import LocalSGD
+from fedsim.client.numbers import changes_admm_penalty, unplanned
 from fedsim.core import __version__
+from fedsim.core.errors import SimulationError, warn_once
 from fedsim.flower.messages import ClientOffer, MessageError, NodeDescription, content_of
 from fedsim.flower.newer_settings import ADDED
+from fedsim.runs.grouping.corrections import release_number
+from fedsim.training import TaskInput
 
 __all__: list[str] = []
 
@@ -61,6 +67,35 @@ class NodeVersions:
     def _request(self, node: int, error: str, clients: int) -> None:
         if message_id := self._send(node, ClientOffer(_NO_CLIENT, clients)):
             self.unanswered[message_id] = node, error, clients
+
+
+def check_release(task: TaskInput, rule: LocalSGD, release: str, ignores_numbers: bool) -> None:
+    """Check that the release of a node trains a task correctly.
+
+    Raises:
+        SimulationError: if it would be wrong with the numbers that the strategy has changed in the rule.
+    """
+    lowers_steps_first = rule.trains_at_dispatch and not rule.redefines(LocalSGD, "one_step", "direction")
+    if lowers_steps_first and release_number(release) < (0, 8):
+        warn_once(
+            f"client {task.client} runs fedsim {release}, which may make all steps although {type(rule).__name__} "
+            "lowers ctx.steps; upgrade this node"
+        )
+    changed = unplanned(task.numbers)
+    if not changed:
+        return
+    if ignores_numbers:
+        name, value = changed[0]
+        fault = "train with the first value"
+    elif changes_admm_penalty(rule, changed) and release_number(release) < (0, 8):
+        name, value = "penalty", dict(changed)["penalty"]
+        fault = "send wrong updates after a change of rho"
+    else:
+        return
+    raise SimulationError(
+        f"local.{name}={value}: the strategy has changed it, but client {task.client} runs fedsim {release}, which "
+        f"would {fault}; upgrade this node"
+    )
 
 
 def _needed_release(error: str) -> str:

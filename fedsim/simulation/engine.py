@@ -137,6 +137,7 @@ class Simulation(AccountedRun):
         self.updates = 0
         self.current = problem.initial()
         self.warnings = Counter()
+        self.special_cases = set()
         self.stopwatch = Stopwatch()
         self._round_slots: RoundSlots | None = None
         self.queue = EventQueue(limit=100_000 + 20 * self.clients)  # an instant may have several events for each client
@@ -864,6 +865,7 @@ class Simulation(AccountedRun):
             "statistics": self._statistics.snapshot(),
             **self.accounts.snapshot(),
             "accepted": self.accepted,
+            "special_cases": sorted(self.special_cases),
             "read_round_limit": self.read_round_limit,
             "private_names": self._private_names(),
             "strategy": attributes_of(self.strategy),
@@ -886,6 +888,7 @@ class Simulation(AccountedRun):
         for name in SAVED:
             setattr(self, name, snapshot[name])
         self.accepted = snapshot["accepted"]
+        self.special_cases = set(snapshot.get("special_cases", ()))
         self.read_round_limit = snapshot.get("read_round_limit", True)
         self.queue.restore(snapshot["queue"])
         self.tasks.restore(snapshot["tasks"], events)
@@ -905,7 +908,7 @@ class Simulation(AccountedRun):
             for name, value in snapshot[saved].items():
                 object.__setattr__(part, name, value)
         self._started = True
-        self._checks.aggregator = self.strategy.aggregator
+        self._checks.after_restore(self)
         self.tasks.preparation.rule_changes.restore(self, snapshot["tasks"].get("rule_changes"))
         self.accounts.restore(self, snapshot)
         if self.stopped in vars(self.limits):  # the run may have got other limits since

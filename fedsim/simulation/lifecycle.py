@@ -67,7 +67,7 @@ from fedsim.simulation.accounts import AccountedRun
 from fedsim.simulation.handover import Handover
 from fedsim.simulation.large_models import large_bytes
 from fedsim.simulation.server_queue import ServerQueue
-from fedsim.simulation.starting import Preparation, plan_times, timed_steps, untrained_payload
+from fedsim.simulation.starting import Preparation, log_made_steps, plan_times, timed_steps, untrained_payload
 from fedsim.simulation.state import ClientStates, weakly
 from fedsim.simulation.submodels import HELD, Submodel, job_of
 from fedsim.simulation.tasks import (
@@ -295,13 +295,13 @@ class Lifecycle:
         """
         self._train([task])
         result = self._result(task)
-        task.steps = result.steps
         if result.measured is not None:  # the client is a Flower app, whose work is only known after it has run
+            task.steps = result.steps
             task.samples, task.down_bytes, task.up_bytes, task.waited = result.measured
+        elif result.error is not None:
+            task.steps = task.samples = 0
         else:
-            rule = self.sim.strategy.jobs[task.arguments.job]
-            samples = self.sim.samples[[task.client]]
-            task.samples = rule.examples(np.array([task.steps]), samples).item()
+            log_made_steps(self.sim, task, result.steps)
 
     def _schedule_end(self, task: LiveTask) -> None:
         """Let a running task go on from now until its end or its deadline."""
@@ -416,6 +416,8 @@ class Lifecycle:
         self._release_client(task)
         if result.is_update:
             sim.updates += 1
+        if result.steps < task.steps and result.group_size:  # a group size of 0 stands for no training
+            log_made_steps(sim, task, result.steps)
         sim.samples_done += task.samples
         self._lost_in_a_row = 0
         payload = {**result.payload}  # a copy, because the strategy may change it, and tasks may share a result

@@ -18,6 +18,10 @@ class Attributes(NamedTuple):
     """Names in which the class keeps its state, so that a subclass must not put a hyperparameter there."""
     acts_through: tuple[tuple[str, str], ...] = ()
     """The paths of settings, each with the path of the number that the method computes with."""
+    scales_state: tuple[tuple[str, str], ...] = ()
+    """The paths of numbers on which stored state depends, each with the consequence of a change during a run."""
+    reads_rate: bool = False
+    """Whether the server computes with ``Synchronous.rate``."""
 
 
 _OF_COMPASS = ("min_steps", "max_steps", "latest_factor", "speed_momentum")
@@ -40,16 +44,27 @@ _BY_CLASS = {
     ),
     "fedsim.strategies.fedau.FedAU": Attributes(state=("estimates",), acts_through=(("cutoff", "estimates.cutoff"),)),
     "fedsim.strategies.fedavg_m.FedAvgMomentum": Attributes(
-        state=("momentum",), acts_through=(("beta", "jobs.train.beta"),)
+        state=("momentum",), acts_through=(("beta", "jobs.train.beta"),), reads_rate=True
     ),
     "fedsim.strategies.fedavg_m.FedAvgMomentumVR": Attributes(state=("gamma",)),
     "fedsim.strategies.fedcompass.FedCompass": Attributes(
         state=("p", "late"),
         acts_through=(("server_lr", "alpha"), *((name, f"compass.{name}") for name in _OF_COMPASS)),
     ),
+    "fedsim.strategies.feddyn.FedDyn": Attributes(
+        acts_through=(("jobs.train.alpha", "jobs.train.prox"),),
+        scales_state=(
+            ("jobs.train.alpha", "the clients' corrections alpha h_i change by the same factor, unlike in the paper"),
+        ),
+    ),
+    "fedsim.strategies.fednova.FedNova": Attributes(reads_rate=True),
+    "fedsim.strategies.fedpca.FedPE": Attributes(
+        scales_state=(("jobs.train.penalty", "the server's mean keeps terms with the old value, and stays biased"),)
+    ),
+    "fedsim.strategies.mifa.FedVARP": Attributes(reads_rate=True),
     "fedsim.strategies.scaffold.Scaffold": Attributes(state=("control",)),
     "fedsim.strategies.scaffold_m.ScaffoldMomentum": Attributes(
-        state=("momentum",), acts_through=(("beta", "jobs.train.beta"), ("jobs.train.beta", "beta"))
+        state=("momentum",), acts_through=(("beta", "jobs.train.beta"), ("jobs.train.beta", "beta")), reads_rate=True
     ),
     "fedsim.strategies.scaffold_m.ScaffoldMomentumVR": Attributes(state=("gamma",)),
 }

@@ -10,6 +10,7 @@ from fedsim.core.costs import BACKHAUL, limited_costs
 from fedsim.core.errors import ConfigError
 from fedsim.simulation.accounts import Account, AccountedRun
 from fedsim.simulation.energy import Meter
+from fedsim.simulation.own_rounds import OwnRounds
 from fedsim.simulation.privacy_accounts import ClientPrivacy
 
 
@@ -28,7 +29,7 @@ class Backhaul(Account):
         return sim.backhaul_bytes()
 
 
-ACCOUNTS: list[type[Account]] = [Meter, Backhaul, ClientPrivacy]
+ACCOUNTS: list[type[Account]] = [OwnRounds, Meter, Backhaul, ClientPrivacy]
 """The accounts that a new run may have, in the order of their columns. ``ExamplePrivacy`` is added later, when the
 run's private steps are planned."""
 

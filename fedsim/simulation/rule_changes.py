@@ -15,13 +15,23 @@ import numpy as np
 from torch import Tensor
 
 from fedsim.client import LocalSGD
-from fedsim.client.numbers import PLANNED, Number, Numbers, check_numbers, is_changeable, unplanned, with_numbers
+from fedsim.client.numbers import (
+    PLANNED,
+    Number,
+    Numbers,
+    changes_admm_penalty,
+    check_numbers,
+    is_changeable,
+    unplanned,
+    with_numbers,
+)
 from fedsim.client.sgd import PLANNING_METHODS
 from fedsim.core.arguments import own_attributes
 from fedsim.core.descriptions import SCALARS, dotted_name
 from fedsim.core.errors import ConfigError
 from fedsim.core.evidence import evidence_in
 from fedsim.core.randomness import needs_seeding
+from fedsim.core.special_cases import CHANGED_PENALTY
 from fedsim.simulation.state import RunState
 from fedsim.simulation.submodels import job_of
 from fedsim.strategy import Strategy
@@ -121,6 +131,8 @@ class RuleChanges:
                     sim.announce(f"local.{name}={value}: has no effect, the rule has no such setting", f"local.{name}")
         if unplanned(numbers):
             self.has_changed = True
+            if changes_admm_penalty(rule, numbers):
+                sim.special_cases.add(CHANGED_PENALTY)
             try:
                 check_numbers(self._first[job], numbers)
             except ConfigError as error:

@@ -20,13 +20,14 @@ from fedsim.communication import message_bytes
 from fedsim.core.checks import check_number
 from fedsim.core.errors import SimulationError
 from fedsim.core.randomness import Randomness
+from fedsim.core.special_cases import LOWERED_STEPS
 from fedsim.core.vectors import same_bits
 from fedsim.devices import System
 from fedsim.problems.architectures import architectures_of, part_of_job, trains_part
 from fedsim.problems.base import details_of
 from fedsim.simulation.accounts import AccountedRun
 from fedsim.simulation.rule_changes import RuleChanges
-from fedsim.simulation.state import ClientStates, weakly
+from fedsim.simulation.state import ClientStates, RunState, weakly
 from fedsim.simulation.submodels import Submodel
 from fedsim.simulation.tasks import LiveTask, whole_numbers
 from fedsim.strategy import Strategy
@@ -44,6 +45,22 @@ def untrained_payload(rule: LocalSGD, task: TaskInput, randomness: Randomness) -
     return rule.untrained_payload(
         task.start, task.message, task.state, lambda purpose: randomness(purpose, task.client, task.earlier_tasks)
     )
+
+
+def log_made_steps(sim: RunState, task: LiveTask, steps: int) -> None:
+    """Replace the planned steps and examples of a task by those that its local rule has made."""
+    rule = sim.strategy.jobs[task.arguments.job]
+    if steps < task.steps:
+        if not rule.trains_at_dispatch:
+            sim.announce(
+                f"{type(rule).__name__} has lowered ctx.steps, but its tasks take the time of all planned steps; set "
+                "trains_at_dispatch = True in its class",
+                "lowered steps that take time",
+            )
+        if not (rule.trains_at_dispatch and rule.redefines(LocalSGD, "one_step")):  # these were always followed
+            sim.special_cases.add(LOWERED_STEPS)
+    task.steps = steps
+    task.samples = rule.examples(np.array([steps]), sim.samples[[task.client]]).item()
 
 
 class Preparation:

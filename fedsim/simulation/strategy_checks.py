@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from numbers import Real
 from typing import Any
 
 from torch import Tensor
 
 from fedsim.aggregation import Mean
+from fedsim.aggregation.server_optimizers import CALLS_BY_CLASS, counts_calls
 from fedsim.communication.privacy import PrivateMean
+from fedsim.core.descriptions import dotted_name
 from fedsim.core.errors import ConfigError
 from fedsim.core.vectors import same_values
 from fedsim.simulation.method_attributes import attributes_by_base
@@ -23,7 +26,11 @@ class StrategyChecks:
         self._attributes = attributes_by_base(strategy)
         self._acts_through = [pair for each in self._attributes.values() for pair in each.acts_through]
         self._first = {path: _number_at(strategy, path) for pair in self._acts_through for path in pair}
+        self._scales_state = [pair for each in self._attributes.values() for pair in each.scales_state]
+        self._first |= {path: _number_at(strategy, path) for path, _ in self._scales_state}
         self._round = -1
+        self._server_calls: Counter[str] | None = CALLS_BY_CLASS.copy()
+        """The calls of server optimizers before the run; None after the first model."""
         self.aggregator: Mean | None = None
         """The strategy's aggregator after its start, or at its last model."""
 
@@ -43,7 +50,7 @@ class StrategyChecks:
                     )
 
     def before_publishing(self, sim: RunState, model: Tensor) -> None:
-        """Check that the aggregator has been called for a model, and that changed settings have an effect.
+        """Check that the aggregator and the server optimizer were called, and that changed settings have an effect.
 
         Raises:
             ConfigError: if the run would pass for a private or a robust one.
@@ -52,6 +59,8 @@ class StrategyChecks:
         if self._first and sim.round != self._round:
             self._round = sim.round
             self._compare_changed(sim)
+        if self._server_calls is not None:
+            self._check_server(sim, model, self._server_calls)
         before, self.aggregator = self.aggregator, strategy.aggregator
         # A strategy may also replace its aggregator after the call.
         if type(before) is Mean or before is not self.aggregator or not hasattr(before.__call__, "counts_results"):
@@ -61,12 +70,40 @@ class StrategyChecks:
         elif not same_values(model, sim.current):
             _report_skipped_aggregator(sim)
 
+    def _check_server(self, sim: RunState, model: Tensor, calls_before: Counter[str]) -> None:
+        """Warn if the first new model was computed without the server optimizer."""
+        server = sim.strategy.server
+        name = dotted_name(server)
+        if counts_calls(server) and CALLS_BY_CLASS[name] == calls_before[name]:
+            if same_values(model, sim.current):
+                return
+            sim.announce(
+                f"server={type(server).__name__}: has had no effect so far, {type(sim.strategy).__name__} has computed "
+                "a model without calling self.server(step); call it or super(), or leave the server plain",
+                "models without the server optimizer",
+            )
+        self._server_calls = None
+
+    def after_restore(self, sim: RunState) -> None:
+        """Go on with a strategy whose state comes from a checkpoint."""
+        self.aggregator = sim.strategy.aggregator
+        if sim.version:
+            self._server_calls = None
+
     def _compare_changed(self, sim: RunState) -> None:
         strategy = sim.strategy
         for path, other in self._acts_through:
             has_changed = _number_at(strategy, path) != self._first[path]
             if has_changed and ("." not in path or _number_at(strategy, other) == self._first[other]):
                 _compare(sim, path, other)
+        for path, consequence in self._scales_state:
+            value = _number_at(strategy, path)
+            if value != self._first[path]:
+                sim.announce(
+                    f"{type(strategy).__name__}.{_as_code(path)}={value}: differs from its value before the run. With "
+                    f"each change, {consequence}; keep the constructor's value, or take FedADMM, whose rho may change",
+                    f"state that depends on {path}",
+                )
 
 
 def _report_skipped_aggregator(sim: RunState) -> None:
@@ -83,12 +120,16 @@ def _report_skipped_aggregator(sim: RunState) -> None:
 def _compare(sim: RunState, path: str, other: str) -> None:
     value, in_effect = _number_at(sim.strategy, path), _number_at(sim.strategy, other)
     if None not in (value, in_effect) and value != in_effect:
-        one, two = (each.replace("jobs.train", 'jobs["train"]') for each in (path, other))
+        one, two = _as_code(path), _as_code(other)
         sim.announce(
             f"{type(sim.strategy).__name__}.{one}={value}: the method computes with self.{two}={in_effect}; pass the "
             "value to the constructor, change both during the run, or rename an attribute of your own",
             f"the attribute {sorted([path, other])}",
         )
+
+
+def _as_code(path: str) -> str:
+    return path.replace("jobs.train", 'jobs["train"]')
 
 
 def _number_at(strategy: Strategy, path: str) -> Any:

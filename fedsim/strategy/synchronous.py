@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 import numpy as np
 import torch
@@ -58,6 +58,18 @@ class Round(Recorded):
         self.partial_work = check_number("partial_work", self.partial_work, minimum=0, maximum=1)
 
 
+class StartedRound(NamedTuple):
+    """A round at the time at which its tasks start."""
+
+    drawn: Integers
+    """The clients that were passed to ``dispatch``."""
+    clients: Integers
+    """The clients that have got a task."""
+    needed_updates: int
+    has_new_rate: bool
+    """Whether the clients' learning rate has changed since the draw."""
+
+
 class Synchronous(Strategy, ABC):
     """A server that works in rounds. A subclass defines :meth:`aggregate`.
 
@@ -88,6 +100,8 @@ class Synchronous(Strategy, ABC):
     """The model ``[d]`` from which clients start; None for the current one."""
     _asked: Integers | None = None
     """The clients of this round, ``[k]``."""
+    _fedsim_rate_at_draw: float | None = None
+    """``rate`` before the call of :meth:`dispatch`; None after :meth:`_fedsim_start_round`."""
 
     def __init__(
         self,
@@ -206,7 +220,8 @@ class Synchronous(Strategy, ABC):
     def dispatch(self, fed: Federation, clients: Integers) -> list[int]:
         """Give the clients of this round ``[k]`` their tasks, and return the ids of the tasks.
 
-        Override this method if clients of the same round compute different local rules.
+        Override this method if clients of the same round compute different local rules, or to choose other clients.
+        The round waits for all tasks that it returns, unless it has a deadline or over-selection.
         """
         steps = self.steps_of_round(fed, clients)
         return fed.dispatch(clients, self.start_model, steps, job=self.job, send_start=self.sends_model)
@@ -273,16 +288,33 @@ class Synchronous(Strategy, ABC):
         rate = self.jobs["train"].rate(fed.round)
         if not self.draws and "rate" in vars(self):
             warn_once(f"{type(self).__name__}.rate: each round sets it to the clients' learning rate; use another name")
-        self.rate = rate
+        self.rate = self._fedsim_rate_at_draw = rate
         self._asked = clients = self._draw_clients(fed)
         self.draws += 1
-        self._needed_updates = min(fed.cohort, len(clients)) if self.sampling == "fixed" else len(clients)
         self._awaited = set()
         if len(clients):
             self._awaited = set(self.dispatch(fed, clients))
+        self._needed_updates = len(self._awaited)
+        if self.sampling == "fixed" and _round_of(self).over_selection > 1:
+            self._needed_updates = min(self._needed_updates, fed.cohort)
         self._running = bool(self._awaited)
         if self._running and (deadline := _round_of(self).deadline) is not None:
             fed.timer(fed.ready_at + deadline, ("round deadline", self.draws))
+
+    def _fedsim_start_round(self, fed: Federation, client_of_task: Mapping[int, int]) -> StartedRound | None:
+        """Take over what a subclass has changed since the draw; return None if the round has started before."""
+        rate_at_draw, drawn = self._fedsim_rate_at_draw, self._asked
+        if rate_at_draw is None or drawn is None:
+            return None
+        self._fedsim_rate_at_draw = None
+        rate = self.jobs["train"].rate(fed.round)
+        has_new_rate = rate not in (rate_at_draw, self.rate)
+        if has_new_rate:
+            self.rate = rate
+        clients = np.array([client for task, client in client_of_task.items() if task in self._awaited], dtype=np.int64)
+        if self._needed_updates > len(drawn):
+            self._asked = clients
+        return StartedRound(drawn, clients, self._needed_updates, has_new_rate)
 
     def steps_of_round(self, fed: Federation, clients: Integers) -> Integers | None:
         """Return :meth:`local_steps`, reduced for clients that make only some of them (``round.partial_work``)."""

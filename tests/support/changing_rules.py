@@ -5,6 +5,7 @@ from dataclasses import dataclass
 import torch
 
 import fedsim
+from fedsim.strategies.fedadmm import FedADMM
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 
@@ -58,3 +59,27 @@ class TwoForms(fedsim.LocalSGD):
 
     def as_correction(self, ctx):
         return fedsim.Correction()
+
+
+class GrowingRho(FedADMM):
+    def aggregate(self, fed, replies):
+        if fed.round in (1, 2, 5):
+            self.jobs["train"].prox *= 1.3
+            self.jobs["train"].penalty *= 1.3
+        return super().aggregate(fed, replies)
+
+
+class GrowingRounds(FedAvg):
+    def dispatch(self, fed, clients):
+        return super().dispatch(fed, fed.idle()[: 2 + fed.round])
+
+
+class Tired(fedsim.LocalSGD):
+    """Client i makes at most i steps."""
+
+    def begin(self, ctx):
+        ctx.steps = ctx.steps.clip(max=ctx.clients)
+
+
+class DeclaredTired(Tired):
+    trains_at_dispatch = True

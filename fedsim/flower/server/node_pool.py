@@ -48,7 +48,6 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.client import LocalSGD
-from fedsim.client.numbers import unplanned
 from fedsim.client.sgd import MAX_STEPS
 from fedsim.communication import Channel
 from fedsim.core import __version__
@@ -87,7 +86,7 @@ from fedsim.flower.messages import (
     unpack_tensors,
 )
 from fedsim.flower.node.step_times import received_times
-from fedsim.flower.node_versions import NodeVersions
+from fedsim.flower.node_versions import NodeVersions, check_release
 from fedsim.flower.server.backlog import Backlog
 from fedsim.flower.server.pulls import Pulls
 from fedsim.legacy.noise_plans import PRIVACY_OF_0_3
@@ -131,8 +130,10 @@ class ClientNode:
     """The ids in :attr:`undecided` of tasks that have produced a new state."""
     reset_at: int = -1
     """The value of this name in the node's last report."""
-    older_release: str = ""
-    """The node's version of fedsim if it ignores changed numbers of a local rule."""
+    release: str = ""
+    """The node's version of fedsim."""
+    ignores_numbers: bool = False
+    """Whether the node ignores changed numbers of a local rule, as before 0.7.0."""
 
 
 @dataclass(frozen=True)
@@ -264,7 +265,7 @@ class NodePool(Pool):
         self._layout, self._clients = problem.layout, problem.clients
         self._update_specs = {job: rule.payload_spec(problem.layout) for job, rule in jobs.items()}
         """Names, shapes and types of the tensors in an update, by job. A job is the name of a local rule."""
-        self._jobs_with_free_steps = {job for job, rule in jobs.items() if rule.trains_at_dispatch}
+        self._rules = dict(jobs)
         """Jobs whose local rule decides during the training how many steps a task has."""
         self._largest_reply = largest_reply(jobs, problem.layout)
         self._configured_samples = problem.samples
@@ -309,12 +310,7 @@ class NodePool(Pool):
     def send(self, task: TaskInput) -> None:
         """Send a held task. :meth:`is_sent` then says whether Flower has accepted the message."""
         node, was_delayed = self.nodes[task.client], task.id in self._delayed
-        if node.older_release and (changed := unplanned(task.numbers)):
-            name, value = changed[0]
-            raise SimulationError(
-                f"local.{name}={value}: the strategy has changed it, but client {task.client} runs fedsim "
-                f"{node.older_release}, which would train with the first value; upgrade this node"
-            )
+        check_release(task, self._rules[task.job], node.release, node.ignores_numbers)
         self.forget(task.id)
         request = TaskRequest(
             task=task.id,
@@ -571,7 +567,8 @@ class NodePool(Pool):
         if node.id != node_id:
             logger.warning("client %d now runs on a different node", client)
         node.id, node.next_steps = node_id, description.next_steps
-        node.older_release = "" if NUMBERS in reply.content else one_line(description.fedsim[:20])
+        node.release = one_line(description.fedsim[:20])
+        node.ignores_numbers = NUMBERS not in reply.content
         self.nodes[client], self._samples[client] = node, description.samples
         self._step_times[client] = received_times(reply.content)
         logger.info("client %d is node %d, with %d examples", client, node_id, description.samples)
@@ -710,9 +707,12 @@ class NodePool(Pool):
         """Check the report about a task."""
         if (report.task, report.client) != (task.id, task.client):
             raise MessageError(f"it is about task {report.task} of client {report.client}")
-        is_free_choice = task.job in self._jobs_with_free_steps and 0 <= report.steps <= MAX_STEPS
+        is_free_choice = self._rules[task.job].trains_at_dispatch and 0 <= report.steps <= MAX_STEPS
         if report.steps != task.steps and not is_free_choice:
-            raise MessageError(f"it reports {report.steps} local steps, the task has {task.steps}")
+            fault = f"it reports {report.steps} local steps, the task has {task.steps}"
+            if 0 <= report.steps < task.steps:
+                fault += "; a local rule that lowers ctx.steps must set trains_at_dispatch = True"
+            raise MessageError(fault)
         if not 0 <= report.seconds <= LONGEST_SECONDS:
             raise MessageError(f"it reports a duration of {report.seconds} s, allowed: 0 to {LONGEST_SECONDS:g}")
         self._check_common(report, self._checked_samples(report.client, report.samples))

@@ -9,6 +9,8 @@ from typing import Any
 from typing_extensions import override
 
 from fedsim.communication.privacy import Accountant
+from fedsim.core.shortcuts import ending_override
+from fedsim.core.special_cases import LARGER_ROUND
 from fedsim.problems.sharing import declared_last
 from fedsim.runs.guarantee import NEIGHBOURS
 from fedsim.simulation.engine import Simulation
@@ -16,7 +18,7 @@ from fedsim.simulation.links import Links
 from fedsim.simulation.privacy_accounts import exceeds_budget
 from fedsim.simulation.state import logger
 from fedsim.simulation.tasks import Status
-from fedsim.strategy import ClientTerms, Strategy
+from fedsim.strategy import ClientTerms, Strategy, Synchronous
 
 _TERMS = {
     "_FedADMM__terms": "terms_of_theta",
@@ -48,6 +50,9 @@ def restoring(sim: Simulation, state: dict[str, Any]) -> Iterator[None]:
     _add(state["links"], logged_backhaul=0, peer_links=None)
     _add(state["evaluation"], due_time=None, losses=(0.0, 0), best={})
     _rename_attributes(sim.strategy, state["strategy"])
+    if "special_cases" not in state:  # before 0.8.0
+        _add_last_penalty(sim, tasks)
+        state["special_cases"] = [LARGER_ROUND] if _await_whole_round(sim.strategy, state) else []
     if state["links"]["peer_links"] is None:  # as in all later checkpoints of such a run
         sim.links.__class__ = _UnsharedLinks
     yield
@@ -67,6 +72,30 @@ def _rename_attributes(strategy: Strategy, saved: dict[str, Any]) -> None:
         for name in members:
             if name in _TERMS.values() or name.endswith("__terms"):
                 saved.setdefault(name, saved["_terms"])
+
+
+def _add_last_penalty(sim: Simulation, tasks: dict[str, Any]) -> None:
+    """Give the first rho to the states of FedADMM's clients, as nodes do. It is right unless the run is biased."""
+    first = sim.tasks.client_states.initial.get("last_penalty")
+    if first is None:
+        return
+    of_untrained = [task.input.state for task in tasks["open"] if task.input is not None]
+    for each in (*tasks["client_states"].values(), *of_untrained):
+        each.setdefault("last_penalty", first)
+
+
+def _await_whole_round(strategy: Strategy, state: dict[str, Any]) -> bool:
+    """Let the running round wait for all its tasks, and return whether this or an earlier round was cut short."""
+    if not isinstance(strategy, Synchronous) or ending_override(strategy, ["dispatch"]) is None:
+        return False
+    saved, outcomes = state["strategy"], state["tasks"]["outcomes"]
+    if strategy.round.over_selection > 1:
+        return False
+    tasks = len(saved["_awaited"]) + len(saved["_replies"])
+    if tasks > saved["_needed_updates"] > 0:  # 0 after a deadline
+        saved["_needed_updates"] = tasks
+        return True
+    return strategy.round.deadline is None and bool(outcomes.get("cancelled") or outcomes.get("late"))
 
 
 def _declared_head(sim: Simulation) -> list[str]:

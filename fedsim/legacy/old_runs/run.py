@@ -7,12 +7,15 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any
 
+from typing_extensions import override
+
 from fedsim.communication.privacy import Accountant
 from fedsim.core.introspection import is_fedsim
 from fedsim.legacy.old_runs import checkpoints, clock
 from fedsim.runs import Run
-from fedsim.runs.grouping.corrections import PARAMETERS, RULED_OUT, began_in, corrections_since
+from fedsim.runs.grouping.corrections import BY_SPECIAL_CASE, PARAMETERS, RULED_OUT, began_in, corrections_since
 from fedsim.runs.preparation.flops import prepare_flops
+from fedsim.simulation.accounts import Account, AccountedRun
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.state import logger
 from fedsim.strategy import Peers
@@ -54,9 +57,26 @@ class OldRun:
         size = sim.layout.size if sharing is None else sharing.parameter_count
         entries = {RULED_OUT: absent} if (absent := _absent_from_graphs(sim)) else {}
         run = replace(self._run, manifest={**self._run.manifest, **entries}, in_memory={PARAMETERS: size})
-        for each in corrections_since(run):
+        known = corrections_since(run)
+        for each in known:
             logger.warning("this run %s", each.mark)
+        if self.is_before(0, 8):
+            sim.add_account(
+                _LaterMarks({case: each.mark for case, each in BY_SPECIAL_CASE.items() if each not in known})
+            )
         return entries
+
+
+class _LaterMarks(Account):
+    """Warns of a corrected result as soon as the run meets its special case."""
+
+    def __init__(self, marks: dict[str, str]) -> None:
+        self._marks = marks
+
+    @override
+    def on_instant_end(self, sim: AccountedRun) -> None:
+        for case in sorted(sim.special_cases & self._marks.keys()):
+            logger.warning("this run %s", self._marks.pop(case))
 
 
 def _absent_from_graphs(sim: Simulation) -> list[str]:

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from fedsim.core.errors import FedsimError
 from fedsim.core.files import open_plain, read_json
+from fedsim.core.special_cases import CHANGED_PENALTY, LARGER_ROUND, LOWERED_STEPS, RATE_AFTER_DRAW, SPECIAL_CASES
 from fedsim.runs.grouping.origins import named_groups
 from fedsim.runs.guarantee import guarantee_of
 from fedsim.runs.loading import DEPLOYMENT_FILE
@@ -261,6 +262,18 @@ def _may_have_mixed_names(run: Run) -> bool:
     return files > 1 and not _uses(run, "Natural")
 
 
+def _of_special_case(case: str, text: str) -> dict[str, CorrectedResult]:
+    return {case: CorrectedResult("0.8.0", lambda run: case in run.summary.get(SPECIAL_CASES, ()), text)}
+
+
+BY_SPECIAL_CASE = {
+    **_of_special_case(CHANGED_PENALTY, "a change of FedADMM's rho biased the global model"),
+    **_of_special_case(LARGER_ROUND, "a round with more tasks than drawn clients used only the fastest of them"),
+    **_of_special_case(LOWERED_STEPS, "clients could make other steps than were logged, if a rule lowered ctx.steps"),
+    **_of_special_case(RATE_AFTER_DRAW, "the server missed a change of the learning rate in dispatch or schedule"),
+}
+"""The corrections that only show while a resumed run goes on."""
+
 CORRECTIONS = (
     CorrectedResult("0.2.0", _is_private, "epsilon was computed differently, and a round without updates had no noise"),
     CorrectedResult(
@@ -419,6 +432,7 @@ CORRECTIONS = (
     ),
     CorrectedResult("0.7.0", _compared_other_sites, "the best model and early stopping compared means of other sites"),
     CorrectedResult("0.7.0", _counted_lost_rounds, "a deployment counted rounds in which all tasks had failed"),
+    *BY_SPECIAL_CASE.values(),
 )  # fmt: skip
 
 

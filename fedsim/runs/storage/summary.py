@@ -12,6 +12,7 @@ from fedsim.core.concurrency import Allowance
 from fedsim.core.log import METRIC_COLUMNS
 from fedsim.core.repeats import DIVERGENCE
 from fedsim.core.shortcuts import ending_override
+from fedsim.core.special_cases import LARGER_ROUND, SPECIAL_CASES
 from fedsim.federation import SERVER
 from fedsim.runs.preparation.privacy import privacy_summary
 from fedsim.simulation.engine import Simulation
@@ -46,6 +47,7 @@ def summarise(sim: Simulation) -> dict[str, Any]:
         **({"diverged": True} if sim.warnings[DIVERGENCE] else {}),
         **({"changed_rule": True} if sim.tasks.preparation.rule_changes.has_changed else {}),
         **({"followed_direction": True} if sim.warnings[TWO_FORMS] else {}),
+        **({SPECIAL_CASES: sorted(sim.special_cases)} if sim.special_cases else {}),
         **({"evaluated_at_sites": True} if sim.evaluation.is_at_sites else {}),
         **privacy_summary(sim),
         **({"better": directions} if (directions := sim.problem.metric_directions) else {}),
@@ -64,6 +66,8 @@ def hint_entry(sim: Simulation) -> dict[str, str]:
 def allowance_of(sim: Simulation) -> Allowance | None:
     """Return how many clients the strategy may train at once; None if unknown, as with a user's own ``schedule``."""
     if ending_override(sim.strategy, ["schedule"], "allowed_concurrency", covers_bases=True) is not None:
+        return None
+    if LARGER_ROUND in sim.special_cases and ending_override(sim.strategy, ["allowed_concurrency"]) is None:
         return None
     allowed = stated_allowance(sim.strategy, sim)
     if allowed is not None and allowed.clients >= np.count_nonzero(sim.samples):

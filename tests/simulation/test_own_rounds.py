@@ -1,0 +1,129 @@
+"""A user's synchronous strategy may choose its clients and learning rates, and is told of an unused optimizer."""
+
+import copy
+import pkgutil
+
+import numpy as np
+import pytest
+import torch
+from support.changing_rules import GrowingRounds
+
+import fedsim
+from fedsim.communication.example_privacy import ExampleNoise
+from fedsim.optimizers import ExponentialDecay
+from fedsim.simulation import method_attributes
+from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.scaffold_m import ScaffoldMomentum
+
+
+def simulate(strategy, problem=None, cohort=2, **more):
+    problem = problem or fedsim.Quadratic()
+    return fedsim.simulate(strategy, problem, stop=fedsim.Stop(rounds=4), clients=8, cohort=cohort, **more)
+
+
+def sizes(run):
+    return run.events.query("outcome == 'applied'").groupby("dispatched").size().tolist()
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+@pytest.mark.parametrize("round", [{}, {"deadline": 1000}, {"sampling": "binomial"}, {"sampling": "online"}])
+def test_a_round_uses_all_clients_that_it_has_asked(round, is_large, monkeypatch):
+    if is_large:
+        monkeypatch.setattr("fedsim.simulation.large_models.LARGE_MODEL", 1)
+    problem, x = fedsim.Quadratic(), np.zeros(10)
+    run = simulate(GrowingRounds(fedsim.LocalSGD(steps=1), "uniform", round=fedsim.Round(**round)), problem)
+    for count in (2, 3, 4, 5):
+        x -= 0.1 * (problem.curvature * (x - problem.centres))[:count].mean(0)
+    np.testing.assert_allclose(*run.model.values(), x, rtol=1e-12)
+    assert set(run.events.outcome) == {"applied", "pending"}
+
+
+def test_over_selection_still_ends_a_round_after_a_cohort():
+    assert sizes(simulate(GrowingRounds(round=fedsim.Round(over_selection=1.5)))) == [2, 2, 2, 2]
+
+
+@pytest.mark.parametrize(
+    "privacy",
+    [fedsim.GaussianNoise(noise_by="server"), fedsim.GaussianNoise(epsilon=50), ExampleNoise(epsilon=5)],
+    ids=["server", "clients", "examples"],
+)
+def test_noise_that_was_planned_for_a_cohort_rejects_more(privacy):
+    problem = fedsim.Classification((torch.eye(80, 3), torch.arange(80) % 2), torch.nn.Linear(3, 2))
+    with pytest.raises(fedsim.ConfigError, match=r"cohort=1: GrowingRounds\.dispatch has given 2 tasks"):
+        simulate(GrowingRounds(weighting="uniform"), problem, cohort=1, privacy=privacy)
+
+
+@pytest.mark.parametrize(("noise_by", "cohort"), [("client", 2), ("server", 6)])
+def test_other_noise_allows_it(noise_by, cohort):
+    run = simulate(GrowingRounds(weighting="uniform"), cohort=cohort, privacy=fedsim.GaussianNoise(noise_by=noise_by))
+    assert sizes(run) == [2, 3, 4, 5]
+
+
+def test_amplification_needs_the_drawn_clients():
+    class First(FedAvg):
+        def dispatch(self, fed, clients):
+            return super().dispatch(fed, fed.idle()[:1])
+
+    strategy = First(weighting="uniform", round=fedsim.Round(sampling="binomial"))
+    with pytest.raises(fedsim.ConfigError, match="epsilon holds for a random cohort"):
+        simulate(strategy, privacy=fedsim.GaussianNoise(noise_by="server"))
+
+
+@pytest.mark.parametrize("name", ["aggregate", "dispatch", "schedule"])
+def test_the_momentum_has_the_learning_rate_of_its_round(name):
+    def method(self, fed, *more):
+        result = getattr(ScaffoldMomentum, name)(self, fed, *more)
+        self.jobs["train"].lr = 0.1 * 0.5**fed.round
+        return result
+
+    halving = type("Halving", (ScaffoldMomentum,), {name: method, "__module__": __name__})
+    expected = simulate(ScaffoldMomentum(fedsim.LocalSGD(schedule=ExponentialDecay(0.5))))
+    torch.testing.assert_close(simulate(halving()).model, expected.model, rtol=0, atol=0)
+
+
+class WithoutServer(FedAvg):
+    def aggregate(self, fed, replies):
+        return fed.model + (fed.round > 1) * fedsim.mean_update(replies, "uniform")
+
+
+class AsynchronousWithoutServer(fedsim.Asynchronous):
+    def on_reply(self, fed, reply):
+        fed.publish(fed.model + reply["delta"], used=[reply])
+
+
+class WithCopies(FedAvg):
+    def aggregate(self, fed, replies):
+        return fed.model + copy.deepcopy(self.server)(fedsim.mean_update(replies, "uniform"))
+
+
+class Halved(fedsim.PlainStep):
+    def __call__(self, step):
+        return step / 2
+
+
+@pytest.mark.parametrize("server", [None, fedsim.Adam(), Halved()])
+@pytest.mark.parametrize("kind", [WithoutServer, AsynchronousWithoutServer, WithCopies, GrowingRounds])
+def test_an_unused_server_optimizer_gets_one_warning(kind, server, caplog):
+    simulate(kind(server=server))
+    is_unused = server is not None and kind in (WithoutServer, AsynchronousWithoutServer)
+    assert caplog.text.count("without calling self.server(step)") == is_unused
+
+
+def test_a_method_states_its_concurrency():
+    class Three(AsynchronousWithoutServer):
+        def schedule(self, fed):
+            fed.dispatch(fed.pick(3 - fed.in_flight))
+
+    class Stated(Three):
+        def allowed_concurrency(self, fed):
+            return 3
+
+    assert simulate(Stated()).manifest["allowed_concurrency"]["clients"] == 3
+    assert simulate(Three()).manifest["allowed_concurrency"] is None
+    assert simulate(GrowingRounds()).manifest["allowed_concurrency"] is None
+
+
+def test_the_table_of_attributes_names_classes():
+    for name in method_attributes._BY_CLASS:
+        kind = pkgutil.resolve_name(name)
+        assert f"{kind.__module__}.{kind.__name__}" == name

@@ -1,0 +1,75 @@
+"""A rule that lowers `ctx.steps` trains like one that was given these steps, and the run logs them."""
+
+import pytest
+import torch
+from support.changing_rules import DeclaredTired, Tired
+from torch import nn
+
+import fedsim
+from fedsim.communication.example_privacy import ExampleNoise
+from fedsim.pool import InlinePool
+from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.fednova import FedNova
+from fedsim.strategies.scaffold import Scaffold
+
+PATHS = {
+    "compiled": (nn.ReLU, {}),
+    "stacks": (nn.ReLU, {"pool": lambda: InlinePool(kernel="torch")}),
+    "statistics": (lambda: nn.BatchNorm1d(4), {}),
+    "large": (lambda: nn.BatchNorm1d(4), {}),
+    "private": (nn.ReLU, {"privacy": lambda: ExampleNoise(noise_multiplier=1)}),
+}
+
+
+def simulate(strategy, path="compiled"):
+    torch.manual_seed(0)
+    layer, parts = PATHS[path]
+    model = nn.Sequential(nn.Linear(5, 4), layer(), nn.Linear(4, 2))
+    problem = fedsim.Classification((torch.randn(200, 5), torch.arange(200) % 2), model)
+    more = {name: make() for name, make in parts.items()}
+    return fedsim.simulate(strategy, problem, stop=fedsim.Stop(rounds=2), clients=5, cohort=5, eval_every=0, **more)
+
+
+def work(run):
+    return sorted(run.events.query("outcome == 'applied'")[["client", "steps", "samples"]].to_numpy().tolist())
+
+
+@pytest.mark.parametrize("rule", [DeclaredTired, Tired])
+@pytest.mark.parametrize(("kind", "momentum"), [(FedAvg, 0), (FedNova, 0.5), (Scaffold, 0)])
+@pytest.mark.parametrize("path", PATHS)
+def test_every_path_follows_the_rule(path, kind, momentum, rule, monkeypatch, caplog):
+    if path == "large":
+        monkeypatch.setattr("fedsim.training.contexts.LARGE", 1)
+    lowered = simulate(kind(rule(steps=3, momentum=momentum)), path)
+    given = simulate(kind(fedsim.LocalSGD(steps=[0, 1, 2, 3, 3], momentum=momentum)), path)
+    torch.testing.assert_close(lowered.model, given.model)
+    assert work(lowered) == work(given)
+    assert "raised" not in caplog.text
+    assert ("trains_at_dispatch" in caplog.text) == (rule is Tired)
+    if rule is DeclaredTired:
+        assert lowered.summary["time"] == given.summary["time"]
+
+
+@pytest.mark.parametrize("path", ["compiled", "stacks"])
+@pytest.mark.parametrize(("wanted", "made"), [(9, 3), (1.5, 2), (-1, 0)])
+def test_other_numbers_are_logged_as_they_were_made(wanted, made, path, caplog):
+    class Setting(DeclaredTired):
+        def begin(self, ctx):
+            ctx.steps = 0 * ctx.steps + wanted
+
+    run, given = simulate(FedAvg(Setting(steps=3)), path), simulate(FedAvg(fedsim.LocalSGD(steps=made)), path)
+    torch.testing.assert_close(run.model, given.model)
+    assert work(run) == work(given)
+    assert ("has raised ctx.steps" in caplog.text) == (wanted == 9)
+
+
+def test_a_step_that_has_begun_counts():
+    class Stopping(fedsim.LocalSGD):
+        trains_at_dispatch = True
+
+        def direction(self, ctx, x, batch):
+            if ctx.step == 1:
+                ctx.steps[:] = 0
+            return super().direction(ctx, x, batch)
+
+    assert work(simulate(FedAvg(Stopping(steps=4)))) == work(simulate(FedAvg(fedsim.LocalSGD(steps=2))))
