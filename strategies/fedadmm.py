@@ -190,10 +190,12 @@ class FedADMM(Synchronous):
         switch_round: int = 60,
         round: Round | None = None,
     ) -> None:
-        rho, grid = check_number("rho", rho, above=0), check_optional_number("grid", grid, above=0)
+        rho = check_number("rho", rho, above=0)
+        grid = check_optional_number("grid", grid, above=0)
         self.quantiser = None if grid is None else Quantiser(grid, bits)
         self._bits = bits  # for the warning that it has no effect without a grid
-        self.released, warm_start = check_bool("released", released), check_bool("warm_start", warm_start)
+        self.released = check_bool("released", released)
+        warm_start = check_bool("warm_start", warm_start)
         if self.released and (warm_start or self.quantiser is not None):
             raise ConfigError("released=true: the released code has neither warm_start nor grid; leave them out")
         local = local if local is not None else LocalSGD()
@@ -270,12 +272,16 @@ class FedADMM(Synchronous):
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Set theta <- theta + sum_i p_i Delta_i, or theta + eta sum_i a_i Delta_i, and return theta or Q(theta)."""
-        clients, eta = [reply.client for reply in replies], self.server_lr
+        clients = [reply.client for reply in replies]
+        eta = self.server_lr
         if self.later_server_lr is not None and fed.round > self.switch_round:
             eta = self.later_server_lr
-        p, a = objective_weights(fed.samples, self.weighting), np.array(reply_weights(replies, self.weighting))
+        if eta is None:
+            weights = objective_weights(fed.samples, self.weighting)[clients]  # p_i
+        else:
+            weights = eta * np.array(reply_weights(replies, self.weighting))  # eta a_i
         deltas = [self._delta_unless_summed(reply) for reply in replies]
-        self.theta = self.theta + weighted_sum(deltas, p[clients] if eta is None else eta * a)
+        self.theta = self.theta + weighted_sum(deltas, weights)
         self.terms_of_theta.add(replies, deltas)
         self.joined[clients] = True
         return self.quantise_theta(fed)

@@ -108,7 +108,9 @@ class FedBuff(Asynchronous):
     @override
     def unused_settings(self) -> dict[str, str]:
         found = {**super().unused_settings(), **self.staleness_weight.unused_settings()}
-        return {**found, "selection": "with strategy.unbiased=true"} if self.unbiased else found
+        if self.unbiased:
+            found["selection"] = "with strategy.unbiased=true"
+        return found
 
     @override
     def updates_at_once(self, fed: Federation) -> int:
@@ -133,7 +135,8 @@ class FedBuff(Asynchronous):
         if self.unbiased:
             tau = expected_task_seconds(fed, self.jobs["train"])
             updates_per_second = (1 / tau[fed.samples > 0]).sum()
-            self.w = (objective_weights(fed.samples, self.weighting) * updates_per_second * tau / self.K).tolist()
+            p = objective_weights(fed.samples, self.weighting)
+            self.w = (p * updates_per_second * tau / self.K).tolist()
 
     def on_reply(self, fed: Federation, reply: Reply) -> None:
         """Put the update into the buffer; when it has K updates, publish x <- x + eta_g sum_i w_i s(u_i) Delta_i."""
@@ -142,8 +145,12 @@ class FedBuff(Asynchronous):
             return
         self.buffer.append(reply)
         if len(self.buffer) >= self.K:
-            buffer, self.buffer = self.buffer, []
-            w = [self.w[each.client] for each in buffer] if self.unbiased else reply_weights(buffer, self.weighting)
+            buffer = self.buffer
+            self.buffer = []
+            if self.unbiased:
+                w = [self.w[each.client] for each in buffer]
+            else:
+                w = reply_weights(buffer, self.weighting)
             s = [self.staleness_weight(fed.staleness(each)) for each in buffer]
             step = self.aggregator([each["delta"] for each in buffer], w, s)  # sum_i w_i s(u_i) Delta_i
             step = self.server(self.server_lr * step)  # self.server is the server's optimizer
@@ -154,8 +161,13 @@ class FedBuff(Asynchronous):
 
         Delete this method if you edit how :meth:`on_reply` uses the updates.
         """
-        w = (reply.samples if self.weighting == "samples" else reply.samples > 0) / self.K
-        return {"delta": (self.w[reply.client] if self.unbiased else w) * self.staleness_weight(fed.staleness(reply))}
+        if self.unbiased:
+            w = self.w[reply.client]
+        elif self.weighting == "samples":
+            w = reply.samples / self.K
+        else:
+            w = min(reply.samples, 1) / self.K  # 0 for a client without examples
+        return {"delta": w * self.staleness_weight(fed.staleness(reply))}
 
     def schedule(self, fed: Federation) -> None:
         """Keep ``concurrency`` clients at work, or for unbiased weights all clients."""

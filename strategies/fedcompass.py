@@ -166,9 +166,11 @@ class Compass:
             client: the client.
             now: the time at which the task starts (virtual seconds).
         """
-        now_ns, deadline = round(now * NS), None
+        now_ns = round(now * NS)
+        deadline = None
         if client not in self.seconds_per_step:  # the client's first task
-            g, steps = None, self.min_steps if self._first_steps == "min" else self.max_steps
+            g = None
+            steps = self.min_steps if self._first_steps == "min" else self.max_steps
         else:
             g, steps = self._join(client, now_ns)
             if g is None:
@@ -426,7 +428,9 @@ class FedCompass(Strategy):
 
     def _aggregate(self, fed: Federation, group: int) -> None:
         """Publish x <- x + B_g + B, and give the clients of the group their next tasks."""
-        on_time, late, self.late = self.on_time.pop(group), self.late, []
+        on_time = self.on_time.pop(group)
+        late = self.late
+        self.late = []
         updates = on_time + late
         replies = [each.reply for each in updates]
         if self.late_updates == "latest":
@@ -438,7 +442,8 @@ class FedCompass(Strategy):
 
     def model_change(self, updates: list[WeightedReply]) -> Tensor:
         """Return B_g + B = sum_i c_i Delta_i, or for FedCompass+N  Q sum_i c_i Delta_i / Q_i."""
-        deltas, weights = [each.reply["delta"] for each in updates], [each.weight for each in updates]
+        deltas = [each.reply["delta"] for each in updates]
+        weights = [each.weight for each in updates]
         if not self.normalise:
             return weighted_sum(deltas, weights)
         steps = np.array([each.reply.task.steps for each in updates])

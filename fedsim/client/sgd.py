@@ -151,12 +151,12 @@ class LocalSGD(Overridable, Recorded):
         for each in fields(self):
             value = getattr_static(type(self), each.name, each.default)
             # In a class that was sent to another process, the two are equal copies.
-            is_default = value is each.default or (
-                isinstance(value, (int, float, str, tuple)) and value == each.default
-            )
-            if each.name == "drop_last" and not is_default:  # subclasses had this name before it was a setting
+            is_equal = isinstance(value, (int, float, str, tuple)) and value == each.default
+            if value is each.default or is_equal:
+                continue
+            if each.name == "drop_last":  # subclasses had this name before it was a setting
                 self.drop_last = self.drop_last or value is True
-            elif each.init and not is_default and not hasattr(value, "__set__"):
+            elif each.init and not hasattr(value, "__set__"):
                 name = type(self).__name__
                 raise ConfigError(
                     f"{name}.{each.name}={value}: has no effect without a type; write {each.name}: {each.type} = "
@@ -246,8 +246,8 @@ class LocalSGD(Overridable, Recorded):
             wanted = _per_client(self.steps, clients).astype(np.int64)
         else:
             # 0.07 epochs of 100 batches are 7 steps, but the product is 7.000000000000001: subtract such errors.
-            passes = _per_client(self.epochs, clients)
-            wanted = np.maximum(np.ceil(passes * self.batches_per_epoch(samples) - 1e-9), 1).astype(np.int64)
+            batches = _per_client(self.epochs, clients) * self.batches_per_epoch(samples)
+            wanted = np.maximum(np.ceil(batches - 1e-9), 1).astype(np.int64)
         return np.where(samples > 0, wanted, 0)
 
     def examples(self, steps: NDArray[np.int64], samples: NDArray[np.int64]) -> NDArray[np.int64]:
@@ -299,7 +299,12 @@ class LocalSGD(Overridable, Recorded):
         By default these are :attr:`gradients_per_step` and :meth:`extra_gradients` over mini-batches, and the matrix
         products of the optimizer. Other compute models only use these two numbers of gradients.
         """
-        batch = task.examples / task.steps if task.steps else min(task.samples, self.batch_size or task.samples)
+        if task.steps:
+            batch = task.examples / task.steps
+        elif self.batch_size:
+            batch = min(task.samples, self.batch_size)
+        else:
+            batch = task.samples
         return [
             task.in_steps("gradient", task.directions * task.gradients_per_step),
             Work("gradient", task.extra_gradients, task.extra_gradients * batch),
@@ -308,10 +313,14 @@ class LocalSGD(Overridable, Recorded):
 
     @override
     def unused_settings(self) -> dict[str, str]:
-        unused = {} if self.steps is None else {"local.epochs": f"with local.steps={self.steps}"}
+        unused = {}
+        if self.steps is not None:
+            unused["local.epochs"] = f"with local.steps={self.steps}"
         if self.batch_size is None:
             unused["local.drop_last"] = "with local.batch_size=null"
-        return unused | ({"problem.compile": "with a local rule that has its own loss"} if self.has_own_loss else {})
+        if self.has_own_loss:
+            unused["problem.compile"] = "with a local rule that has its own loss"
+        return unused
 
     def payload_spec(self, layout: Layout) -> dict[str, TensorSpec]:
         """Return shape and dtype of each tensor that :meth:`finish` uploads for one client, by name.
@@ -338,7 +347,8 @@ class LocalSGD(Overridable, Recorded):
         if self.redefines(LocalSGD, "origin") and x.data_ptr() == ctx.start.data_ptr():
             x = ctx.start_copy()  # the steps overwrite x, and ctx.start must not change
         self.begin(ctx)
-        ctx.end = x = self.make_steps(ctx, x)
+        x = self.make_steps(ctx, x)
+        ctx.end = x
         if self.keep_model:
             ctx.state["own"] = x
         return self.finish(ctx, x)
@@ -396,8 +406,10 @@ class LocalSGD(Overridable, Recorded):
 
         Applies clipping, weight decay, the proximal term and the optimizer, whose ``memory`` is updated.
         """
-        if self.uses_sgd and (new := ctx._fedsim_large_step(x, g, self._terms(), memory)) is not None:
-            return new
+        if self.uses_sgd:
+            new = ctx._fedsim_large_step(x, g, self._terms(), memory)
+            if new is not None:
+                return new
         if self.clip is not None:
             g = g * clipping_factors(g, self.clip)
         if self.weight_decay and not self.direction_has_weight_decay:
@@ -405,9 +417,12 @@ class LocalSGD(Overridable, Recorded):
         if self.prox:
             g = g + self.prox * (x - ctx.start)
         if self.momentum:
-            g = memory["v"] = self.momentum * memory["v"] + g if "v" in memory else g
+            if "v" in memory:
+                g = self.momentum * memory["v"] + g
+            memory["v"] = g
         if not self.uses_sgd:
-            if (new := self.optimizer.fused_step(g[: ctx.running], x, memory, ctx.lr)) is not None:
+            new = self.optimizer.fused_step(g[: ctx.running], x, memory, ctx.lr)
+            if new is not None:
                 return new
             g = self._optimizer_direction(ctx, x, g, memory)
         return ctx.step_along(x, g)
@@ -419,7 +434,9 @@ class LocalSGD(Overridable, Recorded):
         """
         k = ctx.running
         first_rows = {name: each[:k] for name, each in memory.items()}
-        inputs = (ctx.layer_inputs(x),) if self.optimizer.reads_layers else ()
+        inputs = []
+        if self.optimizer.reads_layers:
+            inputs.append(ctx.layer_inputs(x))
         direction = self.optimizer.direction(g[:k], x[:k], first_rows, *inputs)
         if k < len(x):
             first_rows = {name: torch.cat([each, memory[name][k:]]) for name, each in first_rows.items()}
@@ -505,8 +522,7 @@ class LocalSGD(Overridable, Recorded):
         # `copy` and `pickle` add names such as __slotnames__ to the classes of the objects that they copy.
         added_names = {name for name in set(dir(cls)) - set(dir(LocalSGD)) if not name.startswith("__")}
         # No rule calls a deprecated alias on itself, so an alias may hide an attribute of `local`.
-        modules = {name: str(getattr(getattr(cls, name), "__module__", "")) for name in added_names}
-        aliases = {name for name in added_names if modules[name].startswith("fedsim.legacy.")}
+        aliases = {name for name in added_names if _is_alias(getattr(cls, name))}
         # The corrections of both rules are applied, one after the other.
         clashes = [name for name in sorted(added_names - aliases - {"corrected_by"}) if hasattr(local, name)]
         # A function that was assigned to the object `local` would hide the method of this class.
@@ -515,7 +531,8 @@ class LocalSGD(Overridable, Recorded):
             raise ConfigError(f"{target}: defines {clashes[0]}, as this strategy does; take local=sgd")
         rule: Rule = _empty_rule(cls, kind)
         # The settings of `local` replace the defaults of this class.
-        vars(rule).update({each.name: each.default for each in fields(cls)} | vars(local) | settings)
+        defaults = {each.name: each.default for each in fields(cls)}
+        vars(rule).update(defaults | vars(local) | settings)
         rule.__post_init__()
         return rule
 
@@ -527,7 +544,9 @@ class LocalSGD(Overridable, Recorded):
         """
         other = copy.copy(self)
         for name, value in changes.items():
-            key = OWN_PREFIX + name if OWN_PREFIX + name in vars(self) else name
+            key = name
+            if OWN_PREFIX + name in vars(self):  # a subclass had this name before fedsim
+                key = OWN_PREFIX + name
             if key not in vars(self):
                 raise ConfigError(f"{name}={value}: {type(self).__name__} has no such setting")
             setattr(other, key, value)
@@ -613,7 +632,10 @@ class LocalSGD(Overridable, Recorded):
         """
         namespaces = [vars(self), *(vars(kind) for kind in type(self).__mro__)]
         methods = (*TRAINING_METHODS, "corrected_by")
-        return [self.optimizer, *(names[method] for names in namespaces for method in methods if method in names)]
+        functions: list[object] = [self.optimizer]
+        for names in namespaces:
+            functions += [names[method] for method in methods if method in names]
+        return functions
 
 
 def override_of_steps(rule: LocalSGD) -> Override | None:
@@ -622,8 +644,9 @@ def override_of_steps(rule: LocalSGD) -> Override | None:
     if "direction" not in vars(owner) and not is_fedsim(owner.__module__):
         return Override(owner, "as_correction")
     declaring = [each for each in owner.__mro__ if "as_correction" in vars(each)]
-    # The direction of an included rule follows from its `corrected_by`.
-    related = type(rule).__mro__ if hasattr(owner, "corrected_by") and is_fedsim(owner.__module__) else owner.__mro__
+    related = owner.__mro__
+    if hasattr(owner, "corrected_by") and is_fedsim(owner.__module__):
+        related = type(rule).__mro__  # the direction of an included rule follows from its `corrected_by`
     declaring += [each for each in related if "corrected_by" in vars(each) and is_fedsim(each.__module__)]
     # Any method that a declaring class adds or inherits may be part of its direction.
     return (
@@ -663,6 +686,11 @@ def _empty_rule(outer: type[Rule], inner: type[LocalSGD]) -> Rule:
     return rule
 
 
+def _is_alias(member: object) -> bool:
+    module = getattr(member, "__module__", "")
+    return str(module).startswith("fedsim.legacy.")
+
+
 def _is_list(setting: Any) -> TypeGuard[Sequence[Any]]:
     return hasattr(setting, "__len__") and not isinstance(setting, str)
 
@@ -670,10 +698,16 @@ def _is_list(setting: Any) -> TypeGuard[Sequence[Any]]:
 def _per_client(setting: float | list[float] | list[int], clients: NDArray[np.int64]) -> NDArray[np.float64]:
     """Return the setting of each client, ``[k]``, given one number for all clients or a list with one per client id."""
     values = np.asarray(setting, dtype=np.float64)
-    return values[clients] if values.ndim else np.full(len(clients), values)
+    if values.ndim:
+        return values[clients]
+    return np.full(len(clients), values)
 
 
 def _added_methods(classes: Sequence[type]) -> set[str]:
     """Return the names of the methods, also static ones, that classes define and :class:`LocalSGD` lacks."""
     known = {*dir(LocalSGD), "corrected_by"}  # both forms of a step follow an override of this one
-    return {name for each in classes for name in vars(each).keys() - known if isroutine(vars(each)[name])}
+    added = set()
+    for each in classes:
+        members = vars(each)
+        added |= {name for name in members.keys() - known if isroutine(members[name])}
+    return added

@@ -120,7 +120,8 @@ class Strategy(Overridable, Recorded):
             raise ConfigError(f"aggregator={aggregator!r}: must be a Mean object")
         self.aggregator = copy.deepcopy(aggregator) if aggregator is not None else Mean()
         if type(self.aggregator) is not Mean and not self.uses_aggregator() and not undeclared_override(self):
-            name, rule = type(self).__name__, type(self.aggregator).__name__
+            name = type(self).__name__
+            rule = type(self.aggregator).__name__
             raise ConfigError(f"aggregator={rule}: {name} {self.no_aggregator_reason}; use the mean")
 
     def uses_aggregator(self) -> bool:
@@ -215,13 +216,17 @@ class Strategy(Overridable, Recorded):
             clients: ids of the clients that train, ``[k]``.
             edge_of: as ``fed.edge_of``.
         """
-        return Workload(rounds if self.all_clients_participate else rounds * cohort / len(clients))
+        if self.all_clients_participate:
+            return Workload(rounds)
+        return Workload(rounds * cohort / len(clients))
 
     @override
     def unused_settings(self) -> dict[str, str]:
         # Settings that have no effect, each with the reason. The command line rejects a run that changes one
         # of them, and Python warns.
-        found = {} if self.redefines(Strategy, "on_exchange") else {"compression.consensus": "without gossip steps"}
+        found = {}
+        if not self.redefines(Strategy, "on_exchange"):
+            found["compression.consensus"] = "without gossip steps"
         if self.all_clients_participate:  # `selection` may still count: RERCE-CLU selects which clients upload
             found["cohort"] = "because all clients take part in every round"
         if not self.has_server:
@@ -395,8 +400,12 @@ def stated_allowance(strategy: Strategy, fed: Federation) -> Allowance | None:
 def undeclared_override(strategy: Strategy) -> Override | None:
     """Return a user's method that may call the aggregator without declaring it; None if a base class rules that out."""
     found = _override_of_aggregation(strategy)
+    if found is None or not found.is_users:
+        return None
     stating = next(each for each in type(strategy).__mro__ if "calls_aggregator" in vars(each))
-    return found if found and found.is_users and (strategy.calls_aggregator or stating is Strategy) else None
+    if strategy.calls_aggregator or stating is Strategy:
+        return found
+    return None
 
 
 def _override_of_aggregation(strategy: Strategy) -> Override | None:
