@@ -34,6 +34,7 @@ from fedsim.flower.programs.proxies import without_proxy
 from fedsim.runs import is_complete
 from fedsim.runs.loading import DEPLOYMENT_FILE, MARKER
 from fedsim.runs.storage.directory import in_use
+from fedsim.runs.storage.recorder import INTERRUPTED, LOGGED_STOP
 
 HOST = "127.0.0.1"
 """The address at which the programs reach each other."""
@@ -50,7 +51,7 @@ GRACE_SECONDS = 30.0
 CHECK_SECONDS = 0.5
 """The time between two checks of the processes."""
 
-_STOPPED = "run interrupted at"
+_STOPPED = LOGGED_STOP % INTERRUPTED
 
 
 @dataclass(frozen=True)

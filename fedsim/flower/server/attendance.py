@@ -29,6 +29,7 @@ class Attendance:
         self.required = settings.min_sites
         self._longest = settings.wait_seconds if settings.outage_seconds is None else settings.outage_seconds
         self._read_clock = read_clock
+        self._began = read_clock()
         self.absences = np.zeros(clients, dtype=np.int64)
         self.absent_seconds = np.zeros(clients)
         self._is_absent = np.zeros(clients, dtype=np.bool_)
@@ -53,10 +54,14 @@ class Attendance:
         """Begin or end an outage, given the clients that have a node. The pool removes failing nodes before."""
         if len(present) >= self.required and self.has_outage:
             self._outage_since = None
-            logger.warning("the run goes on with %d of %d sites", len(present), len(self.absences))
+            self._warn(f"the run goes on with {len(present)} of {len(self.absences)} sites")
         elif len(present) < self.required and not self.has_outage:
             self._outage_since = self._read_clock()
-            logger.warning("the run waits up to %g s for %s", self._longest, self._missing(present))
+            self._warn(f"the run waits up to {self._longest:g} s for {self._missing(present)}")
+
+    def _warn(self, event: str) -> None:
+        # With its time, because a terminal gets each text only once.
+        logger.warning("after %.0f s, %s", self._read_clock() - self._began, event)
 
     def check_duration(self, present: Collection[int], reasons: str) -> None:
         """Raise an error that saves the run if an outage has lasted too long; ``reasons`` ends its message."""
