@@ -16,6 +16,7 @@ from typing_extensions import override
 from fedsim.core.checks import check_choice, check_path, suggest
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.randomness import Draw
+from fedsim.core.spellings import warn_of_similar_names
 from fedsim.devices.graphs import Graph, in_order, warn_of_parts
 from fedsim.devices.names import ClientNames, plain_id, positions_of
 from fedsim.topology import Adjacency, Topology, _graph
@@ -184,11 +185,13 @@ def _read(where: str, path: Path, kind: str | None) -> tuple[Any, list[tuple[int
         count = int(lines.pop(0)[1][0])
     if cells := [each[: extent(each)] for _, each in lines]:
         if kind in (None, "neighbours"):
-            graph = graph_files.as_neighbours(cells, kind is not None)
+            graph = graph_files.as_neighbours(where, cells, kind is not None)
         if graph is None and kind in (None, "matrix"):
             graph = graph_files.as_matrix(where, cells, kind is not None)
     rows = _edge_rows(where, lines) if graph is None else []
-    if count and count != (found := len({each for row in rows for each in row[1:]} or graph)):
+    names = [name for row in rows for name in row[1:]]
+    warn_of_similar_names(f"topology.{where}", names)
+    if count and count != (found := len(set(names) or graph)):
         raise ConfigError(f"{where}: begins with {count} as the number of peers, but has {found}; correct that line")
     return graph, rows
 
@@ -240,8 +243,10 @@ def _counts_rows(rows: list[list[str]]) -> bool:
 
 def _read_text(where: str, path: Path) -> str:
     from fedsim.data.tables.charsets import read_utf8
+    from fedsim.devices.graph_files import check_document_size
 
     try:
+        check_document_size(where, path)
         content = read_utf8(where, path, None)[0]
     except ConfigError:
         raise

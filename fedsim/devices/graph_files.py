@@ -12,6 +12,7 @@ import numpy as np
 import pandas as pd
 
 from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.spellings import warn_of_similar_names
 from fedsim.data.limits import check_bytes
 from fedsim.devices.names import plain_id
 from fedsim.topology import MAXIMUM_DENSE
@@ -36,9 +37,24 @@ def read_npy(where: str, path: Path) -> Any:
     return matrix
 
 
+def check_document_size(where: str, path: Path) -> None:
+    """Reject GML, GraphML or JSON before it is read, if its size shows that it is past the limit."""
+    size = path.stat().st_size
+    if size <= 4 * MOST_BYTES:  # the limit counts characters, each of which has at most four bytes
+        return
+    with path.open("rb") as file:
+        beginning = file.read(10_000).replace(b"\0", b"").decode("ascii", "ignore")  # also right for UTF-16
+    if _document_kind(beginning):
+        check_bytes(where, size, MOST_BYTES, AS_EDGES)
+
+
+def _document_kind(text: str) -> str | None:
+    return next((name for name, pattern in BEGINNINGS.items() if re.search(pattern, text[:10_000])), None)
+
+
 def parse_document(where: str, text: str) -> Any:
     """Return the graph or the matrix in GML, GraphML or JSON; None for other text."""
-    kind = next((name for name, pattern in BEGINNINGS.items() if re.search(pattern, text[:10_000])), None)
+    kind = _document_kind(text)
     if kind is None:
         return None
     check_bytes(where, len(text), MOST_BYTES, AS_EDGES)
@@ -69,8 +85,10 @@ def _of_json(content: Any) -> Any:
 
 def as_matrix(where: str, rows: list[list[str]], is_declared: bool) -> Any:
     """Return the matrix in rows of cells, which may have names above and to the left; None if they may be edges."""
-    names, left = None, [plain_id(row[0]) for row in rows[1 : len(rows[0]) + 1]]
-    has_names = len(set(left)) == len(rows) - 1 and list(map(plain_id, rows[0][-len(left) :])) == left
+    names = None
+    left = [row[0] for row in rows[1 : len(rows[0]) + 1]]
+    above = rows[0][-len(left) :]
+    has_names = len(set(left)) == len(rows) - 1 and list(map(plain_id, above)) == list(map(plain_id, left))
     if has_names and not _is_square(rows):
         names, rows = [row[0] for row in rows[1:]], [row[1:] for row in rows[1:]]
         is_declared |= len(names) > 3
@@ -117,7 +135,7 @@ def _check_peers(where: str, peers: int) -> None:
         raise ConfigError(f"{where}: is a matrix of {peers:,} peers, the limit is {MAXIMUM_DENSE:,}; {AS_EDGES}")
 
 
-def as_neighbours(rows: list[list[str]], is_declared: bool) -> Any:
+def as_neighbours(where: str, rows: list[list[str]], is_declared: bool) -> Any:
     """Return the graph in rows of a peer and its neighbours; None if they may be edges with further columns."""
     if all(re.search(r":(\s|$)", row[0]) for row in rows):
         rows, is_declared = [[*row[0].rsplit(":", 1), *row[1:]] for row in rows], True
@@ -126,9 +144,15 @@ def as_neighbours(rows: list[list[str]], is_declared: bool) -> Any:
     if not is_declared and any(len(set(row[1:])) < len(row) - 1 for row in rows):  # weights repeat, neighbours do not
         return None
     graph = nx.DiGraph()
+    written = []
     for row in rows:
-        nx.add_star(graph, [plain_id(name) for each in row if (name := each.strip(" []"))])
+        names = [name for each in row if (name := each.strip(" []"))]
+        nx.add_star(graph, map(plain_id, names))
+        written += names
     # Such a list has a row for each peer. It has each edge twice, or once, so that some peer stands alone.
     is_twice = all(graph.has_edge(other, one) for one, other in graph.edges)
     is_list = len(graph) == len(rows) and (is_twice or any(not others for others in graph.adj.values()))
-    return graph.to_undirected() if is_declared or is_list else None
+    if not (is_declared or is_list):
+        return None
+    warn_of_similar_names(f"topology.{where}", written)
+    return graph.to_undirected()

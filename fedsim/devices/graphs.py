@@ -14,6 +14,7 @@ from typing_extensions import override
 
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Draw
+from fedsim.core.spellings import warn_of_similar_names
 from fedsim.data.hashing import content_sha256
 from fedsim.devices.names import ClientNames, positions_of
 from fedsim.topology import MAXIMUM_DENSE, UNUSED_WEIGHTS, Adjacency, Topology, _graph
@@ -45,6 +46,7 @@ class Graph(Topology):
         self._nodes, self._pairs, self._weights = (_of_networkx if isinstance(graph, nx.Graph) else _of_matrix)(
             name, graph
         )
+        warn_of_similar_names(name, self._nodes)
         self.sha256 = content_sha256(self._nodes, self._pairs, self._weights)
         self._edges: NDArray[np.int64] | None = None
 

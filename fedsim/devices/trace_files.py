@@ -39,6 +39,7 @@ from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.event_queue import SHORTEST, Nanoseconds, nanoseconds
 from fedsim.core.files import open_plain
 from fedsim.core.randomness import Randomness
+from fedsim.data.limits import COPIES_OF_TEXT, check_fits
 from fedsim.devices.step_terms import MEASURED_RULE, PLAIN, TERMS
 from fedsim.devices.written_traces import WATTS, Place, read_written_tables, used_columns
 
@@ -123,7 +124,7 @@ def load_version(path: str, sha256: str) -> Trace:
     if _sha256(files) != sha256:  # a resumed run needs the trace that it started with
         raise ConfigError(f"path={path}: the trace has changed since the run began")
     tables = _find_tables(path)
-    places = [f"path={path}" if each == Path(path) else f"path={path}: {each.name}" for each in tables]
+    places = [_place(path, each) for each in tables]
     if tables[0].suffix == ".parquet":
         read = [read_parquet(where, parts) for where, parts in zip(places, files, strict=True)]
         if tables[0].is_dir() or not any(
@@ -144,7 +145,7 @@ def read_edges(path: str) -> NDArray[Any] | None:
     from fedsim.data.tables.reading import read_file
 
     table = _find_tables(path)[0]
-    parts = sorted(table.glob("[!._]*.parquet")) if table.is_dir() else [table]
+    parts = _parts(table)
     tables = [read_file(each, verbatim=["device"], where=f"path={path}", expected=MINIMUM) for each in parts]
     if any(each.find("edge") is None for each in tables):
         return None
@@ -185,13 +186,34 @@ def _find_tables(path: str) -> list[Path]:
     raise ConfigError(f"path={path}: must be the folder of a trace, there is no {DEVICES} or devices.csv in it")
 
 
+def _place(path: str, table: Path) -> str:
+    """Return the name of a trace's table in messages."""
+    return f"path={path}" if table == Path(path) else f"path={path}: {table.name}"
+
+
+def _parts(table: Path) -> list[Path]:
+    return sorted(table.glob("[!._]*.parquet")) if table.is_dir() else [table]
+
+
+def _check_size(where: str, table: Path) -> None:
+    """Reject a table whose size shows that it does not fit into memory."""
+    size = sum(part.stat().st_size for part in _parts(table))
+    if table.suffix.lower() == ".parquet":
+        check_fits(where, "its columns", size)
+    else:  # a workbook is packed text
+        check_fits(where, f"{size / 1e9:.1f} GB of text", COPIES_OF_TEXT * size)
+
+
 def _read_files(path: str) -> list[list[bytes]]:
     """Return the content of each table of a trace, as a list of its parts."""
     try:
+        tables = _find_tables(path)
+        for table in tables:
+            _check_size(_place(path, table), table)
         found: list[list[bytes]] = []
-        for table in _find_tables(path):
+        for table in tables:
             found.append([])
-            for part in sorted(table.glob("[!._]*.parquet")) if table.is_dir() else [table]:
+            for part in _parts(table):
                 with open_plain(part) as file:  # reading a pipe would never end
                     found[-1].append(file.read())
         return found

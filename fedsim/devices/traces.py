@@ -18,6 +18,7 @@ from fedsim.core.checks import check_bool, check_path
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.event_queue import Nanoseconds
 from fedsim.core.randomness import Draw, Ids, Randomness
+from fedsim.core.spellings import warn_of_similar_names
 from fedsim.devices.availability import Switching
 from fedsim.devices.availability.base import States
 from fedsim.devices.flop_compute import FlopCompute
@@ -308,6 +309,7 @@ def _configured_trace(path: str | None, *needed: str) -> tuple[str, Trace]:
         raise ConfigError("path=null: give the folder of a trace; `fedsim traces --help` says how to make one")
     path = str(check_path("path", path))
     trace = load_trace(path)
+    warn_of_similar_names(f"path={path}", trace.names or ())  # here, because only the first run parses the files
     _require(path, trace, *needed)
     return path, trace
 

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.spellings import warn_of_similar_names
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -66,6 +67,8 @@ def read_written_tables(
     names, of_span = (pd.Index(each.frame[each.require("device")]) for each in (devices, presence))
     _reject_first(devices, names.duplicated(), "repeats an earlier device; give each one row")
     device = names.get_indexer(of_span)
+    if (device < 0).any():  # otherwise the warning about the table of the devices has the same names
+        warn_of_similar_names(places[1], map(str, of_span.unique()))
     _reject_first(presence, device < 0, f"has a device that is not in {paths[0].name}")
     online, offline = _numbers(presence, "online"), _numbers(presence, "offline")
     order = np.lexsort((online, device))

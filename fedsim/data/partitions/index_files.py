@@ -16,6 +16,7 @@ import numpy as np
 
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.safe_pickle import unpickled
+from fedsim.core.spellings import warn_of_similar_names
 from fedsim.data.assignment import Indices, _indices
 from fedsim.data.limits import check_bytes, check_fits
 from fedsim.data.summary import listed, shown
@@ -50,6 +51,7 @@ def read_indices(where: str, path: Path) -> dict[str, Indices]:
         ) from None
     if len(by_client) > MOST_CLIENTS:
         raise ConfigError(f"{where}: has {len(by_client):,} clients, the limit is {MOST_CLIENTS:,}; use a part of them")
+    warn_of_similar_names(f"partition.{where}", by_client)
     parts, count = {}, 0
     for name in sorted(by_client, key=int) if all(map(str.isdecimal, by_client)) else by_client:
         parts[name] = np.sort(_indices(f"{where}: client {shown(name)}", by_client[name], 2**31))

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from fedsim.core.checks import check_number
 from fedsim.core.errors import ConfigError
+from fedsim.core.spellings import warn_of_similar_names
 
 Columns = dict[str, NDArray[np.float64]]
 """Columns of ``devices.parquet`` by name: ``seconds_per_step`` (s), ``down`` and ``up`` (Mbit/s)."""
@@ -59,6 +60,7 @@ def device_entries(key: str, path: str, content: Any) -> dict[Any, dict[str, Any
     for name, entry in content.items():
         if not isinstance(entry, dict):
             raise ConfigError(f"{key}={path}: entry {name} must be a dict")
+    warn_of_similar_names(f"{key}={path}", map(str, content))
     return content
 
 
