@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
@@ -35,10 +35,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.core.checks import LONGEST_SECONDS
-from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.event_queue import SHORTEST, Nanoseconds, nanoseconds
 from fedsim.core.files import open_plain
 from fedsim.core.randomness import Randomness
+from fedsim.core.repeats import run_warnings
 from fedsim.data.limits import COPIES_OF_TEXT, check_fits
 from fedsim.devices.step_terms import MEASURED_RULE, PLAIN, TERMS
 from fedsim.devices.written_traces import WATTS, Place, read_written_tables, used_columns
@@ -113,13 +114,28 @@ def load_trace(path: str) -> Trace:
     return load_version(path, _sha256(_read_files(path)))
 
 
-@lru_cache(maxsize=4)
 def load_version(path: str, sha256: str) -> Trace:
     """Read the trace in a folder, if its files have the given hash.
 
     Raises:
         ConfigError: if the files have another hash, or the folder is not a trace.
     """
+    trace, warned = _cached_version(path, sha256)
+    for text in warned:  # for a later run or cell
+        warn_once(text)
+    return trace
+
+
+@lru_cache(maxsize=4)
+def _cached_version(path: str, sha256: str) -> tuple[Trace, Iterable[str]]:
+    with run_warnings() as warned:
+        return _read_version(path, sha256), warned
+
+
+vars(load_version)["cache_clear"] = _cached_version.cache_clear  # released
+
+
+def _read_version(path: str, sha256: str) -> Trace:
     files = _read_files(path)
     if _sha256(files) != sha256:  # a resumed run needs the trace that it started with
         raise ConfigError(f"path={path}: the trace has changed since the run began")
