@@ -280,7 +280,8 @@ def measure_in_turns(
         for name, block in blocks.items():
             measured[name].blocks.append(block)
             measured[name].reference.append(blocks[contestants[0].name])
-    for each in contestants if memory else ():
-        each.measure_memory(max(1, counts[each.name] // 2))
-        measured[each.name].peak = each.peak
+    if memory:
+        for each in contestants:
+            each.measure_memory(max(1, counts[each.name] // 2))
+            measured[each.name].peak = each.peak
     return measured

@@ -86,7 +86,10 @@ def measure_once(method: str, saved: str) -> dict[str, float]:
     texts = torch.randint(model.config.vocab_size, (64, TOKENS))
     with tempfile.TemporaryDirectory() as folder:
         out, before, began = Path(folder, "run"), peak_bytes(), time.process_time()
-        plain_loop(model, texts, out) if method == "plain" else simulate(model, texts, out, method)
+        if method == "plain":
+            plain_loop(model, texts, out)
+        else:
+            simulate(model, texts, out, method)
         seconds, growth = time.process_time() - began, peak_bytes() - before
         return {"seconds": seconds, "bytes": growth, "file": next(out.glob("*model.safetensors")).stat().st_size}
 

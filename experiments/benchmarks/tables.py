@@ -68,7 +68,11 @@ def _notes(machines: Sequence[str]) -> list[str]:
     rows = {name: [str(row) for row, each in enumerate(machines, 1) if each == name] for name in machines}
     if len(rows) == 1:
         return [f"Machine: {machines[0]}."]
-    return [f"Machine of row{'s' * (len(own) > 1)} {', '.join(own)}: {name}." for name, own in rows.items()]
+    lines = []
+    for name, own in rows.items():
+        noun = "rows" if len(own) > 1 else "row"
+        lines.append(f"Machine of {noun} {', '.join(own)}: {name}.")
+    return lines
 
 
 def _machines_of_rows(section: Sequence[str]) -> dict[str, str]:

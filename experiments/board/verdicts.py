@@ -109,7 +109,13 @@ class Ratio:
 def time_ratio(seconds: Sequence[float], baseline: Sequence[float], budget: float) -> Ratio:
     """Return the ratio of times that are paired by seed. A miss is infinite, and counts with the budget."""
     logs = over_seeds([math.log(min(a, budget) / min(b, budget)) for a, b in zip(seconds, baseline, strict=True)])
-    bound = (("", "<"), (">", "~"))[math.inf in seconds][math.inf in baseline]
+    bound = ""
+    if math.inf in seconds and math.inf in baseline:
+        bound = "~"
+    elif math.inf in seconds:
+        bound = ">"
+    elif math.inf in baseline:
+        bound = "<"
     return Ratio(math.exp(logs.mean), math.exp(logs.mean - logs.half), math.exp(logs.mean + logs.half), bound)
 
 

@@ -25,7 +25,12 @@ def main() -> None:
     given = parser.parse_args()
     if missing := [name for name in ("ip", "tc", "unshare", "nsenter") if shutil.which(name) is None]:
         parser.exit(2, f"{', '.join(missing)}: not found; install iproute2 and util-linux\n")
-    out = (given.out or Path("runs/prediction" + "-computing" * given.computing + "-trial" * given.trial)).resolve()
+    default_out = "runs/prediction"
+    if given.computing:
+        default_out += "-computing"
+    if given.trial:
+        default_out += "-trial"
+    out = (given.out or Path(default_out)).resolve()
     out.mkdir(parents=True, exist_ok=True)
     (out / "lock").touch()
     if (lock := lock_file(out / "lock")) is None:

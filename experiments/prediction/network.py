@@ -58,7 +58,9 @@ def namespaces(machines: Machines) -> Iterator[list[int]]:
             _run(host, f"ip address add 10.44.0.{number}/24 dev eth0")
             for device in ("lo", "eth0"):
                 _run(host, f"ip link set dev {device} up")
-            for place, device in ((host, "eth0"), (switch, f"port{number}")) if mbps else ():
+            if not mbps:
+                continue
+            for place, device in ((host, "eth0"), (switch, f"port{number}")):
                 _run(place, f"tc qdisc add dev {device} root tbf rate {mbps}mbit burst {machines.burst} latency 200ms")
         yield nodes
 

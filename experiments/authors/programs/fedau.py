@@ -72,7 +72,11 @@ def ours(method: Method, online: NDArray[np.bool_], start: Weights, make: Networ
 
 def row(weighting: str, name: str, method: Method, setting: str, empty: bool, cause: str = "") -> Comparison:
     online = WITH_EMPTY_ROUNDS if empty else NO_EMPTY_ROUND
-    key, title = f"fedau_{weighting}{'_empty' * empty}", name + ", with empty rounds" * empty
+    key = f"fedau_{weighting}"
+    title = name
+    if empty:
+        key += "_empty"
+        title += ", with empty rounds"
     return Comparison(
         key, title, PROGRAM, setting, partial(theirs, weighting, online), partial(ours, method, online), cause
     )

@@ -79,8 +79,9 @@ class Threads:
         return SimpleNamespace(wait=partial(self.recv, tensor, src))
 
     def broadcast(self, tensor: Tensor, src: int) -> None:
-        for rank in range(self.size) if self.own.rank == src else ():
-            self.send(tensor, rank)
+        if self.own.rank == src:
+            for rank in range(self.size):
+                self.send(tensor, rank)
         self.recv(tensor, src)
 
 
