@@ -123,4 +123,5 @@ def test_an_idle_gpu_is_noted_once(gpu: str | None, monkeypatch, caplog) -> None
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: gpu == "Apple GPU")
     for seed in (0, 1):
         simulate(nn.Sequential(nn.Linear(4, 1024), nn.Linear(1024, 1024), nn.Linear(1024, 3)), seed=seed)
-    assert [str(gpu) in line for line in caplog.messages if "trains on the CPU" in line] == [True] * bool(gpu)
+    wanted = [True] if gpu else []
+    assert [str(gpu) in line for line in caplog.messages if "trains on the CPU" in line] == wanted

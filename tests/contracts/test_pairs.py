@@ -170,7 +170,9 @@ class Outcome:
 
     def __init__(self, case: Case, out: Path) -> None:
         self.case, self.problem, self.initial = PLAIN | case, problem_of(case), network(case).state_dict()
-        prefixes = (f"{self.case['private']}.", *["norm.running"] * (self.case["buffers"] == "local"))
+        prefixes = (f"{self.case['private']}.",)
+        if self.case["buffers"] == "local":
+            prefixes += ("norm.running",)
         self.private = [name for name in self.initial if name.startswith(prefixes)]
         self.has_second_models = self.case["local"] in ("ditto", "pfedme", "apfl", "keep_model")
         more = {"client_eval_every": ROUNDS} if self.has_second_models else {}

@@ -201,7 +201,8 @@ def test_new_rows_in_another_unit_get_a_warning(factor: float, is_far: bool, cap
     frame = clean()
     encoding = Dataset.from_frame(frame[:500], client="site").encoding
     encode_table(encoding, frame[500:].assign(b=frame["b"] * factor))
-    assert [each.split()[2] for each in caplog.messages if "far outside" in each] == ["b"] * is_far
+    far_columns = ["b"] if is_far else []
+    assert [each.split()[2] for each in caplog.messages if "far outside" in each] == far_columns
 
 
 def test_predictions_copy_ids_as_they_are_written(

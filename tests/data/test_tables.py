@@ -96,7 +96,7 @@ REPORTED: dict[str, tuple[Callable[[], str], str]] = {
     "sums": (lambda: cells(lambda at: 2, "60,85,15"), "row 32 seems to hold totals"),
     "a name twice": (lambda: table("a,a,label", lambda at: f"1,2,{at % 2}"), "has a more than once"),
     "a short row": (
-        lambda: table("label,a,b", lambda at: f"{at % 2},1" + ",x" * (at != 3)),
+        lambda: table("label,a,b", lambda at: "1,1" if at == 3 else f"{at % 2},1,x"),
         "too few cells, first row 5",
     ),
     "signs among few numbers": (lambda: cells(lambda at: ["-", "-", 1, 2][at % 4]), "becomes categories"),

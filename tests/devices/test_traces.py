@@ -300,9 +300,10 @@ def test_mistakes_on_the_command_line_name_the_key_and_end_with_status_2(tmp_pat
 def test_a_trace_that_changes_while_a_run_waits_is_noticed(tmp_path):
     model = TraceAvailability(made(tmp_path / "t", [[(1, 2)]], 5))
     made(tmp_path / "t", [[(1, 3)]], 5)
+    # what a fresh process does with the saved attributes
+    fedsim.devices.traces.load_version.cache_clear()
     with pytest.raises(fedsim.ConfigError, match=rf"^availability\.path={tmp_path}/t: the trace has changed since"):
-        # what a fresh process does with the saved attributes
-        fedsim.devices.traces.load_version.cache_clear() or model.prepare(1, Randomness(0))
+        model.prepare(1, Randomness(0))
 
 
 def test_a_killed_presence_goes_on_from_its_saved_attributes(tmp_path):

@@ -65,7 +65,9 @@ def settings_of(name):
     """The overrides of a method, with sample weights if it has them."""
     words = [f"strategy={name}", *SETTINGS.get(name, "").split()]
     is_uniform = name in ("dylu", "async_diloco", "fedasync", "fedpe", "fedpg")
-    return words + ["strategy.weighting=samples"] * (not is_uniform)
+    if is_uniform:
+        return words
+    return [*words, "strategy.weighting=samples"]
 
 
 def components(node):
@@ -100,7 +102,7 @@ def test_a_late_and_a_grown_site_lead_to_the_limit_of_a_punctual_start(tmp_path,
     # Speeds follow from the test's clock alone.
     monkeypatch.setattr(client_app, "seconds_per_gradient", lambda *_: 0.0)
     monkeypatch.setattr(client_app, "time", SimpleNamespace(perf_counter=float))
-    loader = f"{__name__}:components" * ("problem=pca" in settings)
+    loader = f"{__name__}:components" if "problem=pca" in settings else ""
     settings = "rounds=36", "eval_every=0", "local.steps=2", "local.lr=0.8", *settings
     punctual, late = (sites_grid(tmp_path / name, *settings, poll_seconds=2.0, loader=loader) for name in "ab")
     expected, run = vector(deployed(punctual)), deployed(changing(late))

@@ -112,8 +112,9 @@ def test_a_state_that_does_not_fit_is_dropped_and_reported(tmp_path, disks, loss
 def test_releases_after_the_checkpoint_count(tmp_path, noise_by, has_checkpoint):
     grid = grid_of(tmp_path, *PRIVATE, f"privacy.noise_by={noise_by}", "rounds=5", speeds=SPEEDS)
     killed(grid, at_version(4))
-    for file in () if has_checkpoint else (tmp_path / "out/checkpoint").glob("checkpoint-*"):
-        file.unlink()
+    if not has_checkpoint:
+        for file in (tmp_path / "out/checkpoint").glob("checkpoint-*"):
+            file.unlink()
     run = deployed(grid)
     models = {each.content["start"]["start"].data for each in tasks_of(grid)}
     tasks = Counter(each.metadata.dst_node_id for each in tasks_of(grid))

@@ -298,7 +298,10 @@ def test_a_task_is_handed_out_until_its_node_has_it(end: str) -> None:
         return [each.metadata.message_id for each in answer.messages_list]
 
     assert pull() == pull() == pull() == [task.metadata.message_id]
-    store.delete(task.metadata.message_id) if end == "confirmed" else link.state.stop_run(link.run)
+    if end == "confirmed":
+        store.delete(task.metadata.message_id)
+    else:
+        link.state.stop_run(link.run)
     assert pull() == []
 
 

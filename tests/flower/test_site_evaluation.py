@@ -104,8 +104,9 @@ def test_personal_models_are_evaluated_at_their_nodes(tmp_path):
     for name, settings in ("all", ["local.keep_model=true"]), ("alone", []):
         grid = sites_grid(tmp_path / name, "rounds=1", "client_eval_every=1", *settings)
         with_test_parts(grid)
-        for node in (1001, 1002) * (name == "alone"):
-            grid.remove(node)
+        if name == "alone":
+            for node in (1001, 1002):
+                grid.remove(node)
         runs.append(deployed(grid).clients)
     assert runs[0].personal_loss[0] == pytest.approx(runs[1].loss[0]) != runs[0].loss[0]
 
@@ -114,7 +115,7 @@ def test_personal_models_are_evaluated_at_their_nodes(tmp_path):
 @pytest.mark.parametrize("fault", ["old node", "text", "negative count", "silence"])
 def test_a_site_without_a_valid_reply_has_no_number(tmp_path, caplog, fault):
     grid = sites_grid(tmp_path, "problem.client_test=0.3", ttl_seconds=20.0)
-    grid.nodes[1001].silent = (EVALUATE,) * (fault == "silence")
+    grid.nodes[1001].silent = (EVALUATE,) if fault == "silence" else ()
 
     def tamper(asked, reply):
         kind = asked.metadata.message_type if asked.metadata.dst_node_id == 1001 else TRAIN

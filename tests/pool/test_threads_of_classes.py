@@ -319,8 +319,11 @@ def test_ctrl_c_ends_threads_that_train(is_lazy: bool, monkeypatch: pytest.Monke
     monkeypatch.setattr(fedsim.LocalSGD, "local_steps", lambda _, clients, samples: np.full(len(clients), 10**6))
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
-        with pytest.raises(KeyboardInterrupt):
-            lazy(2, Images()) if is_lazy else short(InlinePool(threads=2), net("dropout"))
+        with pytest.raises(KeyboardInterrupt):  # noqa: PT012 - one call in either case
+            if is_lazy:
+                lazy(2, Images())
+            else:
+                short(InlinePool(threads=2), net("dropout"))
     finally:
         signal.signal(signal.SIGINT, before)
     assert not [each for each in threading.enumerate() if each.name.startswith("fedsim")]

@@ -130,7 +130,8 @@ def test_a_template_gets_the_fixed_day():
 def test_what_the_model_does_not_get_is_warned_of(template, item, expected):
     flaws = Counter()
     TokenizeAnswers(None, spaced_tokenizer(TEMPLATES.get(template, WITH_TOOLS)), 99).whole(item, flaws)
-    assert [expected in each for each in flaws] == [True] * bool(expected)
+    wanted = [True] if expected else []
+    assert [expected in each for each in flaws] == wanted
 
 
 @pytest.mark.slow

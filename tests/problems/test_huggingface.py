@@ -182,7 +182,8 @@ def test_a_round_of_a_lora_strategy_is_that_of_peft(kind, layers, merge):
     made = []
 
     def strategy(local):
-        made.append(LoRA(local, merge, rank=2, alpha=4, layers=layers, head=["classifier"] * (kind == "bert")))
+        head = ["classifier"] if kind == "bert" else []
+        made.append(LoRA(local, merge, rank=2, alpha=4, layers=layers, head=head))
         return made[0]
 
     run, rule = clients.run(model, strategy, rounds=1), made[0].rule

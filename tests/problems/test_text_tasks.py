@@ -273,7 +273,10 @@ def test_a_long_prompt_loses_its_beginning_and_not_its_answer():
 @pytest.mark.parametrize("suffix", ["csv", "parquet", "jsonl"])
 def test_chats_and_tags_are_read_from_any_table(suffix, tmp_path):
     frame, path = rows(), tmp_path / f"rows.{suffix}"
-    frame.to_json(path, orient="records", lines=True) if suffix == "jsonl" else getattr(frame, f"to_{suffix}")(path)
+    if suffix == "jsonl":
+        frame.to_json(path, orient="records", lines=True)
+    else:
+        getattr(frame, f"to_{suffix}")(path)
     chats = TableFile(path, messages="messages").load("sequence")
     assert [each["messages"] for each in chats.train_x.source] == frame.messages.tolist()
     for text in ("words", "prompt"):

@@ -81,7 +81,8 @@ def test_a_head_is_kept_by_the_names_of_its_classes(known, classes, kept, warnin
     model.configure("texts", "sequence", classes, "tags")
     weight = model.build((), len(classes)).classifier.weight
     assert weight.equal(trained[kept]) if kept else not torch.isin(weight, trained).any()
-    assert [warning in each for each in caplog.messages if "head" in each] == [True] * bool(warning)
+    wanted = [True] if warning else []
+    assert [warning in each for each in caplog.messages if "head" in each] == wanted
     with at_rules(model, Rules(matches_head=False)):  # earlier releases went by the number of classes
         model.configure("texts", "sequence", classes, "tags")
     assert torch.isin(model.build((), len(classes)).classifier.weight, trained).all() == (len(known) == len(classes))

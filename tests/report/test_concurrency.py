@@ -38,7 +38,8 @@ def run(strategy: fedsim.Strategy, **options: Any) -> fedsim.Run:
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("name", sorted(set(NAMES) - WALKING))
 def test_a_strategy_trains_as_many_clients_as_it_states(name: str, tmp_path: Path) -> None:
-    busy, more = [], ["edges.count=2"] * (name == "hierfavg")
+    busy = []
+    more = ["edges.count=2"] if name == "hierfavg" else []
     done = assembled(name, *SMALL, *more, out=tmp_path).run(lambda sim: busy.append((sim.version, sim.in_flight)))
     later = [
         count for version, count in busy if version > 1 or name in ("fedat", "fedfix")

@@ -130,4 +130,5 @@ def test_an_input_that_has_changed_between_runs_is_named(
     for seed, digit in enumerate(["a", second]):
         write_run(tmp_path / str(seed), seed=seed, manifest={key: digit * 40}, **settings)
     lines = make_report({"Ours": tmp_path}, warn=lambda _: None).warnings
-    assert ["org/base" in line and "(aaaaaaaa, bbbbbbbb)" in line for line in lines] == [True] * (second == "b")
+    wanted = [True] if second == "b" else []
+    assert ["org/base" in line and "(aaaaaaaa, bbbbbbbb)" in line for line in lines] == wanted

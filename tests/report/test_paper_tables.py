@@ -240,7 +240,9 @@ def test_long_labels_and_many_scenarios_fit_the_page(groups, tmp_path, start):
     texts = [report_of_cases(each, warn=print).text("latex") for each in (scenarios, both)]
     wide = r"\input{report}" if "twocolumn" in start else ""
     body = "\\clearpage\n".join([*texts, r"\input{report_table}", wide])
-    start += r"\usepackage{booktabs}" + r"\textwidth=6.75in\textheight=9in" * bool(wide)
+    start += r"\usepackage{booktabs}"
+    if wide:
+        start += r"\textwidth=6.75in\textheight=9in"
     (tmp_path / "paper.tex").write_text(rf"{start}\begin{{document}}{body}\end{{document}}")
     command = [program("pdflatex"), "-interaction=nonstopmode", "-halt-on-error", "-no-shell-escape", "paper.tex"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, errors="replace", timeout=600)

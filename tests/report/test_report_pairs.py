@@ -35,7 +35,10 @@ def undrawn(monkeypatch: pytest.MonkeyPatch) -> None:
     """Empty files for figures, in tests that do not look at them."""
 
     def savefig(self: Figure, target: Any, **options: Any) -> None:
-        target.write(b"") if isinstance(target, io.BytesIO) else Path(target).write_bytes(b"")
+        if isinstance(target, io.BytesIO):
+            target.write(b"")
+        else:
+            Path(target).write_bytes(b"")
 
     monkeypatch.setattr(Figure, "savefig", savefig)
 

@@ -37,7 +37,8 @@ def run(batch=2, model=Logistic, compute=ConstantCompute, lr=0.1, **limits):
 )
 def test_a_report_names_what_the_clock_ignores(other, unlike):
     lines = run_warnings({"a": [run()], "b": [run(**other)]})
-    assert [f"same time with every {unlike}," in each for each in lines] == [True] * (unlike is not None)
+    wanted = [] if unlike is None else [True]
+    assert [f"same time with every {unlike}," in each for each in lines] == wanted
 
 
 def test_a_report_with_flops_only_labels_peaks_of_benchmarks():

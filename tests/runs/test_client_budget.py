@@ -214,7 +214,8 @@ def test_a_run_that_will_not_fit_is_warned_with_the_setting(
     monkeypatch.setattr(memory, "GAP_BYTES", 0)
     monkeypatch.setattr(large_models, "LARGE_MODEL", VECTOR if is_large else VECTOR + 1)
     quadratic(make(), clients=60, **{"stop": fedsim.Stop(updates=1), **more})
-    assert ["not fit" in each and str(remedy) in each for each in warnings] == [True] * (remedy is not None)
+    wanted = [] if remedy is None else [True]
+    assert ["not fit" in each and str(remedy) in each for each in warnings] == wanted
 
 
 @pytest.mark.parametrize("concurrency", [40, 100])

@@ -39,7 +39,8 @@ def test_much_memory_is_announced_for_the_clients_that_can_take_part(
     monkeypatch.setattr(memory, "LARGE_MEMORY", 15_000)
     monkeypatch.setattr(memory, "warn_once", warnings.append)
     simulate(make(), rounds)
-    assert ["model of 125 parameters" in each for each in warnings] == [True] * is_large
+    wanted = [True] if is_large else []
+    assert ["model of 125 parameters" in each for each in warnings] == wanted
 
 
 @pytest.mark.parametrize("make", [fzoos.FZooS, DADAO])

@@ -88,7 +88,9 @@ def test_an_observer_can_keep_a_part_and_read_it_later(part: str, alive: Alive) 
 @pytest.mark.parametrize("name", [*every_strategy.NAMES, *every_strategy.SMALLEST])
 def test_every_strategy(name: str, alive: Alive) -> None:
     torch.optim.SGD([torch.zeros(1)])  # the first optimizer imports parts of torch that keep their callers' frames
-    usual = ["problem=quadratic", "clients=6", "cohort=3", *["edges.count=2"] * (name == "hierfavg")]
+    usual = ["problem=quadratic", "clients=6", "cohort=3"]
+    if name == "hierfavg":
+        usual.append("edges.count=2")
     every_strategy.run(name, *every_strategy.SMALLEST.get(name, usual), "rounds=2", out=Path("run"))
     assert alive() == set()
 

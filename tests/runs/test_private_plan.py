@@ -89,7 +89,8 @@ class Described(Twice):
 )
 def test_a_plan_that_may_not_hold_is_announced(strategy, settings, warning, caplog):
     done = private(strategy(), **settings)
-    assert [warning in line for line in caplog.messages if line.startswith("privacy.epsilon")] == [True] * bool(warning)
+    wanted = [True] if warning else []
+    assert [warning in line for line in caplog.messages if line.startswith("privacy.epsilon")] == wanted
     assert warning or done.summary["stopped"] == "rounds"
     assert done.guarantee.epsilon <= 3
 
@@ -98,7 +99,8 @@ def test_a_plan_that_may_not_hold_is_announced(strategy, settings, warning, capl
 @pytest.mark.parametrize("name", NAMES)
 def test_every_strategy_makes_its_rounds_and_spends_its_epsilon_or_warns(name, tmp_path, caplog):
     settings = "data=digits model=logistic partition=iid clients=6 cohort=3 rounds=5 eval_every=0 local.batch_size=150"
-    settings += " local.steps=4" * name.endswith("diloco")
+    if name.endswith("diloco"):
+        settings += " local.steps=4"
     try:
         done = run(name, *settings.split(), "privacy=examples", "privacy.epsilon=3", out=tmp_path / "run")
     except ConfigError as error:

@@ -100,7 +100,8 @@ def test_evidence_divides_runs_unless_it_differs_with_each_seed(seeds, values, e
     runs = [simulate(Keeping(Namespace(mode=values[at], out=at, seed=seed)), seed) for at, seed in enumerate(seeds)]
     groups, lines = grouped(runs)
     assert groups == expected
-    assert [f"differ in {named}" in line for line in lines] == [True] * bool(named)
+    wanted = [True] if named else []
+    assert [f"differ in {named}" in line for line in lines] == wanted
 
 
 def test_results_that_a_program_collects_divide_no_runs():

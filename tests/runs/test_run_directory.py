@@ -247,7 +247,8 @@ def test_files_of_the_user_are_replaced_with_overwrite_only(
     monkeypatch.chdir(tmp_path)
     simulate(tmp_path / "runs/one", rounds=2)
     path = tmp_path / name if "mine" in name else tmp_path / "runs" / name
-    command = [words[0], *words[1:2][: words[0] == "plot"], "runs", *words[1 + (words[0] == "plot") :]]
+    command = list(words)
+    command.insert(2 if words[0] == "plot" else 1, "runs")
     assert main(command) == 0
     assert main(command) == 0  # these are fedsim's own
     path.write_text("my notes")

@@ -41,8 +41,9 @@ def problem_of(model: Any, side: int = 6, classes: int = 3, **more: Any) -> feds
     """Random images; the weights of a module are drawn again, so that they depend on no other test."""
     rng, n = np.random.default_rng(0), max(40, 5 * classes)
     data = rng.normal(size=(n, 1, side, side)).astype(np.float32), np.arange(n) % classes
-    for each in model.parameters() if isinstance(model, nn.Module) else ():
-        each.data = torch.from_numpy(rng.normal(0, 0.3, each.shape)).to(each.dtype)
+    if isinstance(model, nn.Module):
+        for each in model.parameters():
+            each.data = torch.from_numpy(rng.normal(0, 0.3, each.shape)).to(each.dtype)
     return fedsim.Classification(data, model, **{"partition": fedsim.data.Iid(), "validation": 0.0} | more)
 
 

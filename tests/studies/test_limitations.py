@@ -32,7 +32,8 @@ STUDY = {
 @pytest.mark.parametrize("scenarios", [{}, {"Even": {"partition": "iid"}, "Skewed": {}}])
 def test_all_formats_have_the_limitations_that_hold(scenarios: dict[str, Any], tmp_path: Path, capsys) -> None:
     result = fedsim.compare({**STUDY, "scenarios": scenarios}, out=tmp_path, jobs=1, html=True)
-    assert result.report.limitations == [TEXT, *["Even: No skew"] * bool(scenarios)]
+    wanted = [TEXT, "Even: No skew"] if scenarios else [TEXT]
+    assert result.report.limitations == wanted
     assert result.report.notes[-1].endswith("no method has clinets=2")
     assert any("unknown key clinets" in line for line in result.report.warnings)
     assert main(["report", str(tmp_path)]) == 0

@@ -85,7 +85,9 @@ WITH_REASONING = {
 def chat(*texts: str, system: str = "") -> list[dict[str, Any]]:
     """Return the messages of the user and the assistant in turn."""
     turns = [{"role": ("user", "assistant")[at % 2], "content": each} for at, each in enumerate(texts)]
-    return [{"role": "system", "content": system}] * bool(system) + turns
+    if system:
+        turns.insert(0, {"role": "system", "content": system})
+    return turns
 
 
 def spaced_tokenizer(template: str) -> Any:

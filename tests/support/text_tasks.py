@@ -58,7 +58,11 @@ def rows(count: int = 16) -> pd.DataFrame:
     for at in range(count):
         words = rng.choice(["a", "c", "ba", "abb"], rng.integers(1, 5)).tolist()
         prompt, answer = " ".join(words), ("yes", "no no ab", "yes c")[at % 3]
-        turns = [("system", "c")] * (at % 2) + [("user", "yes"), ("assistant", "yes")] * (at % 4 == 0)
+        turns = []
+        if at % 2:
+            turns.append(("system", "c"))
+        if at % 4 == 0:
+            turns += [("user", "yes"), ("assistant", "yes")]
         chat = [{"role": role, "content": text} for role, text in [*turns, ("user", prompt), ("assistant", answer)]]
         tags = ["O" if len(each) == 1 else f"B-{len(each)}" for each in words]
         made.append((prompt, answer, chat, words, tags, 2 * at // count))

@@ -130,7 +130,7 @@ METHODS: dict[str, tuple[Any, Any, dict[str, float], Loss]] = {
 @pytest.mark.parametrize("method", METHODS)
 def test_a_method_is_the_plain_loop(method: str, features: str) -> None:
     kind, steps, settings, loss = METHODS[method]
-    module = network(*[nn.BatchNorm1d(6)] * ("norm" in features))
+    module = network(nn.BatchNorm1d(6)) if "norm" in features else network()
     private = "running" if "local" in features else "body.0" if "private" in features else "no name"
     held_out = {"running": {"buffers": "local"}, "body.0": {"private": "body.0"}}.get(private, {})
     problem = problem_of(module, **held_out, client_test=0.2 if held_out else 0.0)
@@ -344,7 +344,10 @@ def test_features_before_dropout_can_be_read_after_the_loss(layer: str | None, h
         assert torch.equal(features, client.current.features("body.1").tanh())
         return first
 
-    module = network(nn.BatchNorm1d(6), *[nn.Dropout(0.5)] * has_dropout)
+    layers = [nn.BatchNorm1d(6)]
+    if has_dropout:
+        layers.append(nn.Dropout(0.5))
+    module = network(*layers)
     rules = hooked(loss, **WHOLE), fedsim.LocalSGD(**WHOLE)
     assert difference(*(simulate(FedAvg(each), problem_of(module)).model for each in rules)) < 1e-12
 
