@@ -8,8 +8,9 @@ from hydra.core.config_loader import ConfigLoader
 from omegaconf import DictConfig, OmegaConf, open_dict
 from typing_extensions import override
 
-from fedsim.configuration.compose import Composer, choice_names, resolved
+from fedsim.configuration.compose import Composer
 from fedsim.configuration.other_files import register_sources
+from fedsim.configuration.resolving import choice_names, resolved
 from fedsim.core.repeats import run_warnings
 from fedsim.sweeps.members import MemberRunner
 from fedsim.sweeps.naming import member_key

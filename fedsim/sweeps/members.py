@@ -24,7 +24,7 @@ from hydra.core.hydra_config import HydraConfig
 from omegaconf import DictConfig
 
 from fedsim.configuration.assemble import Assembly
-from fedsim.configuration.compose import choice_names, resolved
+from fedsim.configuration.resolving import choice_names, resolved
 from fedsim.core.errors import ConfigError
 from fedsim.core.process.settings import adopt_settings, process_settings
 from fedsim.core.repeats import is_new, keep_for_run, run_warnings, shown_texts
