@@ -6,7 +6,6 @@ if its client id lies outside of the offered range.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 
 from flwr.app import Message
@@ -23,16 +22,19 @@ from fedsim.training import TaskInput
 
 __all__: list[str] = []
 
-logger = logging.getLogger("fedsim")
-
 _NO_CLIENT = 2**31
 
 
 class NodeVersions:
-    """Adds the version of an older node to its reason in ``rejected``. ``send`` returns the id of its message."""
+    """Adds the version of an older node to its reason in ``rejected``, and any node's client to ``clients``.
 
-    def __init__(self, send: Callable[[int, ClientOffer], str], rejected: dict[int, str]) -> None:
-        self._send, self._rejected = send, rejected
+    Both are by node id. ``send`` returns the id of its message.
+    """
+
+    def __init__(
+        self, send: Callable[[int, ClientOffer], str], rejected: dict[int, str], clients: dict[int, int]
+    ) -> None:
+        self._send, self._rejected, self._clients = send, rejected, clients
         self.unanswered: dict[str, tuple[int, str, int]] = {}
         """The node, its error and the offered number of clients, by the id of each message without a reply."""
         self._reasons: dict[int, tuple[str, str]] = {}
@@ -57,12 +59,13 @@ class NodeVersions:
             if not clients:  # a node without the setting num-partitions rejects an empty range
                 self._request(node, error, clients=1)
             return
+        if description.client != _NO_CLIENT:
+            self._clients.setdefault(node, description.client)
         if version < Version(__version__):
             site = "it" if description.client == _NO_CLIENT else f"client {description.client}"
             otherwise = f"reports: {error} (if the run uses something newer, upgrade this node to {__version__})"
             reason = f"{site} runs fedsim {version}, and {_needed_release(error) or otherwise}"
             self._reasons[node], self._rejected[node] = (error, reason), reason
-            logger.warning("node %d is rejected: %s", node, reason)
 
     def _request(self, node: int, error: str, clients: int) -> None:
         if message_id := self._send(node, ClientOffer(_NO_CLIENT, clients)):

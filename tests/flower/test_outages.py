@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
-from flwr.app import Error, Message
+from flwr.app import Context, Error, Message, RecordDict
 from support.grids import deployed, grid_of, prepare_resume
 from support.sites import joins_late, sites_grid
 
 import fedsim
 from fedsim.cli import resume
 from fedsim.cli.main import main
-from fedsim.flower.messages import TRAIN, DeploymentConfig
+from fedsim.flower import server_app
+from fedsim.flower.messages import EVALUATE, TRAIN, DeploymentConfig
+from fedsim.runs.monitoring import progress
 
 PATIENT = {"outage_seconds": 500.0}
 
@@ -130,6 +133,50 @@ def test_a_resume_may_require_fewer_sites(tmp_path, monkeypatch, capsys):
     assert "deployment.min_sites=4: must be at most clients=3" in capsys.readouterr().err
     assert main(["resume", str(tmp_path / "out"), "deployment.min_sites=2"]) == 0
     assert fedsim.load(tmp_path / "out").clients.applied.tolist() == [4, 1, 4]
+
+
+def test_the_progress_says_for_which_sites_the_run_waits(tmp_path, monkeypatch, capsys):
+    words = "rounds=3", "local.steps=2", "problem.client_test=0.3"
+    grid = sites_grid(tmp_path, *words, min_sites=2, wait_seconds=20.0, outage_seconds=50.0, ttl_seconds=9.0)
+    joins_late(grid, seconds=5)
+    away(grid, [0, 1], 9, 15)
+    grid.nodes[1000].silent = (EVALUATE,)
+    for name in "FIRST_LINE_SECONDS", "LINE_SECONDS":
+        monkeypatch.setattr(progress, name, 0.0)
+    monkeypatch.setattr(server_app, "deploy", partial(server_app.deploy, read_clock=grid.clock, sleep=grid.clock.sleep))
+    monkeypatch.setattr(server_app.logger, "handlers", list(server_app.logger.handlers))
+    server_app.main(grid, Context(1, 0, {}, RecordDict(), grid.run_config))
+    printed = capsys.readouterr().err
+    for line in [
+        "0% · waiting up to 20.0 s for 3 of 3 sites to join: clients 0, 1 and 2",
+        "0% · waiting up to 17.0 s for 1 of 3 sites to join: client 2",
+        "round 0",
+        "33% · waiting up to 47.0 s for 1 more of the sites; absent: clients 0 and 1",
+        "round 2",
+        "100% · waiting up to 5.0 s for 1 of 3 sites to evaluate: client 0",
+    ]:
+        assert line in printed
+        printed = printed.partition(line)[2]
+
+
+@pytest.mark.parametrize(
+    ("key", "config", "site"),
+    [
+        ("", {"partition_id": 2, "data": "missing.csv"}, "client 2"),
+        ("", {"partition_id": 2, "num_partitions": 9}, "client 2"),
+        ("node-2", {"partition_id": 1, "data": "missing.csv"}, "client 2"),
+        ("Leeds", {"partition_id": 2, "data": "missing.csv"}, "Leeds as client 2"),
+        ("Leeds\n", {"data": "missing.csv"}, r"Leeds\n"),
+    ],
+)
+def test_a_rejected_site_is_named(tmp_path, caplog, key, config, site):
+    grid = grid_of(tmp_path, "rounds=1", wait_seconds=100.0, poll_seconds=10.0)
+    grid.add(1002, **config)
+    grid.nodes[1002].name = key
+    deployed(grid)
+    rejection, start = (each for each in caplog.messages if "rejected: " in each)
+    assert rejection.startswith(f"{site}: node 1002 is rejected: ")
+    assert start.endswith(f"({site})")
 
 
 def test_a_run_does_not_start_without_the_required_sites(tmp_path):

@@ -15,6 +15,7 @@ import numpy as np
 
 from fedsim.core.errors import PoolLostError
 from fedsim.flower.messages import DeploymentSettings
+from fedsim.runs.results import format_seconds
 from fedsim.runs.site_records import named_clients
 
 __all__: list[str] = []
@@ -69,6 +70,14 @@ class Attendance:
             raise PoolLostError(
                 f"waited {self._longest:g} s (deployment.outage_seconds) for {self._missing(present)}" + reasons
             )
+
+    def outage_line(self, present: Collection[int]) -> str:
+        """Return for how many sites an outage waits, and how long; empty without an outage."""
+        if self._outage_since is None:
+            return ""
+        left = max(0.0, self._outage_since + self._longest - self._read_clock())
+        needed = self.required - len(present)
+        return f"waiting up to {format_seconds(left)} for {needed} more of the sites; absent: {self._missing(present)}"
 
     def _missing(self, present: Collection[int]) -> str:
         names = named_clients(each for each in range(len(self.absences)) if each not in present)

@@ -52,6 +52,8 @@ from fedsim.flower.server.sample_changes import report_samples
 from fedsim.flower.server.site_evaluation import SiteEvaluation
 from fedsim.flower.server.site_summary import SiteSummary
 from fedsim.runs.preparation.prepare import connect, starting_model
+from fedsim.runs.results import format_seconds
+from fedsim.runs.site_records import named_clients
 from fedsim.simulation.engine import Simulation
 from fedsim.strategy import Synchronous
 
@@ -118,6 +120,8 @@ class Deployment(RemoteRun):
         """The numbers of examples that the strategy has last got, if a call of its ``on_samples`` is due."""
         self._start_time = 0.0
         self._observers: Sequence[Callable[[Simulation], None]] = ()
+        self._waiting = ""
+        """The result of :meth:`waiting_line` while nodes join or evaluate."""
         self._last_event = 0
         """Time of the last instant in which an event was handled (ns since the start of the run)."""
         self._is_restored = False
@@ -264,15 +268,30 @@ class Deployment(RemoteRun):
             self._wait_for_required()
 
     @override
-    def wait_until(self, is_done: Callable[[], bool], seconds: float) -> None:
+    def wait_for_metrics(self, awaited: Callable[[], set[int]], seconds: float) -> None:
         began = self._read_clock()
-        while not is_done() and self._read_clock() < began + min(seconds, self.settings.ttl_seconds):
+        end = began + min(seconds, self.settings.ttl_seconds)
+        while (clients := awaited()) and self._read_clock() < end:
+            self._note_wait(clients, "evaluate", end)
             if self._started:
                 for observer in self._observers:  # they may save the run, or end it
                     observer(self)
             self._sleep(self.settings.poll_seconds)
+        self._waiting = ""
         if not self.pool.has_running_tasks:
             self._start_time += self._read_clock() - began
+
+    def waiting_line(self) -> str:
+        """Return for which sites the run waits, and how long; empty while it trains."""
+        return self._waiting or self.attendance.outage_line(self.pool.nodes)
+
+    def _note_wait(self, clients: set[int], verb: str, end: float) -> None:
+        left = format_seconds(end - self._read_clock())
+        if clients:
+            names = named_clients(sorted(clients))
+            self._waiting = f"waiting up to {left} for {len(clients)} of {self.clients} sites to {verb}: {names}"
+        else:  # resumed from a checkpoint without nodes
+            self._waiting = f"waiting up to {left} for any site to {verb}"
 
     def _wait_for_clients(self, clients: set[int]) -> None:
         """Wait until the nodes of these clients, and at least one, have connected, but no longer than ``wait_seconds``.
@@ -284,10 +303,12 @@ class Deployment(RemoteRun):
         end = self._read_clock() + wait_seconds
         self._add_nodes(self.pool.poll())
         while not (self.pool.nodes and clients <= self.pool.nodes.keys()) and self._read_clock() < end:
+            self._note_wait(clients - self.pool.nodes.keys(), "join", end)
             self._await_nodes()
+        self._waiting = ""
         if self.attendance.required > 1 or self.settings.outage_seconds is not None:
             self._wait_for_required()
-        connected, reasons = len(self.pool.nodes), self._rejections()
+        connected, reasons = len(self.pool.nodes), self.pool.rejections.summary()
         if starting := self.pool.starting_nodes:
             reasons += f"; {starting} connected but did not reply in time: raise deployment.wait_seconds"
         verb = "joined" if reasons else "connected"
@@ -306,7 +327,7 @@ class Deployment(RemoteRun):
         """Wait for ``min_sites`` while no task is at a node: at the start, and before the final evaluation."""
         self.attendance.require(self.pool.nodes)
         while self.attendance.has_outage:
-            self.attendance.check_duration(self.pool.nodes, self._rejections())
+            self.attendance.check_duration(self.pool.nodes, self.pool.rejections.summary())
             self._await_nodes()
             if self._started:
                 self.attendance.count(self.pool.nodes)
@@ -317,9 +338,6 @@ class Deployment(RemoteRun):
             observer(self)
         self._sleep(self.settings.poll_seconds)
         self._add_nodes(self.pool.poll())
-
-    def _rejections(self) -> str:
-        return "".join(f"; rejected: {reason}" for reason in dict.fromkeys(self.pool.rejected.values()))
 
     def _run_next_instant(self) -> None:
         """Wait until the next event or the next poll is due. Run an instant if there are events."""
@@ -360,7 +378,7 @@ class Deployment(RemoteRun):
             return
         working = np.flatnonzero(self.connections.connected & (self._samples > 0)).tolist()
         self.tasks.failures.check_sites(working, self.updates, self.attendance.required)
-        self.attendance.check_duration(self.pool.nodes, self._rejections())
+        self.attendance.check_duration(self.pool.nodes, self.pool.rejections.summary())
         if not self.attendance.has_outage:
             self.tasks.send(self.before_sending)
 

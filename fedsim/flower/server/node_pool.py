@@ -89,6 +89,7 @@ from fedsim.flower.node.step_times import received_times
 from fedsim.flower.node_versions import NodeVersions, check_release
 from fedsim.flower.server.backlog import Backlog
 from fedsim.flower.server.pulls import Pulls
+from fedsim.flower.server.rejections import Rejections
 from fedsim.legacy.noise_plans import PRIVACY_OF_0_3
 from fedsim.pool import Pool
 from fedsim.problems import Problem
@@ -210,7 +211,8 @@ class NodePool(Pool):
         self._pulls = Pulls(grid, read_clock, settings.ttl_seconds)
         self.nodes: dict[int, ClientNode] = {}
         """The connected node of each client, by client id."""
-        self.rejected: dict[int, str] = {}
+        self.rejections = Rejections()
+        self.rejected = self.rejections.reasons
         """The reason for each rejected node, by node id. It is kept until the node is registered."""
         self._retry_at: dict[int, float] = {}
         """When each rejected node gets its next offer, unless it reconnects or a client id becomes free before."""
@@ -240,7 +242,7 @@ class NodePool(Pool):
         pool = weakref.proxy(self)  # a cycle would keep the channel and its vectors after the run
         self._backlog = Backlog(lambda node_id: pool._send(node_id, PING, {}))
         self._versions = NodeVersions(
-            lambda to, offer: pool._send(to, DESCRIBE, {"offer": offer.pack()}), self.rejected
+            lambda to, offer: pool._send(to, DESCRIBE, {"offer": offer.pack()}), self.rejected, self.rejections.clients
         )
         self._sent: dict[int, SentTask] = {}
         """Tasks without a reply, by task id."""
@@ -385,6 +387,7 @@ class NodePool(Pool):
         self._held.clear()
         self._sent.clear()
         self._offers.clear()
+        self.rejections.report()
 
     def record_use(self, task_id: int, used: bool) -> None:
         """Record whether the server has used the update of a task. The client's next ``train`` message says so."""
@@ -454,6 +457,7 @@ class NodePool(Pool):
         if len(self.nodes) - len(self.failing) < self.settings.min_sites:
             # A new description shows when their data are back, and costs no privacy, as a task would.
             left += [self._remove(self.nodes[each], "has failed and must join again") for each in sorted(self.failing)]
+        self.rejections.report(postponed={node for node, _, _ in self._versions.unanswered.values()})
         self._offer_clients(connected)
         return GridChanges(joined, left, ended)
 
@@ -542,6 +546,7 @@ class NodePool(Pool):
             self._silent.add(node_id)
         if node_id not in connected or error_code in (*NO_REPLY, ErrorCode.NODE_UNAVAILABLE):
             return None
+        client = None
         try:
             if reply.has_error():
                 raise MessageError(self._versions.reason(node_id, str(reply.error.reason or f"error {error_code}")))
@@ -554,14 +559,9 @@ class NodePool(Pool):
             self._check_description(description)
             self.check_node(description, reply.content)
         except MessageError as error:
-            if isinstance(error, TooLargeError):
-                self._banned.add(node_id)
-            if self.rejected.get(node_id) != str(error):
-                site = _client_of_key(connected[node_id])
-                logger.warning("%snode %d is rejected: %s", "" if site is None else f"client {site}: ", node_id, error)
-            self.rejected[node_id], self._retry_at[node_id] = str(error), self._read_clock() + RETRY_SECONDS
+            self._reject(node_id, error, connected[node_id], client)
             return None
-        self.rejected.pop(node_id, None)
+        self.rejections.remove(node_id)
         self._has_own_data[client] = self.local_data or description.local_data
         node = self._former.pop(client, None) or ClientNode(node_id, client, description.next_steps)
         if node.id != node_id:
@@ -573,6 +573,23 @@ class NodePool(Pool):
         self._step_times[client] = received_times(reply.content)
         logger.info("client %d is node %d, with %d examples", client, node_id, description.samples)
         return description
+
+    def _reject(self, node_id: int, error: MessageError, key: str, described: int | None) -> None:
+        """Record a rejection, given the name of the node's key, and the client in its description if it has one."""
+        if isinstance(error, TooLargeError):
+            self._banned.add(node_id)
+        if self.rejected.get(node_id) != str(error):
+            self.rejections.remove(node_id)  # it may have been restarted as another client
+        self.rejected[node_id] = str(error)
+        self._retry_at[node_id] = self._read_clock() + RETRY_SECONDS
+        client = _client_of_key(key)
+        if client is None:
+            self.rejections.key_names[node_id] = key
+            client = described
+        if client is None:
+            client = next((each.client for each in self._former.values() if each.id == node_id), None)
+        if client is not None:
+            self.rejections.clients[node_id] = client
 
     def _end_task(self, sent: SentTask, reply: Message) -> TaskEnd:
         """Return how a task has ended, given the reply to its ``train`` message.

@@ -71,8 +71,11 @@ class RemoteRun(Simulation):
     """The reading of the real clock at which the run's time is 0 (s)."""
 
     @abstractmethod
-    def wait_until(self, is_done: Callable[[], bool], seconds: float) -> None:
-        """Wait for at most so many seconds, without instants. The run's clock stops, unless nodes work on tasks."""
+    def wait_for_metrics(self, awaited: Callable[[], set[int]], seconds: float) -> None:
+        """Wait until ``awaited`` returns no clients, for at most so many seconds, without instants.
+
+        The run's clock stops, unless nodes work on tasks.
+        """
 
     @abstractmethod
     def reconnect(self) -> None:

@@ -134,11 +134,11 @@ class SiteEvaluation(Evaluation):
                 # A straggler must not hold up the next round for longer than it can by a task.
                 free = self.query.asked & sim.pool.free_clients()
                 deadline = sim.strategy.round.deadline if isinstance(sim.strategy, Synchronous) else None
-                sim.wait_until(lambda: not free & self._awaited(), deadline or math.inf)
+                sim.wait_for_metrics(lambda: free & self._awaited(), deadline or math.inf)
 
     def _ask_all(self) -> None:
         self._ask(set(self.sim.pool.nodes))
-        self.sim.wait_until(lambda: not self._awaited(self.query), math.inf)
+        self.sim.wait_for_metrics(lambda: self._awaited(self.query), math.inf)
 
     def _ask(self, clients: set[int]) -> None:
         """Send the current model to those of these clients that hold examples out, and have not got it yet."""
