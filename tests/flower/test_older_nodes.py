@@ -148,3 +148,6 @@ class TestRealCode:
         for release in "0.5.0", "0.6.0":
             with pytest.raises(SimulationError, match=f"local.prox=0.5: .* client 1 runs fedsim {release}"):
                 deployed(use_releases(sites_grid(tmp_path / release, "rounds=4"), None, release), observer=change)
+        assert deployed(
+            use_releases(sites_grid(tmp_path / "0.7.0", "rounds=4"), None, "0.7.0"), observer=change
+        ).finished

@@ -14,7 +14,7 @@ names of all choices, ``pages.txt``, the pages of the manual, and the archive ``
 - ``study/complete`` and ``study/stopped``: the ``STUDY``. The stopped one has its tuning and one final run complete,
   the second one stopped, and two not started.
 - ``folds/complete`` and ``folds/stopped``: the same for the study ``FOLDS``.
-- the inputs of the runs: tables, a partition, a graph, and tiny pretrained models.
+- the inputs of the runs: tables, partitions, graphs, and tiny pretrained models.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import numpy as np
 import yaml
 
 import fedsim
@@ -60,7 +61,7 @@ from fedsim.strategies.heterofl import HeteroFL
 from fedsim.strategies.hierfavg import HierFAVG
 from fedsim.strategies.scaffold import Scaffold
 from fedsim.studies.launch import Launch
-from support import given_method, own_method, text_tasks
+from support import corrected_method, given_method, own_method, text_tasks
 from support.releases import ARCHIVE, pack
 
 SIZE = "clients=6 rounds=6"
@@ -117,13 +118,24 @@ COMMANDS = {
     "equal_sizes": f"{TABLE.replace('=iid', '=equal_dirichlet')} cohort=3 partition.seed=7",
     "published": f"{TABLE.replace('=iid', '=file')} cohort=3 partition.path=parts.json",
     "graph": f"{QUADRATIC} strategy=dfedavg topology=file topology.path=graph.adjlist topology.rows=neighbours",
+    "online_peers": f"{TABLE} {UNEQUAL} strategy=dfedsam_mgs availability=markov strategy.mix_online_only=true "
+    "strategy.eval_peers=end",
+    "named": f"{TABLE.replace('=iid', '=file')} partition.path=named.json strategy=dfedsam topology=file "
+    "topology.path=named.adjlist topology.rows=neighbours",
+    "admm_grid": f"{QUADRATIC} cohort=2 strategy=fedadmm strategy.grid=0.01 strategy.bits=32 strategy.warm_start=true",
+    "dynamic": f"{TABLE} cohort=3 strategy=feddyn checkpoint.seconds=30",
+    "unbiased": f"{QUADRATIC} {BUFFERED} strategy.unbiased=true strategy.staleness=constant",
+    "compass_groups": f"{QUADRATIC} {UNEQUAL} cohort=3 strategy=fedcompass",
+    "afa_cd": f"{QUADRATIC} {UNEQUAL} cohort=3 strategy=afa_cd",
+    "afa_cs": f"{QUADRATIC} {UNEQUAL} cohort=3 strategy=afa_cs",
+    "periodic": f"{QUADRATIC} {UNEQUAL} cohort=3 strategy=fedfix",
 }
 """Runs from the command line: the words after ``fedsim run``."""
 
 PRETRAINED = {"chat": "llama", "tags": "bert"}
 """Runs with a model of Hugging Face, and the folders of their models."""
 
-MIDWAY = {"gossip", "buffered", "buffered_state", "energy", "busy_server"}
+MIDWAY = {"gossip", "buffered", "buffered_state", "energy", "busy_server", "online_peers", "unbiased"}
 """Runs that are stopped within a gossip step, or with updates in the buffer and others in flight."""
 
 STUDY = {
@@ -206,6 +218,7 @@ PROGRAMS: dict[str, Callable[[], dict[str, Any]]] = {
         "strategy": FedAvg(fedsim.LocalSGD(schedule=StepDecay(factor=0.5, milestones=[1, 4])))
     },
     "python_given": lambda: {"strategy": given_method.Scripted(argparse.Namespace(rate=1.0), [])},
+    "python_corrected": lambda: {"strategy": corrected_method.Tightening(corrected_method.Pulled(lr=np.float64(0.05)))},
 }
 """Runs from Python: the arguments of ``simulate``."""
 
@@ -279,6 +292,8 @@ def make_inputs() -> None:
     Path("survival.csv").write_text("site,a,b,days,died\n" + "".join(lines))
     Path("parts.json").write_text(json.dumps({client: list(range(client, 78, 6)) for client in range(6)}))
     Path("graph.adjlist").write_text("0 1 2 3\n1 2\n3 4 5\n4 5\n")
+    Path("named.json").write_text(json.dumps({name: list(range(at, 78, 6)) for at, name in enumerate("fbdace")}))
+    Path("named.adjlist").write_text("a b c d\nb c\nd e f\ne f\n")
     text_tasks.rows(30)[["messages", "words", "tags"]].to_json("texts.jsonl", orient="records", lines=True)
     for kind in PRETRAINED.values():
         text_tasks.tiny_model(kind).save_pretrained(kind)
