@@ -16,6 +16,7 @@ import psutil
 from typing_extensions import override
 
 from fedsim.cli.deploy import deployment_settings, run_locally
+from fedsim.configuration.stored import with_auto_checkpoints
 from fedsim.core.errors import ConfigError, Interrupted, warn_once
 from fedsim.core.process import interruptible
 from fedsim.flower.checks.deployable import check_min_sites, is_pool_of_nodes
@@ -58,7 +59,7 @@ def resume_deployment(
     started = dataclasses.replace(started, settings=deployment_settings(waiting, started.settings))
     check_min_sites(started.settings, started.config["clients"])
     out = path.absolute()
-    settings = {**started.config, **execution, "out": str(out)}
+    settings = {**with_auto_checkpoints(started.config, load(path)), **execution, "out": str(out)}
     resumed = dataclasses.replace(started, config=settings, resume=True, allow_changes=allow_changes)
     with contextlib.chdir(folder):  # commands and settings may have relative paths
         launch = {**started.launch, LISTED: _listed_files(resumed)}

@@ -143,7 +143,7 @@ def simulate(
             the start of the run. With ``CheckpointSchedule(keep_final=True)``, ``stop`` may differ, and the run may be
             complete.
         allow_changes: resume although code or versions of libraries have changed.
-        checkpoint: how often the run is saved to ``out``; default every 60 s. A run that receives SIGINT, SIGTERM or
+        checkpoint: how often the run is saved to ``out``; usually every 60 s. A run that receives SIGINT, SIGTERM or
             SIGHUP is saved before it stops; so it is after SIGUSR1, SIGUSR2 and SIGXCPU, unless the program has its own
             handler. Its ``client_gigabytes`` limits the memory for the state of clients, also without ``out``.
         config: content of ``config.yaml``; default: the settings of all parts.

@@ -503,7 +503,7 @@ WRONG = {
     "pool.group=0": "pool.group=0: must be auto or a whole number >= 1",
     "pool.group=1.5": "pool.group=1.5: must be",
     "pool.group=quick": "pool.group=quick: must be auto or a whole number >= 1",
-    "checkpoint.seconds=0": "checkpoint.seconds=0: must be a number > 0",
+    "checkpoint.seconds=0": "checkpoint.seconds=0: must be a number > 0, or auto",
     "-j 2": "--jobs=2: is for sweeps, add -m",
     "-m -j x seed=0,1": "--jobs=x: must be a whole number >= 1",
     "faults.on_error=ignore": "faults.on_error=ignore: unknown name",

@@ -4,19 +4,28 @@ from __future__ import annotations
 
 import errno
 import gc
+import itertools
+import json
 import os
+import shutil
 import tracemalloc
 import weakref
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
 from support import hashes
+from support.releases import unpacked
+from support.stored_runs import COMMANDS, stopped_command
 
 import fedsim
+from fedsim.cli.main import main
+from fedsim.configuration.assemble import Assembly
 from fedsim.core import files
+from fedsim.runs.loading import IDENTITY_FILE
 from fedsim.runs.storage import checkpoint, recorder
 from fedsim.runs.storage.checkpoint import CheckpointFolder
 from fedsim.strategies.fedavg import FedAvg
@@ -123,17 +132,86 @@ def test_a_damaged_checkpoint_makes_room_and_not_the_good_one(tmp_path: Path, mo
     assert folder.newest() == "older"
 
 
-@pytest.mark.parametrize(("cost", "events", "expected"), [(0, None, 20), (10, None, 8), (10, 1, 41)])
-def test_slow_checkpoints_are_written_less_often(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cost: int, events: int | None, expected: int
+@pytest.mark.parametrize(
+    ("settings", "costs", "gaps", "logged"),
+    [
+        ({}, [0], [60, 60, 60, 60], None),
+        ({}, [10], [60, 150, 150, 150], "INFO checkpoints take 10 s, so checkpoint.seconds is extended to 150 s"),
+        ({}, [600, 0], [30, 60, 60, 60], None),
+        ({}, [0, 0, 600, 0], [60, 60, 30, 60], None),
+        ({}, [10, 10, 600, 0], [60, 150, 150, 150, 60], "extended to 150 s"),
+        ({}, [600], [30, 1800], "extended to 1800 s"),
+        ({"events": 1}, [10], [30, 30, 30, 30], None),
+        ({"seconds": 60}, [10], [60, 60, 60, 60], None),
+        ({"seconds": 60}, [20], [60, 60, 60, 60], "WARNING checkpoint.seconds=60: checkpoints take 25% of"),
+        ({"seconds": 60}, [0, 600, 0], [60, 30, 60, 60], None),
+        ({"seconds": 1}, [2], [30, 30, 30, 30], None),
+    ],
+)
+def test_only_the_default_interval_grows_with_the_usual_duration(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings: Any, costs: list[int], gaps: list[int], logged: Any
 ) -> None:
-    """On a made-up clock, each of 41 instants takes 30 s, and a checkpoint takes ``cost``."""
-    instants: list[Any] = []
-    written: list[Any] = []
+    """On a made-up clock, an instant takes 30 s. Checkpoints take ``costs``, of which the last one repeats."""
+    clock, saved_after = SimpleNamespace(working=0, writing=0), []
+    durations = itertools.chain(costs, itertools.repeat(costs[-1]))
     on_instant = recorder.Recorder.on_instant
-    monkeypatch.setattr(recorder, "time", SimpleNamespace(monotonic=lambda: 30 * len(instants) + cost * len(written)))
-    monkeypatch.setattr(recorder.Recorder, "on_instant", lambda *both: instants.append(0) or on_instant(*both))
-    monkeypatch.setattr(CheckpointFolder, "write", written.append)
-    simulate(tmp_path / "run", rounds=20, checkpoint=fedsim.CheckpointSchedule(events=events))
-    assert (len(instants), len(written)) == (41, expected)
-    assert (tmp_path / "run/run.log").read_text().count("checkpoint.seconds is extended to 150 s") == bool(cost)
+
+    def work(*arguments: Any) -> None:
+        clock.working += 30
+        on_instant(*arguments)
+
+    def write(*_: Any) -> None:
+        clock.writing += next(durations)
+        saved_after.append(clock.working)
+
+    monkeypatch.setattr(recorder, "time", SimpleNamespace(monotonic=lambda: clock.working + clock.writing))
+    monkeypatch.setattr(recorder.Recorder, "on_instant", work)
+    monkeypatch.setattr(CheckpointFolder, "write", write)
+    simulate(tmp_path / "run", size=1, rounds=sum(gaps) // 60 + 2, checkpoint=fedsim.CheckpointSchedule(**settings))
+    assert [later - earlier for earlier, later in itertools.pairwise(saved_after)][: len(gaps)] == gaps
+    lines = [line for line in (tmp_path / "run/run.log").read_text().splitlines() if "checkpoint.seconds" in line]
+    assert len(lines) == bool(logged)
+    assert all(logged in line for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("name", "words", "expected"),
+    [
+        ("fedadam", "--trust", "auto"),
+        ("fedadam", "", "auto"),
+        ("fedadam", "checkpoint.seconds=60 --trust", 60),
+        ("dynamic", "--trust", 30),
+        ("new", "", 60),
+    ],
+)
+def test_the_default_of_earlier_releases_resumes_as_auto(tmp_path, monkeypatch, capsys, name, words, expected):
+    monkeypatch.chdir(tmp_path)
+    if name == "new":
+        stopped_command(f"{COMMANDS['fedadam']} checkpoint.seconds=60 out=run")
+    else:
+        shutil.copytree(unpacked("0.7.0") / "stopped" / name, "run")
+        shutil.copy(unpacked("0.7.0") / "table.csv", ".")
+    with mock.patch("fedsim.cli.run.Assembly", wraps=Assembly) as built:
+        assert main(["resume", "run", *words.split(), "--allow-changes"]) == 0
+    assert built.call_args.args[0]["checkpoint"]["seconds"] == expected
+    assert "taken from this command line" not in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("release", "expected"), [("0.7.0", "auto"), (fedsim.__version__, 60)])
+def test_the_default_of_an_earlier_deployment_resumes_as_auto(tmp_path, monkeypatch, release, expected):
+    from fedsim.flower.messages import DeploymentConfig
+    from fedsim.flower.server_app import deploy
+
+    def without_nodes(launch, run_config, *_, **__):
+        deploy(SimpleNamespace(get_nodes=list), DeploymentConfig.parse(run_config))
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("fedsim.cli.deploy.run_locally", without_nodes)
+    settings = "problem=least_squares clients=2 cohort=2 checkpoint.seconds=60 deployment.wait_seconds=0 out=run"
+    main(["deploy", *settings.split(), "--local", "2"])
+    identity = Path("run", IDENTITY_FILE)
+    identity.write_text(json.dumps(json.loads(identity.read_text()) | {"fedsim": release}))
+    with mock.patch("fedsim.cli.resume.run_locally") as resumed:
+        assert main(["resume", "run", "--allow-changes"]) == 0
+    assert DeploymentConfig.parse(resumed.call_args.args[1]).config["checkpoint"]["seconds"] == expected

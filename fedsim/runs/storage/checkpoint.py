@@ -28,7 +28,7 @@ import torch
 from fedsim.core.arguments import Calls, Recorded
 from fedsim.core.budget import FILE_NAME, KeptTensor
 from fedsim.core.checks import check_bool, check_optional_int, check_optional_number
-from fedsim.core.errors import SimulationError, error_text
+from fedsim.core.errors import ConfigError, SimulationError, error_text
 from fedsim.core.files import open_plain, sync, write
 from fedsim.core.introspection import attributes_of, is_fedsim, modules_of
 from fedsim.legacy.migrations import FORMAT, FormatError, format_of
@@ -41,6 +41,9 @@ logger = logging.getLogger("fedsim")
 
 RESERVE = "reserve"
 """File of random bytes, which is deleted when the disk is full, to make room for a last checkpoint."""
+
+USUAL_SECONDS = 60.0
+"""The time between checkpoints with ``seconds="auto"``, unless they are slow."""
 
 STATE_MODULES = re.compile(
     r"fedsim\.(aggregation|client|communication|core\.(checks|randomness|vectors)|federation|local_rules|optimizers"
@@ -66,8 +69,8 @@ class CheckpointSchedule:
     A run that is interrupted is always saved.
 
     Args:
-        seconds: real seconds between checkpoints, or 15 times as long as the last one took, if that is longer; None for
-            no limit.
+        seconds: real seconds between checkpoints; None for no limit. ``auto`` is a minute, or 15 times the usual
+            duration of a checkpoint if that is longer, but at most 30 minutes.
         events: handled events (arrived updates, lost tasks, timers, ...) between checkpoints; None for no limit.
         own_models: whether to write the personalized model of each client to the folder ``own_models`` at the end.
         client_gigabytes: memory for the state of all clients, in GB; the rest is kept on the disk, with the same
@@ -76,16 +79,23 @@ class CheckpointSchedule:
     """
 
     keep_final = False  # for subclasses with a constructor of their own
+    _fedsim_is_auto = False
 
     def __init__(
         self,
-        seconds: float | None = 60.0,
+        seconds: float | str | None = "auto",
         events: int | None = None,
         own_models: bool = False,
         client_gigabytes: float | None = None,
         keep_final: bool = False,
     ) -> None:
-        self.seconds = check_optional_number("seconds", seconds, above=0)
+        if seconds == "auto":
+            self._fedsim_is_auto = True
+            seconds = USUAL_SECONDS  # the attribute stays a number, with which programs compute
+        try:
+            self.seconds = check_optional_number("seconds", seconds, above=0)
+        except ConfigError as error:
+            raise ConfigError(f"{error}, or auto") from None
         self.events = check_optional_int("events", events, minimum=1)
         self.own_models = check_bool("own_models", own_models)
         self.client_gigabytes = check_optional_number("client_gigabytes", client_gigabytes, minimum=0)
