@@ -412,6 +412,8 @@ class NodePool(Pool):
 
     def restore(self, snapshot: dict[str, Any]) -> None:
         """Load a state returned by :meth:`snapshot`. The nodes are registered again, each as the client that it was."""
+        for each in snapshot["clients"]:
+            each.pop("older_release", None)  # stored by 0.7.0; a node reports its release again when it joins
         self._former = {each["client"]: ClientNode(**each) for each in snapshot["clients"]}
         self._node_of_update = {task: node for node in self._former.values() for task in node.undecided}
         self._banned, self.deployment_id = snapshot["banned"], snapshot["deployment_id"]
