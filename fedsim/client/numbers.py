@@ -56,5 +56,9 @@ def check_numbers(rule: LocalSGD, numbers: Numbers) -> None:
 
 def changes_admm_penalty(rule: LocalSGD, numbers: Numbers) -> bool:
     """Return whether numbers give FedADMM's clients another rho, with which they sent wrong updates before 0.8.0."""
-    is_admm = any(dotted_name(base) == "fedsim.strategies.fedadmm.AugmentedSGD" for base in type(rule).__mro__)
-    return is_admm and not getattr(rule, "released", False) and "penalty" in dict(numbers)
+    return is_admm(rule) and not getattr(rule, "released", False) and "penalty" in dict(numbers)
+
+
+def is_admm(rule: LocalSGD) -> bool:
+    """Return whether a rule derives from that of the included FedADMM, which fedsim does not import."""
+    return any(dotted_name(base) == "fedsim.strategies.fedadmm.AugmentedSGD" for base in type(rule).__mro__)

@@ -104,6 +104,10 @@ class RuleChanges:
                 "changes of a local rule before a resume",
             )
 
+    def first_rules(self) -> list[LocalSGD]:
+        """Return the rules as they were before the run."""
+        return list(self._first.values())
+
     def rule_of(self, task: TaskInput, rule: LocalSGD) -> LocalSGD:
         """Return the present rule of a task's job with the numbers that it had at the task's start."""
         if not task.numbers and all(map(is_, vars(rule).values(), vars(self._first[task.job]).values())):

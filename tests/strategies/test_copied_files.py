@@ -6,10 +6,10 @@ import sys
 import tarfile
 from functools import cache
 from itertools import count
-from pathlib import Path
 
 import pytest
 import torch
+from support.releases import CODE, RELEASES
 from torch import nn
 
 import fedsim
@@ -19,6 +19,7 @@ from fedsim.training.native import instruction_sets
 
 METHODS = {
     "fedavg": ("FedAvg", "step = self.server_lr *", "step = 0.5 *"),
+    "fedbuff": ("FedBuff", "self.server(self.server_lr * step)", "self.server(0.5 * step)"),
     "fedau": ("FedAU", "self.server(self.server_lr * step)", "self.server(0.5 * step)"),
     "fedcompass": ("FedCompass", "float(self.alpha *", "float(0.5 *"),
     "afa": ("AfaCd", "-self.server_lr *", "-0.1 *"),
@@ -53,9 +54,14 @@ def included(file):
     return importlib.import_module(f"fedsim.strategies.{file}")
 
 
-def released(file):
-    with tarfile.open(Path(__file__).parents[1] / "releases/0.6.0/strategies.tar.xz") as archive:
-        text = archive.extractfile(f"strategies/{file}.py").read().decode()
+@cache
+def released_files(release):
+    with tarfile.open(RELEASES / release / CODE) as archive:
+        return {each.name: archive.extractfile(each).read().decode() for each in archive if "/strategies/" in each.name}
+
+
+def released(file, release="0.6.0"):
+    text = released_files(release)[f"fedsim/strategies/{file}.py"]
     return text.replace("\nfrom .", "\nfrom fedsim.strategies.")
 
 
@@ -90,8 +96,9 @@ def test_a_copy_has_the_same_bits_until_it_is_edited(file, width, copied, caplog
 
 
 @pytest.mark.parametrize("file", METHODS)
-def test_the_files_of_the_last_release_work(file, copied, caplog):
-    assert bits(method(copied(released(file)), file)) == original(file, SMALL)
+@pytest.mark.parametrize("release", ["0.6.0", "0.7.0"])
+def test_the_files_of_earlier_releases_work(file, release, copied, caplog):
+    assert bits(method(copied(released(file, release)), file)) == original(file, SMALL)
     assert "direction" not in caplog.text
 
 

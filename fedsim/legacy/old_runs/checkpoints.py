@@ -8,6 +8,7 @@ from typing import Any
 
 from typing_extensions import override
 
+from fedsim.client.numbers import is_admm
 from fedsim.communication.privacy import Accountant
 from fedsim.core.shortcuts import ending_override
 from fedsim.core.special_cases import LARGER_ROUND
@@ -76,12 +77,12 @@ def _rename_attributes(strategy: Strategy, saved: dict[str, Any]) -> None:
 
 def _add_last_penalty(sim: Simulation, tasks: dict[str, Any]) -> None:
     """Give the first rho to the states of FedADMM's clients, as nodes do. It is right unless the run is biased."""
-    first = sim.tasks.client_states.initial.get("last_penalty")
-    if first is None:
-        return
     of_untrained = [task.input.state for task in tasks["open"] if task.input is not None]
-    for each in (*tasks["client_states"].values(), *of_untrained):
-        each.setdefault("last_penalty", first)
+    for rule in filter(is_admm, sim.tasks.preparation.rule_changes.first_rules()):
+        first = rule.initial_state(sim.layout).get("last_penalty")
+        if first is not None:
+            for each in (*tasks["client_states"].values(), *of_untrained):
+                each.setdefault("last_penalty", first)
 
 
 def _await_whole_round(strategy: Strategy, state: dict[str, Any]) -> bool:
