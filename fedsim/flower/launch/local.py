@@ -258,8 +258,8 @@ def _error_of_run(process: Process) -> ConfigError | SimulationError:
     if not errors:
         return process.failure("the run has failed")
     name, text = errors[-1]
-    is_of_setting = any(name == each.__name__ for each in (ConfigError, *ConfigError.__subclasses__()))
-    return ConfigError(text) if is_of_setting else SimulationError(text)
+    of_settings = {ConfigError.__name__, *(each.__name__ for each in ConfigError.__subclasses__())}
+    return ConfigError(text) if name in of_settings else SimulationError(text)
 
 
 def is_listening(superlink: Command) -> bool:
