@@ -44,6 +44,13 @@ CONTINUE_WITHOUT_HEAD = {"RAY_gcs_rpc_server_reconnect_timeout_s": "1000000"}
 """The environment variable that lets this process continue when the head has exited. By default, Ray ends the process
 after a minute, and the run loses everything since its last checkpoint."""
 
+KEEP_DEAD_NODE = {"RAY_health_check_failure_threshold": "1000000000"}
+"""The environment variable that keeps the head of a private Ray from declaring its only node dead, which would end this
+process (see :mod:`fedsim.pool.raylet`)."""
+
+_has_imported_ray = False
+"""Whether :func:`import_ray` was the first to import the package."""
+
 
 def import_ray() -> Any:
     """Import the package ray, without its usage statistics, and return it.
@@ -51,6 +58,9 @@ def import_ray() -> Any:
     Raises:
         ConfigError: if the package is not installed.
     """
+    global _has_imported_ray
+    if "ray" not in sys.modules:
+        _has_imported_ray = True
     # Ray reads these variables when it is imported.
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
     # Otherwise Ray empties CUDA_VISIBLE_DEVICES in workers that reserve no GPU.
@@ -73,6 +83,11 @@ def import_ray() -> Any:
         if not is_worker:
             del os.environ["RAY_RAYLET_PID"]
     return ray
+
+
+def can_leave_failed_node() -> bool:
+    """Return whether this process survives a disconnect after its node has failed, see :func:`import_ray`."""
+    return _has_imported_ray or os.getppid() != 1
 
 
 def connect(ray: Any, address: str | None, workers: int | None) -> ExitStack:
@@ -182,10 +197,15 @@ def without_dashboard() -> Iterator[None]:
 
 def endpoints(ray: Any) -> list[tuple[str, int]]:
     """Return host and port of the head and of this machine's node. Both accept connections as long as Ray runs."""
-    context = ray.get_runtime_context()
-    this_node = next(node for node in ray.nodes() if node["NodeID"] == context.get_node_id())
-    host, _, port = context.gcs_address.rpartition(":")
-    return [(host.strip("[]"), int(port)), (this_node["NodeManagerAddress"], this_node["NodeManagerPort"])]
+    node = own_node(ray)
+    host, _, port = ray.get_runtime_context().gcs_address.rpartition(":")
+    return [(host.strip("[]"), int(port)), (node["NodeManagerAddress"], node["NodeManagerPort"])]
+
+
+def own_node(ray: Any) -> Mapping[str, Any]:
+    """Return the entry of ``ray.nodes()`` for this machine."""
+    node_id = ray.get_runtime_context().get_node_id()
+    return next(node for node in ray.nodes() if node["NodeID"] == node_id)
 
 
 def is_reachable(endpoint: tuple[str, int]) -> bool:
@@ -232,7 +252,7 @@ def token_required() -> Iterator[None]:
     constants.ENABLE_RAY_CLUSTER = False  # Ray then uses the loopback interface only
     token = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
     try:
-        with _ray_environment({**token, **CONTINUE_WITHOUT_HEAD}):
+        with _ray_environment({**token, **CONTINUE_WITHOUT_HEAD, **KEEP_DEAD_NODE}):
             if core.get_authentication_mode() != core.AuthenticationMode.TOKEN:
                 raise ConfigError("pool=ray: this version of ray does not take a token, install another one")
             yield

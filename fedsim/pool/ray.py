@@ -14,9 +14,9 @@ driver trains the tasks until the run can stop; with GPUs the run ends.
 
 from __future__ import annotations
 
+import atexit
 import logging
 import math
-import os
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -33,7 +33,7 @@ from fedsim.core.checks import check_bool, check_optional_int, check_optional_nu
 from fedsim.core.errors import ConfigError, PoolLostError, SimulationError
 from fedsim.core.randomness import Randomness
 from fedsim.pool.base import BYTES_AT_ONCE, Pool, WorkerTimes, no_result
-from fedsim.pool.connection import can_grow, connect, import_ray
+from fedsim.pool.connection import can_grow, can_leave_failed_node, connect, import_ray
 from fedsim.pool.inline import InlinePool
 from fedsim.pool.ray_actors import Actors, WorkerHandle
 from fedsim.pool.ray_calls import TrainingCalls
@@ -219,6 +219,9 @@ class RayPool(Pool):
         actors.stop()
         for name in ("_queue", "_calls", "_evaluation"):  # they have tasks, the problem and references of Ray
             vars(self).pop(name, None)
+        if actors.raylet.has_exited() and not can_leave_failed_node():
+            atexit.register(self._connection.pop_all().close)
+        actors.raylet.close()
         self._connection.close()
         if sys.exception() is None and actors.are_outdated():
             logger.warning(
@@ -307,7 +310,7 @@ class RayPool(Pool):
             self._handle_reports(blocks=False)
 
     def _handle_reports(self, blocks: bool) -> None:
-        """Do :meth:`_exchange`. If Ray has exited, the driver trains all tasks from now on; with GPUs the run ends.
+        """Do :meth:`_exchange`, or :meth:`_leave_ray` if Ray has exited.
 
         Raises:
             SimulationError: if a task cannot be trained, or no worker can be started.
@@ -318,18 +321,21 @@ class RayPool(Pool):
         try:
             self._exchange(blocks=blocks)
         except PoolLostError as error:
-            if self.device != "cpu":
-                raise SimulationError(f"{error}; fedsim resume goes on from the last checkpoint") from None
-            logger.warning("%s: this process trains alone from now on", error)
-            self.why_no_workers = str(error)
-            self._actors.stop()
-            self._queue.add([task for task in self._unfinished.values() if task.id not in self._queue], {})
-            self._queue.formed.clear()
-            self._calls.sent.clear()
-            # If the program has imported ray itself, disconnecting ends a child of process 1 (see `import_ray`). So it
-            # is left to `close`, when the run is saved.
-            if os.getppid() != 1:
-                self._connection.close()
+            self._leave_ray(error)
+
+    def _leave_ray(self, error: PoolLostError) -> None:
+        """Let the driver train all tasks from now on. With GPUs, raise a :class:`SimulationError`."""
+        assert self._actors is not None
+        if self.device != "cpu":
+            raise SimulationError(f"{error}; fedsim resume goes on from the last checkpoint") from None
+        logger.warning("%s: this process trains alone from now on", error)
+        self.why_no_workers = str(error)
+        self._actors.stop()
+        self._queue.add([task for task in self._unfinished.values() if task.id not in self._queue], {})
+        self._queue.formed.clear()
+        self._calls.clear()
+        if can_leave_failed_node():
+            self._connection.close()
 
     def _exchange(self, others: Sequence[Any] = (), blocks: bool = True) -> list[Any]:
         """Handle the reports of the workers, and send them the next groups.
@@ -363,4 +369,9 @@ class RayPool(Pool):
 
     def _evaluate(self, model: Tensor, in_driver: Callable[[], Any]) -> list[Any]:
         """Return the shares of an evaluation: one of each worker, or all as one by the driver."""
-        return [in_driver()] if self._actors is None else self._evaluation.shares(model, in_driver, self._exchange)
+        if self._actors is not None:
+            try:
+                return self._evaluation.shares(model, in_driver, self._exchange)
+            except PoolLostError as error:
+                self._leave_ray(error)
+        return [in_driver()]

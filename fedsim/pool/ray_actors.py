@@ -22,9 +22,10 @@ from fedsim.core.gpu_keys import GPU_KEYS
 from fedsim.core.process.settings import process_settings
 from fedsim.core.randomness import Randomness
 from fedsim.pool.base import Pool
-from fedsim.pool.connection import can_grow, endpoints, is_reachable
+from fedsim.pool.connection import can_grow, endpoints, is_reachable, own_node
 from fedsim.pool.nodes import NodeWait, can_run
 from fedsim.pool.ray_worker import Worker, WorkerInfo, arithmetic_with, trials_of
+from fedsim.pool.raylet import RayletWatch
 from fedsim.pool.transport import STORED_BYTES, Region, new_region, pack, pack_with_code, user_modules
 from fedsim.pool.user_modules import ModuleWantedError, pack_module
 from fedsim.problems import Problem
@@ -91,6 +92,7 @@ class Actors:
         """When a worker last reported something, or the pool began to wait, on the clock of ``time.monotonic``."""
         self.start_delay = 0.0
         """The seconds for which the pool has waited while no worker had started."""
+        self.raylet = RayletWatch()
         self._endpoints: list[tuple[str, int]] = []
         """Hosts and ports at which Ray accepts connections as long as it runs."""
         self._packed: tuple[Any, Sequence[Tensor]] = None, ()
@@ -139,6 +141,8 @@ class Actors:
         """Start ``count`` workers that reserve ``gpus`` GPUs each, and wait until a node can run one."""
         ray, self._gpus = self.ray, gpus
         self._endpoints = endpoints(ray)
+        self.raylet.open(own_node(ray)["RayletSocketName"])
+        self.check_ray()  # the program's own Ray may have failed before this run
         self._node_wait = NodeWait(ray, gpus) if can_grow() else None
         # Ray would restart dead workers silently. This pool restarts them itself, and logs why they died.
         actor_class = ray.remote(Worker).options(num_cpus=1, num_gpus=gpus, max_restarts=0, max_task_retries=0)
@@ -163,10 +167,12 @@ class Actors:
         return actor.info.remote(None if self._probe is None else self._probe.address)
 
     def stop(self) -> None:
-        """Stop all workers."""
+        """Stop all workers, and drop the values that Ray stores for them."""
         for worker in self.handles:
             self.ray.kill(worker.actor)
         self.handles = []
+        self._modules.clear()
+        vars(self).pop("_new_actor", None)
 
     def are_outdated(self) -> bool:
         """Return whether this process now computes another gradient than it did when the workers were prepared."""
@@ -187,7 +193,11 @@ class Actors:
         awaited = [*calls, *starting]
         count, seconds = (1, CHECK_SECONDS) if blocks else (len(awaited), 0.0)
         began = time.perf_counter()
-        arrived, _ = self.ray.wait(awaited, num_returns=count, timeout=seconds)
+        self.raylet.check()
+        try:
+            arrived, _ = self.ray.wait(awaited, num_returns=count, timeout=seconds)
+        finally:
+            self.raylet.check()  # if it has exited meanwhile, that is the cause of any error
         if len(starting) == len(self.handles):
             self.start_delay += time.perf_counter() - began
         if arrived:
@@ -287,6 +297,7 @@ class Actors:
         Raises:
             PoolLostError: if Ray has exited.
         """
+        self.raylet.check()
         if not all(map(is_reachable, self._endpoints)):
             raise PoolLostError("Ray has exited")
 

@@ -76,6 +76,7 @@ class TrainingCalls:
                 group.region = None
             else:
                 return worker.actor.train_in_region.remote(group.region.address, places)
+        self._actors.raylet.check()
         tensors = [tensor for task in group.tasks for tensor in (task.start, *task.message.values())]
         large = list({id(tensor): tensor for tensor in tensors if tensor.nbytes >= STORED_BYTES}.values())
         return worker.actor.train.remote(pack(group.tasks, large), *map(self._store, large))
@@ -86,6 +87,11 @@ class TrainingCalls:
             self._stored[tensor] = self._ray.put(pack(tensor))
         return self._stored[tensor]
 
+    def clear(self) -> None:
+        """Drop all groups that have been sent, and the tensors that Ray stores for them."""
+        self.sent.clear()
+        self._stored.clear()
+
     def receive(self, reference: Any) -> dict[int, TaskResult]:
         """Return the results of a call that has ended, by task id. If they were lost, the group is trained again."""
         group = self.sent.get(reference)
@@ -93,6 +99,7 @@ class TrainingCalls:
             return {}
         worker = group.worker
         assert worker is not None
+        self._actors.raylet.check()
         try:
             answer: Any = self._ray.get(reference)
         except self._ray.exceptions.RayError as error:

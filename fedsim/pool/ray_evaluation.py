@@ -10,7 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
-from fedsim.core.errors import ConfigError, PoolLostError
+from fedsim.core.errors import ConfigError
 from fedsim.pool.ray_actors import Actors, WorkerHandle
 from fedsim.pool.transport import pack, unpack
 
@@ -37,11 +37,14 @@ class SharedEvaluation:
             model: the model ``[d]``.
             in_driver: makes the whole evaluation in this process.
             wait: waits for one report of a worker, and returns those of the given calls that have ended.
+
+        Raises:
+            PoolLostError: if Ray has exited.
         """
         workers = self._actors.started
         if len(workers) > 1 and self._seconds >= SHORT_EVALUATION_SECONDS:
-            # A failure of Ray or of a worker is found by the next tasks; an error of user code occurs again below.
-            with suppress(PoolLostError, self._actors.ray.exceptions.RayError):
+            # A failure of a worker is found by the next tasks; an error of user code occurs again below.
+            with suppress(self._actors.ray.exceptions.RayError):
                 shares = self._of_workers(model, workers, wait)
                 if all(each is not None for each in shares):
                     return shares

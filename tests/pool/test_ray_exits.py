@@ -10,6 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 import ray
+from support.clusters import in_namespaces
 
 import fedsim
 from fedsim.devices.compute import LognormalCompute
@@ -27,14 +28,14 @@ def simulate(pool: Pool, out: Path | None = None, **more: object) -> fedsim.Run:
     )  # fmt: skip
 
 
-def kill(name: str) -> None:
-    """End a process of the private Ray as a lack of memory would, and then the worker.
+def kill_head() -> None:
+    """End the head of the private Ray as a lack of memory would, and then the worker.
 
-    A worker goes on for some seconds without Ray, and the pool only checks Ray when no worker reports. So on a fast
-    machine the run could end first.
+    A worker goes on for some seconds without it, and the pool only checks the head when no worker reports. So on a
+    fast machine the run could end first.
     """
     children = psutil.Process().children(recursive=True)
-    (found,) = [each for each in children if each.name() == name]
+    (found,) = [each for each in children if each.name() == "gcs_server"]
     (worker,) = [each for each in children if each.name().startswith("ray::Worker")]
     found.kill()
     found.wait()
@@ -44,15 +45,14 @@ def kill(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("ray")
-@pytest.mark.parametrize("name", ["raylet", "gcs_server"])
 @pytest.mark.long
-def test_a_run_is_saved_and_goes_on_without_ray(name: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_run_is_saved_and_goes_on_without_ray(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     whole, killed = simulate(InlinePool()).manifest, []
 
     def kill_once(sim: fedsim.Federation) -> None:
         if sim.version == 10 and not killed:
-            kill(name)
-            killed.append(name)
+            kill_head()
+            killed.append(True)
 
     how = rf"saved; continue with: fedsim.simulate\(\.\.\., out='{tmp_path}/run', pool=None, resume=True\)"
     with pytest.raises(fedsim.SimulationError, match=rf"^Ray has exited: stopped at .* s of virtual time and {how}"):
@@ -64,21 +64,75 @@ def test_a_run_is_saved_and_goes_on_without_ray(name: str, tmp_path: Path, capfd
         assert resumed[each] == whole[each]
 
 
+WITHOUT_RAYLET = """
+import time, psutil, pytest, fedsim
+from fedsim.pool import connection, ray_actors, ray_evaluation, ray_queue
+from fedsim.pool.ray import RayPool
+from fedsim.strategies.fedavg import FedAvg
+
+ray_queue.SHORT_SECONDS = 0.0
+# The head would declare the node dead after 2 s.
+os.environ.update(RAY_health_check_period_ms="400", RAY_health_check_timeout_ms="60000")
+
+def simulate(**more):
+    problem, stop = fedsim.Quadratic(dimension=50_000), fedsim.Stop(rounds=8)
+    run = fedsim.simulate(FedAvg(fedsim.LocalSGD(steps=1)), problem, stop=stop, clients=2, cohort=2, **more)
+    return run.manifest["model_sha256"], run.manifest["events_sha256"]
+
+def kill_raylet():
+    for each in psutil.Process().children():
+        if each.name() == "raylet" and each.status() != psutil.STATUS_ZOMBIE:
+            each.kill()
+            os.waitid(os.P_PID, each.pid, os.WEXITED | os.WNOWAIT)  # its worker goes on while it is a zombie
+            return True
+
+def crash(sim, busy=0):
+    if sim.version == 3 and kill_raylet():
+        time.sleep(busy)
+
+def assert_saved(observer=crash):
+    with pytest.raises(fedsim.SimulationError, match="^Ray has exited: stopped at .* and saved; continue with"):
+        simulate(pool=RayPool(1), out="run", observer=observer)
+    assert simulate(out="run", resume=True) == simulate()
+"""
+
+RAYLET_CASES = {
+    "busy driver": "assert_saved(lambda sim: crash(sim, busy=8))",
+    "object store": "ray_actors.new_region = lambda: None; assert_saved()",
+    "no folder": """
+pool = RayPool(1)
+assert simulate(pool=pool, observer=crash) == simulate()
+assert pool.why_no_workers
+""",
+    "evaluation": """
+import torch
+ray_evaluation.SHORT_EVALUATION_SECONDS = 0.0
+of_workers = ray_evaluation.SharedEvaluation._of_workers
+ray_evaluation.SharedEvaluation._of_workers = lambda *given: kill_raylet() and of_workers(*given)
+problem = fedsim.Classification((torch.randn(200, 4), torch.arange(200) % 2), torch.nn.Linear(4, 2))
+with pytest.raises(fedsim.SimulationError, match="^Ray has exited: stopped at .* and saved"):
+    fedsim.simulate(FedAvg(), problem, pool=RayPool(2), stop=fedsim.Stop(rounds=10**5), clients=2, cohort=2, out="run")
+""",
+    "ray of the program": """
+with connection.without_dashboard():
+    (ray := connection.import_ray()).init(address="local", num_cpus=1, include_dashboard=False)
+assert_saved()
+with pytest.raises(fedsim.FedsimError, match="Ray has (exited|0)"):
+    simulate(pool=RayPool(1))
+while ray.nodes()[0]["Alive"]:
+    time.sleep(0.1)
+time.sleep(1)  # Ray looks for lost values ten times a second
+""",
+}
+
+
 @pytest.mark.slow
 @pytest.mark.xdist_group("ray")
+@pytest.mark.parametrize("case", RAYLET_CASES)
 @pytest.mark.long
-def test_a_run_that_writes_nothing_goes_on_in_its_own_process() -> None:
-    killed = []
-
-    def kill_once(sim: fedsim.Federation) -> None:
-        if sim.version == 10 and not killed:
-            kill("raylet")
-            killed.append("raylet")
-
-    assert (
-        simulate(RayPool(1), observer=kill_once).manifest["model_sha256"]
-        == simulate(InlinePool()).manifest["model_sha256"]
-    )
+def test_a_run_survives_the_death_of_the_raylet_alone(case: str, tmp_path: Path) -> None:
+    """Each case has its own process, which Ray ends if the test fails."""
+    in_namespaces(WITHOUT_RAYLET + RAYLET_CASES[case], tmp_path)
 
 
 ORPHAN = """
@@ -104,7 +158,7 @@ try:
         out="run", observer=kill_ray,
     )
 except fedsim.SimulationError as error:
-    print(error)
+    print(error, flush=True)
 """
 
 
@@ -118,4 +172,4 @@ def test_a_run_whose_shell_has_exited_is_saved(first: str, tmp_path: Path) -> No
     if "parent" in output and "parent 1\n" not in output:
         pytest.skip("process 1 does not adopt processes here")
     assert list(tmp_path.glob("run/checkpoint/checkpoint-*"))
-    assert "and saved; continue with" in ((tmp_path / "run/run.log").read_text() if first else output)
+    assert "and saved; continue with" in output
