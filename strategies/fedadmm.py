@@ -93,6 +93,11 @@ class AugmentedSGD(CorrectedSGD):
     quantiser: Quantiser | None = None
     replaced_methods = ("run", "origin", "finish", "payload_spec")  # a user's rule must not override these
 
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if not self.released:  # Delta has y / rho
+            check_number("penalty", self.penalty, above=0)
+
     def payload_spec(self, layout: Layout) -> dict[str, TensorSpec]:
         """Return the size of Delta, or of its codes."""
         return super().payload_spec(layout) if self.quantiser is None else {"delta": self.quantiser.spec(layout)}

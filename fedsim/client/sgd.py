@@ -347,6 +347,8 @@ class LocalSGD(Overridable, Recorded):
         if self.redefines(LocalSGD, "origin") and x.data_ptr() == ctx.start.data_ptr():
             x = ctx.start_copy()  # the steps overwrite x, and ctx.start must not change
         self.begin(ctx)
+        if not np.ndim(ctx.steps):  # `begin` has assigned one number
+            ctx.steps = np.full(len(ctx.clients), ctx.steps)
         x = self.make_steps(ctx, x)
         ctx.end = x
         if self.keep_model:
@@ -617,8 +619,13 @@ class LocalSGD(Overridable, Recorded):
             purpose: what the duration is needed for, for the message.
 
         Raises:
-            ConfigError: naming ``local.steps``: without this setting, the rules of fedsim have a known duration.
+            ConfigError: naming the declaration of a user's rule, or ``local.steps`` for the rules of fedsim.
         """
+        if self.trains_at_dispatch and ending_override(self, ["trains_at_dispatch"]):
+            raise ConfigError(
+                f"{type(self).__name__}.trains_at_dispatch=True: the duration of tasks must be known in advance, for "
+                f"{purpose}; choose the steps in the rule's local_steps instead"
+            )
         if self.trains_at_dispatch:
             raise ConfigError(
                 f"local.steps={self.steps}: must be null, so that the duration of {type(self).__name__} tasks is known "

@@ -405,6 +405,10 @@ class Accountant:
         """Return the epsilon of the run so far, together with the releases of ``earlier`` runs on the same clients."""
         return composed_epsilon([*earlier, self.so_far()], self.privacy.delta)
 
+    def epsilon_with(self, clients: Any) -> float:
+        """Return the largest epsilon of some clients after one more update of each, without amplification."""
+        return self._epsilon_after(float((self.costs[clients] + self._cost_of(clients, 1)).max()))
+
     def so_far(self) -> Releases:
         """Return the releases of the client with the largest epsilon."""
         return self._described(float(self.costs.max()) if self.sampling_rate is None else self.releases)

@@ -47,12 +47,13 @@ _BY_CLASS = {
         state=("momentum",), acts_through=(("beta", "jobs.train.beta"),), reads_rate=True
     ),
     "fedsim.strategies.fedavg_m.FedAvgMomentumVR": Attributes(state=("gamma",)),
+    "fedsim.strategies.fedbuff.FedBuff": Attributes(acts_through=(("buffer_size", "K"),)),
     "fedsim.strategies.fedcompass.FedCompass": Attributes(
         state=("p", "late"),
         acts_through=(("server_lr", "alpha"), *((name, f"compass.{name}") for name in _OF_COMPASS)),
     ),
     "fedsim.strategies.feddyn.FedDyn": Attributes(
-        acts_through=(("jobs.train.alpha", "jobs.train.prox"),),
+        acts_through=(("alpha", "jobs.train.alpha"), ("jobs.train.alpha", "jobs.train.prox")),
         scales_state=(
             ("jobs.train.alpha", "the clients' corrections alpha h_i change by the same factor, unlike in the paper"),
         ),

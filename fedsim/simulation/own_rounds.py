@@ -16,6 +16,7 @@ from fedsim.simulation.accounts import Account, AccountedRun
 from fedsim.simulation.method_attributes import attributes_by_base
 from fedsim.simulation.tasks import LiveTask
 from fedsim.strategy import Synchronous
+from fedsim.strategy.synchronous import StartedRound
 
 _METHODS_AFTER_DRAW = ("schedule", "dispatch", "steps_of_round", "local_steps")
 
@@ -39,8 +40,10 @@ class OwnRounds(Account):
         if round.has_new_rate and any(each.reads_rate for each in attributes_by_base(strategy).values()):
             sim.special_cases.add(RATE_AFTER_DRAW)
         if round.needed_updates > len(round.drawn):
-            _check_planned_number(sim, round.needed_updates)
             sim.special_cases.add(LARGER_ROUND)
+        if sim.round != sim.limits.rounds:  # the tasks after the last round are never used
+            _check_planned_number(sim, round)
+            _check_target(sim, round)
         accountant = sim.channel.accountant
         counts_on_draw = accountant is not None and accountant.sampling_rate is not None
         if counts_on_draw and not np.isin(round.clients, round.drawn).all():
@@ -50,9 +53,11 @@ class OwnRounds(Account):
             )
 
 
-def _check_planned_number(sim: AccountedRun, updates: int) -> None:
+def _check_planned_number(sim: AccountedRun, round: StartedRound) -> None:
     """Reject a round with more updates than the noise of the run was planned for."""
-    strategy = sim.strategy
+    strategy, updates = sim.strategy, round.needed_updates
+    if updates <= len(round.drawn):
+        return
     fault = f"cohort={sim.cohort}: {type(strategy).__name__}.dispatch has given {updates} tasks"
     remedy = "set cohort to the largest number of tasks in a round"
     has_private_mean = strategy.adds_noise or isinstance(strategy.aggregator, PrivateMean)
@@ -65,4 +70,20 @@ def _check_planned_number(sim: AccountedRun, updates: int) -> None:
         raise ConfigError(
             f"{fault}, but the noise for privacy.epsilon={epsilon:g} was chosen for cohort; {remedy}, or set "
             "privacy.noise_multiplier in place of privacy.epsilon"
+        )
+
+
+def _check_target(sim: AccountedRun, round: StartedRound) -> None:
+    """Reject a round that would exceed ``privacy.epsilon``, whose noise suits the clients that are drawn."""
+    accountant = sim.channel.accountant
+    if accountant is None or accountant.sampling_rate is not None or not len(round.clients):
+        return
+    target, budget = accountant.privacy.epsilon, accountant.privacy.budget
+    if target is None or (budget is not None and budget <= target):
+        return
+    if accountant.epsilon_with(round.clients) > target:
+        raise ConfigError(
+            f"privacy.epsilon={target:g}: round {sim.round + 1} would exceed it, because the noise suits the drawn "
+            f"cohorts, and {type(sim.strategy).__name__}.dispatch has chosen other clients; set "
+            f"privacy.noise_multiplier, and privacy.budget={target:g} in place of privacy.epsilon"
         )

@@ -18,7 +18,7 @@ from fedsim.client import LocalSGD
 from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_choice, check_number, check_optional_seconds
 from fedsim.core.concurrency import Allowance
-from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.errors import ConfigError, SimulationError, warn_once
 from fedsim.federation import Federation, Reply, Task, Timer
 from fedsim.strategy.base import Cutoff, Integers, Strategy, Workload
 
@@ -293,7 +293,10 @@ class Synchronous(Strategy, ABC):
         self.draws += 1
         self._awaited = set()
         if len(clients):
-            self._awaited = set(self.dispatch(fed, clients))
+            tasks = self.dispatch(fed, clients)
+            if tasks is None:
+                raise SimulationError(f"{type(self).__name__}.dispatch() must return the ids of its tasks, got None")
+            self._awaited = set(tasks)
         self._needed_updates = len(self._awaited)
         if self.sampling == "fixed" and _round_of(self).over_selection > 1:
             self._needed_updates = min(self._needed_updates, fed.cohort)

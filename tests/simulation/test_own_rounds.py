@@ -53,17 +53,46 @@ def test_noise_that_was_planned_for_a_cohort_rejects_more(privacy):
         simulate(GrowingRounds(weighting="uniform"), problem, cohort=1, privacy=privacy)
 
 
-@pytest.mark.parametrize(("noise_by", "cohort"), [("client", 2), ("server", 6)])
+@pytest.mark.parametrize(("noise_by", "cohort"), [("client", 2), ("server", 5)])
 def test_other_noise_allows_it(noise_by, cohort):
     run = simulate(GrowingRounds(weighting="uniform"), cohort=cohort, privacy=fedsim.GaussianNoise(noise_by=noise_by))
     assert sizes(run) == [2, 3, 4, 5]
 
 
-def test_amplification_needs_the_drawn_clients():
-    class First(FedAvg):
-        def dispatch(self, fed, clients):
-            return super().dispatch(fed, fed.idle()[:1])
+class First(FedAvg):
+    def dispatch(self, fed, clients):
+        return super().dispatch(fed, fed.idle()[:1])
 
+
+class InTurn(FedAvg):
+    def dispatch(self, fed, clients):
+        return super().dispatch(fed, [fed.round])
+
+
+class AsDrawn(FedAvg):
+    def dispatch(self, fed, clients):
+        return super().dispatch(fed, clients)
+
+
+@pytest.mark.parametrize("more", [{"noise_by": "client"}, {"noise_by": "server", "correlation": 0.5}])
+def test_own_clients_do_not_exceed_the_target_epsilon(more):
+    privacy = fedsim.GaussianNoise(epsilon=5, **more)
+    for kind in InTurn, AsDrawn:
+        assert simulate(kind(weighting="uniform"), privacy=privacy).summary["privacy"]["epsilon"] <= 5
+    with pytest.raises(fedsim.ConfigError, match=r"epsilon=5: round \d would exceed it"):
+        simulate(First(weighting="uniform"), privacy=privacy)
+
+
+def test_a_dispatch_without_a_result_is_named():
+    class Forgetful(FedAvg):
+        def dispatch(self, fed, clients):
+            super().dispatch(fed, clients)
+
+    with pytest.raises(fedsim.SimulationError, match=r"Forgetful\.dispatch\(\) must return the ids"):
+        simulate(Forgetful())
+
+
+def test_amplification_needs_the_drawn_clients():
     strategy = First(weighting="uniform", round=fedsim.Round(sampling="binomial"))
     with pytest.raises(fedsim.ConfigError, match="epsilon holds for a random cohort"):
         simulate(strategy, privacy=fedsim.GaussianNoise(noise_by="server"))

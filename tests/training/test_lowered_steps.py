@@ -55,7 +55,7 @@ def test_every_path_follows_the_rule(path, kind, momentum, rule, monkeypatch, ca
 def test_other_numbers_are_logged_as_they_were_made(wanted, made, path, caplog):
     class Setting(DeclaredTired):
         def begin(self, ctx):
-            ctx.steps = 0 * ctx.steps + wanted
+            ctx.steps = wanted
 
     run, given = simulate(FedAvg(Setting(steps=3)), path), simulate(FedAvg(fedsim.LocalSGD(steps=made)), path)
     torch.testing.assert_close(run.model, given.model)
@@ -73,3 +73,8 @@ def test_a_step_that_has_begun_counts():
             return super().direction(ctx, x, batch)
 
     assert work(simulate(FedAvg(Stopping(steps=4)))) == work(simulate(FedAvg(fedsim.LocalSGD(steps=2))))
+
+
+def test_a_method_that_needs_durations_names_the_declaration():
+    with pytest.raises(fedsim.ConfigError, match=r"trains_at_dispatch=True: .* round\.partial_work"):
+        FedAvg(DeclaredTired(), round=fedsim.Round(partial_work=0.5))
