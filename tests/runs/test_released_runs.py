@@ -61,7 +61,11 @@ def stored(slow: bool) -> list[Any]:
     for each in RELEASES:
         for name in names_in(each):
             is_slow = slow or each != RELEASES[-1] or name in PRETRAINED
-            marks = [pytest.mark.slow] * is_slow + [pytest.mark.long] * (slow and each != RELEASES[-1])
+            marks = []
+            if is_slow:
+                marks.append(pytest.mark.slow)
+            if slow and each != RELEASES[-1]:
+                marks.append(pytest.mark.long)
             found.append(pytest.param(each, name, id=f"{each.name}-{name}", marks=marks))
     return found
 
