@@ -258,7 +258,7 @@ def check(number: int, folder: Path) -> None:
 @pytest.mark.parametrize(
     "number",
     [
-        pytest.param(number, id=f"{number}-{name}", marks=[pytest.mark.slow] * (number >= len(QUICK_STRATEGIES)))
+        pytest.param(number, id=f"{number}-{name}", marks=() if number < len(QUICK_STRATEGIES) else pytest.mark.slow)
         for number, name in enumerate(STRATEGY_OF_CASE)
     ],
 )
