@@ -16,7 +16,7 @@ from support.app_grid import AppGrid, descending
 from support.grids import SMALL, deployed, grid_of
 
 from fedsim.cli.main import main
-from fedsim.configuration.compose import compose_command
+from fedsim.configuration.command_line import compose_command
 from fedsim.core.errors import warn_once
 from fedsim.core.repeats import run_warnings
 from fedsim.flower.launch import local
