@@ -477,6 +477,7 @@ _SEVENTH = (
 )
 
 _EIGHTH = (
+    ("runs.preparation.unused", "core.repeats", "logger"),
     ("runs.storage.recorder", "core.repeats", "TERMINAL"),
     ("flower.attendance", "flower.server.attendance"),
     ("flower.backlog", "flower.server.backlog"),
