@@ -16,7 +16,7 @@ from typing import Any
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
-from fedsim.core.errors import SimulationError, error_text
+from fedsim.core.errors import SimulationError, error_text, warn_once
 from fedsim.pool.ray_actors import Actors, WorkerHandle
 from fedsim.pool.ray_queue import GROUPS_PER_WORKER, TaskGroup, TaskQueue
 from fedsim.pool.transport import STORED_BYTES, new_region, pack, unpack
@@ -114,6 +114,8 @@ class TrainingCalls:
                 answer = group.region.read(answer)
             worker.regions.append(group.region)
         results, seconds = unpack(answer)
+        for text in results[0].logged:
+            warn_once(text)
         del self.sent[reference]
         worker.load -= group.load
         self.seconds += seconds

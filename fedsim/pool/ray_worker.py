@@ -13,6 +13,7 @@ import torch
 from fedsim.core.gpu import gpu_identity
 from fedsim.core.process import arithmetic
 from fedsim.core.process.settings import adopt_settings
+from fedsim.core.repeats import run_warnings, shown_by
 from fedsim.pool.transport import (
     Parts,
     Places,
@@ -140,9 +141,11 @@ class Worker:
             separate: large tensors that were left out of ``group``, each packed by itself.
         """
         tasks = unpack(group, [unpack(tensor) for tensor in separate])
-        with self._working():
+        with self._working(), run_warnings() as warned, shown_by(lambda _: None):
             started = time.perf_counter()
             results = self._trainer.train(tasks)
+        if warned:
+            results[0].logged = tuple(warned)
         return pack((results, time.perf_counter() - started))
 
     def evaluate(self, model: Parts, share: int, shares: int) -> Parts:

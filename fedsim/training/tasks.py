@@ -75,6 +75,8 @@ class TaskResult:
     """False if the reply is no result of local training, such as that to a Flower app's evaluation or query."""
     warning: str = field(default="", kw_only=True)
     """What the trial of the local rule has found. The run shows it once."""
+    logged: tuple[str, ...] = field(default=(), kw_only=True)
+    """The warnings that a Ray worker has logged while it trained the task's group. The driver repeats them."""
 
 
 def out_of_memory_message(tasks: int) -> str:

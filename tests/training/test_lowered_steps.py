@@ -78,3 +78,18 @@ def test_a_step_that_has_begun_counts():
 def test_a_method_that_needs_durations_names_the_declaration():
     with pytest.raises(fedsim.ConfigError, match=r"trains_at_dispatch=True: .* round\.partial_work"):
         FedAvg(DeclaredTired(), round=fedsim.Round(partial_work=0.5))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("cluster", "no_task_is_short")
+def test_on_ray_also_with_the_warning_of_a_worker(monkeypatch, caplog):
+    from fedsim.pool.ray import RayPool
+
+    class ByClient(fedsim.LocalSGD):
+        def begin(self, ctx):
+            ctx.steps = ctx.clients
+
+    monkeypatch.setitem(PATHS, "ray", (nn.ReLU, {"pool": lambda: RayPool(1)}))
+    run = simulate(FedAvg(ByClient(steps=3)), "ray")
+    assert caplog.text.count("has raised ctx.steps") == 1
+    assert run.manifest["model_sha256"] == simulate(FedAvg(Tired(steps=3))).manifest["model_sha256"]
