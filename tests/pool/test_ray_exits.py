@@ -114,8 +114,9 @@ with pytest.raises(fedsim.SimulationError, match="^Ray has exited: stopped at .*
     fedsim.simulate(FedAvg(), problem, pool=RayPool(2), stop=fedsim.Stop(rounds=10**5), clients=2, cohort=2, out="run")
 """,
     "ray of the program": """
+ray = connection.import_ray()  # first, or Ray gives this child of process 1 the exit status 1
 with connection.without_dashboard():
-    (ray := connection.import_ray()).init(address="local", num_cpus=1, include_dashboard=False)
+    ray.init(address="local", num_cpus=1, include_dashboard=False)
 assert_saved()
 with pytest.raises(fedsim.FedsimError, match="Ray has (exited|0)"):
     simulate(pool=RayPool(1))
