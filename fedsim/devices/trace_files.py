@@ -262,7 +262,10 @@ def parse_trace(tables: Sequence[tuple[Place, pa.Table]], sha256: str) -> Trace:
         wrong = (values < MINIMUM[name]) | (values > LONGEST_SECONDS)
         _check_rows(where, name, values, wrong, f">= {MINIMUM[name]:g} and <= {LONGEST_SECONDS:g}")
     if ("period" in columns) != bool(presence):
-        raise ConfigError(f"{where}: the column period and the table presence must both exist, or both be missing")
+        raise ConfigError(
+            f"{where}: the column period and the table presence must both exist, or both be missing; for a trace with "
+            "both, give its folder as the path"
+        )
     switches = _parse_presence(*presence[0], ids, columns["period"]) if presence else None
     if where.rows is None:
         return Trace(len(ids), columns, switches, sha256, tuple(map(str, ids.tolist())), range(len(ids)))

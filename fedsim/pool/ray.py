@@ -328,7 +328,7 @@ class RayPool(Pool):
         assert self._actors is not None
         if self.device != "cpu":
             raise SimulationError(f"{error}; fedsim resume goes on from the last checkpoint") from None
-        logger.warning("%s: this process trains alone from now on", error)
+        logger.warning("%s: this process trains alone until the run is saved or has ended", error)
         self.why_no_workers = str(error)
         self._actors.stop()
         self._queue.add([task for task in self._unfinished.values() if task.id not in self._queue], {})
