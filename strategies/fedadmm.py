@@ -139,7 +139,7 @@ class AugmentedSGD(CorrectedSGD):
         ctx.state["dual"] = dual + self.penalty * (x - ctx.start)
         if self.released:
             return {"delta": 2 * (x - ctx.start)}
-        rho = torch.full_like(widened(ctx.state["joined"]), self.penalty)
+        rho = self.penalty * torch.ones_like(widened(ctx.state["joined"]))  # [n, 1]
         growth = rho / ctx.state.get("last_penalty", rho)  # exactly 1 unless rho has changed
         before = ctx.state["model"] + (dual / self.penalty).mul_(growth)  # w + y / rho, with the last task's rho
         ctx.state.update(model=x, joined=torch.ones_like(ctx.state["joined"]), last_penalty=rho)

@@ -9,6 +9,7 @@ from support.grids import SMALL, deployed, grid_of
 
 import fedsim
 from fedsim.cli.main import main
+from fedsim.strategies.fedadmm import AugmentedSGD, FedADMM
 from fedsim.strategies.feddyn import FedDyn
 
 GROWING = "strategy=fedadmm", "strategy._target_=support.changing_rules.GrowingRho", "strategy.rho=1", "local.steps=3"
@@ -48,6 +49,20 @@ def test_with_a_grid_theta_stays_the_mean_of_the_clients():
     simulate(fedsim.Quadratic(), cohort=4, grid=0.1, observer=seen.append)
     terms = [seen[0].state(i, "model") + seen[0].state(i, "dual") / 1.3**3 for i in range(4)]
     torch.testing.assert_close(seen[0].strategy.theta, sum(terms) / 4)
+
+
+def test_a_rule_may_set_a_penalty_for_each_client():
+    class ByClient(AugmentedSGD):
+        def begin(self, ctx):
+            self.penalty = torch.ones_like(ctx.lr)
+
+    own = FedADMM()
+    own.jobs["train"] = ByClient(prox=1.0)
+    runs = [
+        fedsim.simulate(each, fedsim.Quadratic(), stop=fedsim.Stop(rounds=3), clients=4)
+        for each in (own, FedADMM(rho=1))
+    ]
+    torch.testing.assert_close(runs[0].model, runs[1].model)
 
 
 def test_at_nodes(tmp_path):
