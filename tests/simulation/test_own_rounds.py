@@ -1,4 +1,4 @@
-"""A user's synchronous strategy may choose its clients and learning rates, and is told of an unused optimizer."""
+"""Own clients and learning rates in synchronous rounds, and the warning about an unused server optimizer."""
 
 import copy
 import pkgutil
