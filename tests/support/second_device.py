@@ -5,6 +5,7 @@ They refuse to mix with tensors in main memory, as CUDA's do. Speed, memory and 
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
+from torch.utils._mode_utils import no_dispatch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
@@ -22,6 +24,11 @@ DEVICE, CPU = torch.device("meta"), torch.device("cpu")
 aten = torch.ops.aten
 INDEXING = (aten.index, aten.index_put, aten.index_put_, aten._index_put_impl_)
 """Their indices may be in main memory."""
+READING = (
+    aten._local_scalar_dense, aten.is_nonzero, aten.equal, aten.allclose, aten.nonzero, aten.masked_select,
+    aten._unique2, aten.unique_dim, aten.unique_consecutive, aten.bincount, aten._linalg_check_errors,
+)  # fmt: skip
+"""On a GPU, the host waits for their result, or for its size."""
 
 
 class Remote(Tensor):
@@ -49,7 +56,7 @@ class Remote(Tensor):
         return other
 
     def tolist(self) -> Any:
-        return self.held.tolist()
+        return self.cpu().tolist()
 
     def data_ptr(self) -> int:
         return self.held.data_ptr()
@@ -64,6 +71,9 @@ def compute(operation: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     if is_remote and operation is not aten.copy_.default and any(x.ndim and not isinstance(x, Remote) for x in checked):
         raise RuntimeError(f"{operation} mixes main memory and the device")
     given = {id(getattr(each, "held", each)): each for each in tensors}
+    if torch.Tag.inplace_view in operation.tags:  # such as unsqueeze_, which must also change the wrapper's shape
+        with no_dispatch():
+            operation(*args, **kwargs)
     args, kwargs = tree_map_only(Remote, lambda each: each.held, (args, kwargs))
     result = operation(*args, **(kwargs if target is None else kwargs | {"device": CPU}))
     if target not in (None, DEVICE):
@@ -83,6 +93,45 @@ class Operations(TorchDispatchMode):
         return compute(operation, args, kwargs or {})
 
 
+class Traffic(TorchDispatchMode):
+    """Within :func:`second_device`, notes where the host would wait for a GPU, and what it copies or computes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.waits: Counter[str] = Counter()
+        """By the function of fedsim that waits."""
+        self.sizes: dict[str, list[int]] = {"up": [], "down": [], "host": []}
+        """The number of items in each copy, and in the largest tensor of each operation in main memory."""
+
+    def __torch_dispatch__(self, operation: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kind, kwargs = operation.overloadpacket, kwargs or {}
+        result = compute(operation, args, kwargs)
+        tensors = [each for each in tree_leaves((args, result)) if isinstance(each, Tensor)]
+        places = {each.device for each in tensors}
+        if places == {CPU}:
+            if not operation.is_view and "empty" not in kind.__name__:
+                self.sizes["host"].append(max(each.numel() for each in tensors))
+        elif kind in (aten._to_copy, aten.copy_) and len(places) == 2:
+            self.sizes["down" if result.is_cpu else "up"].append(result.numel())
+            # `moved` only takes its path without a wait for CUDA.
+            if result.is_cpu or not (kwargs.get("non_blocking") or _caller() == "moved"):
+                self.waits[_caller()] += 1
+        elif kind in READING or (kind in INDEXING and any(map(_makes_host_wait, args[1]))):
+            self.waits[_caller()] += 1
+        return result
+
+
+def _makes_host_wait(index: Tensor | None) -> bool:
+    return index is not None and (index.is_cpu or index.dtype is torch.bool)
+
+
+def _caller() -> str:
+    frame = sys._getframe()
+    while frame.f_back and not frame.f_globals.get("__name__", "").startswith("fedsim."):
+        frame = frame.f_back
+    return frame.f_code.co_qualname
+
+
 class Functions(TorchFunctionMode):
     """The functions that torch does not pass to the dispatcher."""
 
@@ -92,7 +141,7 @@ class Functions(TorchFunctionMode):
         if name in ("tensor", "as_tensor") and kwargs.get("device") == DEVICE:
             return function(*args, **kwargs | {"device": CPU}).to(DEVICE)
         if is_remote and name == "new_tensor":
-            return Remote(args[0].held.new_tensor(*args[1:], **kwargs))
+            return args[0].held.new_tensor(*args[1:], **kwargs).to(DEVICE)
         if is_remote and name == "__set__" and function.__self__.__name__ == "data":
             args[0].held = args[1].held
             return None
